@@ -323,11 +323,12 @@ class SandboxRun:
 
         Raise ``InvalidRequest`` if the agent rejects it, and ``Unavailable`` if it times out or the run ends.
         """
-        if self._writer is None or self._writer.is_closing():  # some processes may still be exiting
+        # While the run is stopping, wait for that to finish: an earlier retry would reach this run again.
+        if self.has_stopped:
             raise Unavailable("the sandbox stopped during this call; its files are kept", hint="try again")
         future = self._pending_replies[command.number] = asyncio.get_running_loop().create_future()
         try:
-            self._writer.write(messages.encode_frame(command))
+            self._send(command)
             async with asyncio.timeout(seconds):
                 reply = await future
         except TimeoutError:

@@ -312,16 +312,16 @@ async def test_what_has_ended_is_forgotten_before_its_timeout(tmp_path: Path, en
     assert started() is None
 
 
-async def test_nobody_waits_for_a_keeper_that_has_hung_up(tmp_path: Path) -> None:
+async def test_call_after_the_agent_disconnects_fails_once_a_retry_can_start_a_new_run(tmp_path: Path) -> None:
     backend = Lingering()
     run = await start(tmp_path, None, backend)
     async with asyncio.timeout(30):
         while not run._writer.is_closing():  # noqa: ASYNC110 - it is only to be looked at
             await asyncio.sleep(0)
-        with pytest.raises(Unavailable):
+        asyncio.get_running_loop().call_soon(backend.gone.set)
+        with pytest.raises(Unavailable, match="stopped during this call"):
             await run.read("a.txt", 0)
-        backend.gone.set()
-        await run.finish()
+    assert run.has_stopped
 
 
 def refuse(order: messages.AgentCommand) -> bytes:

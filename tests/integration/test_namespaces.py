@@ -27,6 +27,7 @@ from blixard.protocol.jobs import SubmitRequest
 from blixard.server.mcp.messages import ToolCall
 from blixard.server.mcp.tools import AgentLimits, Toolset
 from tests.integration.serve_rig import running
+from tests.waiting import until
 
 PROGRAM = """
 import os
@@ -260,3 +261,33 @@ def test_a_removal_whose_server_is_killed_is_finished_later(
         assert (code, "namespace 'data' not found" in told) == (2, True)
         assert say("namespace remove data") == (0, "data\tremoved, with 2000 jobs\n")
         assert json.loads(say("namespace list --json")[1])[-1]["name"] == "default"
+
+
+WARM_COUNTER = """
+import blixard
+
+app, calls = blixard.App("team"), []
+
+@app.job(warm=True)
+def count():
+    calls.append(1)
+    return len(calls)
+
+if __name__ == "__main__":
+    print(*(count.submit().result(timeout=100) for _ in range(2)))
+"""
+
+
+def test_a_namespace_does_not_inherit_the_warm_sandboxes_of_a_deleted_one(tmp_path):
+    data_dir, place = tmp_path / "data", tmp_path / "place"
+    place.mkdir()
+    (place / "team.py").write_text(WARM_COUNTER)
+    env = {**os.environ, "BLIXARD_STORAGE__DATA_DIR": str(data_dir), "BLIXARD_NAMESPACE": "team"}
+    with (
+        running(data_dir, worker=True, others={"worker": {"slots": 1}}) as server,
+        Client(lambda: open_client(server=server.url)) as client,
+    ):
+        for _ in range(2):
+            client.add_namespace("team")
+            assert subprocess.check_output([sys.executable, "team.py"], cwd=place, env=env, timeout=110) == b"1 2\n"
+            until(lambda: client.remove_namespace("team").done)

@@ -353,7 +353,7 @@ class ProductionInfrastructureFactory:
         submitter: str | None = None,
         vm_manager: VmManager | None = None,
     ) -> Worker:
-        from blixard.execution.worker.assembly import assemble_worker, check_usable
+        from blixard.execution.worker.assembly import assemble_worker, check_usable, probe_backends
 
         names = self.settings.worker.types
         requested = tuple(worker_types or (WorkerType.MICROVM if n == FIRECRACKER else WorkerType(n) for n in names))
@@ -368,6 +368,7 @@ class ProductionInfrastructureFactory:
                 f"vm.hypervisor is firecracker, which this host cannot run: {reason}",
                 hint="run `blixard doctor` to see what is missing, or unset vm.hypervisor",
             )
+        probe_backends(backends)
         for type_ in requested:
             check_usable(type_, backends[type_])
         options = msgspec.structs.replace(

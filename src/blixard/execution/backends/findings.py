@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 from pathlib import Path
 
 import msgspec
@@ -12,6 +13,7 @@ NAME = "findings.json"
 MAX_FINDINGS = 256
 MAX_FILE_BYTES = 1024 * 1024
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
+_WRITING = threading.Lock()
 
 
 class _ProbeCacheFile(msgspec.Struct, frozen=True):
@@ -39,17 +41,17 @@ class ProbeCache:
 
     def put(self, key: str, stamp: str, value: str = "") -> None:
         self._own[key] = stamp, value
-        found = self._read()
-        found.pop(key, None)
-        latest = [*found.items(), (key, (stamp, value))][-MAX_FINDINGS:]
         temporary = self._path.with_name(f".{NAME}.{os.urandom(4).hex()}")
-        with contextlib.suppress(OSError):
+        with _WRITING, contextlib.suppress(OSError):
+            found = self._read()
+            found.pop(key, None)
+            latest = [*found.items(), (key, (stamp, value))][-MAX_FINDINGS:]
             self._path.parent.mkdir(parents=True, exist_ok=True)
             temporary.write_bytes(msgspec.json.encode(_ProbeCacheFile(_boot_id(), dict(latest))))
             temporary.replace(self._path)
 
     def _read(self) -> dict[str, tuple[str, str]]:
-        """Return the entries recorded since boot. Concurrent writers may lose an entry, which is then recomputed."""
+        """Return the entries recorded since boot. Concurrent processes may lose an entry, and then recompute it."""
         try:
             with self._path.open("rb") as file:
                 cached = msgspec.json.decode(file.read(MAX_FILE_BYTES), type=_ProbeCacheFile)

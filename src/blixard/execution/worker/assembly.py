@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 from blixard.domain.clock import Clock
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.errors import NotSupportedHere
@@ -44,6 +46,13 @@ def assemble_worker(
         for isolation, backend in by_isolation.items()
     }
     return Worker(gateway, table, options, clock, home)
+
+
+def probe_backends(backends: dict[WorkerType, dict[Isolation, ExecutionBackend]]) -> None:
+    """Let all backends check the host concurrently. Each check may start an interpreter, and its result is cached."""
+    distinct = dict.fromkeys(backend for by_isolation in backends.values() for backend in by_isolation.values())
+    with ThreadPoolExecutor(len(distinct)) as pool:
+        list(pool.map(lambda backend: backend.info(), distinct))
 
 
 def check_usable(worker_type: WorkerType, backends: dict[Isolation, ExecutionBackend]) -> None:

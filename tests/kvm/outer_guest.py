@@ -6,6 +6,7 @@ The machine has no network interface, and what it writes is discarded. Arguments
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import shlex
@@ -26,6 +27,7 @@ from tests.cache import CACHE
 
 ROOT = Path(__file__).parents[2]
 SECONDS = 3600
+WAKE_INTERVAL = 2
 DEBIAN_PACKAGES = (
     *("linux-image-cloud-amd64", "systemd-sysv", "udev", "dbus", "libpam-systemd", "kmod", "procps", "iproute2"),
     *(
@@ -195,6 +197,26 @@ def boot_command(system: Path, disk: Path, work: Path) -> list[str]:
     ]
 
 
+def run_guest(command: list[str]) -> None:
+    """Run the guest until it powers off, and interrupt it regularly with input on its serial port.
+
+    With a nested guest, QEMU 7.2 occasionally fails to deliver a pending timer interrupt. An idle guest then sleeps
+    until another interrupt arrives.
+    """
+    with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as qemu:
+        try:
+            for _ in range(SECONDS // WAKE_INTERVAL):
+                with contextlib.suppress(BrokenPipeError):
+                    qemu.stdin.write(b"\n")
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    if code := qemu.wait(WAKE_INTERVAL):
+                        sys.exit(f"QEMU exited with code {code}.")
+                    return
+            print(f"The outer guest did not finish within {SECONDS} s.", file=sys.stderr)
+        finally:
+            qemu.kill()
+
+
 def main() -> int:
     if not tiers.IS_ROOT or tiers.missing_packages("vm"):
         sys.exit("This needs root and the packages of the vm tier: run `sudo make setup-host TIERS=vm`.")
@@ -204,15 +226,13 @@ def main() -> int:
     tier = tiers.TIERS["kvm"]
     paths = [f"tests/{path}" for path in (*tier.paths, *tier.marked_in)]  # other folders need more libraries
     options = ["--tier=kvm", "-v", color, "--override-ini=console_output_style=times", "--durations=10"]
-    script = shlex.join(["python", "-m", "pytest", *options, *paths, *sys.argv[1:]])
+    script = "stty -echo -F /dev/ttyS1\n"  # do not print the input of run_guest
+    script += shlex.join(["python", "-m", "pytest", *options, *paths, *sys.argv[1:]])
     with tempfile.TemporaryDirectory(prefix="blixard-outer-guest-") as name:
         work = Path(name)
         command = boot_command(system, make_disk(system, work, script), work)
-        print("Booting the outer guest. The first test result takes about five minutes.", file=sys.stderr)
-        try:
-            subprocess.run(command, stdin=subprocess.DEVNULL, timeout=SECONDS, check=True)
-        except subprocess.TimeoutExpired:
-            print(f"The outer guest did not finish within {SECONDS} s.", file=sys.stderr)
+        print("Booting the outer guest. The first test result takes five to ten minutes.", file=sys.stderr)
+        run_guest(command)
         status = (work / "status").read_text().strip()
         if not status:
             sys.exit(f"The outer guest reported no result. Its console:\n{(work / 'console').read_text()[-4000:]}")

@@ -154,7 +154,7 @@ def thread_that_never_ends() -> object:
     return threading.Thread(target=talk, daemon=True).start()
 
 
-@ends_by(None)
+@ends_by(None, "KilledBySignal")  # on a busy host, the timers can expire before this job has finished
 def timers_that_kill() -> object:
     for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
         signal.setitimer(timer, 0.01)

@@ -427,6 +427,7 @@ async def test_inputs_of_a_function_lie_in_its_working_directory(rig: Rig) -> No
 
 LEAVE = """
 import os, signal, sys, builtins
+TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 def job(what):
     seen = {
         "variable": os.environ.get("LEFT"),
@@ -436,11 +437,12 @@ def job(what):
         "argv": sys.argv,
         "stdout": type(sys.stdout).__name__,
         "home": sorted(os.listdir(os.environ["HOME"])),
-        "alarm": signal.getitimer(signal.ITIMER_REAL)[0],
+        "timers": [signal.getitimer(timer)[0] for timer in TIMERS],
     }
     os.environ["LEFT"] = "1"
     signal.signal(signal.SIGUSR1, lambda *_: None)
-    signal.setitimer(signal.ITIMER_REAL, 3600)
+    for timer in TIMERS:
+        signal.setitimer(timer, 3600)
     os.umask(0o77)
     sys.argv = ["changed"]
     open("left", "w").close()

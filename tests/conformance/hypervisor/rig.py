@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import shutil
 from pathlib import Path
 from typing import Protocol
 
@@ -71,7 +72,9 @@ class RealRig:
 @functools.cache
 def real_rig(name: str, base: Path) -> RealRig:
     """Return the rig that all test files of this process share."""
-    return RealRig(name, base / f"hypervisor-{name}")
+    directory = base / f"hypervisor-{name}"
+    shutil.rmtree(directory, ignore_errors=True)  # left by a failed attempt, which is not cached
+    return RealRig(name, directory)
 
 
 class FakeRig:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -59,8 +59,8 @@ def create_application(context: ApiContext) -> Responder:
     _add_route(router, system.METRICS.route.path, system.METRICS, context)
     if context.agents is not None:
         router.add(AGENTS_PATH, ("POST", "DELETE"), context.agents)
-    for path, page in _build_static_pages().items():
-        router.add(path, ("GET", "HEAD"), _static_handler(page))
+    for path, build_page in _STATIC_PAGES.items():
+        router.add(path, ("GET", "HEAD"), _static_handler(build_page))
 
     dashboard = Dashboard(context, ENDPOINTS)
 
@@ -84,25 +84,30 @@ def _add_route(router: Router, path: str, endpoint: Endpoint[Any, Any], context:
     router.add(path, (method, "HEAD") if has_head else (method,), functools.partial(endpoint.run, context))
 
 
-def _build_static_pages() -> dict[str, Response]:
+@functools.cache
+def _build_reference() -> tuple[bytes, bytes]:
+    """Return the OpenAPI document as JSON and as HTML. Built on first use, because it would slow every start."""
     document = build_document([endpoint.route for endpoint in ENDPOINTS])
-    as_page = render_page(document).encode()
-    policy = (b"content-security-policy", CONTENT_SECURITY_POLICY.encode())
-    return {
-        # The redirects are relative, because a proxy may mount the application under a path prefix.
-        "/": Response(302, headers=[(b"location", DASHBOARD_PATH.removeprefix("/").encode())]),
-        OPENAPI_PATH: Response(200, msgspec.json.encode(document), content_type=JSON),
-        DASHBOARD_PATH.removesuffix("/"): Response(
-            308, headers=[(b"location", DASHBOARD_PATH.removeprefix("/").encode())]
-        ),
-        DOCS_PATH: Response(200, as_page, content_type="text/html; charset=utf-8", headers=[policy]),
-    }
+    return msgspec.json.encode(document), render_page(document).encode()
 
 
-def _static_handler(page: Response) -> Handler:
+# Relative, because a proxy may mount the application under a path prefix.
+_TO_DASHBOARD = (b"location", DASHBOARD_PATH.removeprefix("/").encode())
+_DOCS_POLICY = (b"content-security-policy", CONTENT_SECURITY_POLICY.encode())
+_STATIC_PAGES: dict[str, Callable[[], Response]] = {
+    "/": lambda: Response(302, headers=[_TO_DASHBOARD]),
+    DASHBOARD_PATH.removesuffix("/"): lambda: Response(308, headers=[_TO_DASHBOARD]),
+    OPENAPI_PATH: lambda: Response(200, _build_reference()[0], content_type=JSON),
+    DOCS_PATH: lambda: Response(
+        200, _build_reference()[1], content_type="text/html; charset=utf-8", headers=[_DOCS_POLICY]
+    ),
+}
+
+
+def _static_handler(build_page: Callable[[], Response]) -> Handler:
     async def handle(scope: HTTPScope, receive: Receive, parameters: Mapping[str, str]) -> Response:
         del scope, receive, parameters
-        return page
+        return build_page()
 
     return handle
 

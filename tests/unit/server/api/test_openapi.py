@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -12,9 +13,9 @@ from blixard import errors
 from blixard.protocol.route import NAMESPACE_HEADER
 from blixard.protocol.routes import PREFIX, ROUTES, Route
 from blixard.protocol.transport.problems import TABLE
-from blixard.server.api.application import ENDPOINTS
+from blixard.server.api.application import ENDPOINTS, _build_reference
 from blixard.server.api.openapi import build_document
-from tests.unit.server.api.harness import Api
+from tests.unit.server.api.harness import Api, open_api
 
 # Any: an OpenAPI document is free-form JSON.
 Json = dict[str, Any]
@@ -32,6 +33,15 @@ def test_every_route_is_served_and_described(document: Json) -> None:
 
     assert {endpoint.route.name for endpoint in ENDPOINTS} == {route.name for route in ROUTES}
     assert described == {(route.method, route.path) for route in ROUTES}
+
+
+async def test_the_document_is_built_once_when_it_is_first_requested(document: Json, tmp_path: Path) -> None:
+    _build_reference.cache_clear()
+    async with open_api(tmp_path) as api:
+        assert _build_reference.cache_info().misses == 0
+        assert (await api.client.get("/openapi.json")).content == msgspec.json.encode(document)
+        assert (await api.client.get("/docs")).status_code == 200
+    assert _build_reference.cache_info().misses == 1
 
 
 async def test_not_found_is_documented_for_unknown_namespaces_and_filters(document: Json, api: Api) -> None:

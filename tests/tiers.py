@@ -71,6 +71,11 @@ _MAIN_JOB = (
     *("api_live", "backup", "cli", "docs", "e2b", "embedded", "keys", "mcp_remote", "sandbox_backend"),
     *("sandbox_escape", "sdk", "sdk_executor", "serve", "wasm_wasi"),
 )
+_TOO_SLOW_FOR_DEFAULT = (
+    *(f"conformance/services/test_{name}.py" for name in ("cost", "graph_model", "limits_model")),
+    "unit/core/storage/test_rescue.py",
+    "unit/server/api/test_identity_provider.py",
+)
 
 TIERS = {
     "check": Tier("project rules and type checks of the SDK", ("unit/test_house.py", "typing")),
@@ -81,7 +86,7 @@ TIERS = {
     ),
     "integration": Tier(
         "all other programs, the examples in the docs, and earlier releases",
-        ("integration",),
+        ("integration", *_TOO_SLOW_FOR_DEFAULT),
         marked_in=("conformance", "integration", "unit"),
         packages=("git", "iproute2", "linux-libc-dev", "procps", "strace", "systemd"),
         prepare=(_WASM,),

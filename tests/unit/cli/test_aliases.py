@@ -1,5 +1,6 @@
 """Command aliases and `blixard help COMMAND`."""
 
+import functools
 import json
 import re
 import shlex
@@ -57,10 +58,13 @@ def test_existing_job_takes_precedence_over_an_alias(shell, job_id):
     assert json.loads(shell.run("job", job_id, "--json").out)["id"] == job_id
 
 
+cached_root = functools.cache(build_root)
+
+
 def parse(line):
     """Parse a command line without running it, and return the context of its command."""
     args = expand_aliases(shlex.split(line, comments=True))
-    context = build_root().make_context("blixard", args, obj=Invocation())
+    context = cached_root().make_context("blixard", args, obj=Invocation())
     while args := [*context._protected_args, *context.args] if hasattr(context.command, "commands") else []:
         name, command, args = context.command.resolve_command(context, args)
         context = command.make_context(name, args, parent=context)

@@ -101,7 +101,7 @@ def peers() -> Path:
 
 def postgres() -> Path:
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
-    return debian[-1] if debian else _find_server("postgres", "postgresql=15")
+    return debian[-1] if debian else _find_server("postgres", "postgresql=15").resolve()
 
 
 def redis() -> Path:
@@ -111,7 +111,7 @@ def redis() -> Path:
 def _find_server(program: str, package: str) -> Path:
     """Return the host's program, or else install it from conda-forge."""
     if found := shutil.which(program):
-        return Path(found).resolve()
+        return Path(found)  # not resolved: Debian's redis-server is a symlink to a program that checks its name
 
     def create(prefix: Path) -> None:
         if not shutil.which("micromamba"):

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 Figures = dict[str, float]
 Cases = dict[str, Callable[[], Figures | None]]
 Statistic = Callable[[list[float]], float]
+MIN_TURNS = 3
+"""The median of fewer turns would not discard an outlier."""
 MISSING = "-"
 
 
@@ -29,12 +31,12 @@ class Results:
     def measure(self, cases: Mapping[str, Callable[[], Figures | None]], *, turns: int, seconds: float) -> None:
         """Measure the cases in turns, so that changes in the machine's speed affect them alike.
 
-        Every second turn has the reverse order. A case returns None to sit out a turn. No turn starts that would
-        probably end after ``seconds``.
+        Every second turn has the reverse order. A case returns None to sit out a turn. After ``MIN_TURNS``, no turn
+        starts that would probably end after ``seconds``.
         """
         started = time.monotonic()
         for turn in range(turns):
-            if turn and (time.monotonic() - started) / turn * (turn + 1) > seconds:
+            if turn >= MIN_TURNS and (time.monotonic() - started) / turn * (turn + 1) > seconds:
                 report(f"  stopped after {turn} of {turns} turns, to stay within {seconds:.0f} s")
                 break
             self.turns.append({})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from benches import environments
 from benches.results import MISSING, Results, format_number, format_table, replace_block
 
 
@@ -29,10 +30,17 @@ def test_cases_alternate_and_a_failure_loses_only_its_own_figure():
     assert results.value("other", "s") == results.ratio("ours", "other", "s") == MISSING
 
 
-def test_only_the_first_turn_runs_when_time_is_up():
+def test_only_three_turns_run_when_time_is_up():
     results = Results()
-    results.measure({"case": lambda: {"s": 1}}, turns=3, seconds=-1)
-    assert results.turns == [{"case": {"s": 1}}]
+    results.measure({"case": lambda: {"s": 1}}, turns=5, seconds=-1)
+    assert results.turns == [{"case": {"s": 1}}] * 3
+
+
+def test_redis_is_started_under_its_own_name(tmp_path, monkeypatch):
+    (tmp_path / "redis-check-rdb").touch(0o755)
+    (tmp_path / "redis-server").symlink_to("redis-check-rdb")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert environments.redis() == tmp_path / "redis-server"
 
 
 def test_numbers_are_rounded():

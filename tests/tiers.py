@@ -67,15 +67,19 @@ class Tier:
 
 
 _WASM, _VM, _BINDING = "tests.integration.wasm_rig", "tests.vm.leaser", "blixard.core.cluster.binding"
-_MAIN_JOB = (
-    *("api_live", "backup", "cli", "docs", "e2b", "embedded", "keys", "mcp_remote", "sandbox_backend"),
-    *("sandbox_escape", "sdk", "sdk_executor", "serve", "wasm_wasi"),
-)
+_MAIN_JOB = ("backup", "cli", "docs", "embedded", "sandbox_backend", "sandbox_escape", "sdk", "serve")
 _TOO_SLOW_FOR_DEFAULT = (
-    *(f"conformance/services/test_{name}.py" for name in ("cost", "graph_model", "limits_model")),
+    *(f"conformance/backends/test_{name}.py" for name in ("bulk", "interrupts", "same_python")),
+    *(f"conformance/services/test_{name}.py" for name in ("cost", "graph_model", "limits_model", "model")),
+    "conformance/client/test_limits.py",
+    *(f"dashboard/test_{name}.py" for name in ("empty_pages", "graph")),
+    "unit/cli/test_every_flag.py",
     "unit/core/storage/test_rescue.py",
+    *(f"unit/execution/backends/test_{name}.py" for name in ("executor_kills", "pipeline")),
+    "unit/sdk/test_workflow.py",
     "unit/server/api/test_identity_provider.py",
 )
+"""With these, ``make test`` would take more than ten minutes on two 2 GHz cores."""
 
 TIERS = {
     "check": Tier("project rules and type checks of the SDK", ("unit/test_house.py", "typing")),

@@ -123,7 +123,7 @@ async def _migrate_into(machine: QemuMachine, copy: QemuMachine, *, incoming: in
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(copy.load(f"fd:{incoming}", run=False, ignore_shared=False), name="load a snapshot")
             tasks.create_task(machine.send(outgoing, ignore_shared=False), name="send a snapshot")
-    except* MachineLost as errors:
+    except ExceptionGroup as errors:  # in early releases of Python 3.11, `except*` would wrap the error in a new group
         raise errors.exceptions[0] from None
     finally:
         if runs and not machine.has_exited:

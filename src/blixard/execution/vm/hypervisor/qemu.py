@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from blixard.errors import MachineLost
 from blixard.execution.vm.hypervisor import accelerator as probing
 from blixard.execution.vm.hypervisor.base import BaseHypervisor
 from blixard.execution.vm.hypervisor.confinement import QEMU

@@ -144,6 +144,7 @@ def test_a_service_vm_is_reused_and_has_the_right_time_after_a_pause(hypervisor,
         assert "cannot snapshot" in fork.stderr
     else:
         assert fork.stdout.startswith("vm_"), fork.stderr
+        assert blixard("vm", "exec", vm_id, "--", "uname", "-n").stdout.strip() == vm_id
 
 
 def test_a_job_with_network_access_is_kept_from_firecracker(project):

@@ -457,6 +457,28 @@ async def test_clones_that_share_no_memory_have_files_of_their_own(
     assert len({memory_file(clone) for clone in shared}) == 1
 
 
+@only_qemu
+@pytest.mark.parametrize("share_memory", [True, False])
+async def test_a_snapshot_does_not_make_unused_memory_count_as_used(machines, rig, tmp_path, share_memory):
+    """A service VM that seems to use all of its memory is replaced."""
+    template = await machines.template()
+    machines.hypervisor = rig.hypervisor(tmp_path, share_memory=share_memory)
+    machine = await machines.clone(template)
+    await run(machine, "mine=before")
+    before = machine.private_memory()
+    snapshot = await machines.hypervisor.snapshot(machine, tmp_path / "templates" / "snapshot")
+    copied_from_template = 0 if share_memory else (template.directory / MEMORY).stat().st_blocks * 512
+    assert machine.private_memory() - before < copied_from_template + 8 * CHUNK
+    assert [await run(each, "echo $mine") for each in (machine, await machines.clone(snapshot))] == 2 * ["before"]
+
+
+@only_qemu
+async def test_stopping_a_vm_logs_nothing_from_the_qmp_library(machines, caplog):
+    with caplog.at_level("INFO"):
+        await (await machines.clone()).destroy()
+    assert [record.message for record in caplog.records if "qmp" in record.name] == []
+
+
 def memory_file(machine: Machine) -> str:
     """Return device and inode of the file that holds the guest's memory."""
     size = MEMORY_MB << 20

@@ -76,6 +76,8 @@ class Guest:
         self.stop_cause = ""
         self.is_ready = False
         self.is_paused = False
+        self.control = asyncio.Lock()
+        """Held while the VM is being paused, resumed or saved. Resuming it during a snapshot could corrupt it."""
 
     def stop(self, cause: str) -> None:
         if not self.stopping.is_set():
@@ -228,16 +230,17 @@ class VmPool:
 
     async def _pause_or_resume(self, message: PauseVm | ResumeVm) -> None:
         guest = self._find(message.vm_id)
-        machine, _ = guest.require_running()
-        if isinstance(message, PauseVm):
-            await machine.pause()
-            guest.is_paused = True
-            self._emit(MachinePaused(ticket=message.ticket, vm_id=guest.id))
-        else:
-            await machine.resume()
-            guest.is_paused = False
-            await self._set_clock(guest)
-            self._emit(MachineResumed(ticket=message.ticket, vm_id=guest.id))
+        async with guest.control:
+            machine, _ = guest.require_running()
+            if isinstance(message, PauseVm):
+                await machine.pause()
+                guest.is_paused = True
+                self._emit(MachinePaused(ticket=message.ticket, vm_id=guest.id))
+            else:
+                await machine.resume()
+                guest.is_paused = False
+                await self._set_clock(guest)
+                self._emit(MachineResumed(ticket=message.ticket, vm_id=guest.id))
 
     async def _set_clock(self, guest: Guest) -> None:
         """Correct the clock after a pause. An agent that does not respond is left to the health check."""
@@ -250,7 +253,9 @@ class VmPool:
         if message.then_fork and name in self._snapshots:
             shape = self._snapshots[name][1]
         else:
-            name, shape = await self._save(self._find(message.vm_id))
+            guest = self._find(message.vm_id)
+            async with guest.control:
+                name, shape = await self._save(guest)
         self._emit(
             SnapshotTaken(
                 ticket=message.ticket, vm_id=message.vm_id, name=name, shape=shape, then_fork=message.then_fork
@@ -395,8 +400,9 @@ class VmPool:
     # Monitoring
 
     async def _ping(self, guest: Guest, seconds: float) -> None:
-        loop = asyncio.get_running_loop()
-        started_at = loop.time()
+        async with guest.control:  # a VM cannot respond during a snapshot, which may outlast several pings
+            loop = asyncio.get_running_loop()
+            started_at = loop.time()
         try:
             _, link = guest.require_running()
             await link.ping(seconds)
@@ -406,7 +412,7 @@ class VmPool:
         self._emit(HealthCheckPassed(vm_id=guest.id, seconds=loop.time() - started_at))
 
     def _measure(self, guest: Guest) -> list[Message]:
-        if guest.machine is None:
+        if guest.machine is None or guest.control.locked():  # a snapshot uses more memory while it runs
             return []
         try:
             size = guest.machine.private_memory()

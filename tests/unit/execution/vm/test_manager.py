@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any  # what a parametrised need consists of
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -318,6 +319,36 @@ async def test_pause_resume_snapshot_and_fork(tmp_path: Path) -> None:
         await rig.manager.release(lease, broken=False)
         with pytest.raises(VmNotFound):
             await rig.manager.pause_vm(forks[0])
+
+
+async def test_a_slow_snapshot_is_not_disturbed(tmp_path, monkeypatch):
+    """During a snapshot, a VM does not respond, seems to use all of its memory, and must not be resumed."""
+    async with running(tmp_path) as rig:
+        source, other = await rig.acquire(service()), await rig.acquire(need())
+        await rig.manager.release(source, broken=False)
+        machine, link, snapshot = rig.machine(source.id), rig.links[source.id], rig.hypervisor.snapshot
+        finish = asyncio.Event()
+
+        async def slow_snapshot(*arguments):
+            await machine.pause()
+            link.is_answering, machine.private_bytes = False, 1 << 30
+            await finish.wait()
+            link.is_answering, machine.private_bytes = True, 0
+            return await snapshot(*arguments)
+
+        monkeypatch.setattr(rig.hypervisor, "snapshot", slow_snapshot)
+        monkeypatch.setattr(link, "set_clock", AsyncMock())
+        fork = asyncio.create_task(rig.manager.fork_vm(source.id))
+        await rig.until(lambda: machine.is_paused)
+        resume = asyncio.create_task(rig.manager.resume_vm(source.id))
+        pings = rig.links[other.id].pings
+        await rig.until(lambda: rig.links[other.id].pings > pings + rig.manager.config.health.failure_threshold)
+        stayed_paused = machine.is_paused
+        finish.set()
+        await asyncio.gather(fork, resume)
+        assert stayed_paused
+        assert await rig.manager.check_vm(source.id) is VmHealth.HEALTHY
+        await rig.manager.release(other, broken=False)
 
 
 async def test_a_machine_stopped_by_hand_tells_its_job(tmp_path: Path) -> None:

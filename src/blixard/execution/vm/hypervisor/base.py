@@ -137,7 +137,9 @@ class BaseHypervisor(ABC):
             owned.own(memory)
             if not self._share_memory:
                 memory = owned.own(await asyncio.to_thread(copy_memory, memory, "ram"))
-            return await self._restore(launch, memory, state)
+            machine = await self._restore(launch, memory, state)
+        machine.shares_template = self._share_memory
+        return machine
 
     @abstractmethod
     async def _restore(self, launch: MachineLaunch, memory: int, state: bytes) -> ConfinedMachine:

@@ -61,6 +61,8 @@ class ConfinedMachine(ABC):
         self.directory = launch.directory
         self.shape = launch.shape
         self.inbox = mmap.mmap(files.writable_inbox, INBOX_BYTES)
+        self.shares_template = False
+        """Whether the guest's unmodified pages belong to a template that other VMs can use."""
         self._title = launch.confinement.program.title
         self._process = process
         self._loop = asyncio.get_running_loop()
@@ -154,7 +156,9 @@ class ConfinedMachine(ABC):
             lines = Path(f"/proc/{self._child}/smaps_rollup").read_text().splitlines()
         except (FileNotFoundError, ProcessLookupError):
             return 0
-        return sum(int(line.split()[1]) for line in lines if line.startswith("Private")) * 1024
+        # The kernel calls a template's page private while only one clone has read it, and a snapshot reads them all.
+        field = "Anonymous:" if self.shares_template else "Private"
+        return sum(int(line.split()[1]) for line in lines if line.startswith(field)) * 1024
 
     async def wait(self) -> str:
         return await asyncio.shield(self._exited)

@@ -15,16 +15,13 @@ _QUIET = logging.Logger("blixard.qmp", level=logging.CRITICAL + 1)  # noqa: LOG0
 """Silences qemu.qmp, which logs every lost connection, although that is how VMs normally stop."""
 
 
-class _Client(QMPClient):
-    logger = _QUIET
-
-
 class Monitor:
     """A QMP connection. All methods except ``close`` raise ``MonitorLost`` if QEMU has exited."""
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
-        self._client = _Client()
+        self._client = QMPClient()
+        self._client.logger = _QUIET
 
     async def connect(self) -> None:
         """Wait until QEMU accepts commands."""

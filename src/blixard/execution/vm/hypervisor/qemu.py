@@ -94,6 +94,7 @@ class QemuHypervisor(BaseHypervisor):
             copy = await start_qemu(launch, memory, incoming=qemu_end.fileno(), shared=True, held=True)
             async with destroy_on_error(copy):
                 await _migrate_into(machine, copy, incoming=qemu_end.fileno(), outgoing=host_end.fileno())
+                await copy.free_unused_memory()
         return await self.save(copy, template)
 
 
@@ -122,6 +123,7 @@ async def _migrate_into(machine: QemuMachine, copy: QemuMachine, *, incoming: in
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(copy.load(f"fd:{incoming}", run=False, ignore_shared=False), name="load a snapshot")
             tasks.create_task(machine.send(outgoing, ignore_shared=False), name="send a snapshot")
+        await machine.free_unused_memory()
     except ExceptionGroup as errors:  # in early releases of Python 3.11, `except*` would wrap the error in a new group
         raise errors.exceptions[0] from None
     finally:

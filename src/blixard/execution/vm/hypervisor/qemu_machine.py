@@ -11,6 +11,7 @@ import subprocess
 from blixard.errors import MachineLost
 from blixard.execution.vm.hypervisor.confinement import find_child
 from blixard.execution.vm.hypervisor.definition import Attachments, BootSource, build_arguments
+from blixard.execution.vm.hypervisor.guest_memory import free_zero_chunks
 from blixard.execution.vm.hypervisor.launch import MachineFiles, MachineLaunch
 from blixard.execution.vm.hypervisor.machine import SAVE_TIMEOUT, ConfinedMachine, destroy_on_error
 from blixard.execution.vm.hypervisor.monitor import Monitor
@@ -102,6 +103,11 @@ class QemuMachine(ConfinedMachine):
         await self._request(self._monitor.pass_fd(_STATE, descriptor), "getfd")
         await self._request(self._monitor.send(f"fd:{_STATE}"), "migrate", SAVE_TIMEOUT)
 
+    async def free_unused_memory(self) -> None:
+        """Free the empty pages that a migration allocated by reading them. The VM must stay paused meanwhile."""
+        if self._memory is not None:
+            await asyncio.to_thread(_free_and_close, os.dup(self._memory))
+
     async def is_running(self) -> bool:
         status = await self.execute("query-status")
         return isinstance(status, dict) and status.get("running") is True
@@ -134,6 +140,13 @@ class QemuMachine(ConfinedMachine):
         if self._memory is not None:
             os.close(self._memory)
         self._memory = None
+
+
+def _free_and_close(memory: int) -> None:
+    try:
+        free_zero_chunks(memory)
+    finally:
+        os.close(memory)
 
 
 async def _save_state(machine: QemuMachine) -> bytes:

@@ -42,6 +42,14 @@ class ScriptCode(msgspec.Struct, frozen=True, kw_only=True):
     bundle: Bundle
 
 
+class _Source(msgspec.Struct, frozen=True):
+    """A module's file, the name under which a job imports it, and the root of its bundle."""
+
+    path: Path
+    module: str
+    root: Path
+
+
 _PYTHONPATH_HINT = "to upload modules, add their directory to PYTHONPATH"
 
 
@@ -65,18 +73,18 @@ class Bundler:
         module, qualname = _function_name(function)
         if is_interactive(module):
             return self._bundle_interactive(function, qualname, include)
-        path = _module_source(module, qualname)
-        if path is None or _is_installed(real := path.resolve()):
-            return FunctionCode(function=f"{module}:{qualname}", bundle=None)
+        file = _module_source(module, qualname)
         name = _real_main_name() if module == "__main__" else module
-        return self._bundle_named(real, qualname, name, include)
+        if file is None or (source := _locate_imported(os.path.realpath(file), name)) is None:
+            return FunctionCode(function=f"{module}:{qualname}", bundle=None)
+        return self._bundle_named(source, qualname, include)
 
     def bundle_reference(self, reference: str, *, include: Sequence[str | os.PathLike[str]] = ()) -> FunctionCode:
         """Bundle ``FILE.py:FUNCTION``. The file must define the function at its top level."""
         file, qualname = split_reference(reference)
         path = _resolve_existing(file)
         check_defined(path, qualname)
-        return self._bundle_named(path, qualname, None, include)
+        return self._bundle_named(_locate(path, None), qualname, include)
 
     def bundle_script(
         self, path: str | os.PathLike[str], *, include: Sequence[str | os.PathLike[str]] = ()
@@ -95,13 +103,9 @@ class Bundler:
         found |= {(path, root) for item in include for path in _data_files(root, Path(item))}
         return FunctionCode(function=f"{INTERACTIVE_MODULE}:{qualname}", bundle=_read_bundle(root, found, contents))
 
-    def _bundle_named(
-        self, path: Path, qualname: str, module: str | None, include: Sequence[str | os.PathLike[str]]
-    ) -> FunctionCode:
-        name = _import_name(path, module)
-        _check_module_name(name, path)
-        root = _import_root(path, name)
-        return FunctionCode(function=f"{name}:{qualname}", bundle=self._bundle(root, path, include))
+    def _bundle_named(self, source: _Source, qualname: str, include: Sequence[str | os.PathLike[str]]) -> FunctionCode:
+        bundle = self._bundle(source.root, source.path, include)
+        return FunctionCode(function=f"{source.module}:{qualname}", bundle=bundle)
 
     def _bundle(self, root: Path, entry: Path, include: Sequence[str | os.PathLike[str]]) -> Bundle:
         key = (root, entry, tuple(sorted(os.fspath(item) for item in include)), tuple(sys.path))
@@ -120,6 +124,19 @@ class Bundler:
         while len(self._cache) > MAX_CACHED_BUNDLES:
             self._cache.popitem(last=False)
         return bundle
+
+
+def _locate(path: Path, module: str | None) -> _Source:
+    name = _import_name(path, module)
+    _check_module_name(name, path)
+    return _Source(path, name, _import_root(path, name))
+
+
+@functools.lru_cache(maxsize=MAX_CACHED_BUNDLES)
+def _locate_imported(real_path: str, module: str | None) -> _Source | None:
+    """Locate an imported module, or return None if it is installed. Cached, since every submission needs it."""
+    path = Path(real_path)
+    return None if _is_installed(path) else _locate(path, module)
 
 
 def _session_files(root: Path) -> list[Path]:
@@ -358,10 +375,10 @@ def _function_name(function: Callable[..., object]) -> tuple[str, str]:
     return module, qualname
 
 
-def _module_source(module: str, qualname: str) -> Path | None:
+def _module_source(module: str, qualname: str) -> str | None:
     """Return the module's source file, or None if the module is built in or compiled."""
     loaded = sys.modules.get(module)
-    file = getattr(loaded, "__file__", None)
+    file: str | None = getattr(loaded, "__file__", None)
     if (file is None and (module == "__main__" or loaded is None)) or (file or "").startswith("<"):
         raise InvalidRequest(
             f"{qualname} was defined in an interactive session and has no source file for workers to load",
@@ -374,13 +391,13 @@ def _module_source(module: str, qualname: str) -> Path | None:
                 f"{qualname} is defined in {file}, which is not a .py file", field="function", hint="rename the script"
             )
         return None
-    if not Path(file).is_file():
+    if not os.path.isfile(file):  # noqa: PTH113 -- runs on every submission
         raise InvalidRequest(
             f"{qualname} has no source file for workers to load: {file} does not exist",
             field="function",
             hint="move it to a file (my_jobs.py) and import it from there",
         )
-    return Path(file)
+    return file
 
 
 def _real_main_name() -> str | None:
@@ -389,7 +406,6 @@ def _real_main_name() -> str | None:
     return spec.name if spec is not None else None
 
 
-@functools.lru_cache(maxsize=MAX_CACHED_BUNDLES)
 def _is_installed(real: Path) -> bool:
     # sysconfig does not report Debian's dist-packages directories.
     return "dist-packages" in real.parts or any(real.is_relative_to(directory) for directory in INSTALLED)

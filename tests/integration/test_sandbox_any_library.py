@@ -8,6 +8,9 @@ import asyncio
 import signal
 import subprocess
 import sys
+import sysconfig
+import tempfile
+import venv
 from pathlib import Path
 
 import pytest
@@ -116,6 +119,24 @@ assert os.path.exists({str(tmp_path)!r})
 assert ours == (os.geteuid(), dict(os.environ))
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("leaves_a_file", [False, True])
+def test_an_environment_under_tmp_does_not_prevent_preloading(leaves_a_file):
+    """Its mount point in the sandbox's /tmp is not a file that a library left there."""
+    program = f"""
+from blixard.execution.backends.zygote.libraries import _confine
+restore = _confine(network=False)
+if {leaves_a_file}:
+    open("/tmp/left", "w").close()
+assert restore() is not {leaves_a_file}
+"""
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        Path(directory).chmod(0o755)
+        venv.create(directory, symlinks=True)
+        (site_packages,) = Path(directory).glob("lib/*/site-packages")
+        (site_packages / "tests.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})")
+        subprocess.run([f"{directory}/bin/python", "-c", program], check=True)
 
 
 def test_a_setting_in_the_job_s_directory_is_read_by_its_own_import(

@@ -15,7 +15,6 @@ import sys
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 
-from blixard.domain.artifact import OUTPUT
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.environment import SET_AT_IMPORT, base_environment, replace_environment
 from blixard.execution.backends.fork_safety import OPENMP_MARK, ForkCheck, is_known_fork_safe
@@ -154,12 +153,12 @@ def _confine(*, network: bool, ignores_warnings: bool = False) -> Callable[[], b
     os.setresgid(job[1], job[1], ids[1])  # the saved ID allows switching back, and is lost on exec
     os.setresuid(job[0], job[0], ids[0])
     replace_environment(base_environment(home=HOME, temporary=TEMPORARY, working_directory=WORK))
+    initial_files = _list_scratch_files()  # includes a mount point if Python is installed under /tmp or /work
 
     def restore() -> bool:
         sys.stdout.flush()
         sys.stderr.flush()
-        found = (name for directory in (WORK, TEMPORARY, SHARED_MEMORY) for name in os.listdir(directory))
-        is_clean = [name for name in found if not name.startswith(OPENMP_MARK)] == [OUTPUT] and os.fstat(1).st_size == 0
+        is_clean = _list_scratch_files() == initial_files and os.fstat(1).st_size == 0
         is_clean = _read_home() and is_clean
         os.setresuid(ids[0], ids[0], ids[0])
         os.setresgid(ids[1], ids[1], ids[1])
@@ -175,6 +174,11 @@ def _confine(*, network: bool, ignores_warnings: bool = False) -> Callable[[], b
         return is_clean
 
     return restore
+
+
+def _list_scratch_files() -> set[tuple[str, str]]:
+    directories = WORK, TEMPORARY, SHARED_MEMORY
+    return {(path, name) for path in directories for name in os.listdir(path) if not name.startswith(OPENMP_MARK)}
 
 
 def _read_home() -> bool:

@@ -52,12 +52,16 @@ async def until_loaded(backend: SandboxBackend, place: Path) -> int:
     return count
 
 
-async def test_jobs_import_a_library_until_a_process_has_loaded_it(backend: SandboxBackend, place: Path) -> None:
+async def test_jobs_after_the_first_wait_for_a_tested_library(backend: SandboxBackend, place: Path) -> None:
     (place / "jobs.py").write_text(JOBS.format(first=""))
     imported = await answer(backend, place, "look")
-    assert await until_loaded(backend, place) >= 1, "another process loads it for a single job"
-    assert await answer(backend, place, "look") == imported
     assert [await answer(backend, place, "was_loaded") for _ in range(3)] == [True] * 3
+    assert await answer(backend, place, "look") == imported
+
+
+async def test_a_single_job_imports_a_library_itself(backend: SandboxBackend, place: Path) -> None:
+    (place / "jobs.py").write_text(JOBS.format(first=""))
+    assert await answer(backend, place, "was_loaded") is False
 
 
 async def test_a_job_finds_the_files_that_its_libraries_wrote_at_home(backend: SandboxBackend, place: Path) -> None:
@@ -71,7 +75,7 @@ async def test_tested_libraries_are_preloaded_although_a_later_one_cannot_be(
     backend: SandboxBackend, place: Path
 ) -> None:
     (place / "jobs.py").write_text(JOBS.format(first="import matplotlib, apsw"))
-    await until_loaded(backend, place)
+    assert await until_loaded(backend, place) >= 2, "a job waited for an untested library"
 
 
 async def test_a_variable_of_the_job_holds_when_a_library_is_imported(backend: SandboxBackend, place: Path) -> None:

@@ -31,7 +31,7 @@ from blixard.execution.backends.sandbox.bytecode import COMPILER, BundleCompiler
 from blixard.execution.backends.sandbox.cgroups import Cgroup, Hierarchy, find_hierarchies, new_group_name, remove_stale
 from blixard.execution.backends.sandbox.hints import explain_denial, is_process_crash
 from blixard.execution.backends.sandbox.host_forwarder import HostForwarder
-from blixard.execution.backends.sandbox.imports import QUICK, find_preload_libraries
+from blixard.execution.backends.sandbox.imports import find_preload_libraries, is_worth_awaiting
 from blixard.execution.backends.sandbox.memory_watch import MemoryMonitor
 from blixard.execution.backends.sandbox.plan import CODE, HOME, TELL, WORK
 from blixard.execution.backends.sandbox.planner import Planner
@@ -291,8 +291,7 @@ class SandboxBackend(RunnerBackend):
         has_dotfiles = any(link.startswith(f"{HOME}/.") for link in launch.home_links)
         if code and code not in self._shadowing and not has_dotfiles and self._is_unpinned(execution):
             libraries = find_preload_libraries(execution, code, is_first=bool(is_first))
-            is_quick = QUICK.issuperset(libraries)
-            launch = msgspec.structs.replace(launch, libraries=libraries, awaits_libraries=is_quick)
+            launch = msgspec.structs.replace(launch, libraries=libraries, awaits_libraries=is_worth_awaiting(libraries))
         return launch
 
     def _is_unpinned(self, execution: Execution) -> bool:

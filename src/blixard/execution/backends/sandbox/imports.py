@@ -7,7 +7,7 @@ import functools
 import itertools
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from blixard.domain.payload import FunctionPayload, ScriptPayload
 from blixard.execution.backends.access import resolve_access
@@ -44,6 +44,14 @@ def find_preload_libraries(execution: Execution, code: str, *, is_first: bool) -
     tested = tuple(itertools.takewhile(is_known_fork_safe, names))
     # An untested library might read its configuration from the job's mounted files.
     return tested if tested != names and resolve_access(execution).mounts else names
+
+
+def is_worth_awaiting(libraries: Iterable[str]) -> bool:
+    """Return whether a job should wait for a preload in progress, instead of repeating the same imports.
+
+    A waiting job cannot be cancelled, so the libraries must be known to load within a few seconds.
+    """
+    return all(is_known_fork_safe(name) and not name.startswith("torch") for name in libraries)
 
 
 def _entry_point(execution: Execution) -> str:

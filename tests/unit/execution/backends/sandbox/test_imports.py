@@ -12,7 +12,7 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.values.encodings import write_value
 from blixard.execution.backends.contract import Execution
 from blixard.execution.backends.sandbox import leading_imports
-from blixard.execution.backends.sandbox.imports import find_preload_libraries
+from blixard.execution.backends.sandbox.imports import find_preload_libraries, is_worth_awaiting
 from blixard.execution.backends.sandbox.leading_imports import MAX_LOOKUPS, MAX_SOURCE_BYTES, find_leading_imports
 
 
@@ -174,6 +174,13 @@ def libraries(directory, *, function="jobs:job", arguments=b"[[],{}]", is_first=
 )
 def test_files_and_variables_of_the_job_shorten_the_list(tmp_path, options, count):
     assert libraries(tmp_path, **options) == ("numpy", "matplotlib", "hypothesis", "pandas")[:count]
+
+
+@pytest.mark.parametrize(
+    ("last", "waits"), [("sklearn.ensemble:RandomForestClassifier", True), ("torch.nn", False), ("hypothesis", False)]
+)
+def test_a_job_waits_only_for_libraries_that_are_known_to_load_quickly(last, waits):
+    assert is_worth_awaiting(("numpy", last)) is waits
 
 
 @pytest.mark.parametrize("encoding", ["json", "typed", "msgpack", "pickle"])

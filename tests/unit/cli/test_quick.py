@@ -164,6 +164,7 @@ def test_both_read_a_line_alike(words: list[str], seen: Seen) -> None:
         "run --retries 2 --isolation minimal --allow-net -- ls -l --help", "submit --cpus 1.5 -- make",
         "-q --data-dir d submit --stdin -- sort", "schedule list",
         "secret list --json", "run --no-stdin -- cat", "wait a",
+        "map f.py:f list", "map --warm -j 2 --allow-read data --json f.py:f",
     ],
 )  # fmt: skip
 def test_what_people_type_every_day_needs_no_typer(line: str, seen: Seen) -> None:

@@ -105,7 +105,8 @@ def _pop_command(argv: list[str]) -> Command:
             raise NeedsTyper
         group, name = inner, argv.pop(0)
     command = group.find(name)
-    if command is None or "context_settings" in command.typer_kwargs:
+    # Lines with extra arguments go to Typer anyway.
+    if command is None or set(command.typer_kwargs.get("context_settings", ())) - {"allow_extra_args"}:
         raise NeedsTyper
     return command
 

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+
 import msgspec
 
 from blixard import __version__
 from blixard.core.operations.operation import Call, Operation
+from blixard.errors import Unavailable
 from blixard.protocol import routes
+
+HISTORY_UPDATE_TIMEOUT = 2.0
+"""Seconds that a server spends counting the newest events before it returns the history without them."""
 
 
 async def history(call: Call[None]) -> routes.HistoryView:
     query = call.parse_query(routes.HistoryQuery)
     if not call.is_served:
         await call.plane.maintenance.update_history()  # In embedded mode, nothing else updates the history.
+    elif call.plane.database.staleness() is None:  # A cluster node must answer from its replica, even without a leader.
+        with contextlib.suppress(Unavailable, TimeoutError):
+            async with asyncio.timeout(HISTORY_UPDATE_TIMEOUT):
+                await call.plane.maintenance.update_history()
     return await call.plane.history.history(call.namespace, query.range, queue=query.queue)
 
 

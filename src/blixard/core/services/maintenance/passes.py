@@ -28,7 +28,7 @@ from blixard.core.services.teams.audit import AuditService
 from blixard.domain.quota import COUNT_SECONDS
 
 HISTORY_SECONDS = 5.0
-"""Interval between history updates, and so the lag of the newest metrics.
+"""Interval between history updates, and so the lag of alerts and of a cluster's history.
 
 If the process exits sooner, the next one counts its events.
 """

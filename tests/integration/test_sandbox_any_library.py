@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from blixard.domain.rules.limits import MIB
+from blixard.execution.backends.contract import BackendSettings
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.execution.backends.zygote import libraries
 from blixard.execution.vm.hypervisor import host_memory
@@ -62,6 +63,16 @@ async def test_jobs_after_the_first_wait_for_a_tested_library(backend: SandboxBa
 async def test_a_single_job_imports_a_library_itself(backend: SandboxBackend, place: Path) -> None:
     (place / "jobs.py").write_text(JOBS.format(first=""))
     assert await answer(backend, place, "was_loaded") is False
+
+
+async def test_a_job_that_waits_for_the_zygote_counts_as_one_job(tmp_path, place):
+    (place / "jobs.py").write_text(JOBS.format(first=""))
+    backend = SandboxBackend(BackendSettings(scratch=tmp_path, slots=1, waits_for_jobs=True))
+    await backend.start()
+    try:
+        assert [await answer(backend, place, "was_loaded") for _ in range(2)] == [False, True]
+    finally:
+        await backend.stop()
 
 
 async def test_a_job_finds_the_files_that_its_libraries_wrote_at_home(backend: SandboxBackend, place: Path) -> None:

@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -87,7 +88,7 @@ async def run(
     needs = JobRequirements(isolation=Isolation.STANDARD)
     payload = FunctionPayload(function=f"jobs:{name}", bundle="code")
     spec = JobSpec(name="test", payload=payload, requirements=needs, environment=environment, grants=grants or Grants())
-    ref = AttemptRef("default", f"job_{name}", 1)
+    ref = AttemptRef("default", f"job_{uuid.uuid4().hex}", 1)
     execution = Execution(ref=ref, spec=spec, arguments=b"[[],{}]", blobs={"code": place})
     return await backend.execute(execution, Recorder())
 

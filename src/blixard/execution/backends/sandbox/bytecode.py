@@ -61,9 +61,14 @@ class BundleCompiler:
         self._new_path = new_path
         self._jobs: dict[str, tuple[int, int]] = {}
         """Maps each bundle to its job count and source size."""
+        self._last_counted: AttemptRef | None = None
 
     def count_job(self, execution: Execution, bundle: str) -> int:
         """Count a job that uses the unpacked ``bundle``, and return the bundle's job count."""
+        # The first job in the queue is planned again until it can start.
+        if execution.ref == self._last_counted and bundle in self._jobs:
+            return self._jobs[bundle][0]
+        self._last_counted = execution.ref
         if len(self._jobs) >= MAX_KNOWN_BUNDLES:
             self._jobs.clear()
         before, size = self._jobs.get(bundle) or (0, _measure_source(bundle))

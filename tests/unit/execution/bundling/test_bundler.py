@@ -160,6 +160,18 @@ def test_an_imported_function_is_bundled_under_its_module(importable: Path) -> N
     assert Bundler().bundle_function(facts.Tool.use).function == "facts:Tool.use"
 
 
+def test_a_module_is_located_again_when_its_symlink_changes(tmp_path, importable):
+    for release in ("old", "new"):
+        _write(tmp_path / release, {"linked.py": "def job(): ...", f"{release}.txt": ""})
+    link = importable / "linked.py"
+    link.symlink_to(tmp_path / "old" / "linked.py")
+    job, bundler = importlib.import_module("linked").job, Bundler()
+    assert bundler.bundle_function(job, include=["old.txt"]).bundle.files == ("linked.py", "old.txt")
+    link.unlink()
+    link.symlink_to(tmp_path / "new" / "linked.py")
+    assert bundler.bundle_function(job, include=["new.txt"]).bundle.files == ("linked.py", "new.txt")
+
+
 def _digest_of_reference(project: Path) -> str:
     bundle = Bundler().bundle_reference(f"{project}/facts.py:measure").bundle
     assert bundle is not None

@@ -23,7 +23,7 @@ from blixard.cli import checks
 from blixard.cli.invocation import Invocation
 from blixard.errors import MachineLost, NotFound, NotSupportedHere, StoreFull
 from blixard.execution.vm.hypervisor import accelerator as probing
-from blixard.execution.vm.hypervisor import qemu
+from blixard.execution.vm.hypervisor import base, qemu, qemu_machine
 from blixard.execution.vm.hypervisor.base import BaseHypervisor
 from blixard.execution.vm.hypervisor.confinement import NOBODY, QEMU, SOCKETS, Confinement
 from blixard.execution.vm.hypervisor.contract import Accelerator, Machine
@@ -470,6 +470,63 @@ async def test_a_snapshot_does_not_make_unused_memory_count_as_used(machines, ri
     copied_from_template = 0 if share_memory else (template.directory / MEMORY).stat().st_blocks * 512
     assert machine.private_memory() - before < copied_from_template + 8 * CHUNK
     assert [await run(each, "echo $mine") for each in (machine, await machines.clone(snapshot))] == 2 * ["before"]
+
+
+async def cancel_during(work, monkeypatch, module, name, probe):
+    """Cancel ``work`` while its thread is in ``module.name``. Return what ``probe(*arguments)`` finds after that."""
+    loop, found = asyncio.get_running_loop(), asyncio.Future()
+
+    async def cancel(arguments):
+        task.cancel()
+        await asyncio.wait([task], timeout=1)  # The timeout is expected: the task must wait for the thread.
+        found.set_result(await probe(*arguments))
+
+    monkeypatch.setattr(module, name, lambda *args: asyncio.run_coroutine_threadsafe(cancel(args), loop).result())
+    task = asyncio.create_task(work)
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    return await found
+
+
+async def are_open(*arguments):
+    try:
+        return all(os.fstat(each) for each in arguments if isinstance(each, int))
+    except OSError:
+        return False
+
+
+@only_qemu
+async def test_a_cancelled_snapshot_resumes_the_vm_only_after_freeing_its_memory(machines, rig, tmp_path, monkeypatch):
+    """A running guest could write to a chunk that was just found empty, and would lose that write."""
+    template = await machines.template()
+    machines.hypervisor = rig.hypervisor(tmp_path, share_memory=False)
+    machine = await machines.clone(template)
+    snapshot = machines.hypervisor.snapshot(machine, tmp_path / "templates" / "snapshot")
+    assert not await cancel_during(
+        snapshot, monkeypatch, qemu_machine, "free_zero_chunks", lambda _: machine.is_running()
+    )
+    assert await run(machine, "echo resumed") == "resumed"
+
+
+@only_qemu
+async def test_a_cancelled_save_keeps_the_memory_open_until_it_is_written(machines, tmp_path, monkeypatch):
+    """Otherwise, the template could get the contents of another file, with a valid checksum."""
+    snapshot = machines.hypervisor.snapshot(await machines.clone(), tmp_path / "templates" / "snapshot")
+    assert await cancel_during(snapshot, monkeypatch, base, "write_template", are_open)
+
+
+@only_qemu
+async def test_a_cancelled_clone_closes_its_copy_of_the_memory_after_copying(machines, rig, tmp_path, monkeypatch):
+    template = await machines.template()
+    machines.hypervisor = rig.hypervisor(tmp_path, share_memory=False)
+    descriptors = []
+
+    async def probe(*arguments):
+        descriptors.extend(arguments)
+        return await are_open(*arguments)
+
+    assert await cancel_during(machines.clone(template), monkeypatch, base, "copy_data", probe)
+    assert [await are_open(each) for each in descriptors] == [False, False]
 
 
 @only_qemu

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -38,6 +38,7 @@ from blixard.execution.backends.runner import MAX_UNSENT_REPLIES
 from blixard.execution.backends.task_backend import TaskAttempt, TaskRunner
 from blixard.execution.backends.wasm.messages import CompileReport, RunReport, decode_report
 from blixard.execution.backends.zygote.messages import SpawnFailed, decode_failure
+from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.agent_link import GuestChannel, GuestExit
 from blixard.execution.vm.guest.protocol import (
     MAX_PACKET_BYTES,
@@ -311,23 +312,12 @@ class Run(TaskRunner):
         while (chunk := await self._chunks.get()) is not None:
             if not self.files_error:
                 try:
-                    await _await_shielded(asyncio.to_thread(files.feed, chunk))
+                    await finish_in_thread(files.feed, chunk)
                 except Malformed as error:
                     self._abandon(str(error))
                 except OSError as error:
                     self.files_error = format_save_error(error)
             self._channel.acknowledge(len(chunk))
-
-
-async def _await_shielded(work: Coroutine[None, None, None]) -> None:
-    """Await a thread's work even if cancelled, or it could write to a file descriptor that has been reused."""
-    task = asyncio.ensure_future(work)
-    try:
-        await asyncio.shield(task)
-    except asyncio.CancelledError:
-        await asyncio.wait([task])
-        task.exception()  # Avoid asyncio's "exception was never retrieved" warning.
-        raise
 
 
 def read_last_packet(execution: Execution, packet: bytes) -> LastPacket:

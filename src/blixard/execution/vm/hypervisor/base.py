@@ -14,10 +14,11 @@ from pathlib import Path
 from blixard.errors import NotFound, NotSupportedHere, StoreUnavailable
 from blixard.execution.backends.findings import ProbeCache, file_stamp
 from blixard.execution.backends.sandbox.known_host import fingerprint
+from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.hypervisor.accelerator import describe_host
 from blixard.execution.vm.hypervisor.confinement import Confinement, Program
 from blixard.execution.vm.hypervisor.contract import Accelerator, HypervisorInfo, Machine, MachineShape, Template
-from blixard.execution.vm.hypervisor.guest_memory import Descriptors, copy_memory, seal_memory
+from blixard.execution.vm.hypervisor.guest_memory import Descriptors, copy_data, create_memory, seal_memory
 from blixard.execution.vm.hypervisor.host_memory import available_mb, require_memory
 from blixard.execution.vm.hypervisor.launch import MachineLaunch
 from blixard.execution.vm.hypervisor.machine import ConfinedMachine
@@ -136,7 +137,8 @@ class BaseHypervisor(ABC):
         with Descriptors() as owned:
             owned.own(memory)
             if not self._share_memory:
-                memory = owned.own(await asyncio.to_thread(copy_memory, memory, "ram"))
+                shared, memory = memory, owned.own(create_memory("ram", os.fstat(memory).st_size))
+                await finish_in_thread(copy_data, shared, memory)
             machine = await self._restore(launch, memory, state)
         machine.shares_template = self._share_memory
         return machine
@@ -211,7 +213,7 @@ class BaseHypervisor(ABC):
             finally:
                 await machine.destroy()
             seal_memory(memory)
-            await asyncio.to_thread(write_template, template, memory, state)
+            await finish_in_thread(write_template, template, memory, state)
             await asyncio.to_thread(prune_templates, template.parent)
             os.close(self._opened.put(template, OpenTemplate(os.dup(memory), state))[0])
         return Template(key=template.name, shape=machine.shape, directory=template)

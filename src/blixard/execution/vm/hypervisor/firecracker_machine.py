@@ -13,6 +13,7 @@ import httptools
 import msgspec
 
 from blixard.errors import MachineLost
+from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.guest.protocol import VSOCK_HANDSHAKE, VSOCK_PORT
 from blixard.execution.vm.hypervisor.confinement import LINKS, SOCKETS, find_child
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory, free_zero_chunks, read_all
@@ -98,7 +99,7 @@ class FirecrackerMachine(ConfinedMachine):
         await self.pause()
         paths = {"snapshot_path": f"{LINKS}/state", "mem_file_path": f"{LINKS}/memory"}
         await self.call("PUT", "/snapshot/create", SAVE_TIMEOUT, snapshot_type="Full", **paths)
-        await asyncio.to_thread(free_zero_chunks, self._outputs["memory"])
+        await finish_in_thread(free_zero_chunks, self._outputs["memory"])
         state = read_all(self._outputs["state"], 0, min(os.fstat(self._outputs["state"]).st_size, MAX_STATE_BYTES))
         return self._outputs.pop("memory"), state
 

@@ -121,17 +121,6 @@ def write_all(descriptor: int, offset: int, data: bytes | memoryview) -> None:
         view, offset = view[written:], offset + written
 
 
-def copy_memory(descriptor: int, name: str) -> int:
-    """Return a writable copy of a memfd that shares no pages with the original."""
-    copy = create_memory(name, os.fstat(descriptor).st_size)
-    try:
-        copy_data(descriptor, copy)
-    except BaseException:
-        os.close(copy)
-        raise
-    return copy
-
-
 class Descriptors(contextlib.ExitStack):
     """An exit stack that closes file descriptors, unless ``pop_all`` transfers their ownership."""
 

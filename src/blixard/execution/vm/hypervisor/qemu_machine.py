@@ -9,6 +9,7 @@ import socket
 import subprocess
 
 from blixard.errors import MachineLost
+from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.hypervisor.confinement import find_child
 from blixard.execution.vm.hypervisor.definition import Attachments, BootSource, build_arguments
 from blixard.execution.vm.hypervisor.guest_memory import free_zero_chunks
@@ -106,7 +107,7 @@ class QemuMachine(ConfinedMachine):
     async def free_unused_memory(self) -> None:
         """Free the empty pages that a migration allocated by reading them. The VM must stay paused meanwhile."""
         if self._memory is not None:
-            await asyncio.to_thread(_free_and_close, os.dup(self._memory))
+            await finish_in_thread(_free_and_close, os.dup(self._memory))
 
     async def is_running(self) -> bool:
         status = await self.execute("query-status")

@@ -11,7 +11,7 @@ from blixard.execution.vm.hypervisor.guest_memory import (
     CHUNK,
     Descriptors,
     copy_and_hash,
-    copy_memory,
+    copy_data,
     create_memory,
     read_all,
     seal_memory,
@@ -59,7 +59,8 @@ def test_a_copy_is_equal_and_shares_nothing(pieces: list[tuple[int, bytes]]) -> 
         memory = owned.own(written(pieces))
         seal_memory(memory)
         before = read_all(memory, 0, SIZE)
-        copy = owned.own(copy_memory(memory, "copy"))
+        copy = owned.own(create_memory("copy", os.fstat(memory).st_size))
+        copy_data(memory, copy)
         assert read_all(copy, 0, SIZE) == before
         write_all(copy, 0, b"changed")
         assert read_all(memory, 0, SIZE) == before
@@ -68,7 +69,8 @@ def test_a_copy_is_equal_and_shares_nothing(pieces: list[tuple[int, bytes]]) -> 
 def test_a_copy_takes_no_space_for_what_is_empty() -> None:
     with Descriptors() as owned:
         memory = owned.own(written([(SIZE - 10, b"x")]))
-        copy = owned.own(copy_memory(memory, "copy"))
+        copy = owned.own(create_memory("copy", os.fstat(memory).st_size))
+        copy_data(memory, copy)
         assert os.fstat(copy).st_size == SIZE
         assert os.fstat(copy).st_blocks * 512 <= CHUNK
 

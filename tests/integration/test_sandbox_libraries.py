@@ -25,6 +25,7 @@ from blixard.domain.payload import FunctionPayload, ScriptPayload
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.spec import JobSpec
 from blixard.execution.backends.contract import BackendSettings, Execution
+from blixard.execution.backends.runner import Runner
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from tests.conformance.backends.harness import Recorder
 
@@ -171,6 +172,29 @@ async def test_the_death_of_the_process_with_the_libraries_loses_nothing_that_wa
     (branch,) = psutil.Process(backend._zygote.pid).children()
     branch.send_signal(signal.SIGKILL)
     assert await answer(backend, place, "was_loaded") is True
+
+
+async def test_warm_executors_start_a_slow_preload_only_when_they_outnumber_the_slots(tmp_path, place, monkeypatch):
+    (place / "jobs.py").write_text("import apsw\ndef job(): ...")
+    requested, spawn = [], Runner.spawn
+
+    def record(runner, zygote, launch, *rest):
+        requested.append(launch.libraries)
+        return spawn(runner, zygote, launch, *rest)
+
+    monkeypatch.setattr(Runner, "spawn", record)
+    backend = SandboxBackend(BackendSettings(scratch=tmp_path, slots=2))
+    await backend.start()
+    needs, payload = JobRequirements(isolation=Isolation.STANDARD), FunctionPayload(function="jobs:job", bundle="code")
+    spec = JobSpec(name="test", payload=payload, requirements=needs, warm=True)
+    try:
+        for namespace in "abc":  # Namespaces never share an executor.
+            ref = AttemptRef(namespace, "job_warm", 1)
+            execution = Execution(ref=ref, spec=spec, arguments=b"[[],{}]", blobs={"code": place})
+            assert (await backend.execute(execution, Recorder())).error is None
+    finally:
+        await backend.stop()
+    assert requested == [(), (), ("apsw",)]
 
 
 async def test_a_job_imports_what_could_not_be_loaded_ahead(

@@ -241,7 +241,7 @@ class SandboxBackend(RunnerBackend):
 
     def build_warm_launch(self, execution: Execution) -> Launch:
         return msgspec.structs.replace(
-            self._build_python_launch(execution),
+            self._build_python_launch(execution, is_warm=True),
             single_use=False,
             forks=execution.spec.warm == "fork",
             private=PRIVATE,
@@ -280,18 +280,21 @@ class SandboxBackend(RunnerBackend):
             self._exhausted.add(attempt.execution.ref)
             warm.group.reset_oom_count()
 
-    def _build_python_launch(self, execution: Execution) -> Launch:
+    def _build_python_launch(self, execution: Execution, *, is_warm: bool = False) -> Launch:
         launch = self._build_sandboxed_launch(execution, ())
         code = _bundle_path(execution)
-        is_first = code and self._compiler.count_job(execution, code) == 1
+        launches = self._compiler.count_job(execution, code) if code else 0
         if execution.image is not None:  # only the worker's own libraries may be preloaded outside a sandbox
             python = execution.image.python
             return launch if python is None else msgspec.structs.replace(launch, entry=IMAGE_ENTRY, python=python)
         # Libraries may read dotfiles on import, and a preloaded library would miss this job's dotfiles.
         has_dotfiles = any(link.startswith(f"{HOME}/.") for link in launch.home_links)
         if code and code not in self._shadowing and not has_dotfiles and self._is_unpinned(execution):
-            libraries = find_preload_libraries(execution, code, is_first=bool(is_first))
-            launch = msgspec.structs.replace(launch, libraries=libraries, awaits_libraries=is_worth_awaiting(libraries))
+            libraries = find_preload_libraries(execution, code, is_first=launches == 1)
+            awaits = is_worth_awaiting(libraries)
+            # Slots keep their warm executors, so a preload that these do not wait for would only slow their imports.
+            if awaits or not is_warm or launches > self.settings.slots:
+                launch = msgspec.structs.replace(launch, libraries=libraries, awaits_libraries=awaits)
         return launch
 
     def _is_unpinned(self, execution: Execution) -> bool:

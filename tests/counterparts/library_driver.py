@@ -33,8 +33,8 @@ numbers = itertools.count()
 class WaitingBackend(SandboxBackend):
     """Lets jobs wait for all preloaded libraries, so that it is known which job is the first to find them."""
 
-    def _build_python_launch(self, execution):
-        return msgspec.structs.replace(super()._build_python_launch(execution), awaits_libraries=True)
+    def _build_python_launch(self, execution, **options):
+        return msgspec.structs.replace(super()._build_python_launch(execution, **options), awaits_libraries=True)
 
 
 class Observer:

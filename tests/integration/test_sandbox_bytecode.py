@@ -8,6 +8,7 @@ import py_compile
 import subprocess
 import sys
 import tempfile
+import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -77,7 +78,8 @@ async def backend(tmp_path: Path) -> AsyncIterator[SandboxBackend]:
 async def run(backend: SandboxBackend, place: Path, payload: Payload, recorder: Recorder | None = None) -> Outcome:
     spec = JobSpec(name="test", payload=payload, requirements=JobRequirements(isolation=Isolation.STANDARD))
     arguments = b"[[],{}]" if isinstance(payload, FunctionPayload) else b"[]"
-    execution = Execution(ref=AttemptRef("default", "job", 1), spec=spec, arguments=arguments, blobs={"code": place})
+    ref = AttemptRef("default", f"job_{uuid.uuid4().hex}", 1)
+    execution = Execution(ref=ref, spec=spec, arguments=arguments, blobs={"code": place})
     outcome = await backend.execute(execution, recorder or Recorder())
     assert outcome.kind is OutcomeKind.COMPLETED, outcome
     return outcome

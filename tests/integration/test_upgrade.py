@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
@@ -47,7 +48,12 @@ class Installed:
 
 def install(package: Path) -> None:
     """Lay out Blixard's files there. Whoever runs from them says when an upgrade may come."""
-    shutil.copytree(PACKAGE, package, copy_function=os.symlink)
+
+    def link(source, target):
+        with contextlib.suppress(FileExistsError):  # A restarting worker may have written this bytecode file already.
+            Path(target).symlink_to(source)
+
+    shutil.copytree(PACKAGE, package, copy_function=link, dirs_exist_ok=True)
     guard = package / "upgrade_guard.py"
     guard.unlink()
     guard.write_text((PACKAGE / "upgrade_guard.py").read_text() + TELLS_READY)

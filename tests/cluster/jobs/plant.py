@@ -75,8 +75,13 @@ class Machine(NodeProcess):
 
     async def read_here(self, sql: str) -> list[list[Any]]:
         """Return rows as this node has them. Any: the query knows."""
-        rows: list[list[Any]] = await self.ask("read", seconds=COMPARE_SECONDS, name=LOCAL, sql=sql)
-        return rows
+        async with asyncio.timeout(PATIENCE):
+            while True:
+                try:
+                    return await self.ask("read", seconds=COMPARE_SECONDS, name=LOCAL, sql=sql)
+                except RemoteError as error:  # A slow local read goes to the leader, which may be unavailable.
+                    if error.code not in AGAIN:
+                        raise
 
     async def digest_tables(self) -> dict[str, str]:
         """Return a digest of every table, the store's own too; the engine's private one is not the same

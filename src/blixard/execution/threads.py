@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from typing import TypeVarTuple
 
@@ -18,6 +19,8 @@ async def finish_in_thread(work: Callable[[*Args], None], *args: *Args) -> None:
     try:
         await asyncio.shield(future)
     except asyncio.CancelledError:
-        await asyncio.wait([future])
+        while not future.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([future])
         future.exception()  # Avoid asyncio's "exception was never retrieved" warning.
         raise

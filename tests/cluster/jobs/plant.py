@@ -75,7 +75,7 @@ class Machine(NodeProcess):
 
     async def read_here(self, sql: str) -> list[list[Any]]:
         """Return rows as this node has them. Any: the query knows."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(COMPARE_SECONDS):
             while True:
                 try:
                     return await self.ask("read", seconds=COMPARE_SECONDS, name=LOCAL, sql=sql)

@@ -71,7 +71,7 @@ def test_a_copy_takes_no_space_for_what_is_empty() -> None:
         memory = owned.own(written([(SIZE - 10, b"x")]))
         copy = owned.own(create_memory("copy", os.fstat(memory).st_size))
         copy_data(memory, copy)
-        assert os.fstat(copy).st_size == SIZE
+        assert read_all(copy, SIZE - 10, 1) == b"x"
         assert os.fstat(copy).st_blocks * 512 <= CHUNK
 
 

@@ -26,7 +26,6 @@ from blixard.domain.network.host import Host, parse_host
 from blixard.domain.payload import Runtime
 from blixard.domain.rules.limits import MAX_HERE_ENTRIES
 from blixard.execution.backends.contract import BackendSettings, Execution
-from blixard.execution.backends.files.real_paths import is_real_path, real_path
 from blixard.execution.backends.outcomes import AttemptRefused, refused_outcome
 from blixard.execution.backends.sandbox.layout import SYSTEM, SYSTEM_LINKS, is_subpath, remove_nested_paths
 from blixard.execution.backends.sandbox.plan import WORK
@@ -115,8 +114,8 @@ def resolve_access(execution: Execution, *, unsandboxed: bool = False) -> JobAcc
 
 def get_hidden_paths(settings: BackendSettings, grants: Grants) -> list[str]:
     """Return the real paths that are hidden from a job with these grants."""
-    granted = {real_path(path) for path in (*grants.read, *grants.write)}
-    return sorted({real_path(path) for path in settings.private_paths} - granted)
+    granted = {os.path.realpath(path) for path in (*grants.read, *grants.write)}
+    return sorted({os.path.realpath(path) for path in settings.private_paths} - granted)
 
 
 def _iter_granted_mounts(execution: Execution) -> Iterator[Mount]:
@@ -125,7 +124,7 @@ def _iter_granted_mounts(execution: Execution) -> Iterator[Mount]:
     wanted = dict.fromkeys(grants.read, False) | dict.fromkeys(grants.write, True)
     for path, writable in wanted.items():
         option = "--allow-write" if writable else "--allow-read"
-        source = real_path(path)
+        source = os.path.realpath(path)
         is_module = execution.spec.runtime is Runtime.WASM
         # /dev/shm holds ordinary files, such as a data directory. They may be mounted anywhere but in the job's /dev.
         checked = [each for each in (source, path) if not (path in grants.places and each.startswith(_SHARED_MEMORY))]
@@ -153,8 +152,6 @@ def _resolve_visible_links(path: str, granted: Iterable[str], here: str = WORK) 
 
     ``here`` is the host directory whose files appear in ``WORK``.
     """
-    if is_real_path(_to_host_path(path, here)):
-        return path
     visible = [other for other in granted if other != path]
     for _ in range(_MAX_SYMLINKS):
         steps = [*reversed(PurePosixPath(path).parents), PurePosixPath(path)]
@@ -185,7 +182,7 @@ def _find_inputs(execution: Execution) -> Iterator[Mount]:
         target = os.path.join(WORK, item.path)
         if any(is_subpath(target, forbidden) for forbidden in NEVER_GRANTED):
             raise _refusal_error(f"cannot place an input at {item.path}", "use a path inside the working directory")
-        yield Mount(real_path(os.fspath(source)), target, MountKind.INPUT)
+        yield Mount(os.path.realpath(source), target, MountKind.INPUT)
 
 
 def _find_cwd_mounts(grants: Grants, inputs: list[str], *, follow_all_links: bool) -> list[Mount]:
@@ -203,7 +200,7 @@ def _find_cwd_mounts(grants: Grants, inputs: list[str], *, follow_all_links: boo
     if here not in relative:
         visible = []
     elif is_writable and can_mount and os.path.isdir(here):
-        visible = [Mount(real_path(here), WORK, MountKind.HERE, writable=True)]
+        visible = [Mount(os.path.realpath(here), WORK, MountKind.HERE, writable=True)]
     else:
         visible = list(_list_cwd_mounts(here, writable=is_writable))
     found = {mount.target: mount for mount in visible}
@@ -216,7 +213,7 @@ def _find_cwd_mounts(grants: Grants, inputs: list[str], *, follow_all_links: boo
             if not follow_all_links:
                 target = _resolve_visible_links(target, (*found, *relative), here)
             if not any(is_subpath(target, other) for other in covered):
-                found[target] = Mount(real_path(path), target, MountKind.HERE, path in grants.write)
+                found[target] = Mount(os.path.realpath(path), target, MountKind.HERE, path in grants.write)
     kept = [f"{WORK}/{OUTPUT}", *inputs]
     return [
         mount
@@ -228,7 +225,7 @@ def _find_cwd_mounts(grants: Grants, inputs: list[str], *, follow_all_links: boo
 def _escapes_directory(here: str, target: str) -> bool:
     """Return whether the path to an input passes through a symlink that points outside ``here``."""
     parent = os.path.dirname(os.path.join(here, os.path.relpath(target, WORK)))
-    return is_subpath(target, WORK) and not is_subpath(real_path(parent), real_path(here))
+    return is_subpath(target, WORK) and not is_subpath(os.path.realpath(parent), os.path.realpath(here))
 
 
 def _list_cwd_mounts(here: str, *, writable: bool) -> Iterator[Mount]:
@@ -246,7 +243,7 @@ def _list_cwd_mounts(here: str, *, writable: bool) -> Iterator[Mount]:
         if not has_surrogates(name):
             path = f"{here}/{name}"
             link = os.readlink(path) if os.path.islink(path) else None
-            yield Mount(path if link else real_path(path), f"{WORK}/{name}", MountKind.HERE, writable, link=link)
+            yield Mount(path if link else os.path.realpath(path), f"{WORK}/{name}", MountKind.HERE, writable, link=link)
 
 
 def find_home_links(grants: Grants, job_home: str) -> dict[str, str]:
@@ -264,7 +261,7 @@ def _find_home(path: str) -> str | None:
     homes = [os.path.expanduser("~")]
     with contextlib.suppress(OSError, KeyError):
         homes.append(pwd.getpwuid(os.stat(path).st_uid).pw_dir)
-    spellings = (spelling for home in homes for spelling in (os.path.normpath(home), real_path(home)))
+    spellings = (spelling for home in homes for spelling in (os.path.normpath(home), os.path.realpath(home)))
     return next((home for home in spellings if home != "/" and is_subpath(path, home)), None)
 
 

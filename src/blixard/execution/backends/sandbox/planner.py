@@ -16,7 +16,6 @@ from blixard.execution.backends.access import JobAccess, Mount, MountKind, get_h
 from blixard.execution.backends.contract import BackendSettings, Execution, MountedImage
 from blixard.execution.backends.environment import SYSTEM_PATH, base_environment, job_variables
 from blixard.execution.backends.files.private_paths import mask_hidden_paths
-from blixard.execution.backends.files.real_paths import real_path
 from blixard.execution.backends.network.package_index import find_bundled_pip
 from blixard.execution.backends.outcomes import AttemptRefused, refused_outcome
 from blixard.execution.backends.processors import ALL, get_cpu_limit
@@ -122,7 +121,7 @@ class Planner:
                 files = tuple(file for file in files if file not in self._files)
                 digest = self._digest_layout(binds, files)
         if report_path is not None:
-            binds = (*binds, BindMount(real_path(report_path), TELL))
+            binds = (*binds, BindMount(os.path.realpath(report_path), TELL))
         settings = self._settings
         limits = ProcessLimits(
             disk=settings.disk_mb * MIB,
@@ -183,12 +182,12 @@ class Planner:
     def _iter_internal_binds(self, execution: Execution) -> Iterator[BindMount]:
         match execution.spec.payload:
             case FunctionPayload(bundle=bundle) | ScriptPayload(bundle=bundle) if bundle:
-                yield self._bind(real_path(os.fspath(execution.blobs[bundle])), CODE)
+                yield self._bind(os.path.realpath(execution.blobs[bundle]), CODE)
         if (image := execution.image) is not None:
             if image.files is not None:
                 yield BindMount(image.files, IMAGE)  # built by the jobs' user, so it needs no ID mapping
             if image.interpreter is not None:
-                yield self._bind(real_path(image.interpreter), image.interpreter)
+                yield self._bind(os.path.realpath(image.interpreter), image.interpreter)
 
     def _iter_granted_binds(self, access: JobAccess) -> Iterator[BindMount]:
         for mount in access.mounts:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -78,20 +78,16 @@ class Worker:
         On return, no job is running, and every claimed job has been reported or released unless the server was
         unreachable. Raises ``Unauthenticated``, ``Forbidden`` or a similar error if the server rejects this worker.
         """
-        started: list[ExecutionBackend] = []
+        backends = dict.fromkeys(self._backends.values())
         try:
-            for backend in dict.fromkeys(self._backends.values()):
-                started.append(backend)
-                await backend.start()
+            await _finish_all(backend.start() for backend in backends)
             while not self._stopping.is_set():
                 await self._open_session()
         finally:
             await self._files.close()
             if self._images is not None:
                 await self._images.provider.close()
-            results = await asyncio.gather(*(backend.stop() for backend in started), return_exceptions=True)
-            for error in filter(None, results):  # raise only after all backends have stopped
-                raise error
+            await _finish_all(backend.stop() for backend in backends)
 
     def stop(self) -> None:
         """Stop gracefully: release waiting jobs, and kill running ones after the grace period."""
@@ -297,3 +293,9 @@ def process_backends(minimal: ExecutionBackend, standard: ExecutionBackend) -> B
 
 def wasm_backends(wasm: ExecutionBackend) -> BackendTable:
     return {(WorkerType.WASM, isolation): wasm for isolation in (Isolation.MINIMAL, Isolation.STANDARD)}
+
+
+async def _finish_all(operations: Iterable[Awaitable[None]]) -> None:
+    """Run the operations concurrently. Raise the first error only after all of them have finished."""
+    for error in filter(None, await asyncio.gather(*operations, return_exceptions=True)):
+        raise error

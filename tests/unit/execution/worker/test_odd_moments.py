@@ -116,6 +116,31 @@ async def test_a_backend_that_cannot_tidy_up_does_not_keep_the_others_from_it(tm
     assert slow.stops == 1
 
 
+async def test_backends_start_concurrently_and_none_is_stopped_while_it_starts(tmp_path):
+    failed, events = asyncio.Event(), []
+
+    class Slow(FakeBackend):
+        async def start(self):
+            async with asyncio.timeout(PATIENCE):
+                await failed.wait()
+            await asyncio.to_thread(events.append, "started")
+
+        async def stop(self):
+            events.append("stopped")
+
+    class Broken(FakeBackend):
+        async def start(self):
+            failed.set()
+            raise OSError("cannot start")
+
+    slow, broken = Slow(), Broken()
+    worker = make_worker(tmp_path, FakeGateway(), slow)
+    worker._backends = {(WorkerType.PROCESS, Isolation.MINIMAL): slow, (WorkerType.PROCESS, Isolation.STANDARD): broken}
+    with pytest.raises(OSError, match="cannot start"):
+        await worker.run()
+    assert events == ["started", "stopped"]
+
+
 async def test_a_job_that_never_stops_telling_nonsense_does_not_fill_the_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

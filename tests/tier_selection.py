@@ -26,6 +26,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "release: a repetition or matrix cell, which only `make test-release` runs")
     for name, tier in tiers.TIERS.items():
         config.addinivalue_line("markers", f"{name}: the tier of {tier.description}")
 

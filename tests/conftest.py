@@ -18,6 +18,7 @@ from hypothesis import HealthCheck, settings
 from tests.cache import CACHE
 from tests.seeds import CHOSEN
 
+pytest.register_assert_rewrite("tests.support")
 pytest_plugins = ["tests.tier_selection", "tests.longest_first", "tests.network_relay", "tests.migrated_store"]
 
 # A shell makes background commands ignore SIGINT, and nohup makes them ignore SIGHUP. Child processes would inherit

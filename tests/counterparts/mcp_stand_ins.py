@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import httpx
 import msgspec
 
-from tests.integration.test_mcp import PIXEL
+from tests.support.mcp_agent import PIXEL
 
 PICTURE = f"""
 class Picture:

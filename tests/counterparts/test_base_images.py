@@ -31,11 +31,11 @@ from tests.counterparts.base_rig import (
     registries,
     skopeo_copy,
 )
+from tests.counterparts.image_rig import UID, start_site
 from tests.counterparts.index_rig import make_wheel, pypiserver
-from tests.counterparts.test_image_jobs import UID, start_site
-from tests.integration.test_sandbox_ports import fetch
-from tests.integration.test_serve import make_certificate
 from tests.oci_files import file, layer, symlink
+from tests.support.certificates import make_certificate
+from tests.support.sandboxes import fetch
 from tests.waiting import PATIENCE
 
 SECRETS = ("REGISTRY_USERNAME", "REGISTRY_PASSWORD")

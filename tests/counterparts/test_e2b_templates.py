@@ -5,12 +5,12 @@ import pytest
 from blixard import Image
 from blixard.server.e2b.templates import MAX_BUILDS, MAX_COPIES
 from tests.counterparts.base_rig import add_msgspec_wheel, apt_repository, busybox_base, debian_base
+from tests.counterparts.e2b_rig import PROGRAMS, run
 from tests.counterparts.index_rig import make_wheel, pypiserver
 from tests.counterparts.install import install
-from tests.counterparts.test_e2b import PROGRAMS, run
 from tests.integration.serve_rig import running
-from tests.integration.test_e2b import E2bPort
 from tests.ports import hold_ports
+from tests.support.e2b_port import E2bPort
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ import mcp
 import msgspec
 
 from blixard.sandboxes.records import RECORD, SandboxRecord
-from tests.integration.test_mcp import BLIXARD
+from tests.support.mcp_agent import BLIXARD
 
 README = Path(__file__).parents[2] / "README.md"
 ANALYSE = """

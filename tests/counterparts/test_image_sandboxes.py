@@ -19,7 +19,7 @@ from tests.counterparts.base_rig import busybox_base
 from tests.counterparts.index_rig import make_sdist, make_wheel, pypiserver
 from tests.integration.serve_rig import running
 from tests.integration.terminal_rig import PROGRAM
-from tests.integration.test_mcp import Agent
+from tests.support.mcp_agent import Agent
 from tests.waiting import until
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from blixard.domain.grants import Grants
 from blixard.domain.outcome import OutcomeKind
-from tests.integration.test_sandbox_backend import backend, place, run_command
-from tests.integration.test_sandbox_machine import needs, run_as_ordinary_user
+from tests.support.host import needs, run_as_ordinary_user
+from tests.support.sandbox_backend import backend, place, run_command
 
 __all__ = ["backend", "place"]
 

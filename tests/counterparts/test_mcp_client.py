@@ -9,7 +9,7 @@ import mcp
 import pytest
 
 from tests.integration.serve_rig import running
-from tests.integration.test_mcp import BLIXARD
+from tests.support.mcp_agent import BLIXARD
 
 DRAW = "import matplotlib.pyplot as plt\nprint('drawing')\nplt.plot([1, 3, 2])\nplt.show()"
 

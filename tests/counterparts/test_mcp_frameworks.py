@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from blixard import Client, Sandbox, open_client
-from tests.counterparts.test_mcp_conformance import NODE, clients
+from tests.counterparts.node_rig import NODE, clients
 from tests.integration.serve_rig import running
-from tests.integration.test_mcp import BLIXARD
+from tests.support.mcp_agent import BLIXARD
 
 FRAMEWORKS = Path(__file__).parent / "mcp_clients/frameworks.py"
 

@@ -14,8 +14,8 @@ from blixard.errors import LimitExceeded, ServerUnreachable
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
 from blixard.protocol.transport.proxies import find_proxy
 from tests.counterparts.nginx_rig import nginx
-from tests.integration.test_api_live import Live, live
 from tests.ports import refusing_port
+from tests.support.live_api import Live, live
 from tests.unit.server.api.harness import SPEC
 
 __all__ = ["live"]

@@ -16,9 +16,9 @@ import pytest
 from blixard import Client, Sandbox, open_client
 from tests.faults.plant import answers
 from tests.integration.serve_rig import Running, running
-from tests.integration.test_sandbox_ports import start_page
-from tests.integration.test_serve import make_certificate
 from tests.ports import hold_ports
+from tests.support.certificates import make_certificate
+from tests.support.sandboxes import start_page
 from tests.waiting import until
 
 GUIDE = (Path(__file__).parents[2] / "docs/how-to/service.md").read_text()

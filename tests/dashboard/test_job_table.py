@@ -14,8 +14,8 @@ from blixard.server.dashboard.filter_box import parse_filter
 from blixard.server.dashboard.filters import is_named_by
 from blixard.server.dashboard.pages.jobs import bulk_actions, selection_actions
 from tests.dashboard.site import Site
-from tests.dashboard.test_lists import COMMAND, UI, show
 from tests.dashboard.watching import open_tab
+from tests.support.pages import COMMAND, UI, show
 from tests.unit.server.api.harness import Api
 
 CHARGE = {"kind": "function", "function": "shop:charge_card"}

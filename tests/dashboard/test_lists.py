@@ -23,17 +23,8 @@ from blixard.domain.vm import VmState, VmView
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxView
 from blixard.sandboxes.records import SandboxRecord
 from blixard.server.dashboard.pages import workers
+from tests.support.pages import COMMAND, UI, show
 from tests.unit.server.api.harness import OFFER, Api
-
-UI = "http://127.0.0.1:3020/ui/"
-COMMAND = {"kind": "command", "argv": ["true"]}
-
-
-async def show(api: Api, place: str) -> str:
-    """Return the text of a page, without its marks."""
-    answer = await api.client.get(UI + place)
-    assert answer.status_code == 200, answer.text
-    return re.sub(r"\s+", " ", html.unescape(re.sub(r"<[^>]+>", " ", answer.text)))
 
 
 async def submit_after(api: Api, name: str, *parents: str) -> str:

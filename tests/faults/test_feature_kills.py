@@ -15,8 +15,8 @@ import blixard
 from tests.faults import feature_jobs as jobs
 from tests.faults.history import GIVEN_BACK, History
 from tests.faults.plant import plant
-from tests.faults.test_kills import KINDS, Killer
 from tests.seeds import seeded
+from tests.support.killer import KINDS, Killer
 
 ROUNDS = 24
 LONGEST_PAUSE = 0.6

@@ -12,15 +12,14 @@ import threading
 from collections import Counter
 from pathlib import Path
 
-import psutil
 import pytest
 
 from blixard.client.links.outage import GIVE_UP_SECONDS
-from blixard.protocol.jobs import StatsView
 from tests.faults.history import GIVEN_BACK, History, Marks
 from tests.faults.load import Kind, Submitter, make_kinds
-from tests.faults.plant import Plant, depth_below, descendants, plant
+from tests.faults.plant import Plant, plant
 from tests.seeds import choose_seed
+from tests.support.killer import KINDS, Killer, is_done
 from tests.waiting import until
 
 KILLS = int(os.environ.get("BLIXARD_TEST_KILLS", "36"))
@@ -30,86 +29,6 @@ LONGEST_PAUSE = 1.2
 """Seconds between two kills."""
 LONGEST_DELAY = 0.05
 """Seconds between the begin of a burst of submissions and the kill."""
-WORKER_PROGRAM = "blixard.execution.worker.program"
-ZYGOTE_PROGRAM = "blixard.execution.backends.zygote.launch"
-KINDS = ("server", "local worker", "remote worker", "zygote", "supervisor", "job")
-
-
-class Killer:
-    """Finds victims among the processes of a plant, kills them, and starts again what nobody else does."""
-
-    def __init__(self, site: Plant, chance: random.Random) -> None:
-        self.hits: Counter[str] = Counter()
-        self._site = site
-        self._chance = chance
-        self.server = site.serve()
-        self.remote = site.work("remote")
-
-    def kill(self, kind: str) -> None:
-        """Kill one process of this kind with SIGKILL, waiting for one to appear."""
-        assert self.server.poll() is self.remote.poll() is None, "a server or worker ended by itself"
-        until(lambda: self._victims(kind), f"there is a {kind} to kill after {self.hits}")
-        victims = self._victims(kind)
-        if not victims:  # gone in that moment
-            self.kill(kind)
-            return
-        victim = self._chance.choice(victims)
-        try:
-            victim.kill()
-        except psutil.NoSuchProcess:  # it ended in that moment: take another one
-            self.kill(kind)
-            return
-        self.hits[kind] += 1
-        self._restart(victim.pid)
-
-    def _victims(self, kind: str) -> list[psutil.Process]:
-        match kind:
-            case "server":
-                return [psutil.Process(self.server.pid)]
-            case "remote worker":
-                return [psutil.Process(self.remote.pid)]
-            case "local worker":
-                return self._local_workers()
-        below = self._below_workers()
-        zygotes = [p for p in below if _runs(p, ZYGOTE_PROGRAM) and not _runs(_parent(p), ZYGOTE_PROGRAM)]
-        return [process for process in below if _kind_of(process, zygotes) == kind]
-
-    def _local_workers(self) -> list[psutil.Process]:
-        return [p for p in descendants(self.server.pid) if _runs(p, WORKER_PROGRAM)]
-
-    def _below_workers(self) -> list[psutil.Process]:
-        workers = [*self._local_workers(), psutil.Process(self.remote.pid)]
-        return [process for worker in workers for process in descendants(worker.pid)]
-
-    def _restart(self, victim: int) -> None:
-        if victim == self.server.pid:
-            self.server.wait()
-            self.server = self._site.serve()
-        if victim == self.remote.pid:
-            self.remote.wait()
-            self.remote = self._site.work("remote")
-
-
-def _kind_of(process: psutil.Process, zygotes: list[psutil.Process]) -> str:
-    """Tell by the place in the tree: worker, zygote, supervisors, and all below is jobs and what runs them."""
-    if process in zygotes:
-        return "zygote"
-    depth = max((depth_below(process, zygote.pid) for zygote in zygotes), default=0)
-    return {0: "", 1: "supervisor"}.get(depth, "job")
-
-
-def _runs(process: psutil.Process | None, program: str) -> bool:
-    try:
-        return process is not None and any(word.endswith(program) for word in process.cmdline())
-    except psutil.NoSuchProcess:
-        return False
-
-
-def _parent(process: psutil.Process) -> psutil.Process | None:
-    try:
-        return process.parent()
-    except psutil.NoSuchProcess:
-        return None
 
 
 def plan_kills(chance: random.Random) -> list[str]:
@@ -186,10 +105,6 @@ def finish_load(site: Plant, submitters: list[Submitter]) -> None:
             raise submitter.error
     client = site.client()
     until(lambda: is_done(client.stats()), "every job has ended", progress=lambda: client.stats().jobs)
-
-
-def is_done(stats: StatsView) -> bool:
-    return not any(count for state, count in stats.jobs.items() if state in {"pending", "claimed", "in_progress"})
 
 
 def check_outcome(site: Plant, marks: Marks, submitters: list[Submitter]) -> None:

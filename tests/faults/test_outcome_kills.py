@@ -21,8 +21,8 @@ from blixard.protocol.jobs import JobFilter
 from tests.faults import outcome_jobs as jobs
 from tests.faults.history import History
 from tests.faults.plant import Plant, plant
-from tests.faults.test_kills import KINDS, Killer
 from tests.seeds import seeded
+from tests.support.killer import KINDS, Killer
 
 ROUNDS = 12
 STUBBORN = 40

@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from pathlib import Path
 
 import httpx
 import msgspec
@@ -15,45 +12,11 @@ import pytest
 
 from blixard.domain.rules.limits import MAX_BLOB_BYTES, MAX_REQUEST_BYTES
 from blixard.protocol.transport.problems import Problem
-from blixard.server.api.http.listeners import HttpListener, bind_tcp, bind_unix
-from tests.unit.server.api.harness import SPEC, Api, open_api
+from tests.support.live_api import Live, live
+from tests.unit.server.api.harness import SPEC
 from tests.waiting import PATIENCE, until_async
 
-
-@dataclass
-class Live:
-    api: Api
-    port: int
-    socket: Path
-    client: httpx.AsyncClient
-
-    async def raw(self, content: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
-        writer.write(content)
-        await writer.drain()
-        return reader, writer
-
-
-@asynccontextmanager
-async def live_api(directory: Path) -> AsyncIterator[Live]:
-    async with open_api(directory, lease_seconds=180.0) as api:  # so that a sync may be parked for a minute, too
-        bound = bind_tcp("127.0.0.1", 0)
-        port = bound.getsockname()[1]
-        listeners = [HttpListener(api.public, bound), HttpListener(api.local, bind_unix(directory / "s.sock"))]
-        for listener in listeners:
-            await listener.start()
-        try:
-            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}/api/v1", timeout=PATIENCE) as client:
-                yield Live(api, port, directory / "s.sock", client)
-        finally:
-            await api.public.waits.stop()
-            await asyncio.gather(*(listener.stop() for listener in listeners))
-
-
-@pytest.fixture
-async def live(tmp_path: Path) -> AsyncIterator[Live]:
-    async with live_api(tmp_path) as opened:
-        yield opened
+__all__ = ["live"]
 
 
 def post(path: str, body: bytes) -> bytes:

@@ -15,7 +15,7 @@ import pytest
 from blixard import Client, Sandbox, errors, open_client
 from blixard.domain.rules.limits import MAX_CELL_CODE_BYTES, MAX_CELL_RESULT_BYTES, MAX_IMAGE_PIXELS
 from tests.integration.terminal_rig import Terminal
-from tests.integration.test_job_shell import environment, run
+from tests.support.shell import environment, run
 from tests.waiting import until
 
 

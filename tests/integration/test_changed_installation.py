@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_warm_functions import place
+from tests.support.warm_functions import place
 
 __all__ = ["place"]
 PROGRAM = """
 import asyncio, pathlib, shutil, sys, sysconfig
 from blixard.execution.backends.process import ProcessBackend
 from blixard.execution.backends.sandbox.backend import SandboxBackend
-from tests.integration.test_warm_functions import Function, settings_of
+from tests.support.warm_functions import Function, settings_of
 from tests.waiting import until_async
 
 place, kind = pathlib.Path(sys.argv[1]), sys.argv[2]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,7 +12,7 @@ import httpx
 import psutil
 import pytest
 
-from tests.integration.test_cli import LOOP, SCRIPT, Terminal, finish, read_line
+from tests.support.terminal import LOOP, SCRIPT, Terminal, finish, read_line, serve
 from tests.waiting import PATIENCE, until
 
 
@@ -23,13 +22,6 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
     terminal.write("script.py", SCRIPT)
     yield terminal
     terminal.close()
-
-
-def serve(terminal: Terminal, *options: str) -> tuple[subprocess.Popen[bytes], str]:
-    process = terminal.start("serve", "--port", "0", *options)
-    line = read_line(process)
-    assert line.startswith("listening on http://127.0.0.1:"), (line, process.poll())
-    return process, line.split()[-1]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

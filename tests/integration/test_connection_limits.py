@@ -13,7 +13,7 @@ from blixard.domain.rules.limits import MAX_HEADER_BYTES, MIB
 from blixard.server.api import events
 from blixard.server.api.http import connection
 from blixard.server.api.http.connection import HttpConnection
-from tests.integration.test_api_live import Live, live
+from tests.support.live_api import Live, live
 from tests.waiting import PATIENCE, until_async
 
 __all__ = ["live"]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_cli import Terminal
+from tests.support.terminal import Terminal
 
 WATCHED = """
 import os, sys, traceback

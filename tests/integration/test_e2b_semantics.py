@@ -14,8 +14,8 @@ from blixard.errors import LimitExceeded
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
 from blixard.server.e2b.lifecycle import full_id
 from tests.integration.serve_rig import running
-from tests.integration.test_e2b import E2bPort, split
 from tests.ports import hold_ports
+from tests.support.e2b_port import E2bPort, split
 from tests.waiting import until
 
 FORM = b'--b\r\nContent-Disposition: form-data; name="file"; filename="big"\r\n\r\n'

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.integration.ordinary_user import CHECKOUT
-from tests.integration.test_cli import PROGRAM, Terminal, read_line, terminal
+from tests.support.terminal import PROGRAM, Terminal, read_line, terminal
 from tests.waiting import until
 
 __all__ = ["terminal"]

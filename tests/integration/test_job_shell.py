@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 from pathlib import Path
 
 import msgspec
@@ -16,27 +15,10 @@ from blixard.cli.shell.job_shell import rerun_command
 from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Payload
 from blixard.domain.spec import JobSpec
 from blixard.protocol.bulk import Recipe
-from tests.integration.terminal_rig import PROGRAM, Terminal
-from tests.vm.leaser import CACHE as VM_CACHE
+from tests.integration.terminal_rig import Terminal
+from tests.support.shell import environment, run
 from tests.vm.leaser import default_image
 from tests.waiting import PATIENCE
-
-
-def run(directory: Path, *words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [PROGRAM, *words],
-        cwd=directory,
-        env=environment(directory),
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE,
-        check=False,
-    )
-
-
-def environment(directory: Path) -> dict[str, str]:
-    own = {"BLIXARD_STORAGE__DATA_DIR": str(directory / "data"), "TERM": "dumb", "PS1": "$ "}
-    return {**os.environ, **own, "BLIXARD_VM__DIRECTORY": str(VM_CACHE), "BLIXARD_VM__DEFAULT_MEMORY": "256MiB"}
 
 
 @pytest.mark.timeout(180)

@@ -16,7 +16,7 @@ from blixard.client.blocking import Client
 from blixard.domain.grants import Grants
 from blixard.domain.state_machine import JobState
 from tests.integration.serve_rig import running
-from tests.integration.test_serve import make_certificate
+from tests.support.certificates import make_certificate
 
 SECRET = "sk-never-to-be-seen"
 ASK = """

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import base64
-import itertools
 import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -23,80 +19,9 @@ from blixard.domain.job_limits import Share
 from tests.integration.sandbox_rig import hosts
 from tests.integration.serve_rig import running
 from tests.integration.terminal_rig import Terminal
-from tests.integration.test_job_shell import environment
+from tests.support.mcp_agent import BLIXARD, KNOWS_TASKS, PIXEL, Agent
+from tests.support.shell import environment
 from tests.waiting import PATIENCE, until
-
-BLIXARD = str(Path(sys.executable).parent / "blixard")
-PIXEL = base64.b64decode(
-    "iVBORw0KGgoAAAANSUhEUgAAAAEAAAABCAYAAAAfFcSJAAAADUlEQVR42mNk+M9QDwADhgGAWjR9awAAAABJRU5ErkJggg=="
-)
-KNOWS_TASKS = {"io.modelcontextprotocol/clientCapabilities": {"extensions": {"io.modelcontextprotocol/tasks": {}}}}
-
-
-class Agent:
-    """Any: what travels is JSON of many forms."""
-
-    def __init__(
-        self, directory: Path, *options: str, begins: bool = True, environment: dict[str, str] | None = None
-    ) -> None:
-        self.directory = directory
-        (directory / "project").mkdir(exist_ok=True)
-        self._numbers = itertools.count(1)
-        self.process = subprocess.Popen(
-            [BLIXARD, "--data-dir", str(directory / "data"), "mcp", *options],
-            cwd=directory / "project",
-            env=environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-        )
-        if begins:
-            self.ask("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo={})
-
-    def send(self, line: bytes) -> None:
-        assert self.process.stdin is not None
-        self.process.stdin.write(line + b"\n")
-        self.process.stdin.flush()
-
-    def read(self) -> dict[str, Any]:
-        assert self.process.stdout is not None
-        said: dict[str, Any] = msgspec.json.decode(self.process.stdout.readline())
-        return said
-
-    def begin(self, method: str, **params: object) -> int:
-        number = next(self._numbers)
-        self.send(msgspec.json.encode({"jsonrpc": "2.0", "id": number, "method": method, "params": params}))
-        return number
-
-    def ask(self, method: str, **params: object) -> dict[str, Any]:
-        number = self.begin(method, **params)
-        while (said := self.read()).get("id") != number:
-            assert said["method"] == "notifications/progress"
-        return said
-
-    def use(self, tool: str, **arguments: object) -> tuple[str, ...]:
-        """Return the texts of the answer, an error's behind the word ``error``."""
-        result = self.ask("tools/call", name=tool, arguments=arguments)["result"]
-        texts = tuple(str(part.get("text", part["type"])) for part in result["content"])
-        return ("error", *texts) if result["isError"] else texts
-
-    def begin_task(self, code: str) -> str:
-        """Run code that takes long, and return the id of the task that it becomes."""
-        told = self.ask("tools/call", name="run_code", arguments={"code": code}, _meta=KNOWS_TASKS)["result"]
-        assert (told["resultType"], told["status"]) == ("task", "working")
-        return str(told["taskId"])
-
-    def look_at(self, task: str) -> dict[str, Any]:
-        found: dict[str, Any] = self.ask("tasks/get", taskId=task, _meta=KNOWS_TASKS)["result"]
-        return found
-
-    def close(self) -> None:
-        """Hang up, as clients do, and wait for the end."""
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        self.process.stdin.close()
-        assert self.process.wait(60) == 0
-        self.process.stdout.close()
 
 
 @pytest.fixture

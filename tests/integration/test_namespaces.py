@@ -27,6 +27,7 @@ from blixard.protocol.jobs import SubmitRequest
 from blixard.server.mcp.messages import ToolCall
 from blixard.server.mcp.tools import AgentLimits, Toolset
 from tests.integration.serve_rig import running
+from tests.support.namespace_commands import SECRET, TRIED
 from tests.waiting import until
 
 PROGRAM = """
@@ -77,8 +78,6 @@ def test_a_function_runs_in_the_namespace_that_the_variable_names(tmp_path: Path
         assert (other.returncode, job_id in other.stdout) == (2, False)
 
 
-SECRET = "classified"
-"""It stands in all that `default` has."""
 OWN = frozenset(
     {
         *("run", "submit", "transaction", "map", "mcp", "serve", "worker", "vms", "vm", "config", "image", "doctor"),
@@ -86,42 +85,6 @@ OWN = frozenset(
     }
 )
 """Commands that send only what the caller has, or work on the caller's machine."""
-TRIED: dict[str, tuple[str, ...]] = {
-    "schedule": ("schedule list", "schedule show schedule-a", "schedule run schedule-a", "schedule remove schedule-a"),
-    "sandbox": ("sandbox list --json", "sandbox show agent.shared", "sandbox delete agent.shared"),
-    "jobs": ("jobs", "jobs --json"),
-    "maps": ("maps", "maps --json"),
-    "problems": ("problems",),
-    "job": ("job job-a",),
-    "logs": ("logs job-a",),
-    "wait": ("wait job-a",),
-    "stream": ("stream job-a",),
-    "signal": ("signal job-a go",),
-    "artifacts": ("artifacts job-a",),
-    "events": ("events", "events --job job-a"),
-    "cancel": ("cancel job-a", f"cancel --tag {SECRET} --yes"),
-    "retry": ("retry job-a", f"retry --tag {SECRET} --yes"),
-    "rerun": ("rerun job-a",),
-    "why": ("why job-a",),
-    "workers": ("workers", "workers drain worker-a"),
-    "queue": ("queue list",),
-    "limit": ("limit list", "limit remove limit-a"),
-    "cluster": ("cluster status", "cluster token"),
-    "status": ("status",),
-    "top": ("top --once",),
-    "stats": ("stats",),
-    "secret": ("secret list", "secret remove SECRET_A"),
-    "webhook": ("webhook list", "webhook test hook", "webhook remove hook"),
-    "trigger": ("trigger list", "trigger show trigger-a", "trigger rotate trigger-a", "trigger remove trigger-a"),
-    "member": ("member list default", "member remove default --group classified"),
-    "person": ("person list",),
-    "namespace": ("namespace list", "namespace add other", "namespace remove default"),
-    "quota": ("quota list", "quota set default --cpus 1"),
-    "token": ("token list",),
-    "audit": ("audit", "audit --after 0 --json"),
-    "whoami": ("whoami",),
-    "prune": ("prune",),
-}
 
 
 FILL = (

@@ -23,8 +23,8 @@ from schemathesis.specs.openapi.checks import (
 from blixard.protocol.routes import ROUTES
 from blixard.server.api.application import ENDPOINTS
 from blixard.server.api.openapi import build_document
-from tests.integration.test_api_live import live_api
 from tests.seeds import choose_seed
+from tests.support.live_api import live_api
 from tests.waiting import PATIENCE
 
 EXAMPLES = 12

@@ -7,11 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from blixard.domain.grants import Grants
 from blixard.execution.backends.zygote.sandbox_pool import MAX_PREPARED
 from tests.integration.ordinary_user import CHECKOUT
-from tests.integration.test_sandbox_backend import backend, function, place, run
-from tests.integration.test_sandbox_unprivileged import words_for_user
+from tests.support.host import words_for_user
+from tests.support.sandbox_backend import backend, evaluate, place
 
 __all__ = ["backend", "place"]
 LOOK = """
@@ -102,12 +101,6 @@ def test_prepared_sandboxes_are_the_same_as_the_first(user: str) -> None:
     assert later == [first] * (MAX_PREPARED + 1)
 
 
-async def evaluate(backend, place, expression, **grants):
-    outcome, _ = await run(backend, function(place, f"import os; return {expression}", grants=Grants(**grants)))
-    assert outcome.result is not None, outcome.error
-    return json.loads(bytes(outcome.result))
-
-
 async def test_a_job_sees_no_mount_points_or_hosts_of_earlier_jobs(backend, place):
     look = f"[os.path.exists({str(place)!r}) and os.listdir({str(place)!r}), open('/etc/hosts').read()]"
     plain = await evaluate(backend, place, look)
@@ -152,8 +145,8 @@ kernel.unshare(kernel.CLONE_NEWNS)
 kernel.mount(None, "/", None, kernel.MS_REC | kernel.MS_PRIVATE)
 
 from blixard.execution.backends.sandbox.backend import SandboxBackend
-from tests.integration.test_prepared_sandboxes import evaluate
-from tests.integration.test_sandbox_backend import settings_of
+from tests.support.sandbox_backend import evaluate
+from tests.support.sandbox_backend import settings_of
 
 async def main(place):
     backend = SandboxBackend(settings_of(place))

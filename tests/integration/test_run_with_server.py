@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.integration.test_cli import PROGRAM, Done, Terminal, finish, read_line
+from tests.support.terminal import PROGRAM, Done, Terminal, finish, read_line
 from tests.waiting import until
 
 

@@ -20,7 +20,7 @@ from blixard.execution.backends.contract import BackendSettings
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.execution.backends.zygote import libraries
 from blixard.execution.vm.hypervisor import host_memory
-from tests.integration.test_sandbox_libraries import answer, backend, place
+from tests.support.preloading import answer, backend, place
 from tests.waiting import PATIENCE
 
 __all__ = ["backend", "place"]

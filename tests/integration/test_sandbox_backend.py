@@ -10,9 +10,8 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
@@ -20,13 +19,10 @@ import psutil
 import pytest
 
 from blixard.domain.grants import Grants, InputFile
-from blixard.domain.lease import AttemptRef
-from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import CommandPayload, FunctionPayload, Payload
-from blixard.domain.requirements import Isolation, JobRequirements
-from blixard.domain.spec import JobSpec
 from blixard.execution.backends import runner_backend
-from blixard.execution.backends.contract import BackendSettings, Execution, StopReason
+from blixard.execution.backends.contract import Execution, StopReason
 from blixard.execution.backends.runner import Runner
 from blixard.execution.backends.sandbox import layout
 from blixard.execution.backends.sandbox.backend import SandboxBackend
@@ -40,53 +36,10 @@ from tests.faults.plant import is_alive, until
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.own_network import own_network
 from tests.passing_time import let_time_pass
+from tests.support.sandbox_backend import backend, execution_of, function, place, run, run_command, settings_of
 
-__all__ = ["own_network"]
+__all__ = ["backend", "own_network", "place"]
 UID = 12345
-
-
-@pytest.fixture
-def place() -> Iterator[Path]:
-    """A closed directory outside of /tmp, which a sandbox has for itself."""
-    with tempfile.TemporaryDirectory(prefix="blixard-backend-", dir="/var/tmp") as name:  # the test's own
-        yield Path(name)
-
-
-@pytest.fixture
-async def backend(place: Path) -> AsyncIterator[SandboxBackend]:
-    made = SandboxBackend(settings_of(place))
-    await made.start()
-    yield made
-    await made.stop()
-
-
-def settings_of(place: Path, *, lock_fd: int | None = None) -> BackendSettings:
-    scratch = place / "scratch"
-    scratch.mkdir(exist_ok=True)
-    return BackendSettings(scratch=scratch, slots=2, grace_seconds=1.0, processes=32, disk_mb=32, lock_fd=lock_fd)
-
-
-def execution_of(
-    payload: Payload, blobs: dict[str, Path], number: int = 1, inputs: tuple[InputFile, ...] = (), **options: object
-) -> Execution:
-    needs = JobRequirements(isolation=Isolation.STANDARD, memory_mb=options.pop("memory_mb", None))  # type: ignore[arg-type]  # the options of a test
-    spec = JobSpec(name="test", payload=payload, requirements=needs, **options)  # type: ignore[arg-type]  # the same
-    return Execution(
-        ref=AttemptRef("default", f"job_{number}", 1), spec=spec, blobs=blobs, arguments=b"[[],{}]", inputs=inputs
-    )
-
-
-def function(place: Path, body: str, **options: object) -> Execution:
-    code = place / "code"
-    code.mkdir(exist_ok=True)
-    (code / "jobs.py").write_text(f"def job():\n    {body}\n")
-    return execution_of(FunctionPayload(function="jobs:job", bundle="code"), {"code": code}, **options)  # type: ignore[arg-type]  # the same
-
-
-async def run(backend: SandboxBackend, execution: Execution) -> tuple[Outcome, Recorder]:
-    observer = Recorder()
-    async with asyncio.timeout(DEADLINE):
-        return await backend.execute(execution, observer), observer
 
 
 def is_sandboxed(pid: int) -> bool:
@@ -258,11 +211,6 @@ async def test_a_command_that_is_not_there_fails_with_127(backend: SandboxBacken
         assert outcome.exit_code == code
         assert outcome.error is not None
         assert argv[0] in outcome.error.message
-
-
-async def run_command(backend: SandboxBackend, *argv: str, **options: object) -> tuple[Outcome, Recorder]:
-    execution = execution_of(CommandPayload(argv=argv), {}, **options)
-    return await run(backend, Execution(ref=execution.ref, spec=execution.spec))
 
 
 async def test_a_command_takes_many_arguments(backend: SandboxBackend) -> None:
@@ -576,7 +524,7 @@ async def test_groups_of_the_host_are_removed(place: Path) -> None:
 WORKER = """
 import asyncio, os, sys
 from pathlib import Path
-from tests.integration.test_sandbox_backend import execution_of, settings_of
+from tests.support.sandbox_backend import execution_of, settings_of
 from tests.conformance.backends.harness import Recorder
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.domain.payload import CommandPayload, FunctionPayload

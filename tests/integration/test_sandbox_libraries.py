@@ -10,9 +10,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
-import uuid
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import psutil
@@ -20,7 +17,7 @@ import pytest
 
 from blixard.domain.grants import Grants
 from blixard.domain.lease import AttemptRef
-from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import FunctionPayload, ScriptPayload
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.spec import JobSpec
@@ -28,76 +25,11 @@ from blixard.execution.backends.contract import BackendSettings, Execution
 from blixard.execution.backends.runner import Runner
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from tests.conformance.backends.harness import Recorder
+from tests.support.preloading import answer, backend, place, run
 
-JOBS = """
-import sys
-WAS_LOADED = "pandas" in sys.modules
-import gc, os
-import numpy, pandas
+__all__ = ["backend", "place"]
 
-def was_loaded():
-    return WAS_LOADED
-
-def draw():
-    return [float(numpy.random.random()), float(numpy.random.default_rng().random())]
-
-def multiply():
-    ones = numpy.ones((400, 400))
-    return float((ones @ ones).sum())
-
-def spoil():
-    numpy.spoiled = pandas.spoiled = sys.spoiled = "secret-of-the-first"
-    numpy.seterr(all="raise")
-    pandas.set_option("display.max_rows", 7)
-    for place in ("/tmp/left", "/dev/shm/left", "left"):
-        with open(place, "w") as file:
-            file.write("secret-of-the-first")
-    if os.fork() == 0:
-        os.setsid()
-        while True:
-            os.getppid()
-
-def look():
-    marks = [hasattr(module, "spoiled") for module in (numpy, pandas, sys)]
-    settings = [numpy.geterr()["over"], pandas.get_option("display.max_rows")]
-    files = [os.listdir(place) for place in ("/tmp", "/dev/shm", ".")]
-    return marks, settings, files, [name for name in os.listdir("/proc") if name.isdigit()]
-"""
 UNTOUCHED = [[False, False, False], ["warn", 60], [[], [], ["out"]], ["1", "2"]]
-
-
-@pytest.fixture
-def place() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(
-        prefix="blixard-libraries-", dir="/var/tmp"
-    ) as name:  # a sandbox has a /tmp for itself
-        Path(name, "jobs.py").write_text(JOBS)
-        yield Path(name)
-
-
-@pytest.fixture
-async def backend(tmp_path: Path) -> AsyncIterator[SandboxBackend]:
-    made = SandboxBackend(BackendSettings(scratch=tmp_path, slots=1))
-    await made.start()
-    yield made
-    await made.stop()
-
-
-async def run(
-    backend: SandboxBackend, place: Path, name: str, grants: Grants | None = None, **environment: str
-) -> Outcome:
-    needs = JobRequirements(isolation=Isolation.STANDARD)
-    payload = FunctionPayload(function=f"jobs:{name}", bundle="code")
-    spec = JobSpec(name="test", payload=payload, requirements=needs, environment=environment, grants=grants or Grants())
-    ref = AttemptRef("default", f"job_{uuid.uuid4().hex}", 1)
-    execution = Execution(ref=ref, spec=spec, arguments=b"[[],{}]", blobs={"code": place})
-    return await backend.execute(execution, Recorder())
-
-
-async def answer(backend: SandboxBackend, place: Path, name: str, **environment: str) -> object:
-    outcome = await run(backend, place, name, **environment)
-    assert outcome.result is not None, outcome
-    return json.loads(bytes(outcome.result))
 
 
 async def test_a_job_finds_its_libraries_loaded(backend: SandboxBackend, place: Path) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import shutil
 import subprocess
 import sysconfig
 import venv
@@ -19,16 +18,11 @@ from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.execution.backends.contract import Execution
 from blixard.execution.backends.process import ProcessBackend
 from blixard.execution.backends.sandbox.backend import SandboxBackend
-from tests.integration.ordinary_user import CHECKOUT
-from tests.integration.test_sandbox_backend import backend, execution_of, function, place, run, run_command, settings_of
-from tests.integration.test_sandbox_options import index
-from tests.integration.test_sandbox_unprivileged import words_for_user
+from tests.support.host import needs, run_as_ordinary_user
+from tests.support.package_index import index
+from tests.support.sandbox_backend import backend, execution_of, function, place, run, run_command, settings_of
 
 __all__ = ["backend", "index", "place"]
-
-
-def needs(program):
-    return pytest.mark.skipif(shutil.which(program, path=os.defpath) is None, reason=f"{program} is not installed")
 
 
 @pytest.fixture
@@ -156,12 +150,6 @@ async def test_no_hint_suggests_installing_the_jobs_own_package(backend, place, 
     outcome, _ = await run(backend, job)
     assert "own" in outcome.error.hint
     assert "shop" not in outcome.error.hint
-
-
-def run_as_ordinary_user(*arguments):
-    tests = words_for_user("-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments)
-    done = subprocess.run(tests, cwd=CHECKOUT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-3000:]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the other tests of this file run as an ordinary user already")

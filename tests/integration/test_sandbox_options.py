@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import functools
-import http.server
 import json
 import os
 import shlex
 import subprocess
 import sys
 import threading
-import zipfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -22,7 +18,10 @@ from blixard.domain.identifiers.ids import TURN_TAG
 from blixard.protocol.boxes import SandboxState
 from blixard.protocol.events import StreamEvent
 from tests.integration.terminal_rig import PROGRAM
+from tests.support.package_index import index
 from tests.waiting import until
+
+__all__ = ["index"]
 
 
 def test_an_app_makes_sandboxes_where_its_jobs_are(client: Client) -> None:
@@ -178,25 +177,6 @@ def test_who_grants_a_relative_path_is_told_where_it_is(tmp_path: Path) -> None:
     words = shlex.split(made.stderr.partition("run a command in it: ")[2])
     assert words[:5] == ["blixard", "sandbox", "exec", "one", "--"]
     assert "sales.csv" in subprocess.run([*command, *words[2:]], check=True, capture_output=True, text=True).stdout
-
-
-@pytest.fixture
-def index(tmp_path: Path) -> Iterator[str]:
-    """Serve a package index with one small package, which only a program that may reach it can install."""
-    place = tmp_path / "index/simple/greeting"
-    place.mkdir(parents=True)
-    name = "greeting-1.0-py3-none-any.whl"
-    with zipfile.ZipFile(place / name, "w") as wheel:
-        wheel.writestr("greeting.py", "text = 'hello'\n")
-        wheel.writestr("greeting-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: greeting\nVersion: 1.0\n")
-        wheel.writestr("greeting-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-        wheel.writestr("greeting-1.0.dist-info/RECORD", "")
-    (place / "index.html").write_text(f"<a href='{name}'>{name}</a>")
-    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=str(tmp_path / "index"))
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever).start()
-        yield f"http://person:password@127.0.0.1:{server.server_port}/simple"
-        server.shutdown()
 
 
 def test_pip_reaches_what_it_is_configured_for_and_nothing_else(tmp_path: Path, index: str) -> None:

@@ -23,26 +23,7 @@ from blixard.protocol.tokens import CreateTokenRequest
 from blixard.protocol.workers import Scope
 from tests.integration.serve_rig import Running, running
 from tests.integration.terminal_rig import PROGRAM
-
-SECONDS = 60.0
-PAGE = Path(__file__).with_name("port_program.py").read_text()
-
-
-def fetch(url: str, method: str = "GET", **options: object) -> httpx.Response:
-    """Open an address as a browser does, which knows where ``*.localhost`` is."""
-    parts = urlsplit(url)
-    here = parts._replace(netloc=f"127.0.0.1:{parts.port}").geturl()
-    headers = {"Host": parts.netloc, **options.pop("headers", {})}
-    return httpx.request(method, here, headers=headers, timeout=SECONDS, trust_env=False, **options)
-
-
-def start_page(box: Sandbox, port: int = 8000) -> None:
-    box.files.write("page.py", PAGE)
-    program = box.commands.run([sys.executable, "page.py", str(port)], background=True)
-    said = ""
-    while "ready" not in said:
-        said += program.read(wait=SECONDS)
-        assert program.exit_code is None, said
+from tests.support.sandboxes import SECONDS, fetch, start_page
 
 
 @pytest.fixture(scope="module")

@@ -30,9 +30,9 @@ from blixard.sandboxes import host_calls
 from blixard.server.api.auth.caller import Caller
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.serve_rig import Running, running
-from tests.integration.test_sandbox_unprivileged import UID, words_for_user
-from tests.integration.test_serve import make_certificate
 from tests.integration.wasm_rig import WasmRig
+from tests.support.certificates import make_certificate
+from tests.support.host import UID, words_for_user
 from tests.waiting import PATIENCE
 
 CLIENT = """

@@ -5,22 +5,16 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.own_network import own_network
-from tests.integration.test_sandbox_escape import ATTEMPTS, FORMS, facts, root
+from tests.support.escapes import ATTEMPTS, FORMS, facts, root
+from tests.support.host import UID, words_for_user
 
 __all__ = ["facts", "own_network", "root"]
-UID = 12345
-
-
-def words_for_user(*program: str) -> list[str]:
-    user = ["-m", "tests.integration.ordinary_user", str(UID)] if os.geteuid() == 0 else []
-    return [sys.executable, *user, *program]
 
 
 def run_as_user(root: Path, facts: dict[str, object]) -> dict[str, object]:

@@ -35,7 +35,8 @@ from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.sandbox_rig import hosts, left_in, named
 from tests.integration.serve_rig import running
 from tests.integration.terminal_rig import PROGRAM, Terminal
-from tests.integration.test_sandbox_unprivileged import UID
+from tests.support.host import UID
+from tests.support.sandboxes import moments
 from tests.waiting import until
 
 
@@ -493,17 +494,6 @@ def test_a_hundred_leave_nothing(data_dir: Path) -> None:
     assert not any(process.is_running() for process in [host, *left])
     assert bool(groups) is bool(find_hierarchies())
     assert not any(group.exists() for group in groups)
-
-
-def moments(box: Sandbox, client: Client) -> dict[str, Callable[[], object]]:
-    """What may be under way when a process is killed."""
-    return {
-        "create": lambda: Sandbox.create(client=client, files={"a.txt": "x"}).kill(),
-        "write": lambda: box.files.write("new.bin", b"x" * (9 * MIB)),
-        "run": lambda: box.commands.run("sleep 0.2; echo done"),
-        "pause": box.pause,
-        "resume": lambda: (box.pause(), box.files.read("a.txt")),
-    }
 
 
 def call_again(call: Callable[[], object]) -> object:

@@ -23,7 +23,7 @@ from blixard.protocol.boxes import SandboxState
 from tests.faults.plant import is_alive
 from tests.integration.sandbox_rig import hosts
 from tests.integration.serve_rig import Running, running
-from tests.integration.test_sandboxes import moments
+from tests.support.sandboxes import moments
 from tests.waiting import until
 
 LONG, SHORT = ({"leases": {"duration": seconds}} for seconds in (60, 1))

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime as dt
 import errno
-import ipaddress
 import os
 import signal
 import socket
@@ -21,10 +19,6 @@ import httpx
 import msgspec
 import psutil
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from blixard.client.http import HttpClient
 from blixard.client.links.http_link import ServerAddress
@@ -52,6 +46,7 @@ from blixard.server.api.local_worker import LocalWorker
 from blixard.server.api.server import BoundAddresses, Server
 from tests.faults.plant import is_alive
 from tests.integration.serve_rig import IDLE_WORKER, command, running
+from tests.support.certificates import make_certificate
 from tests.waiting import PATIENCE, until_async
 
 SPEC = JobSpec(name="greet", payload=CommandPayload(argv=("true",)))
@@ -244,21 +239,6 @@ async def test_a_hangup_ends_the_server_of_a_terminal_and_has_a_service_read_its
         os.kill(os.getpid(), signal.SIGTERM)
     assert await asyncio.wait_for(serving, PATIENCE) == 0
     assert reloaded.is_set() is not has_terminal
-
-
-def make_certificate(certificate: Path, key: Path) -> None:
-    """Write a self-signed certificate for 127.0.0.1 and its key."""
-    private = ec.generate_private_key(ec.SECP256R1())
-    name, now = x509.Name.from_rfc4514_string("CN=127.0.0.1"), dt.datetime.now(dt.UTC)
-    day = dt.timedelta(days=1)
-    builder = x509.CertificateBuilder(
-        name, name, private.public_key(), x509.random_serial_number(), now - day, now + day
-    )
-    address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    builder = builder.add_extension(address, critical=False)
-    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-    certificate.write_bytes(builder.sign(private, hashes.SHA256()).public_bytes(Encoding.PEM))
-    key.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
 
 @pytest.mark.parametrize("wrong", ["missing", "garbage", "foreign key"])

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 import wasmtime
 
-from tests.integration.test_cli import PROGRAM, Terminal
-from tests.integration.test_cli_serve import serve
+from tests.support.terminal import PROGRAM, Terminal, serve
 
 PATIENCE = 300.0
 """Seconds for one script on a loaded machine."""

@@ -12,7 +12,7 @@ import pytest
 
 from blixard.cli.main import run_command_line
 from tests.integration.serve_rig import running
-from tests.integration.test_cli import PROGRAM
+from tests.support.terminal import PROGRAM
 from tests.waiting import PATIENCE
 
 HOSTILE = "\u202eA\x1b]0;title\x07\x1b[5;5H\x9b2J\u2066\x08Z"

@@ -8,7 +8,7 @@ import pytest
 
 from blixard.domain.outcome import OutcomeKind
 from blixard.execution.backends.executor.process_state import MAX_GROWTH_KB
-from tests.integration.test_warm_functions import Function, any_backend, backend, place
+from tests.support.warm_functions import Function, any_backend, backend, place
 
 __all__ = ["any_backend", "backend", "place"]
 both_kinds = pytest.mark.parametrize("warm", [True, "fork"])

@@ -7,8 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import msgspec
@@ -26,25 +24,12 @@ from blixard.execution.backends.wasm import compilation as compilation_module
 from tests.faults.plant import is_alive
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.wasm_rig import BOTH, DATA, INTERPRETER, Recorder, WasmRig, refuse_to_fork
+from tests.support.wasm import both, rig, root
 from tests.waiting import until_async
 
+__all__ = ["rig", "root"]
+
 UID = 12345
-both = pytest.mark.parametrize("isolation", BOTH)
-
-
-@pytest.fixture
-def root() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="blixard-wasm-") as name:
-        Path(name).chmod(0o755)
-        yield Path(name)
-
-
-@pytest.fixture
-async def rig(root: Path) -> AsyncIterator[WasmRig]:
-    rig = WasmRig(root)
-    await rig.backend.start()
-    yield rig
-    await rig.backend.stop()
 
 
 def error_of(outcome: Outcome) -> AttemptError:

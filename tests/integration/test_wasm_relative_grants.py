@@ -7,8 +7,8 @@ import msgspec
 from blixard.domain.grants import Grants
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.requirements import Isolation
-from tests.integration.test_wasm_backend import both, rig, root
 from tests.integration.wasm_rig import INTERPRETER, Recorder, WasmRig
+from tests.support.wasm import both, rig, root
 
 __all__ = ["rig", "root"]
 

@@ -15,7 +15,7 @@ from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.execution.backends.sandbox.seccomp import host_architecture
 from blixard.execution.backends.sandbox.syscalls import NUMBERS
 from tests.integration.sandbox_attacks import program_of
-from tests.integration.test_sandbox_escape import ATTEMPTS, FORMS, Prison
+from tests.support.escapes import ATTEMPTS, FORMS, Prison
 
 EXTRA = {
     "who": "import os\nprint(os.getuid(), os.getgid())",

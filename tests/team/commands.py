@@ -12,7 +12,7 @@ from pathlib import Path
 
 from blixard.cli.parsing.catalogue import COMMANDS, load_group
 from blixard.cli.parsing.grammar import CommandGroup, command_name
-from tests.integration.test_namespaces import SECRET, TRIED
+from tests.support.namespace_commands import SECRET, TRIED
 from tests.team.routes import INTRUSIONS, UNKNOWN
 from tests.team.team import Team
 

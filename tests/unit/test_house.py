@@ -145,6 +145,11 @@ def test_programs_of_others_are_started_only_in_the_tests_of_counterparts() -> N
     assert {str(path.relative_to(ROOT)): found for path in outside if (found := sorted(foreign(path)))} == {}
 
 
+def test_tests_do_not_import_tests() -> None:
+    """Shared helpers belong in ``tests/support``. Importing a whole suite, to run it on another store, is allowed."""
+    assert lines_matching(TESTS, re.compile(r"^\s*(from|import) (tests|\.).*\btest_\w+\b(?! import \*)")) == []
+
+
 def test_no_source_folder_has_more_than_27_files() -> None:
     """Split a larger folder by responsibility. Numbered migrations stay together."""
     files = (path for path in (ROOT / "src").rglob("*.*") if path.suffix in {".py", ".sql", ".html", ".js", ".css"})

@@ -15,7 +15,7 @@ from blixard.errors import ImageBuildFailed
 from blixard.execution.images.cache import ImageCache
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.worker.job_images import get_guest_image
-from tests.vm.test_microvm_backend import service  # noqa: F401 -- a fixture
+from tests.support.microvm import service  # noqa: F401 -- a fixture
 from tests.wheels import make_wheel
 
 JOB = """

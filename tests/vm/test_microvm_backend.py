@@ -5,7 +5,6 @@ have.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import json
 import os
@@ -20,25 +19,18 @@ import pytest
 
 from blixard.domain.grants import Grants
 from blixard.domain.outcome import Outcome, OutcomeKind
-from blixard.execution.backends.contract import BackendSettings, StopReason
+from blixard.execution.backends.contract import StopReason
 from blixard.execution.vm.agent_link import GuestExit, GuestProgram, ProgramOrder, run_program
 from blixard.execution.vm.lease import VmLease, VmRequirements
-from tests.conformance.backends.harness import BackendHarness, Rig, Running
-from tests.conformance.backends.harness_microvm import HARNESSES, OwnMachines
+from tests.conformance.backends.harness import Rig, Running
+from tests.conformance.backends.harness_microvm import OwnMachines
+from tests.support.microvm import BY_NAME, machines, make_rig, service
 from tests.vm.leaser import DirectLease
 from tests.waiting import until_async
 
+__all__ = ["service"]
+
 WAIT = "import time\nprint('ready', flush=True)\nwhile True: time.sleep(0.05)\n"
-BY_NAME = {harness.name: harness for harness in HARNESSES}
-
-
-async def make_rig(harness: BackendHarness, root: Path, **settings: int) -> Rig:
-    scratch = root / "scratch"
-    scratch.mkdir(mode=0o700, exist_ok=True)
-    made = BackendSettings(scratch=scratch, slots=2, grace_seconds=3.0, **{**harness.settings, **settings})
-    backend = harness.create(made)
-    await backend.start()
-    return Rig(harness, backend, root, made)
 
 
 @pytest.fixture
@@ -49,25 +41,6 @@ async def rig() -> AsyncIterator[Rig]:
         yield made
         await made.backend.stop()
         assert machines() == []
-
-
-@pytest.fixture
-async def service() -> AsyncIterator[Rig]:
-    """One machine that serves job after job."""
-    with tempfile.TemporaryDirectory(prefix="vm-backend-") as name:
-        made = await make_rig(BY_NAME["microvm-service"], Path(name))
-        yield made
-        await made.backend.stop()
-        assert machines() == []
-
-
-def machines() -> list[psutil.Process]:
-    found = []
-    for process in psutil.Process().children(recursive=True):
-        with contextlib.suppress(psutil.NoSuchProcess):  # it ends just now
-            if "qemu" in process.name() and process.status() != psutil.STATUS_ZOMBIE:
-                found.append(process)
-    return found
 
 
 def lease_of(rig: Rig) -> DirectLease:

@@ -12,8 +12,8 @@ from blixard.domain.job import NewJob
 from blixard.domain.rules.batch import batch_identity
 from blixard.domain.state_machine import JobState
 from blixard.protocol.jobs import OpenBatchRequest, SubmitRequest
-from tests.conformance.services.test_children import bear
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, make_spec, submit
+from tests.support.services import bear
 
 ME = "submitter_me"
 

@@ -10,7 +10,6 @@ import msgspec
 import pytest
 
 from blixard.core.services.control_plane import ControlPlane
-from blixard.domain.job_io.job_call import ChildRequest
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload, FunctionPayload
@@ -21,6 +20,7 @@ from blixard.errors import Conflict, IdTaken, InvalidRequest, LeaseLost, LimitEx
 from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.workers import JobCallRequest
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
+from tests.support.services import bear
 
 
 async def begin(plane: ControlPlane, worker: ScriptedWorker, spec: JobSpec | None = None) -> AttemptRef:
@@ -28,15 +28,6 @@ async def begin(plane: ControlPlane, worker: ScriptedWorker, spec: JobSpec | Non
     ref = await worker.claim_one()
     await worker.start(ref)
     return ref
-
-
-async def bear(
-    plane: ControlPlane, worker: ScriptedWorker, ref: AttemptRef, key: str = "1", function: str = "jobs:child"
-) -> str:
-    payload = ChildRequest(function=function, arguments=msgspec.Raw(b"[[1],{}]"), key=key)
-    request = JobCallRequest(ref=ref, number=1, kind="submit", payload=msgspec.Raw(msgspec.json.encode(payload)))
-    reply = await plane.workers.call(NAMESPACE, worker.session, request)
-    return msgspec.json.decode(reply.payload, type=str)
 
 
 async def state(plane: ControlPlane, job_id: str) -> JobState:

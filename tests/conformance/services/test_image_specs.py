@@ -13,8 +13,8 @@ from blixard.errors import BlobNotFound, Forbidden, InvalidRequest
 from blixard.protocol.namespaces import SetNamespaceRequest
 from blixard.protocol.schedules import PutScheduleRequest
 from blixard.protocol.triggers import PutTriggerRequest
-from tests.conformance.services.test_triggers import SECRET
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, make_spec, submit
+from tests.support.triggers import SECRET
 
 INDEX = "https://example.org/simple"
 

@@ -24,18 +24,7 @@ from blixard.locks import FileLock, boot_id
 from blixard.protocol.workers import LogBatch
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, completed, failed, make_spec, submit
-
-LEASE = 10.0
-DEADLINE = 20.0
-
-
-async def pass_lease_time(plane: ControlPlane, clock: FakeClock, seconds: float = LEASE + 4) -> int:
-    """Let the rescuer watch for so long, a second at a time; return the leases it took."""
-    taken = 0
-    for _ in range(int(seconds)):
-        taken += (await plane.maintenance.run_once())["leases_lost"]
-        clock.advance(1)
-    return taken + (await plane.maintenance.run_once())["leases_lost"]
+from tests.support.services import DEADLINE, LEASE, pass_lease_time
 
 
 async def test_repeating_a_sync_gives_the_same_claims_and_claims_nothing_more(

@@ -27,8 +27,8 @@ from blixard.domain.unique import Unique
 from blixard.errors import InvalidRequest, LimitExceeded, LimitNotFound
 from blixard.protocol.jobs import GraphRequest, SubmitRequest
 from blixard.testing.clock import FakeClock
-from tests.conformance.services.test_leases import DEADLINE, pass_lease_time
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
+from tests.support.services import DEADLINE, pass_lease_time
 
 CANCELLED = Outcome(kind=OutcomeKind.CANCELLED)
 

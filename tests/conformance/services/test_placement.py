@@ -12,8 +12,8 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.worker import WorkerOffer
 from blixard.errors import InvalidRequest, WorkerNotFound
 from blixard.testing.clock import FakeClock
-from tests.conformance.services.test_leases import pass_lease_time
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, make_spec, submit
+from tests.support.services import pass_lease_time
 
 
 def needing(**requirements: object) -> JobSpec:

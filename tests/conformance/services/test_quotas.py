@@ -25,9 +25,9 @@ from blixard.errors import InvalidRequest, LimitExceeded, NamespaceNotFound, Quo
 from blixard.protocol.jobs import SubmitRequest
 from blixard.protocol.system import RemoveJobsRequest
 from blixard.testing.clock import FakeClock
-from tests.conformance.services.test_leases import pass_lease_time
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, completed, make_spec, submit
 from tests.seeds import seeded
+from tests.support.services import pass_lease_time
 
 
 async def set_quota(plane: ControlPlane, **amounts: object) -> None:

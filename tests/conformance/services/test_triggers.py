@@ -11,33 +11,22 @@ from blixard.core.services.control_plane import ControlPlane
 from blixard.core.storage.database import Statement
 from blixard.core.storage.sealing import KeySource
 from blixard.domain.delivery import DeliverySource
-from blixard.domain.network.webhook import encode_secret, sign
 from blixard.domain.rules.limits import MAX_DELIVERIES
 from blixard.domain.trigger import Trigger
 from blixard.errors import Unauthenticated
 from blixard.protocol.jobs import JobFilter
 from blixard.protocol.system import RemoveJobsRequest
-from blixard.protocol.triggers import DeliveryReply, PutTriggerRequest, RotateTriggerRequest, TriggerView
+from blixard.protocol.triggers import PutTriggerRequest, RotateTriggerRequest, TriggerView
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, make_spec
+from tests.support.triggers import SECRET, deliver
 
-SECRET = encode_secret(b"k" * 32)
 DAY = 24 * 3600.0
 
 
 async def put(plane: ControlPlane, name: str = "paid", **changes: object) -> TriggerView:
     trigger = Trigger(source=DeliverySource.STANDARD, spec=make_spec(), **changes)
     return (await plane.triggers.put(NAMESPACE, name, PutTriggerRequest(trigger=trigger, secret=SECRET))).trigger
-
-
-async def deliver(plane: ControlPlane, trigger: str, message: str, body: bytes = b'{"type":"paid"}') -> DeliveryReply:
-    moment = plane.clock.now() // 1_000_000
-    headers = {
-        "webhook-id": message,
-        "webhook-timestamp": str(moment),
-        "webhook-signature": sign(SECRET, message, moment, body),
-    }
-    return await plane.triggers.deliver(trigger, headers, body)
 
 
 async def count_jobs(plane: ControlPlane) -> int:

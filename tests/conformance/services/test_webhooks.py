@@ -27,12 +27,13 @@ from blixard.errors import Conflict, InvalidRequest, LimitExceeded, ScheduleNotF
 from blixard.infrastructure import ProductionInfrastructureFactory
 from blixard.protocol.events import StreamEvent
 from blixard.protocol.schedules import PutScheduleRequest, RunScheduleRequest
-from blixard.protocol.webhooks import AddWebhookReply, AddWebhookRequest, DeliveryView, WebhookView
+from blixard.protocol.webhooks import DeliveryView, WebhookView
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.conftest import STORES, make_store
 from tests.conformance.services.receiver import GOOD, Receiver, answer
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
 from tests.passing_time import let_time_pass
+from tests.support.webhooks import add, send
 from tests.waiting import PATIENCE
 
 
@@ -55,24 +56,11 @@ async def plane(request: pytest.FixtureRequest, tmp_path: Path, clock: FakeClock
     await plane.close()
 
 
-async def add(plane: ControlPlane, url: str, name: str = "hook", **fields: object) -> AddWebhookReply:
-    request = AddWebhookRequest(name=name, url=url)
-    from msgspec.structs import replace
-
-    return await plane.webhooks.add(NAMESPACE, replace(request, **fields))
-
-
 async def cancelled(plane: ControlPlane, count: int = 1, name: str = "noop") -> list[str]:
     ids = await submit(plane, count, spec=make_spec(name))
     for job in ids:
         await plane.commands.cancel_job(NAMESPACE, job)
     return ids
-
-
-async def send(plane: ControlPlane) -> int:
-    """Let one pass send all that it can."""
-    await plane.maintenance._sender.run_once()
-    return await asyncio.wait_for(plane.maintenance._sender.finish(), PATIENCE)
 
 
 async def view(plane: ControlPlane) -> WebhookView:

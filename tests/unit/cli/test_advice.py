@@ -12,15 +12,13 @@ import pytest
 
 from blixard.cli.full_disk import report_store_problem
 from blixard.domain.event import EventType
-from blixard.domain.outcome import OutcomeKind
 from blixard.errors import ServerUnreachable, StoreFull, StoreUnavailable
 from blixard.protocol.events import StreamEvent
 from blixard.protocol.system import Health
 from blixard.protocol.webhooks import AddWebhookReply, AddWebhookRequest, WebhookState, WebhookView
+from tests.support.cli import FAILED
 from tests.unit.cli.conftest import Shell
 from tests.unit.cli.fake_client import Ending, FakeClient, FakeStore
-
-FAILED = OutcomeKind.FAILED
 
 
 @pytest.mark.parametrize(

@@ -25,9 +25,9 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.protocol.jobs import SubmitReply, SubmitRequest
+from tests.support.cli import send_when_waiting
 from tests.unit.cli.conftest import Said, Shell
 from tests.unit.cli.fake_client import Ending, FakeClient
-from tests.unit.cli.test_run import _send_when_waiting
 
 
 def _length(spec: JobSpec, job: NewJob) -> Ending:
@@ -188,7 +188,7 @@ def test_not_every_one_of_many_failures_is_told(mapping: Shell, here: Path) -> N
 
 def test_a_fresh_map_that_was_interrupted_continues_without_fresh(mapping: Shell) -> None:
     mapping.most = 2
-    mapping.on_connect = lambda client: _send_when_waiting(client, signal.SIGINT)
+    mapping.on_connect = lambda client: send_when_waiting(client, signal.SIGINT)
     said = mapping.run("map", "--fresh", "facts.py:measure", "list.txt")
     assert "the same command without --fresh to resume" in said.err
     mapping.most = None
@@ -198,7 +198,7 @@ def test_a_fresh_map_that_was_interrupted_continues_without_fresh(mapping: Shell
 
 def test_the_same_command_attaches_and_runs_only_what_is_not_completed(mapping: Shell) -> None:
     mapping.most = 2
-    mapping.on_connect = lambda client: _send_when_waiting(client, signal.SIGINT)
+    mapping.on_connect = lambda client: send_when_waiting(client, signal.SIGINT)
     first = mapping.run("map", "facts.py:measure", "list.txt")
     assert first.code == 130
     assert first.out == "a\t1\nbbb\t3\n"
@@ -216,7 +216,7 @@ def test_the_same_command_attaches_and_runs_only_what_is_not_completed(mapping: 
 
 def test_a_map_is_looked_at_and_cancelled_by_its_id(mapping: Shell) -> None:
     mapping.most = 2
-    mapping.on_connect = lambda client: _send_when_waiting(client, signal.SIGINT)
+    mapping.on_connect = lambda client: send_when_waiting(client, signal.SIGINT)
     mapping.run("map", "facts.py:measure", "list.txt")
     mapping.on_connect = lambda client: None
     (batch,) = mapping.store.batches
@@ -230,7 +230,7 @@ def test_a_map_is_looked_at_and_cancelled_by_its_id(mapping: Shell) -> None:
 
 def test_an_interrupt_cancels_no_job(mapping: Shell) -> None:
     mapping.most = 2
-    mapping.on_connect = lambda client: _send_when_waiting(client, signal.SIGTERM)
+    mapping.on_connect = lambda client: send_when_waiting(client, signal.SIGTERM)
     assert mapping.run("map", "facts.py:measure", "list.txt").code == 143
     assert {job.state for job in mapping.store.jobs.values()} == {JobState.COMPLETED, JobState.PENDING}
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.unit.cli.test_advice import FAILED, Ending
-from tests.unit.cli.test_script_header import NEEDS
+from tests.support.cli import FAILED, NEEDS
+from tests.unit.cli.fake_client import Ending
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ import errno
 import hashlib
 import os
 import signal
-import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -34,6 +33,7 @@ from blixard.domain.values.converters import WORD
 from blixard.domain.worker import SessionState
 from blixard.errors import Forbidden, ServerUnreachable, StoreUnavailable
 from blixard.protocol.jobs import CancelReply, JobResult, LogPageView, Reason, StreamPage, WhyView
+from tests.support.cli import send_when_waiting
 from tests.unit.cli.conftest import Shell
 from tests.unit.cli.fake_client import Ending, FakeClient, FakeStore
 from tests.waiting import PATIENCE
@@ -436,7 +436,7 @@ def test_no_store_is_125(shell: Shell, error: ServerUnreachable) -> None:
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_a_signal_cancels_the_job_and_waits_for_it(shell: Shell, number: signal.Signals, code: int) -> None:
     shell.runner = lambda spec, job: None
-    shell.on_connect = lambda client: _send_when_waiting(client, number)
+    shell.on_connect = lambda client: send_when_waiting(client, number)
     said = shell.run("run", "hello.py")
     assert said.code == code
     assert "press Ctrl-C again to exit immediately" in said.err
@@ -452,7 +452,7 @@ def test_a_signal_leaves_the_job_of_somebody_else_that_holds_the_unique_key(shel
 
     def connect(client: FakeClient) -> None:
         client.submit = find_held  # type: ignore[method-assign, assignment]  # as the store answers
-        _send_when_waiting(client, signal.SIGINT)
+        send_when_waiting(client, signal.SIGINT)
 
     shell.on_connect = connect
     said = shell.run("run", "--unique-key", "k", "hello.py")
@@ -472,17 +472,6 @@ def test_a_signal_that_our_caller_ignores_stays_ignored(monkeypatch: pytest.Monk
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     finally:
         signal.signal(signal.SIGHUP, before)
-
-
-def _send_when_waiting(client: FakeClient, number: int) -> None:
-    real = client.waiting.set
-
-    def send() -> None:
-        if not client.waiting.is_set():
-            real()
-            threading.Timer(0, os.kill, (os.getpid(), number)).start()
-
-    client.waiting.set = send  # type: ignore[method-assign]  # the moment at which somebody waits
 
 
 def test_submit_says_how_the_job_will_run(shell: Shell) -> None:
@@ -520,7 +509,7 @@ def test_a_signal_that_comes_as_the_job_ends_is_no_mistake(shell: Shell) -> None
             return await super().cancel(job_id)
 
     client = Late(shell.store, lambda spec, job: None)
-    _send_when_waiting(client, signal.SIGINT)
+    send_when_waiting(client, signal.SIGINT)
     assert run_command_line(["run", "hello.py"], Invocation(lambda config: client)) == 130
 
 

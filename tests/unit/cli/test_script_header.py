@@ -13,9 +13,9 @@ from blixard.cli.run.script_header import find_headers
 from blixard.domain.image import Image
 from blixard.domain.outcome import OutcomeKind
 from blixard.errors import NotFound
+from tests.support.cli import NEEDS
 from tests.unit.cli.fake_client import Ending
 
-NEEDS = '# /// script\n# requires-python = ">=3.11"\n# dependencies = [{}]\n# ///\ndef main(line=None): ...\n'
 HEADER = Image(packages=["no-such-one"], python=">=3.11", if_missing=True)
 IGNORED = "hello.py: ignoring its `# /// script` header: "
 REMOTE = ("--server", "http://127.0.0.1:1")

@@ -2,45 +2,20 @@
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 
 import pytest
 
 from blixard.protocol.transport.connections import (
-    CHUNK_BYTES,
     ConnectionBroken,
     HttpRequest,
     HttpResponse,
     NotConnected,
 )
 from blixard.protocol.transport.failover import FailoverTransport, split_urls
+from tests.support.canned_server import Canned
 
 URLS = ("http://a", "http://b", "http://c")
-
-
-@dataclasses.dataclass
-class Canned:
-    """An answer with a status; ``is_broken``: its body never comes."""
-
-    status: int
-    is_broken: bool = False
-    reason: str = ""
-    headers: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    is_closed: bool = False
-    body: bytes = b"body"
-
-    async def read(self) -> bytes:
-        if self.is_broken:
-            raise ConnectionBroken("cut")
-        return self.body
-
-    async def iter_chunks(self, size: int = CHUNK_BYTES) -> AsyncIterator[bytes]:
-        del size
-        yield await self.read()
-
-    async def close(self) -> None:
-        self.is_closed = True
 
 
 class Wire:

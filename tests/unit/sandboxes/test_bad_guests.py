@@ -15,8 +15,8 @@ from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.sandboxes import messages
 from blixard.sandboxes.records import SandboxRecords
 from blixard.server.mcp.server import McpServer
+from tests.support.keeper import Possessed
 from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host
-from tests.unit.sandboxes.test_box_run import Possessed
 
 
 async def test_the_id_of_another_namespace_shows_nothing(tmp_path: Path) -> None:

@@ -8,18 +8,16 @@ import os
 import signal
 import struct
 import weakref
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from blixard.domain.cell import Shown
 from blixard.domain.identifiers.ids import new_id
-from blixard.domain.lease import AttemptRef
-from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
+from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_CELL_RESULT_BYTES, MIB
 from blixard.errors import InvalidRequest, Unavailable
-from blixard.execution.backends.contract import Execution, ExecutionObserver, StopReason
+from blixard.execution.backends.contract import Execution, ExecutionObserver
 from blixard.execution.backends.packets import short_path
 from blixard.protocol.boxes import (
     CreateSandboxRequest,
@@ -34,42 +32,7 @@ from blixard.sandboxes.messages import INPUT_WINDOW
 from blixard.sandboxes.programs import SandboxProgram
 from blixard.sandboxes.records import SandboxRecords
 from blixard.sandboxes.run import ABANDONED_TERMINAL_SECONDS, SandboxRun
-from blixard.testing.fake_backend import FakeBackend
-
-Talk = Callable[[messages.AgentCommand], bytes]
-"""What the keeper sends when it hears an order."""
-
-
-class Possessed(FakeBackend):
-    """Its jobs connect as a keeper does, and say what the test wants."""
-
-    def __init__(self, talk: Talk | None) -> None:
-        super().__init__()
-        self._talk = talk
-        self._killed = asyncio.Event()
-
-    async def execute(self, execution: Execution, observer: ExecutionObserver) -> Outcome:
-        del observer
-        if self._talk is None:
-            error = AttemptError(type="GrantRefused", message="there is no such file")
-            return Outcome(kind=OutcomeKind.FAILED, error=error)
-        with short_path(Path(execution.spec.grants.read[-1]) / "socket") as path:
-            reader, writer = await asyncio.open_unix_connection(path)
-        speaking = asyncio.create_task(self._speak(self._talk, reader, writer))
-        await self._killed.wait()
-        speaking.cancel()
-        await asyncio.gather(speaking, return_exceptions=True)
-        writer.close()
-        return Outcome(kind=OutcomeKind.LOST)
-
-    async def _speak(self, talk: Talk, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while True:
-            length = messages.decode_length(await reader.readexactly(4))
-            writer.write(talk(messages.decode_command(await reader.readexactly(length))))
-
-    def interrupt(self, ref: AttemptRef, reason: StopReason) -> None:
-        del ref, reason
-        self._killed.set()
+from tests.support.keeper import Possessed, Talk
 
 
 class Flooding(Possessed):

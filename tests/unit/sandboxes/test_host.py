@@ -22,8 +22,8 @@ from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, S
 from blixard.sandboxes import messages
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.records import SandboxRecord, SandboxRecords
+from tests.support.keeper import Possessed
 from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host
-from tests.unit.sandboxes.test_box_run import Possessed
 from tests.waiting import PATIENCE
 
 

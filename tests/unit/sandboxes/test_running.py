@@ -11,8 +11,8 @@ from blixard.errors import LimitExceeded
 from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.sandboxes import messages
 from blixard.sandboxes.records import SandboxRecords
+from tests.support.keeper import Possessed
 from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host
-from tests.unit.sandboxes.test_box_run import Possessed
 
 
 async def test_those_that_start_take_a_place(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 from blixard.domain.payload import Encoding
 from blixard.errors import InvalidRequest
 from blixard.sdk.values import encode_arguments
-from tests.unit.sdk.test_values import carried
+from tests.support.values import carried
 
 
 @pytest.mark.parametrize("encoding", [Encoding.JSON, Encoding.MSGPACK])

@@ -16,8 +16,8 @@ from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.sdk.submitting.arguments import check_signature
 from blixard.sdk.values import decode_result, encode_arguments
+from tests.support.values import AS_JSON, carried
 
-AS_JSON = {Encoding.JSON, Encoding.TYPED}
 BIG = (1 << 63) - 1
 TEXT = st.text(st.characters(exclude_categories=["Cs"]))
 PLAIN = st.recursive(
@@ -40,15 +40,6 @@ class Handmade:
 class Unwilling:
     def __reduce__(self) -> str:
         raise RuntimeError("not me")
-
-
-def carried(encoding: Encoding, value: object) -> object:
-    """Return what the job receives as its only argument, as the executor reads it."""
-    data = msgspec.json.decode(encode_arguments(encoding, (value,), {}))
-    if encoding not in AS_JSON:
-        packed = base64.b64decode(data, validate=True)
-        data = msgspec.msgpack.decode(packed) if encoding is Encoding.MSGPACK else pickle.loads(packed)
-    return data[0][0]
 
 
 @given(value=PLAIN, encoding=st.sampled_from(list(Encoding)))

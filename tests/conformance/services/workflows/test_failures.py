@@ -20,11 +20,11 @@ from blixard.protocol.schedules import PutScheduleRequest
 from blixard.protocol.system import RemoveJobsRequest
 from blixard.protocol.triggers import PutTriggerRequest
 from blixard.sdk.replay import attempt, run
-from tests.conformance.services import test_triggers, test_webhooks
 from tests.conformance.services.receiver import Receiver
 from tests.conformance.services.worker import NAMESPACE
 from tests.conformance.services.workflows.conftest import value_of
 from tests.conformance.services.workflows.jobs import append, bodies, broken, calls, echo, flow, listen
+from tests.support import triggers, webhooks
 
 DAY = 24 * 3600
 
@@ -233,7 +233,7 @@ async def test_a_failing_step_fails_the_run_and_calls_its_webhook(rig, source):
     broken.add("ab")
     plane, (spec, job) = rig.plane, rig.prepare(pipeline)
     async with Receiver() as receiver:
-        await test_webhooks.add(plane, receiver.url)
+        await webhooks.add(plane, receiver.url)
         if source == "schedule":
             schedule = Schedule(spec=spec, timing=Timing(every=60), job=job, overlap=OverlapPolicy.SKIP)
             await plane.schedules.put(NAMESPACE, "nightly", PutScheduleRequest(schedule=schedule))
@@ -244,11 +244,11 @@ async def test_a_failing_step_fails_the_run_and_calls_its_webhook(rig, source):
         else:
             spec = msgspec.structs.replace(spec, payload=FunctionPayload(function=f"{flow.__module__}:on_delivery"))
             trigger = Trigger(source=DeliverySource.STANDARD, spec=spec)
-            request = PutTriggerRequest(trigger=trigger, secret=test_triggers.SECRET)
+            request = PutTriggerRequest(trigger=trigger, secret=triggers.SECRET)
             view = (await plane.triggers.put(NAMESPACE, "paid", request)).trigger
-            await test_triggers.deliver(plane, view.id, "msg_1")
+            await triggers.deliver(plane, view.id, "msg_1")
         await rig.drain()
-        await test_webhooks.send(plane)
+        await webhooks.send(plane)
     (root,) = await rig.named("flow")
     assert root.error.type == "ChildFailed"
     assert (root.id, "job.failed") in [(message.job, message.kind) for message in receiver.messages]

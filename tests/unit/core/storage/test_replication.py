@@ -17,8 +17,8 @@ from blixard.domain.job_io.log import LogRecord
 from blixard.errors import BlobNotFound, InvalidRequest, ServerUnreachable, StoreUnavailable
 from blixard.protocol.transport.connections import HttpRequest, HttpResponse
 from blixard.protocol.transport.file_bodies import read_chunks
+from tests.support.canned_server import Canned
 from tests.unit.core.storage.three_nodes import Node, make_nodes
-from tests.unit.protocol.test_failover import Canned
 from tests.waiting import PATIENCE, until_async
 
 KEY = ("default", "job", 1)

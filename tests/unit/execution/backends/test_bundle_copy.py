@@ -17,7 +17,7 @@ from blixard.execution.backends.files.bundle_copy import BundleCopy, CodeCopyPoo
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.process import ProcessBackend
 from blixard.execution.backends.zygote.messages import CodeLocation
-from tests.unit.execution.backends.test_process import MINIMAL, Jobs, backend, jobs, run, value
+from tests.support.process_backend import MINIMAL, Jobs, backend, jobs, run, value
 
 __all__ = ["backend", "jobs"]
 

@@ -14,7 +14,7 @@ from blixard.domain.network.host import parse_host
 from blixard.domain.secret import KeyTarget
 from blixard.execution.backends.network.key_gateway import MAX_HEADER_BYTES, MAX_WEBSOCKET_MESSAGE_BYTES
 from blixard.execution.backends.sandbox.host_forwarder import HostForwarder
-from tests.integration.test_serve import make_certificate
+from tests.support.certificates import make_certificate
 
 SECRET = "sk-never-to-be-seen"
 

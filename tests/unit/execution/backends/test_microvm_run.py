@@ -26,7 +26,7 @@ from blixard.execution.backends.microvm.modules import ModuleSource
 from blixard.execution.vm.agent_link import AgentLink
 from blixard.execution.vm.guest.protocol import CHUNK_BYTES, WINDOW, WINDOW_BYTES, DataStream, FrameKind
 from blixard.execution.vm.lease import TooLarge, VmLease, VmRequirements
-from tests.unit.execution.vm.test_agent_link import Agent, make_world
+from tests.support.guest_agent import Agent, make_world
 from tests.waiting import PATIENCE
 
 Script = Callable[[Agent, int], Awaitable[None]]

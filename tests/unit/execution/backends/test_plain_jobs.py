@@ -9,7 +9,7 @@ import pytest
 
 from blixard.domain.outcome import OutcomeKind
 from blixard.execution.backends.files.workspace import create_short_link, remove_short_link
-from tests.unit.execution.backends.test_process import Ear, Jobs, backend, jobs, make
+from tests.support.process_backend import Ear, Jobs, backend, jobs, make
 
 __all__ = ["backend", "jobs"]  # fixtures
 

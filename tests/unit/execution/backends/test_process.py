@@ -13,35 +13,33 @@ import subprocess
 import sys
 import uuid
 from collections import Counter
-from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any  # options of BackendSettings and JobSpec are passed through
 
 import msgspec
 import psutil
 import pytest
 
 from blixard.domain.grants import Grants, InputFile
-from blixard.domain.job_io.job_call import JobCall
-from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import Outcome, OutcomeKind
-from blixard.domain.payload import CommandPayload, FunctionPayload, ScriptPayload, WasmPayload
+from blixard.domain.payload import FunctionPayload, ScriptPayload, WasmPayload
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules.limits import KIB
 from blixard.domain.spec import JobSpec
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends import shortage
 from blixard.execution.backends.attempt import MAX_PIPELINE, MAX_SPAWNS, CallDurationTracker
-from blixard.execution.backends.contract import BackendSettings, Execution, OutputStream, StopReason
+from blixard.execution.backends.contract import Execution, StopReason
 from blixard.execution.backends.executor.main import MAX_CALLS
 from blixard.execution.backends.packets import create_socket_pair
 from blixard.execution.backends.process import ProcessBackend
 from blixard.execution.backends.zygote.client import ZygoteClient
 from blixard.execution.backends.zygote.messages import Launch, Role, SpawnFailed, encode
 from tests.seeds import seeded
+from tests.support.process_backend import MINIMAL, Ear, Jobs, backend, jobs, make, run, value
 from tests.waiting import PATIENCE, until_async
 
-MINIMAL = JobRequirements(isolation=Isolation.MINIMAL)
+__all__ = ["backend", "jobs"]
+
 PIDS = "import os\ndef job(): return [os.getpid(), os.getppid()]\n"
 GATE = """
 import os, time
@@ -53,82 +51,8 @@ def job(gate, log, i):
 """
 
 
-class Ear:
-    def __init__(self) -> None:
-        self.started_at: list[int] = []
-        self.data = b""
-
-    def started(self, at: int) -> None:
-        self.started_at.append(at)
-
-    def called(self, call: JobCall) -> None:
-        """Nothing here speaks."""
-
-    def output(self, at: int, stream: OutputStream, data: bytes) -> None:
-        self.data += data
-
-
-class Jobs:
-    """Makes executions of functions; equal sources share one spec."""
-
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self._number = 0
-        self._specs: dict[str, JobSpec] = {}
-
-    def function(self, source: str, *args: object, **options: Any) -> Execution:
-        key = repr((source, options))
-        digest = f"{abs(hash(source)):064x}"[:64]
-        if key not in self._specs:
-            (self.root / digest).mkdir(exist_ok=True)
-            (self.root / digest / "jobs.py").write_text(source)
-            payload = FunctionPayload(function="jobs:job", bundle=digest)
-            fields = {"requirements": MINIMAL, **options}
-            self._specs[key] = JobSpec(name="test", payload=payload, **fields)
-        arguments = json.dumps([list(args), {}]).encode()
-        return Execution(ref=self.ref(), spec=self._specs[key], arguments=arguments, blobs={digest: self.root / digest})
-
-    def command(self, *argv: str) -> Execution:
-        return Execution(
-            ref=self.ref(), spec=JobSpec(name="test", payload=CommandPayload(argv=argv), requirements=MINIMAL)
-        )
-
-    def ref(self) -> AttemptRef:
-        self._number += 1
-        return AttemptRef("default", f"job_{self._number}", 1)
-
-
-@pytest.fixture
-def jobs(tmp_path: Path) -> Jobs:
-    return Jobs(tmp_path)
-
-
-def make(tmp_path: Path, **options: Any) -> ProcessBackend:
-    scratch = tmp_path / f"scratch-{uuid.uuid4().hex}"
-    scratch.mkdir()
-    return ProcessBackend(BackendSettings(scratch=scratch, **{"slots": 2, "grace_seconds": 1.0, **options}))
-
-
-@pytest.fixture
-async def backend(tmp_path: Path) -> AsyncIterator[ProcessBackend]:
-    backend = make(tmp_path)
-    await backend.start()
-    yield backend
-    await backend.stop()
-
-
 def begin(backend: ProcessBackend, execution: Execution) -> asyncio.Task[Outcome]:
     return asyncio.create_task(backend.execute(execution, Ear()))
-
-
-async def run(backend: ProcessBackend, execution: Execution) -> Outcome:
-    async with asyncio.timeout(PATIENCE):
-        return await backend.execute(execution, Ear())
-
-
-def value(outcome: Outcome) -> Any:
-    assert outcome.result is not None, outcome
-    return json.loads(bytes(outcome.result))
 
 
 def is_alive(pid: int) -> bool:

@@ -1,0 +1,28 @@
+"""Fixtures for the WebAssembly backend."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.wasm_rig import BOTH, WasmRig
+
+both = pytest.mark.parametrize("isolation", BOTH)
+
+
+@pytest.fixture
+def root() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="blixard-wasm-") as name:
+        Path(name).chmod(0o755)
+        yield Path(name)
+
+
+@pytest.fixture
+async def rig(root: Path) -> AsyncIterator[WasmRig]:
+    rig = WasmRig(root)
+    await rig.backend.start()
+    yield rig
+    await rig.backend.stop()

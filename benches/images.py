@@ -10,6 +10,7 @@ from benches import environments
 from benches.harness import Bench, Command, check, lengths
 from benches.results import Cases, Figures, format_table
 from tests.counterparts.base_rig import debian_base, registries
+from tests.support.environments import index_variables
 
 ROWS = {
     "First job with pandas": "`uv run`",
@@ -29,7 +30,7 @@ def measure_images(bench: Bench) -> str:
         return figures
 
     def run_uv() -> Figures:
-        env = environments.index_variables() | {"UV_CACHE_DIR": str(bench.new_directory())}
+        env = index_variables() | {"UV_CACHE_DIR": str(bench.new_directory())}
         options = ["--no-project", "--no-config", "--system-certs", "--python", os.path.realpath(sys.executable)]
         output, figures = bench.run([venv / "bin/uv", "run", *options, "--with", "pandas", "first.py"], env)
         check(output, "3\n")

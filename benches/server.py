@@ -16,6 +16,7 @@ import psutil
 from benches import environments
 from benches.harness import TIMEOUT, Bench, Command, Server, check, lengths
 from benches.results import Figures, format_table
+from tests.cache import CACHE
 from tests.ports import hold_ports
 
 PAGES = {
@@ -77,7 +78,7 @@ def measure_memory(bench: Bench) -> str:
 
 
 def measure_vms(bench: Bench) -> str:
-    venv, directory = environments.checkout(), environments.CACHE / "vm"
+    venv, directory = environments.checkout(), CACHE / "vm"
     modes = {"Fresh VM": ["--isolation", "maximum"], "Service VM, reused between jobs": ["--vm", "service"]}
 
     def run(server: Server, options: list[str], timeout: float = TIMEOUT) -> Figures:

@@ -67,6 +67,7 @@ class Tier:
 
 
 _WASM, _VM, _BINDING = "tests.integration.wasm_rig", "tests.vm.leaser", "blixard.core.cluster.binding"
+_PREVIOUS = "tests.support.previous_release"
 _MAIN_JOB = ("backup", "cli", "docs", "embedded", "sandbox_backend", "sandbox_escape", "sdk", "serve")
 _TOO_SLOW_FOR_DEFAULT = (
     *(f"conformance/backends/test_{name}.py" for name in ("bulk", "interrupts", "same_python")),
@@ -93,7 +94,7 @@ TIERS = {
         ("integration", *_TOO_SLOW_FOR_DEFAULT),
         marked_in=("conformance", "integration", "unit"),
         packages=("git", "iproute2", "linux-libc-dev", "procps", "strace", "systemd"),
-        prepare=(_WASM,),
+        prepare=(_WASM, _PREVIOUS),
     ),
     "browser": Tier("the dashboard in Chromium", marked_in=("dashboard",), packages=("chromium",)),
     "vm": Tier(
@@ -121,7 +122,7 @@ TIERS = {
             "unit/core/cluster",
         ),
         packages=("chromium", "iproute2", "nftables"),
-        prepare=(_BINDING,),
+        prepare=(_BINDING, _PREVIOUS),
         needs_cargo=True,
         needs_root=True,
     ),

@@ -21,6 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          fetch-depth: 0  # tests install the previous release from the history
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:

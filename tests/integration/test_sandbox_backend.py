@@ -394,8 +394,8 @@ async def test_a_job_does_not_see_in_which_groups_of_the_host_it_is(backend: San
 
 
 def supervisors_of(backend: SandboxBackend) -> list[psutil.Process]:
-    assert backend._zygote is not None
-    return psutil.Process(backend._zygote.pid).children()
+    assert backend._zygotes._main is not None
+    return psutil.Process(backend._zygotes._main.pid).children()
 
 
 async def test_the_death_of_a_supervisor_loses_the_job_that_it_has_and_no_other(

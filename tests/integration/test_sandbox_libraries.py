@@ -100,8 +100,8 @@ async def test_the_death_of_the_process_with_the_libraries_loses_nothing_that_wa
     backend: SandboxBackend, place: Path
 ) -> None:
     assert await answer(backend, place, "was_loaded") is True
-    assert backend._zygote is not None
-    (branch,) = psutil.Process(backend._zygote.pid).children()
+    assert backend._zygotes._main is not None
+    (branch,) = psutil.Process(backend._zygotes._main.pid).children()
     branch.send_signal(signal.SIGKILL)
     assert await answer(backend, place, "was_loaded") is True
 

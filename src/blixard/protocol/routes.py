@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from blixard.protocol.images import *
     from blixard.protocol.job_problems import *
     from blixard.protocol.jobs import *
+    from blixard.protocol.jobs.routes import *
     from blixard.protocol.limits import *
     from blixard.protocol.namespaces import *
     from blixard.protocol.people import *
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     ROUTES: tuple[Route[object, object], ...]
 
 _MODULES = (
+    "jobs.routes",
     *("jobs", "bulk", "system", "events", "history", "blobs", "workers", "limits", "schedules", "secrets", "webhooks"),
     *(
         "tree",

@@ -11,14 +11,14 @@ import msgspec
 from blixard.client.links.link import EventCursor, Link, Request
 from blixard.domain.job_io.workflow_call import ChildRoute, WorkflowCall
 from blixard.errors import InvalidRequest
-from blixard.protocol import jobs
 from blixard.protocol.events import EventFilter, StreamEvent
+from blixard.protocol.jobs.routes import BATCH, CANCEL, CANCEL_BATCH, JOB, SIGNAL
 
 if TYPE_CHECKING:
     from blixard.protocol.transport.port_streams import ClientStream
 
 R = TypeVar("R")
-ROUTES = frozenset(route.name for route in (jobs.JOB, jobs.CANCEL, jobs.SIGNAL, jobs.BATCH, jobs.CANCEL_BATCH))
+ROUTES = frozenset(route.name for route in (JOB, CANCEL, SIGNAL, BATCH, CANCEL_BATCH))
 """The routes that a workflow can use on its children. The server enforces this."""
 
 

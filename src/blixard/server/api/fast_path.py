@@ -17,7 +17,8 @@ import msgspec
 
 from blixard.domain.job import NewJob
 from blixard.errors import BlixardError
-from blixard.protocol.jobs import SUBMIT, SubmitReply
+from blixard.protocol.jobs import SubmitReply
+from blixard.protocol.jobs.routes import SUBMIT
 from blixard.protocol.routes import JSON
 from blixard.server.api.auth.access import Access
 from blixard.server.api.auth.caller import Caller

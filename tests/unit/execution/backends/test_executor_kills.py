@@ -144,10 +144,10 @@ async def backend(tmp_path: Path) -> AsyncIterator[ProcessBackend]:
 
 def executors_of(backend: ProcessBackend) -> list[int]:
     """Return the pids of the processes that run the jobs: children of the supervisors, which are the zygote's."""
-    assert backend._zygote is not None
-    assert backend._zygote.pid is not None
+    assert backend._zygotes._main is not None
+    assert backend._zygotes._main.pid is not None
     found: list[int] = []
-    for supervisor in psutil.Process(backend._zygote.pid).children():
+    for supervisor in psutil.Process(backend._zygotes._main.pid).children():
         try:
             found += [child.pid for child in supervisor.children()]
         except psutil.NoSuchProcess:  # it has ended since

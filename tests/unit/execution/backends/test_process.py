@@ -63,9 +63,9 @@ def is_alive(pid: int) -> bool:
 
 
 def zygote_of(backend: ProcessBackend) -> int:
-    assert backend._zygote is not None
-    assert backend._zygote.pid is not None
-    return backend._zygote.pid
+    assert backend._zygotes._main is not None
+    assert backend._zygotes._main.pid is not None
+    return backend._zygotes._main.pid
 
 
 def test_the_pipeline_is_as_deep_as_the_pace_allows() -> None:

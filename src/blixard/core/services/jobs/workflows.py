@@ -46,7 +46,7 @@ from blixard.domain.rules.limits import (
 from blixard.domain.rules.workflow_children import check_lock, resolve_child_spec
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlobNotFound, ConstraintFailed, Forbidden, InvalidRequest, LeaseLost, LimitExceeded
-from blixard.protocol import jobs as routes
+from blixard.protocol import routes
 from blixard.protocol.jobs import SignalRequest, SubmitRequest
 from blixard.protocol.route import Position
 

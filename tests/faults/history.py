@@ -40,6 +40,7 @@ class StoredJob(msgspec.Struct, frozen=True):
     created_at: int
     finished_at: int | None
     cancel_requested_at: int | None
+    visible_attempt: int
 
 
 class StoredEvent(msgspec.Struct, frozen=True):
@@ -67,7 +68,8 @@ class History:
     def _read(self, connection: apsw.Connection) -> None:
         jobs = connection.execute(
             "SELECT j.id, j.state, j.attempt, j.lost, j.failures, j.result, j.error, j.seq, j.parent, s.name, "
-            "j.created_at - j.priority * 600000000, j.outcome, j.created_at, j.finished_at, j.cancel_requested_at "
+            "j.created_at - j.priority * 600000000, j.outcome, j.created_at, j.finished_at, j.cancel_requested_at, "
+            "j.attempt - coalesce(j.unstarted_claims, 0) "
             "FROM jobs AS j JOIN specs AS s ON s.id = j.spec_id"
         )
         self.jobs = {row[0]: StoredJob(*row) for row in jobs}
@@ -144,8 +146,8 @@ class Marks:
             assert begun == sorted(set(begun)), f"{job_id} ran an attempt twice or out of order: {steps}"
             for place, (word, attempt) in enumerate(steps):
                 assert word == "begin" or steps[place - 1] == ("begin", attempt), f"{job_id} ran beside itself: {steps}"
-            assert begun[-1] <= history.jobs[job_id].attempt, f"{job_id} ran without a lease: {steps}"
+            assert begun[-1] <= history.jobs[job_id].visible_attempt, f"{job_id} ran without a lease: {steps}"
         for job in history.jobs.values():
             if job.state == "completed":
                 ends = [attempt for word, attempt in runs[job.id] if word == "end"]
-                assert ends[-1:] == [job.attempt], f"completed without having run: {job} {runs[job.id]}"
+                assert ends[-1:] == [job.visible_attempt], f"completed without having run: {job} {runs[job.id]}"

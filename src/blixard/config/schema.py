@@ -16,6 +16,7 @@ NON_SETTING_VARIABLES = frozenset(
     {
         "BLIXARD_JOB_ID",  # set for every job, which may run blixard itself
         "BLIXARD_ATTEMPT",
+        "BLIXARD_SCHEDULED_FOR",
         "BLIXARD_CACHE",  # used by the Makefile
         "BLIXARD_DEBUG",  # used by the command line
     }

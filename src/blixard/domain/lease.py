@@ -5,6 +5,8 @@ Some structs set ``gc=False`` because thousands are created per second and none 
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 
 from blixard.domain.grants import InputFile
@@ -14,6 +16,8 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import WireInt
 from blixard.domain.secret import KeyTarget
 from blixard.domain.spec import JobSpec
+
+_TICK_JOB = re.compile(r"sch_[0-9a-z]{26}\.([0-9-]{10}T[0-9:]{8}Z)")
 
 
 class AttemptRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -71,6 +75,16 @@ class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     results: tuple[BoundResult, ...] = ()
     problem: str = ""
     """Why the job cannot run, if it cannot. The worker then reports it as failed."""
+    unstarted_claims: WireInt = 0
+    """Earlier claims that were released before the job started. The job does not see them as attempts."""
+    scheduled_root: str | None = None
+    """The id of the schedule's job from which this job descends."""
+
+    @property
+    def scheduled_for(self) -> str:
+        """The tick of the job's schedule in RFC 3339, or an empty string if it has none."""
+        found = _TICK_JOB.fullmatch(self.scheduled_root or self.ref.job_id)
+        return "" if found is None else found[1]
 
 
 class SyncRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

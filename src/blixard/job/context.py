@@ -32,6 +32,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     namespace: str
     started_at: int
     timeout: float | None = None
+    scheduled_for: str = ""
 
 
 class JobContext:
@@ -54,7 +55,7 @@ class JobContext:
 
     @property
     def attempt(self) -> int:
-        """The attempt number, starting at 1."""
+        """The attempt number, starting at 1. Claims that a worker released without starting the job do not count."""
         return self._info.attempt
 
     @property
@@ -64,6 +65,11 @@ class JobContext:
     @property
     def namespace(self) -> str:
         return self._info.namespace
+
+    @property
+    def scheduled_for(self) -> dt.datetime | None:
+        """The schedule's tick (UTC, without jitter) that this job or its ancestor runs for, or None."""
+        return dt.datetime.fromisoformat(self._info.scheduled_for) if self._info.scheduled_for else None
 
     @property
     def deadline(self) -> dt.datetime | None:

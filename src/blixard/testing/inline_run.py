@@ -23,6 +23,7 @@ from blixard.domain.job_io.job_call import JobReply
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import FunctionPayload
 from blixard.errors import BlixardError
+from blixard.execution.backends.environment import identity_variables
 from blixard.execution.backends.executor.calls import CallOutcome, FunctionCaller
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.worker.job_calls import encode_problem
@@ -134,6 +135,7 @@ def _job_info(call: InlineCall) -> JobInfo:
         namespace=call.ref.namespace,
         started_at=time.time_ns() // 1000,
         timeout=call.spec.timeout,
+        scheduled_for=call.scheduled_for,
     )
 
 
@@ -220,9 +222,7 @@ def _list_unmodified_files(moment: int, directory: str, names: list[str]) -> lis
 
 def _job_variables(call: InlineCall, output: Path) -> dict[str, str]:
     return {
-        "BLIXARD_JOB_ID": call.ref.job_id,
-        "BLIXARD_ATTEMPT": str(call.ref.attempt),
-        "BLIXARD_NAMESPACE": call.ref.namespace,
+        **identity_variables(call.ref.namespace, call.ref.job_id, call.ref.attempt, call.scheduled_for),
         OUTPUT_VARIABLE: str(output),
         **call.spec.environment,
         **call.secrets,

@@ -46,6 +46,7 @@ class InlineCall(msgspec.Struct, frozen=True, kw_only=True):
     arguments: bytes
     inputs: dict[str, bytes]
     secrets: dict[str, str]
+    scheduled_for: str = ""
 
 
 class InlineResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,6 +131,7 @@ class InlineWorker:
             session=session,
             ref=claimed.ref,
             spec=spec,
+            scheduled_for=claimed.scheduled_for,
             arguments=await self._load_arguments(claimed),
             inputs={item.path: await blobs.get(item.digest) for item in claimed.inputs},
             secrets={name: reply.secrets.values[name] for name in spec.secrets if name in reply.secrets.values},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any  # Call payloads are arbitrary JSON.
@@ -119,13 +120,17 @@ def fake_job(
     attempt: int = 1,
     name: str = "test",
     timeout: float | None = None,
+    scheduled_for: dt.datetime | None = None,
     answers: Mapping[str, CallHandler] | None = None,
 ) -> Iterator[FakeJob]:
     """Within the block, make ``blixard.current_job()`` return a fake job that records its calls to the worker.
 
     This affects the calling thread and any coroutines started in it.
     """
-    facts = JobInfo(id=id, attempt=attempt, name=name, namespace="default", started_at=_now(), timeout=timeout)
+    tick = "" if scheduled_for is None else scheduled_for.astimezone(dt.UTC).isoformat()
+    facts = JobInfo(
+        id=id, attempt=attempt, name=name, namespace="default", started_at=_now(), timeout=timeout, scheduled_for=tick
+    )
     job = FakeJob(facts, answers)
     with use_job(job):
         yield job

@@ -638,3 +638,19 @@ async def test_typed_values_have_the_types_that_the_annotations_say(rig: Rig) ->
     assert outcome.error is not None
     assert "the value is of type PosixPath, but has no type annotation" in outcome.error.message
     assert "add type annotations" in (outcome.error.hint or "")
+
+
+@pytest.mark.parametrize("warm", [False, True])
+async def test_each_job_sees_its_own_tick_and_attempt(rig: Rig, warm: bool) -> None:
+    source = """
+import os, blixard
+def job():
+    job = blixard.current_job()
+    return [str(job.scheduled_for), os.getenv("BLIXARD_SCHEDULED_FOR"), job.attempt, os.getenv("BLIXARD_ATTEMPT")]
+"""
+    tick, ref = "2026-11-01T02:00:00Z", msgspec.structs.replace(rig.next_ref(), attempt=5)
+    scheduled = msgspec.structs.replace(
+        rig.function(source, warm=warm), ref=ref, unstarted_claims=3, scheduled_for=tick
+    )
+    seen = [json.loads(bytes((await rig.run(job))[0].result)) for job in (scheduled, rig.function(source, warm=warm))]
+    assert seen == [["2026-11-01 02:00:00+00:00", tick, 2, "2"], ["None", None, 1, "1"]]

@@ -287,3 +287,10 @@ async def test_what_a_failed_program_leaves_in_its_output_directory_comes_out(ri
     outcome, _ = await rig.run(execution)
     assert outcome.exit_code == 3
     assert left(execution, outcome) == {"report.txt": b"done"}
+
+
+async def test_a_program_sees_its_tick_and_attempt(rig: Rig) -> None:
+    job = rig.program("import os; print(os.environ['BLIXARD_SCHEDULED_FOR'], os.environ['BLIXARD_ATTEMPT'])")
+    tick, ref = "2026-11-01T02:00:00Z", msgspec.structs.replace(job.ref, attempt=2)
+    _, heard = await rig.run(msgspec.structs.replace(job, ref=ref, unstarted_claims=1, scheduled_for=tick))
+    assert heard.stdout.split() == [tick, "1"]

@@ -14,11 +14,14 @@ from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload, FunctionPayload
 from blixard.domain.rules.limits import MAX_CHILDREN
+from blixard.domain.schedule import Schedule, Timing
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.errors import Conflict, IdTaken, InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol.bulk import NewCodeRequest
+from blixard.protocol.schedules import PutScheduleRequest, RunScheduleRequest
 from blixard.protocol.workers import JobCallRequest
+from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
 from tests.support.services import bear
 
@@ -230,3 +233,22 @@ async def test_a_parent_with_new_code_finds_its_completed_child_and_may_make_ano
     stored = await plane.queries.find_by_id(NAMESPACE, other)
     assert stored.spec.payload == FunctionPayload(function="jobs:other", bundle=new)
     assert (await plane.queries.stats(NAMESPACE)).jobs[JobState.COMPLETED] == 2
+
+
+async def test_retries_and_descendants_keep_the_tick(plane: ControlPlane, clock: FakeClock) -> None:
+    schedule = Schedule(spec=make_spec(), timing=Timing(cron="0 * * * *"), jitter=60)
+    await plane.schedules.put(NAMESPACE, "hourly", PutScheduleRequest(schedule=schedule))
+    for seconds in (3200, 61):
+        clock.advance(seconds)
+        await plane.maintenance.run_once()
+    worker = ScriptedWorker(plane, "session_b")
+    await worker.register()
+    await worker.finish(await worker.claim_one(), Outcome(kind=OutcomeKind.LOST))
+    for _ in range(3):
+        (claimed,) = await worker.claim()
+        assert claimed.scheduled_for == "2025-06-15T16:00:00Z"
+        await bear(plane, worker, claimed.ref)
+        await worker.finish(claimed.ref)
+    await worker.claim_one()
+    await plane.schedules.run(NAMESPACE, "hourly", RunScheduleRequest())
+    assert [claimed.scheduled_for for claimed in await worker.claim()] == [""]

@@ -14,7 +14,7 @@ from blixard.core.services.control_plane import ControlPlane
 from blixard.core.services.dispatch.placement import RELOAD_SECONDS
 from blixard.core.storage.repositories.sessions import WatchedSession
 from blixard.domain.lease import AttemptRef, FinishedAttempt
-from blixard.domain.outcome import OutcomeKind
+from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.requirements import Isolation, JobRequirements, WorkerType
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.state_machine import JobState
@@ -365,3 +365,17 @@ async def test_requests_beyond_the_limits_are_refused(plane: ControlPlane, worke
     for fields in ({"want": 1001}, {"want": -1}, {"wait": 4.0}, {"number": 0}):
         with pytest.raises(InvalidRequest):
             await worker.sync(**fields)
+
+
+async def test_only_claims_that_never_started_are_discounted(plane: ControlPlane, worker: ScriptedWorker) -> None:
+    await submit(plane)
+    released = Outcome(kind=OutcomeKind.RELEASED)
+    await worker.finish(await worker.claim_one(), released)
+    await worker.finish(await worker.claim_one(), released)
+    await worker.start(ref := await worker.claim_one())
+    await worker.finish(ref, released)
+    await worker.finish(await worker.claim_one(), Outcome(kind=OutcomeKind.RELEASED, started_at=1, finished_at=2))
+    await worker.claim_one()
+    await worker.sync(holding=[], seen=worker.number)  # It may have started without a report.
+    (claimed,) = await worker.claim()
+    assert (claimed.ref.attempt, claimed.unstarted_claims) == (6, 2)

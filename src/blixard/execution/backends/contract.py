@@ -78,6 +78,13 @@ class Execution(msgspec.Struct, frozen=True, kw_only=True):
     unsized_mb: int | None = None
     """Memory cap for a job whose spec sets no limit. It applies even if the settings allow more."""
     image: MountedImage | None = None
+    unstarted_claims: int = 0
+    scheduled_for: str = ""
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number that the job sees. ``ref.attempt`` also counts claims that never started."""
+        return self.ref.attempt - self.unstarted_claims
 
 
 class ExecutionObserver(Protocol):

@@ -10,11 +10,15 @@ import os
 import sys
 import time
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from blixard.domain.artifact import OUTPUT, OUTPUT_VARIABLE
 from blixard.domain.job_io.report_line import REPORT_VARIABLE
-from blixard.domain.lease import AttemptRef
 
+if TYPE_CHECKING:
+    from blixard.execution.backends.contract import Execution
+
+TICK_VARIABLE = "BLIXARD_SCHEDULED_FOR"
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -54,7 +58,14 @@ def replace_environment(variables: Mapping[str, str]) -> None:
         time.tzset()  # libc read TZ before the fork
 
 
-def job_variables(ref: AttemptRef, report_path: str = "") -> dict[str, str]:
+def identity_variables(namespace: str, job_id: str, attempt: int, scheduled_for: str) -> dict[str, str]:
+    """Return the variables that identify an attempt."""
+    variables = {"BLIXARD_JOB_ID": job_id, "BLIXARD_ATTEMPT": str(attempt), "BLIXARD_NAMESPACE": namespace}
+    return variables | {TICK_VARIABLE: scheduled_for} if scheduled_for else variables
+
+
+def job_variables(execution: Execution, report_path: str = "") -> dict[str, str]:
     """Return the variables that identify the job and locate the pipe on which a command reports to its worker."""
-    variables = {"BLIXARD_JOB_ID": ref.job_id, "BLIXARD_ATTEMPT": str(ref.attempt), "BLIXARD_NAMESPACE": ref.namespace}
+    ref = execution.ref
+    variables = identity_variables(ref.namespace, ref.job_id, execution.attempt, execution.scheduled_for)
     return variables | {REPORT_VARIABLE: report_path} if report_path else variables

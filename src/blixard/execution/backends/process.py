@@ -108,7 +108,7 @@ class ProcessBackend(RunnerBackend):
             working_directory=os.path.join(directory, "work") if granted is None else granted.source,
             environment=_build_environment(directory, self._short_scratch)
             | spec.environment
-            | job_variables(execution.ref, report_path),
+            | job_variables(execution, report_path),
             argv=argv,
             inputs=list_input_placements(access) if granted is None else (),
             home_links=find_home_links(spec.grants, os.path.join(directory, "home")),

@@ -57,7 +57,9 @@ def build_executor_call(number: int, execution: Execution, *, places_inputs: boo
     If ``places_inputs`` is true, the executor puts the input files in place, because no supervisor or sandbox has.
     """
     inputs = list_input_placements(resolve_access(execution, unsandboxed=True)) if places_inputs else ()
-    return ExecutorCall(number, execution.ref.job_id, execution.ref.attempt, execution.arguments, inputs)
+    return ExecutorCall(
+        number, execution.ref.job_id, execution.attempt, execution.arguments, inputs, execution.scheduled_for
+    )
 
 
 def list_input_placements(access: JobAccess) -> tuple[InputPlacement, ...]:

@@ -99,6 +99,8 @@ class AttemptRunner:
                     must_wait=self._logs.is_behind,
                     unsized_mb=held.resolved.unsized_mb,
                     image=held.image,
+                    unstarted_claims=claim.unstarted_claims,
+                    scheduled_for=claim.scheduled_for,
                 ),
                 held,
             )
@@ -202,6 +204,8 @@ class AttemptRunner:
             must_wait=self._logs.is_behind,
             unsized_mb=held.resolved.unsized_mb,
             image=held.image,
+            unstarted_claims=claim.unstarted_claims,
+            scheduled_for=claim.scheduled_for,
         )
         held.phase = AttemptPhase.EXECUTING
         try:

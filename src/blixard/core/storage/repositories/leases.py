@@ -68,15 +68,17 @@ class RetryState(msgspec.Struct, frozen=True):
 
 
 def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, since casting each column is slow.
-    namespace, job_id, attempt, spec, arguments, arguments_blob, inputs, _, _, _, deadline, results = row
+    namespace, job_id, attempt, spec, arguments, blob, inputs, _, _, _, deadline, results, unstarted, root = row
     return ClaimedJob(
         ref=AttemptRef(namespace, job_id, attempt),
         spec=spec,
         arguments=msgspec.Raw(arguments.encode() or b"[]"),
-        arguments_blob=arguments_blob,
+        arguments_blob=blob,
         inputs=parse_inputs(inputs),
         time_left=None if deadline is None else (deadline - now) / 1e6,
         results=() if results is None else _results_decoder.decode(results),
+        unstarted_claims=unstarted or 0,
+        scheduled_root=root,
     )
 
 

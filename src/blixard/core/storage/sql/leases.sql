@@ -1,6 +1,7 @@
 -- list: claimed
 -- Columns of a claimed job for its worker, and those that order the answer.
-namespace, id, attempt, spec_id, arguments, arguments_blob, inputs, run_at - priority * 600000000, seq, charge, deadline, results
+namespace, id, attempt, spec_id, arguments, arguments_blob, inputs, run_at - priority * 600000000, seq, charge, deadline, results,
+unstarted_claims, scheduled_root
 
 -- list: used
 -- What the running jobs of the namespace of the quota `u` use: cpus, memory and their number, as JSON.
@@ -298,6 +299,11 @@ UPDATE jobs SET
     run_at = iif(r_state = 'pending', coalesce(r_retry_at, run_at), run_at),
     failures = failures + (r_outcome IN ('failed', 'timed_out')),
     lost = lost + (r_outcome = 'lost'),
+    -- Only the worker knows that a job never started. What lose_leases releases may have started unreported.
+    unstarted_claims = iif(
+        r_outcome = 'released' AND coalesce(r_started_at, started_at) IS NULL AND r_error ->> 'type' IS NOT 'WorkerStopped',
+        coalesce(unstarted_claims, 0) + 1, unstarted_claims
+    ),
     started_at = coalesce(r_started_at, started_at),
     finished_at = iif(r_state = 'pending', NULL, coalesce(r_finished_at, :now)),
     outcome = CASE WHEN r_state = 'cancelled' THEN 'cancelled' WHEN r_state = 'failed' AND r_outcome = 'suspended' THEN 'failed' ELSE r_outcome END,

@@ -61,6 +61,7 @@ class ExecutorCall(msgspec.Struct, frozen=True, array_like=True):
     attempt: int
     arguments: bytes
     inputs: tuple[InputPlacement, ...] = ()
+    scheduled_for: str = ""
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True):

@@ -96,7 +96,7 @@ def plan_job(execution: Execution, settings: BackendSettings) -> JobPlan:
             **base_environment(WORK if has_own_work else OWN_WORK),
             **image_environment,
             **execution.spec.environment,
-            **job_variables(execution.ref, report_path),
+            **job_variables(execution, report_path),
         },
         max_output=execution.spec.max_output_bytes,
     )

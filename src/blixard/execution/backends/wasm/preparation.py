@@ -16,6 +16,7 @@ from blixard.domain.payload import WasmPayload
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.access import Mount, MountKind, get_hidden_paths, resolve_access
 from blixard.execution.backends.contract import BackendSettings, Execution
+from blixard.execution.backends.environment import job_variables
 from blixard.execution.backends.files.private_paths import mask_hidden_paths
 from blixard.execution.backends.outcomes import refusal_error
 from blixard.execution.backends.processors import get_cpu_limit
@@ -35,12 +36,10 @@ _INPUT_OR_CWD = MountKind.INPUT, MountKind.HERE
 
 def build_environment(execution: Execution) -> tuple[tuple[str, str], ...]:
     """Return the spec's environment variables and those that identify the attempt. None are inherited."""
-    ref = execution.ref
     if execution.spec.clean_environment:
         return tuple(execution.spec.environment.items())
     base = {OUTPUT_VARIABLE: posixpath.join(WORK, OUTPUT)}
-    own = {"BLIXARD_JOB_ID": ref.job_id, "BLIXARD_ATTEMPT": str(ref.attempt), "BLIXARD_NAMESPACE": ref.namespace}
-    return tuple({**base, **execution.spec.environment, **own}.items())
+    return tuple({**base, **execution.spec.environment, **job_variables(execution)}.items())
 
 
 def module_path(execution: Execution, payload: WasmPayload) -> Path:

@@ -1,23 +1,30 @@
-"""Submits jobs, uploading large arguments as blobs and splitting batches into requests of bounded size."""
+"""Builds and submits jobs, for both the command line and the SDK.
+
+Large arguments are uploaded as blobs, and batches are split into requests of bounded size.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import datetime as dt
+import os
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from blixard.domain.grants import InputFile
-from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.domain.dependency import Dependency
+from blixard.domain.grants import InputFile, check_input_path
+from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE, check_id
 from blixard.domain.job import NewJob
 from blixard.domain.rules.batch import batch_identity
-from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_BLOB_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MIB
+from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_BLOB_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MAX_INPUTS, MIB
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.quantities import format_sizes
-from blixard.errors import LimitExceeded, NotFound, QuotaExceeded
+from blixard.domain.unique import Unique, UniquePolicy, UniqueScope, check_unique
+from blixard.errors import InvalidRequest, LimitExceeded, NotFound, QuotaExceeded
 from blixard.protocol.jobs import BatchView, SubmitRequest
 
 if TYPE_CHECKING:
@@ -28,7 +35,99 @@ REQUEST_BYTES = 4 * MIB
 QUOTA_RETRY_SECONDS = 1.0
 """Delay before retrying after a quota error that has no ``retry_after``."""
 PLAIN = NewJob()
+EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 J = TypeVar("J")
+F = TypeVar("F", bound=str | bytes)
+
+
+def path_in_job(file: str, *, expands_home: bool = False) -> str:
+    """Return a local file's path in the job: its relative path, or its base name if it is absolute or outside.
+
+    With ``expands_home``, a leading ``~`` means a home directory, which counts as outside.
+    """
+    clean = os.path.normpath(file)
+    is_outside = clean.startswith(("/", "..")) or (expands_home and clean.startswith("~"))
+    return Path(clean).name if is_outside else clean
+
+
+def collect_inputs(
+    files: Sequence[tuple[str, F]],
+    field: str,
+    *,
+    grant: Callable[[str], str],
+    rename: Callable[[str], str] | None = None,
+) -> dict[str, F]:
+    """Validate pairs of a path in the job and a local path or content, and return them as a dictionary.
+
+    For hints, ``grant`` returns the option that reads a large file in place, and ``rename`` the option that tells two
+    files of the same name apart. Raises ``InvalidRequest`` or ``LimitExceeded``.
+    """
+    if len(files) > MAX_INPUTS:
+        raise LimitExceeded(
+            f"{field} has {len(files)} files; the limit is {MAX_INPUTS} (MAX_INPUTS)",
+            field=field,
+            hint="combine the files into an archive",
+        )
+    inputs: dict[str, F] = {}
+    for job_path, file in files:
+        check_input_path(job_path)
+        if job_path in inputs:
+            raise InvalidRequest(
+                f"{field}: {file!r} and {inputs[job_path]!r} would both be placed at {job_path}",
+                field=field,
+                hint=None if rename is None else f"use distinct paths: {rename(job_path)}",
+            )
+        if isinstance(file, str):
+            _check_input_size(Path(file), field, grant(file))
+        inputs[job_path] = file
+    return inputs
+
+
+def _check_input_size(path: Path, field: str, grant: str) -> None:
+    """Raise ``LimitExceeded`` if a file is too large to upload. ``grant`` is the option to suggest instead."""
+    if path.is_file() and (size := path.stat().st_size) > MAX_BLOB_BYTES:
+        has, allowed = format_sizes(size, MAX_BLOB_BYTES)
+        raise LimitExceeded(
+            f"{field}: {path} is {has}; the limit is {allowed} (MAX_BLOB_BYTES)",
+            field=field,
+            hint=f"a worker on the same host can read it in place: {grant}",
+        )
+
+
+def collect_dependencies(named: Iterable[tuple[str, Dependency]]) -> tuple[Dependency, ...]:
+    """Validate pairs of an option's name and a dependency. A job may be listed twice if the condition is the same."""
+    by_job: dict[str, tuple[str, Dependency]] = {}
+    for field, dependency in named:
+        check_id(dependency.job, field=field)
+        first_field, first = by_job.setdefault(dependency.job, (field, dependency))
+        if field != first_field:
+            raise InvalidRequest(f"{field} and {first_field} both specify {first.job}", field=field)
+        if dependency != first:
+            raise InvalidRequest(
+                f"{field} lists job {first.job} with two conditions, {first.on} and {dependency.on}", field=field
+            )
+    return tuple(dependency for _, dependency in by_job.values())
+
+
+def make_unique(key: str, scope: str | float, policy: UniquePolicy, field: str) -> Unique:
+    """Return a validated unique key. ``scope`` is the name of a scope, or the seconds for which the key is held."""
+    if isinstance(scope, str):
+        unique = Unique(key=key, scope=UniqueScope(scope), policy=policy)
+    else:
+        unique = Unique(key=key, scope=UniqueScope.TIME, seconds=scope, policy=policy)
+    check_unique(unique, field)
+    return unique
+
+
+def check_start_time(run_at: object, delay: object, fields: tuple[str, str]) -> None:
+    """Raise ``InvalidRequest`` if both a start time and a delay are set. ``fields`` names the two options."""
+    if run_at is not None and delay is not None:
+        raise InvalidRequest(f"{' and '.join(fields)} cannot be combined", field=fields[1], hint="use only one of them")
+
+
+def to_microseconds(moment: dt.datetime) -> int:
+    """Return the microseconds since the Unix epoch."""
+    return (moment - EPOCH) // dt.timedelta(microseconds=1)
 
 
 async def make_job(
@@ -155,14 +254,3 @@ def _next_chunk_range(first: int, total: int, size_of: Callable[[int], int]) -> 
         if index > first and size > REQUEST_BYTES:
             return range(first, index)
     return range(first, min(first + MAX_BATCH_JOBS, total))
-
-
-def check_input_size(path: Path, field: str, grant: str) -> None:
-    """Raise ``LimitExceeded`` if a file is too large to upload. ``grant`` is the option to suggest instead."""
-    if path.is_file() and (size := path.stat().st_size) > MAX_BLOB_BYTES:
-        has, allowed = format_sizes(size, MAX_BLOB_BYTES)
-        raise LimitExceeded(
-            f"{field}: {path} is {has}; the limit is {allowed} (MAX_BLOB_BYTES)",
-            field=field,
-            hint=f"a worker on the same host can read it in place: {grant}",
-        )

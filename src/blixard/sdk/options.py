@@ -12,10 +12,16 @@ from typing import TypedDict, cast
 import msgspec
 
 from blixard.client.grants import find_working_directory, make_absolute, make_grants
-from blixard.client.submission import check_input_size
+from blixard.client.submission import (
+    EPOCH,
+    check_start_time,
+    collect_dependencies,
+    collect_inputs,
+    make_unique,
+    path_in_job,
+    to_microseconds,
+)
 from blixard.domain.dependency import Dependency
-from blixard.domain.grants import check_input_path
-from blixard.domain.identifiers.ids import check_id
 from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Limit, Share
@@ -23,14 +29,13 @@ from blixard.domain.payload import Encoding, FunctionPayload, Payload
 from blixard.domain.requirements import Isolation, VmMode
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.ignored_options import stored_options
-from blixard.domain.rules.limits import DEFAULT_OUTPUT_BYTES, MAX_AFTER, MAX_INPUTS, MAX_START_DELAY_SECONDS
+from blixard.domain.rules.limits import DEFAULT_OUTPUT_BYTES, MAX_AFTER, MAX_START_DELAY_SECONDS
 from blixard.domain.rules.options import OPTIONS, fill_spec
 from blixard.domain.spec import DEFAULT_QUEUE, WHOLE_NUMBERS, JobSpec, Warmth, check_spec, replace_image
-from blixard.domain.unique import Unique, UniquePolicy, UniqueScope, check_unique
+from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.sdk.parent import Parent
 
-EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 SCHEDULE_IGNORED = "schedule is ignored here: declare it with @app.job(schedule=…), or call app.schedule(…)"
 
 
@@ -187,14 +192,15 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     def _build_unique(self) -> Unique | None:
         if self.unique_key is None:
             return None
-        scope, policy = self.unique_scope, self.unique_policy
-        if isinstance(scope, str):
-            return Unique(key=self.unique_key, scope=UniqueScope(scope), policy=policy)
-        return Unique(key=self.unique_key, scope=UniqueScope.TIME, seconds=scope, policy=policy)
+        try:
+            return make_unique(self.unique_key, self.unique_scope, self.unique_policy, "unique")
+        except InvalidRequest as error:
+            field = "unique_key" if error.field == "unique.key" else "unique_scope"
+            raise InvalidRequest(error.message, field=field, hint=_expected_hint(field)) from None
 
     def model(self) -> NewJob:
         """Return a ``NewJob`` with the per-job options, but without arguments or input files."""
-        run_at = None if self.run_at is None else (self.run_at - EPOCH) // dt.timedelta(microseconds=1)
+        run_at = None if self.run_at is None else to_microseconds(self.run_at)
         return NewJob(
             priority=self.priority, run_at=run_at, delay=self.delay, after=self.after, unique=self._build_unique()
         )
@@ -318,36 +324,20 @@ def _parse_inputs(field: str, value: object) -> dict[str, str | bytes]:
     That path defaults to the file's relative path, or to its base name if it is outside the current directory or given
     as an absolute path.
     """
-    inputs: dict[str, str | bytes] = {}
     pairs = _named_inputs(field, value) if isinstance(value, Mapping) else _unnamed_inputs(field, value)
-    for job_path, file in pairs:
-        _check_job_path(field, job_path)
-        if isinstance(file, bytes):
-            inputs[job_path] = file
-            continue
-        local = os.path.abspath(os.path.expanduser(file))  # noqa: PTH100, PTH111 -- resolve() follows symlinks
-        if job_path in inputs:
-            raise InvalidRequest(
-                f"{field}: {local!r} and {inputs[job_path]!r} would both be placed at {job_path}",
-                field=field,
-                hint=f'use distinct paths: {field}={{"one/{job_path}": …, "other/{job_path}": …}}',
-            )
-        check_input_size(Path(local), field, "allow_read=[…]")
-        inputs[job_path] = local
-    if len(inputs) > MAX_INPUTS:
-        raise LimitExceeded(
-            f"{field} has {len(inputs)} files; the limit is {MAX_INPUTS} (MAX_INPUTS)",
-            field=field,
-            hint="combine the files into an archive",
-        )
-    return inputs
-
-
-def _check_job_path(field: str, job_path: str) -> None:
+    files = [
+        (job_path, file if isinstance(file, bytes) else os.path.abspath(os.path.expanduser(file)))  # noqa: PTH100, PTH111 -- resolve() follows symlinks
+        for job_path, file in pairs
+    ]
     try:
-        check_input_path(job_path)
+        return collect_inputs(
+            files,
+            field,
+            grant=lambda _: "allow_read=[…]",
+            rename=lambda path: f'{field}={{"one/{path}": …, "other/{path}": …}}',
+        )
     except InvalidRequest as error:
-        raise InvalidRequest(error.message, field=field, hint=error.hint) from None
+        raise type(error)(error.message, field=field, hint=error.hint) from None
 
 
 def _named_inputs(field: str, value: Mapping[object, object]) -> list[tuple[str, str | bytes]]:
@@ -361,13 +351,7 @@ def _named_inputs(field: str, value: Mapping[object, object]) -> list[tuple[str,
 
 
 def _unnamed_inputs(field: str, value: object) -> list[tuple[str, str | bytes]]:
-    return [(_default_job_path(path), path) for path in _path_list(field, value)]
-
-
-def _default_job_path(path: str) -> str:
-    clean = os.path.normpath(path)
-    is_elsewhere = os.path.isabs(clean) or clean.startswith(("..", "~"))  # noqa: PTH117 -- no file access
-    return Path(clean).name if is_elsewhere else clean
+    return [(path_in_job(path, expands_home=True), path) for path in _path_list(field, value)]
 
 
 def _path_list(field: str, value: object) -> tuple[str, ...]:
@@ -385,8 +369,7 @@ def _path_to_str(field: str, path: object) -> str:
 
 def _normalize_start_time(changes: dict[str, object]) -> None:
     """Clear ``delay`` when ``run_at`` is set, and vice versa."""
-    if changes.get("run_at") is not None and changes.get("delay") is not None:
-        raise InvalidRequest("run_at and delay cannot be combined", field="delay", hint="use only one of them")
+    check_start_time(changes.get("run_at"), changes.get("delay"), ("run_at", "delay"))
     for name, other in (("run_at", "delay"), ("delay", "run_at")):
         if changes.get(name) is not None:
             changes[other] = None
@@ -446,44 +429,30 @@ def _parse_unique_scope(field: str, value: object) -> object:
 
 
 def _check_unique(unique: Unique | None, changes: Mapping[str, object]) -> None:
-    """Raise ``InvalidRequest`` if the unique key is invalid, or if its scope or policy is set without a key."""
+    """Raise ``InvalidRequest`` if a scope or policy is set without a unique key."""
     if unique is None:
         for field in ("unique_scope", "unique_policy"):
             if field in changes:
                 raise InvalidRequest(f"{field} requires a unique_key", field=field)
-        return
-    try:
-        check_unique(unique, "unique")
-    except InvalidRequest as error:
-        field = "unique_key" if error.field == "unique.key" else "unique_scope"
-        raise InvalidRequest(error.message, field=field, hint=_expected_hint(field)) from None
 
 
 def _parse_dependencies(field: str, value: object) -> tuple[Dependency, ...]:
-    """Parse the dependencies. A job may be listed twice if the condition is the same."""
     if isinstance(value, Parent | Dependency | str):
         value = [value]
     if not isinstance(value, Sequence):
         raise InvalidRequest(f"invalid {field}: {value!r}", field=field, hint=_expected_hint(field))
-    dependencies: dict[str, Dependency] = {}
-    for item in value:
-        if not isinstance(item, Parent | Dependency | str):
-            raise InvalidRequest(f"{field}: {item!r} is not a job", field=field, hint=_expected_hint(field))
-        dependency = (
-            item if isinstance(item, Dependency) else Dependency(job=item if isinstance(item, str) else item.id)
-        )
-        check_id(dependency.job, field=field)
-        if dependencies.setdefault(dependency.job, dependency) != dependency:
-            raise InvalidRequest(
-                f"{field} lists job {dependency.job} with two conditions, {dependencies[dependency.job].on} and "
-                f"{dependency.on}",
-                field=field,
-            )
+    dependencies = collect_dependencies((field, _parse_dependency(field, item)) for item in value)
     if len(dependencies) > MAX_AFTER:
         raise LimitExceeded(
             f"{field} lists {len(dependencies)} jobs; the limit is {MAX_AFTER} (MAX_AFTER)", field=field
         )
-    return tuple(dependencies.values())
+    return dependencies
+
+
+def _parse_dependency(field: str, item: object) -> Dependency:
+    if not isinstance(item, Parent | Dependency | str):
+        raise InvalidRequest(f"{field}: {item!r} is not a job", field=field, hint=_expected_hint(field))
+    return item if isinstance(item, Dependency) else Dependency(job=item if isinstance(item, str) else item.id)
 
 
 def _expected_hint(field: str) -> str:

@@ -8,6 +8,7 @@ from typing import Any, ParamSpec
 
 import msgspec
 
+from blixard.client.submission import EPOCH
 from blixard.domain.grants import Grants
 from blixard.domain.job import NewJob
 from blixard.domain.payload import Encoding, FunctionPayload
@@ -17,7 +18,7 @@ from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.domain.values.signatures import get_signature
 from blixard.execution.backends.executor.calls import find_function
 from blixard.sdk.function import JobFunction
-from blixard.sdk.options import EPOCH, JobOptions
+from blixard.sdk.options import JobOptions
 from blixard.sdk.values import decode_arguments
 from blixard.testing.clock import FakeClock
 

@@ -11,8 +11,6 @@ from blixard.domain.requirements import ANY_VALUE
 from blixard.domain.rules.limits import MAX_LIST_JOBS, MIB
 from blixard.errors import InvalidRequest
 
-EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-
 
 def parse_seconds(text: str, option: str) -> float:
     """Parse a duration such as ``30``, ``1.5s``, ``5m``, ``2h`` or ``7d`` into seconds."""
@@ -55,11 +53,6 @@ def parse_time(text: str, option: str) -> dt.datetime:
             f"{option}: {text!r} is not a valid timestamp: use 2026-11-23T14:00 (local time) or 2026-11-23T14:00:00Z",
             field=option,
         ) from error
-
-
-def to_microseconds(moment: dt.datetime) -> int:
-    """Return the microseconds since the Unix epoch."""
-    return (moment - EPOCH) // dt.timedelta(microseconds=1)
 
 
 def parse_pairs(items: list[str], option: str) -> dict[str, str]:

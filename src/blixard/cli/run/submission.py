@@ -14,28 +14,31 @@ import msgspec
 from blixard.cli.output import note
 from blixard.cli.parsing.flags import read_flags
 from blixard.cli.parsing.options import CliJobOptions
-from blixard.cli.parsing.quantities import (
-    parse_seconds,
-    parse_time,
-    to_microseconds,
-)
+from blixard.cli.parsing.quantities import parse_seconds, parse_time
 from blixard.cli.run.declaration import Declaration, read_declaration, warn_ignored_declaration
 from blixard.cli.run.script_header import find_headers
-from blixard.cli.run.target import Target, TargetKind, path_in_job
+from blixard.cli.run.target import Target, TargetKind
 from blixard.client.grants import find_working_directory, make_absolute, make_grants, split_grant
-from blixard.client.submission import check_input_size, make_job
+from blixard.client.submission import (
+    check_start_time,
+    collect_dependencies,
+    collect_inputs,
+    make_job,
+    make_unique,
+    path_in_job,
+    to_microseconds,
+)
 from blixard.domain.dependency import Dependency, On
-from blixard.domain.grants import InputFile, check_input_path
-from blixard.domain.identifiers.ids import check_id
+from blixard.domain.grants import InputFile
 from blixard.domain.job import NewJob
 from blixard.domain.network.host import KEY_SUFFIX
 from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Payload, ScriptPayload, WasmPayload
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.batch import is_batch_id
-from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_BLOB_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MAX_INPUTS, MIB
+from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_BLOB_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MIB
 from blixard.domain.rules.options import fill_spec
 from blixard.domain.spec import JobSpec, check_spec, describe_ineffective
-from blixard.domain.unique import Unique, UniquePolicy, UniqueScope, check_unique
+from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.domain.values.converters import WORD
 from blixard.errors import InvalidRequest, LimitExceeded
 
@@ -316,36 +319,24 @@ def encode_arguments(arguments: object) -> bytes:
 
 def map_input_files(files: list[str]) -> dict[str, Path]:
     """Map paths in the job's working directory to local files. See ``path_in_job`` for how the paths are chosen."""
-    mapped: dict[str, Path] = {}
-    if len(files) > MAX_INPUTS:
-        raise LimitExceeded(
-            f"--input was given {len(files)} files; the limit is {MAX_INPUTS} (MAX_INPUTS)", field="--input"
-        )
     for file in files:
         path = Path(file)
         if not path.is_file():
             hint = f"for a directory, use --here or --allow-read {shlex.quote(file)}" if path.is_dir() else None
             raise InvalidRequest(f"--input: file not found: {file}", field="--input", hint=hint)
-        check_input_size(path, "--input", f"--allow-read {shlex.quote(file)}")
-        job_path = path_in_job(file)
-        check_input_path(job_path)
-        if job_path in mapped:
-            raise InvalidRequest(
-                f"--input: {file} and {mapped[job_path]} would both appear as {job_path}", field="--input"
-            )
-        mapped[job_path] = path
-    return mapped
+    pairs = [(path_in_job(file), file) for file in files]
+    inputs = collect_inputs(pairs, "--input", grant=lambda file: f"--allow-read {shlex.quote(file)}")
+    return {job_path: Path(file) for job_path, file in inputs.items()}
 
 
 def make_job_template(options: CliJobOptions) -> NewJob:
     """Return a job template with the per-job settings but no arguments or files. Raises ``InvalidRequest``."""
-    if options.at is not None and options.delay is not None:
-        raise InvalidRequest("use --at or --delay, not both", field="--delay", hint="remove one of the options")
+    check_start_time(options.at, options.delay, ("--at", "--delay"))
     return NewJob(
         priority=options.priority,
         run_at=None if options.at is None else to_microseconds(parse_time(options.at, "--at")),
         delay=None if options.delay is None else parse_seconds(options.delay, "--delay"),
-        after=tuple(_iter_dependencies(options)),
+        after=collect_dependencies(_iter_dependencies(options)),
         unique=_unique_options(options),
     )
 
@@ -357,27 +348,18 @@ def _unique_options(options: CliJobOptions) -> Unique | None:
             if value is not None:
                 raise InvalidRequest(f"{option} requires --unique-key", field=option)
         return None
-    if scope in {UniqueScope.PENDING, UniqueScope.ACTIVE}:
-        unique = Unique(key=options.unique_key, scope=UniqueScope(scope), policy=policy)
-    else:
-        seconds = parse_seconds(scope, "--unique-scope")
-        unique = Unique(key=options.unique_key, scope=UniqueScope.TIME, seconds=seconds, policy=policy)
-    check_unique(unique, "--unique")
-    return unique
+    is_named = scope in {UniqueScope.PENDING, UniqueScope.ACTIVE}
+    held = scope if is_named else parse_seconds(scope, "--unique-scope")
+    return make_unique(options.unique_key, held, policy, "--unique")
 
 
-def _iter_dependencies(options: CliJobOptions) -> Iterator[Dependency]:
-    named: dict[str, str] = {}
+def _iter_dependencies(options: CliJobOptions) -> Iterator[tuple[str, Dependency]]:
     for option, ids, on in (
         ("--after", options.after, On.COMPLETED),
         ("--after-failed", options.after_failed, On.FAILED),
         ("--after-ended", options.after_ended, On.ENDED),
     ):
-        for job_id in ids:
-            check_id(job_id, field=option)
-            if named.setdefault(job_id, option) != option:
-                raise InvalidRequest(f"{option} and {named[job_id]} both specify {job_id}", field=option)
-        yield from (Dependency(job=job_id, on=on) for job_id in dict.fromkeys(ids))
+        yield from ((option, Dependency(job=job_id, on=on)) for job_id in ids)
 
 
 async def upload(client: AsyncClient, prepared: PreparedSubmission, job_id: str | None) -> NewJob:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from blixard.client.submission import path_in_job
 from blixard.errors import InvalidRequest
 
 _MEMBER = re.compile(r"(?P<file>.+\.(?:py|wasm)):(?P<name>[^:/]*)")
@@ -124,12 +125,6 @@ def parse_target(words: Sequence[str], tail: Sequence[str] | None) -> Target:
         _check_arguments(first, words[1:])
     kind = TargetKind.SCRIPT if first.endswith(".py") else TargetKind.WASM
     return Target(kind=kind, file=first, arguments=tuple(rest))
-
-
-def path_in_job(file: str) -> str:
-    """Return a local file's path in the job: its relative path, or its base name if it is absolute or outside."""
-    clean = os.path.normpath(file)
-    return os.path.basename(clean) if os.path.isabs(clean) or clean.startswith("..") else clean  # noqa: PTH117, PTH119 -- operates on strings
 
 
 def _find_interpreter(file: str) -> list[str] | None:

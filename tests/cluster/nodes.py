@@ -5,19 +5,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import msgspec
 
 from blixard.core.storage.hiqlite.settings import Member, NodeSettings
 from tests.cluster.addresses import make_member, make_settings
+from tests.support.processes import Daemon
 from tests.waiting import PATIENCE, until_async
-
-ROOT = Path(__file__).parents[2]
 
 
 class RemoteError(Exception):
@@ -32,33 +30,27 @@ class NodeGone(Exception):
     """The process ended before it answered."""
 
 
-class NodeProcess:
+class NodeProcess(Daemon):
     """One node. Made by ``Cluster``."""
 
     def __init__(self, settings: NodeSettings, directory: Path, migrations: Path) -> None:
         node_id = settings.node_id
+        super().__init__(directory / f"node-{node_id}.log")
         self.node_id = node_id
         self.settings = settings
         self._settings_file = directory / f"node-{node_id}.json"
         self.meet(settings.members)
-        self._log = directory / f"node-{node_id}.log"
         self._migrations = migrations
         self._numbers = itertools.count()
         # Any: what a node answers is the test's affair.
         self._waiting: dict[int, asyncio.Future[Any]] = {}
         self._ready: asyncio.Future[None] | None = None
-        self._process: asyncio.subprocess.Process | None = None
         self._reading: asyncio.Task[None] | None = None
 
     def meet(self, members: tuple[Member, ...]) -> None:
         """Let it know these nodes from its next start on."""
         self.settings = msgspec.structs.replace(self.settings, members=members)
         self._settings_file.write_bytes(msgspec.json.encode(self.settings, enc_hook=str))
-
-    @property
-    def log(self) -> str:
-        """What the process has written to standard error, in all its lives."""
-        return self._log.read_text() if self._log.exists() else ""
 
     async def start(self) -> None:
         """Start the process and wait until it is a member that answers."""
@@ -69,17 +61,8 @@ class NodeProcess:
     async def launch(self) -> None:
         """Start the process without waiting."""
         self._ready = asyncio.get_running_loop().create_future()
-        log: IO[bytes] = self._log.open("ab")
-        with log:
-            self._process = await asyncio.create_subprocess_exec(
-                *self._command(),
-                cwd=ROOT,
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=log,
-                limit=1 << 26,
-            )
-        self._reading = asyncio.create_task(self._read(self._process, self._ready))
+        await self.spawn(self._command(), stdin=asyncio.subprocess.PIPE, limit=1 << 26)
+        self._reading = asyncio.create_task(self._read(self.process, self._ready))
 
     def _command(self) -> list[str]:
         return [sys.executable, "-m", "tests.cluster.node_program", str(self._settings_file), str(self._migrations)]
@@ -105,13 +88,13 @@ class NodeProcess:
 
     async def ask(self, operation: str, *, seconds: float = PATIENCE, **arguments: Any) -> Any:
         """Return the node's answer. Raises ``RemoteError``, ``NodeGone`` when it ends before, or ``TimeoutError``."""
-        assert self._process is not None
-        assert self._process.stdin is not None
+        assert self.process is not None
+        assert self.process.stdin is not None
         if self._reading is None or self._reading.done():
             raise NodeGone(f"node {self.node_id} does not run")
         number = next(self._numbers)
         future = self._waiting[number] = asyncio.get_running_loop().create_future()
-        self._process.stdin.write(json.dumps({"id": number, "operation": operation, **arguments}).encode() + b"\n")
+        self.process.stdin.write(json.dumps({"id": number, "operation": operation, **arguments}).encode() + b"\n")
         return await asyncio.wait_for(future, seconds)
 
     async def write(self, sql: str, **params: Any) -> list[list[Any]]:
@@ -127,17 +110,9 @@ class NodeProcess:
         status: dict[str, Any] = await self.ask("status")
         return status
 
-    def send(self, number: signal.Signals) -> None:
-        assert self._process is not None
-        self._process.send_signal(number)
-
     async def kill(self) -> None:
         """End it as a crash would, and wait until it is gone. Harmless when it is gone already."""
-        if self._process is None:
-            return
-        if self._process.returncode is None:
-            self._process.kill()
-        await self._process.wait()
+        await super().kill()
         if self._reading is not None:
             await asyncio.wait([self._reading])
         for future in [*self._waiting.values(), *([self._ready] if self._ready else [])]:

@@ -7,7 +7,6 @@ import contextlib
 import datetime as dt
 import os
 import signal
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -25,6 +24,8 @@ from blixard.domain.spec import JobSpec
 from blixard.errors import StoreUnavailable
 from blixard.protocol.cluster import NodeAddresses
 from tests.cluster.addresses import API_PORT, RAFT_PORT, pick_host
+from tests.cluster.operator import program
+from tests.support.processes import Daemon
 from tests.waiting import PATIENCE
 
 LEASE = "30s"
@@ -79,19 +80,18 @@ def command_spec(script: str, **changes: object) -> JobSpec:
     return msgspec.structs.replace(spec, **changes)
 
 
-class ServedNode:
+class ServedNode(Daemon):
     """One `blixard serve` on a data directory of its own."""
 
     def __init__(
         self, directory: Path, identity: ClusterIdentity, *, worker: bool, authority: Authority | None
     ) -> None:
+        super().__init__(directory / f"node-{identity.node_id}.log")
         self.node_id = identity.node_id
         self.url = identity.url
         self.data_dir = directory / f"node-{identity.node_id}"
         self.settings = store_settings(identity, self.data_dir)
-        self._log = directory / f"node-{identity.node_id}.log"
         self._options = [] if worker else ["--no-worker"]
-        self._process: asyncio.subprocess.Process | None = None
         save_identity(self.data_dir, identity)
         if authority is not None:
             write_certificates(self.data_dir, identity, authority)
@@ -102,49 +102,16 @@ class ServedNode:
         authority = self.data_dir / Certificates().authority
         return ServerAddress(url=self.url, ca_file=authority if authority.exists() else None)
 
-    @property
-    def log(self) -> str:
-        """What the process has written to standard error, in all its lives."""
-        return self._log.read_text() if self._log.exists() else ""
-
-    @property
-    def pid(self) -> int:
-        assert self._process is not None
-        return self._process.pid
-
     async def start(self) -> None:
         """Start the process and wait until it listens."""
-        with self._log.open("ab") as log:
-            self._process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-m",
-                "blixard",
-                "--data-dir",
-                str(self.data_dir),
-                "serve",
-                *self._options,
-                cwd=ROOT,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=log,
-                env={
-                    **os.environ,
-                    "BLIXARD_LEASES__DURATION": LEASE,
-                    "BLIXARD_LOG__FORMAT": "text",
-                    "BLIXARD_MAINTENANCE__INTERVAL": "50ms",
-                },
-            )
-        assert self._process.stdout is not None
-        async with asyncio.timeout(PATIENCE):
-            while line := await self._process.stdout.readline():
-                if line.startswith(b"listening on"):
-                    return
-        raise AssertionError(f"node {self.node_id} did not start: {self.log[-3000:]}")
-
-    @property
-    def is_running(self) -> bool:
-        """Also true of a paused one."""
-        return self._process is not None and self._process.returncode is None
+        settings = {
+            "BLIXARD_LEASES__DURATION": LEASE,
+            "BLIXARD_LOG__FORMAT": "text",
+            "BLIXARD_MAINTENANCE__INTERVAL": "50ms",
+        }
+        await self.spawn(
+            program(self.data_dir, "serve", *self._options), ready="listening on", env=os.environ | settings
+        )
 
     async def is_leader(self) -> bool:
         """Say whether it takes itself for the leader. While there is none it is not available."""
@@ -152,18 +119,6 @@ class ServedNode:
             with contextlib.suppress(StoreUnavailable):
                 return (await client.health()).checks.get("leader") == "here"
         return False
-
-    def send(self, number: signal.Signals) -> None:
-        assert self._process is not None
-        self._process.send_signal(number)
-
-    async def kill(self) -> None:
-        """End it as a crash would. Harmless when it is gone already."""
-        if self._process is None:
-            return
-        if self._process.returncode is None:
-            self._process.kill()
-        await self._process.wait()
 
 
 class ServedCluster:

@@ -25,8 +25,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.counterparts.index_rig import make_wheel
 from tests.counterparts.install import install
-from tests.faults.plant import answers
 from tests.ports import hold_ports
+from tests.support.processes import answers
 from tests.waiting import until
 
 LOGIN = ("tester", "registry-password")

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.faults.plant import answers
 from tests.ports import hold_ports
+from tests.support.processes import answers
 from tests.waiting import until
 
 _MAIN = """

@@ -14,10 +14,10 @@ import httpx
 import pytest
 
 from blixard import Client, Sandbox, open_client
-from tests.faults.plant import answers
 from tests.integration.serve_rig import Running, running
 from tests.ports import hold_ports
 from tests.support.certificates import make_certificate
+from tests.support.processes import answers
 from tests.support.sandboxes import start_page
 from tests.waiting import until
 

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
-import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -20,42 +17,10 @@ from blixard.client.http import HttpClient
 from blixard.client.links.http_link import ServerAddress
 from blixard.client.links.outage import GIVE_UP_SECONDS
 from tests.ports import hold_ports
-from tests.waiting import PATIENCE, until
+from tests.support.processes import ProcessTree, answers, stop
+from tests.waiting import until
 
 PROGRAM = str(Path(sys.executable).parent / "blixard")
-_PR_SET_CHILD_SUBREAPER = 36
-
-
-def answers(port: int) -> bool:
-    """Say whether anybody listens there."""
-    with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1.0):
-        return True
-    return False
-
-
-def descendants(pid: int) -> list[psutil.Process]:
-    """Return the living ones, parents before children."""
-    try:
-        found = psutil.Process(pid).children(recursive=True)
-    except psutil.NoSuchProcess:
-        return []
-    return [process for process in found if is_alive(process)]
-
-
-def is_alive(process: psutil.Process) -> bool:
-    try:
-        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False
-
-
-def depth_below(process: psutil.Process, pid: int) -> int:
-    """Return how many generations a process is below another one; 0 if it is not, or gone."""
-    try:
-        line = [parent.pid for parent in process.parents()]
-    except psutil.NoSuchProcess:
-        return 0
-    return line.index(pid) + 1 if pid in line else 0
 
 
 class Plant:
@@ -72,8 +37,7 @@ class Plant:
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith(("BLIXARD_", "CONFIG_FILE"))}
         self.environment["BLIXARD_STORAGE__DATA_DIR"] = str(self.data_dir)
         self.environment |= {f"BLIXARD_{name.upper()}": str(value) for name, value in settings.items()}
-        self._started: list[subprocess.Popen[bytes]] = []
-        self._before = {process.pid for process in psutil.Process().children(recursive=True)}
+        self._processes = ProcessTree()
         self._clients: list[Client] = []
 
     def start(self, *arguments: str, name: str, **settings: object) -> subprocess.Popen[bytes]:
@@ -84,15 +48,12 @@ class Plant:
         """Start any command in the same way."""
         more = {f"BLIXARD_{key.upper()}": str(value) for key, value in settings.items()}
         with self._output(name, "err") as err, self._output(name, "out") as out:
-            process = subprocess.Popen(
-                command, cwd=self.directory, env=self.environment | more,
-                stdin=subprocess.DEVNULL, stdout=out, stderr=err, start_new_session=True,
-            )  # fmt: skip
-        self._started.append(process)
-        return process
+            return self._processes.start(
+                command, cwd=self.directory, env=self.environment | more, stdout=out, stderr=err
+            )
 
     def _output(self, name: str, kind: str) -> BinaryIO:
-        number = len(self._started)
+        number = len(self._processes.started)
         return (self.directory / f"{number:03}-{name}.{kind}").open("wb")
 
     def serve(self, *options: str, **settings: object) -> subprocess.Popen[bytes]:
@@ -122,18 +83,11 @@ class Plant:
 
     def stop(self, process: subprocess.Popen[bytes]) -> int:
         """Ask it to end and return its exit code."""
-        process.send_signal(signal.SIGTERM)
-        return process.wait(PATIENCE)
+        return stop(process)
 
     def left_behind(self) -> list[psutil.Process]:
         """Return the living processes that our programs have left."""
-        found = [p for p in psutil.Process().children(recursive=True) if p.pid not in self._before]
-        known = {process.pid for process in self._started}
-        for process in found:
-            if process.pid not in known and not is_alive(process):
-                with contextlib.suppress(ChildProcessError):
-                    os.waitpid(process.pid, os.WNOHANG)
-        return [process for process in found if is_alive(process)]
+        return self._processes.alive()
 
     def check_nothing_left(self) -> None:
         until(lambda: not self.left_behind(), "no process of ours is left", patience=30.0)
@@ -144,19 +98,12 @@ class Plant:
     def close(self) -> None:
         for client in self._clients:
             client.close()
-        for process in self.left_behind():
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
-        for started in self._started:
-            started.wait(PATIENCE)
-        until(lambda: not self.left_behind(), "what was left is gone")
+        self._processes.close()
 
 
 @contextlib.contextmanager
 def plant(directory: Path, **settings: object) -> Iterator[Plant]:
     """Yield a plant; show what its programs said if the test fails, and end them all."""
-    prctl = ctypes.CDLL(None).prctl
-    prctl(_PR_SET_CHILD_SUBREAPER, 1)
     with hold_ports() as port:
         made = Plant(directory, port, **settings)
         try:
@@ -166,4 +113,3 @@ def plant(directory: Path, **settings: object) -> Iterator[Plant]:
             raise
         finally:
             made.close()
-            prctl(_PR_SET_CHILD_SUBREAPER, 0)

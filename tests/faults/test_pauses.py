@@ -24,7 +24,8 @@ from blixard.errors import LeaseLost, SessionExpired
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
 from blixard.protocol.workers import LogBatch
 from tests.faults.history import History, Marks
-from tests.faults.plant import Plant, descendants, is_alive, plant
+from tests.faults.plant import Plant, plant
+from tests.support.processes import descendants, is_alive
 from tests.waiting import PATIENCE, until
 
 LEASE_SECONDS = 8

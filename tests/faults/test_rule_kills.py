@@ -29,9 +29,10 @@ from blixard.errors import InvalidTransition
 from blixard.protocol.webhooks import AddWebhookRequest
 from tests.faults import rule_jobs as jobs
 from tests.faults.history import GIVEN_BACK, History, StoredEvent, StoredJob, whole_lines
-from tests.faults.plant import Plant, answers, plant
+from tests.faults.plant import Plant, plant
 from tests.seeds import seeded
 from tests.support.killer import KINDS, Killer, is_done
+from tests.support.processes import answers
 from tests.waiting import until
 
 ROUNDS = 12

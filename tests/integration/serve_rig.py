@@ -7,7 +7,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -16,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from tests.support.processes import started
 from tests.waiting import PATIENCE
 
 IDLE_WORKER = (sys.executable, "-c", "import sys, signal; signal.signal(15, lambda *a: sys.exit(0)); sys.stdin.read()")
@@ -67,25 +67,9 @@ def running(
     """Start a server and wait until it listens; kill it at the end if it still runs. Only root can choose a ``uid``."""
     _, *arguments = command(data_dir, server, worker=worker, others=others, program=program)
     as_user = [] if uid is None else ["-m", "tests.integration.ordinary_user", str(uid)]
-    process = subprocess.Popen(
-        [python, *as_user, *arguments],
-        stdout=subprocess.PIPE,
-        text=True,
-        cwd=Path(__file__).parents[2],
-        env={**os.environ, "PYTHONUNBUFFERED": "1"},
-    )
-    try:
-        assert process.stdout is not None
-        line = process.stdout.readline()
-        assert line, f"the server ended with {process.wait(PATIENCE)}"
+    with started([python, *as_user, *arguments], env={**os.environ, "PYTHONUNBUFFERED": "1"}) as (process, line):
         said = json.loads(line)
         yield Running(process, said["url"], Path(said["socket"]))
-    finally:
-        if process.poll() is None:
-            process.send_signal(signal.SIGKILL)
-        process.wait(PATIENCE)
-        assert process.stdout is not None
-        process.stdout.close()
 
 
 def main() -> int:

@@ -35,12 +35,12 @@ from blixard.domain.rules import limits
 from blixard.domain.state_machine import JobState
 from blixard.sdk.options import OptionArguments
 from tests.integration.data_dirs import make_data_dir
+from tests.support.manual import FENCE
 from tests.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 TIER_OF_PAGE = {ROOT / "README.md": (), ROOT / "docs/how-to/cluster.md": pytest.mark.cluster}
-FENCE = re.compile(r"^```(?P<info>[^\n]*)\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\((?P<target>[^)#:\s]+)(?:#[^)]*)?\)")
 COMMAND = re.compile(r"^\$ (?P<command>.*?)(?:  # exit code (?P<code>\d+)|  # .*)?$")
 LANGUAGES = {"console", "json", "python", "text", "toml", ""}

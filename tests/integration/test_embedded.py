@@ -27,9 +27,9 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.errors import ConfigError, JobNotFound, NotSupportedHere, StoreUnavailable, WaitTimedOut, WorkerError
 from blixard.execution.bundling.archive import pack
-from tests.faults.plant import is_alive
 from tests.integration.embedded_program import settings_for
 from tests.integration.serve_rig import running
+from tests.support.processes import is_alive
 from tests.waiting import PATIENCE, until, until_async
 
 PROGRAM = Path(__file__).with_name("embedded_program.py")

@@ -32,11 +32,12 @@ from blixard.execution.backends.sandbox.plan import CODE
 from blixard.execution.backends.sandbox.root import DEVICES, PRIVATE
 from blixard.execution.backends.zygote.sandbox_pool import MAX_PREPARED
 from tests.conformance.backends.harness import DEADLINE, Recorder, wait_until
-from tests.faults.plant import is_alive, until
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.own_network import own_network
 from tests.passing_time import let_time_pass
+from tests.support.processes import is_alive
 from tests.support.sandbox_backend import backend, execution_of, function, place, run, run_command, settings_of
+from tests.waiting import until
 
 __all__ = ["backend", "own_network", "place"]
 UID = 12345

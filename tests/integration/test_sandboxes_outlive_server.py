@@ -20,9 +20,9 @@ from blixard.client.http import HttpClient
 from blixard.client.links.http_link import ServerAddress
 from blixard.domain.rules.limits import MIB
 from blixard.protocol.boxes import SandboxState
-from tests.faults.plant import is_alive
 from tests.integration.sandbox_rig import hosts
 from tests.integration.serve_rig import Running, running
+from tests.support.processes import is_alive
 from tests.support.sandboxes import moments
 from tests.waiting import until
 

@@ -30,9 +30,9 @@ from blixard.client.results import LostFilesFilter
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MAX_INLINE_RESULT_BYTES
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.sdk import losses
-from tests.faults.plant import is_alive
 from tests.integration import sdk_jobs as jobs
 from tests.integration.serve_rig import running
+from tests.support.processes import is_alive
 from tests.waiting import PATIENCE
 
 ENCODINGS = ("json", "msgpack", "pickle")

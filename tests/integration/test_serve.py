@@ -44,9 +44,9 @@ from blixard.server.api import serve as serve_program
 from blixard.server.api.http import listeners
 from blixard.server.api.local_worker import LocalWorker
 from blixard.server.api.server import BoundAddresses, Server
-from tests.faults.plant import is_alive
 from tests.integration.serve_rig import IDLE_WORKER, command, running
 from tests.support.certificates import make_certificate
+from tests.support.processes import is_alive
 from tests.waiting import PATIENCE, until_async
 
 SPEC = JobSpec(name="greet", payload=CommandPayload(argv=("true",)))

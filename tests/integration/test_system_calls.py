@@ -10,7 +10,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from tests.faults.plant import descendants
+from tests.support.processes import descendants
 
 PROGRAM = """
 import asyncio, sys

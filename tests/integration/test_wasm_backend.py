@@ -21,9 +21,9 @@ from blixard.execution.backends import shortage
 from blixard.execution.backends.attempt import MAX_SPAWNS
 from blixard.execution.backends.contract import OutputStream, StopReason
 from blixard.execution.backends.wasm import compilation as compilation_module
-from tests.faults.plant import is_alive
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.wasm_rig import BOTH, DATA, INTERPRETER, Recorder, WasmRig, refuse_to_fork
+from tests.support.processes import is_alive
 from tests.support.wasm import both, rig, root
 from tests.waiting import until_async
 

@@ -8,7 +8,8 @@ from collections import Counter
 import psutil
 
 from blixard.protocol.jobs import StatsView
-from tests.faults.plant import Plant, depth_below, descendants
+from tests.faults.plant import Plant
+from tests.support.processes import depth_below, descendants
 from tests.waiting import until
 
 WORKER_PROGRAM = "blixard.execution.worker.program"

@@ -104,6 +104,8 @@ class JobSpec(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknow
     """What the job finds installed. None selects the worker's own Python and system."""
     workflow: bool = False
     """Whether the job submits children with the SDK, is suspended while it waits for them, and ends after them."""
+    cleanup: bool = False
+    """Whether this child of a workflow still runs after the workflow is cancelled or fails. It cannot submit jobs."""
 
     @property
     def runtime(self) -> Runtime:
@@ -177,6 +179,10 @@ def check_spec(spec: JobSpec) -> None:
             "only a Python function or script can be a workflow",
             field="workflow",
             hint="remove the option, or write a Python workflow that submits the steps",
+        )
+    if spec.workflow and spec.cleanup:
+        raise InvalidRequest(
+            "a cleanup job cannot be a workflow", field="cleanup", hint="submit each step as its own cleanup job"
         )
     if spec.clean_environment and spec.runtime is not Runtime.WASM:
         raise InvalidRequest(

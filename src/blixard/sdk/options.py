@@ -90,6 +90,7 @@ class OptionArguments(TypedDict, total=False):
     after: Sequence[Parent | Dependency | str] | Parent | Dependency | str
     max_output_bytes: int
     workflow: bool
+    cleanup: bool
 
 
 class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,6 +142,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     after: tuple[Dependency, ...] = ()
     max_output_bytes: int = DEFAULT_OUTPUT_BYTES
     workflow: bool = False
+    cleanup: bool = False
     here: str | None = None
     """Not an option: the value of ``Grants.here``, recorded when the paths were passed."""
     relative_grants: Mapping[str, str] = {}

@@ -59,6 +59,7 @@ VALUES = {
     "after": ["first"],
     "max_output_bytes": 10,
     "workflow": True,
+    "cleanup": True,
 }
 UNIQUE = {"unique_key", "unique_scope", "unique_policy"}
 REQUIRES = {
@@ -105,19 +106,19 @@ def run_as_parent(app, function, **options):
     app.job(**options)(jobs.call_hook).submit().result()
 
 
-TIMING = {"schedule", "timezone"}
+IGNORED = {"schedule", "timezone", "cleanup"}
 EVERYTHING = set(OPTIONS)
 CONFINING = {"isolation", "image", "vm_mode"}
 # The way to submit, the options that it refuses, and those that it warns about. It must apply all others.
 WAYS = {
-    "submit": (lambda app, o: declared(app, o).submit(2), set(), TIMING),
-    "windowed map": (lambda app, o: list(declared(app, o).map([2], max_in_flight=1)), UNIQUE, TIMING),
-    "batch or map": (lambda app, o: declared(app, o).submit_batch([2]), UNIQUE, TIMING),
-    "chain": (lambda app, o: blixard.chain(declared(app, o).call(2)).submit(), set(), TIMING),
-    "group": (lambda app, o: blixard.group(declared(app, o).call(2)).submit(), set(), TIMING),
-    "transaction": (in_transaction, set(), TIMING),
-    "executor": (with_executor(lambda executor, _: executor.submit(jobs.double, 2)), UNIQUE, TIMING),
-    "chunks": (with_executor(lambda executor, _: executor.map(jobs.double, [2], chunksize=2)), UNIQUE, TIMING),
+    "submit": (lambda app, o: declared(app, o).submit(2), set(), IGNORED),
+    "windowed map": (lambda app, o: list(declared(app, o).map([2], max_in_flight=1)), UNIQUE, IGNORED),
+    "batch or map": (lambda app, o: declared(app, o).submit_batch([2]), UNIQUE, IGNORED),
+    "chain": (lambda app, o: blixard.chain(declared(app, o).call(2)).submit(), set(), IGNORED),
+    "group": (lambda app, o: blixard.group(declared(app, o).call(2)).submit(), set(), IGNORED),
+    "transaction": (in_transaction, set(), IGNORED),
+    "executor": (with_executor(lambda executor, _: executor.submit(jobs.double, 2)), UNIQUE, IGNORED),
+    "chunks": (with_executor(lambda executor, _: executor.map(jobs.double, [2], chunksize=2)), UNIQUE, IGNORED),
     "executor of a job function": (
         with_executor(lambda executor, app: executor.submit(app.job(jobs.double), 2)),
         CONFINING,
@@ -127,7 +128,7 @@ WAYS = {
     "schedule": (
         lambda app, o: app.schedule("pulse", declared(app, o), 60, args=[2]),
         UNIQUE | {"after", "run_at"},
-        TIMING,
+        IGNORED,
     ),
 }
 

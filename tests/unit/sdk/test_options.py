@@ -80,6 +80,7 @@ EVERY_OPTION: list[tuple[Options, Options]] = [
     ({"nice": 19}, {"nice": 19}),
     ({"warm": True}, {"warm": True}),
     ({"workflow": True}, {"workflow": True}),
+    ({"cleanup": True}, {"cleanup": True}),
     ({"warm": "fork"}, {"warm": "fork"}),
     ({"memory_mb": 512}, {"requirements": JobRequirements(memory_mb=512)}),
     (

@@ -462,6 +462,13 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
                 Form.BOOLEAN, "", "Allow the job to submit child jobs. It finishes after all of its children."
             ),
         ),
+        "cleanup": Option(
+            kind="`bool`",
+            default="`False`",
+            takes="True or False",
+            means="run this child of a [workflow](../how-to/workflows.md) even if the workflow is cancelled or fails; "
+            "it cannot submit jobs",
+        ),
         "max_output_bytes": _integer_option("max_output_bytes", "bytes of output kept per attempt", default="10 MiB"),
     }
 )

@@ -19,7 +19,7 @@ from blixard.domain.job_io.workflow_call import child_id
 from blixard.domain.payload import FunctionPayload, ScriptPayload
 from blixard.domain.rules.ignored_options import find_overridden, stored_options
 from blixard.domain.spec import JobSpec
-from blixard.errors import IdTaken, InvalidRequest, LeaseLost
+from blixard.errors import Forbidden, IdTaken, InvalidRequest, LeaseLost
 from blixard.protocol.jobs import SubmitRequest
 
 SUBMIT = "submit"
@@ -75,6 +75,8 @@ class ChildService:
         placement_class = None if class_info is None else await self._placement.find_class(class_info[0])
         if parent is None or placement_class is None:
             raise LeaseLost(f"job {ref.job_id!r} no longer exists")
+        if parent.spec.cleanup:  # Otherwise a cancelled workflow could keep itself alive.
+            raise Forbidden("a job with cleanup=True cannot submit jobs", hint="submit them from the workflow")
         spec, lease = _child_spec(parent.spec, child_request), ParentLease(ref.job_id, call.session, ref.attempt)
 
         async def store(key: str) -> str:

@@ -169,6 +169,7 @@ WHERE (parent, child) IN (SELECT * FROM (
 
 -- name: cancel_children
 -- Cancel living children of cancelled jobs, at most :limit of them, as cancel_jobs does. Those that have children come into cancelling themselves.
+-- Cleanup jobs are exempt.
 UPDATE jobs SET
     state = CASE WHEN state IN ('blocked', 'pending') THEN 'cancelled' ELSE state END,
     finished_at = CASE WHEN state IN ('blocked', 'pending') THEN :now END,
@@ -181,6 +182,7 @@ UPDATE jobs SET
 WHERE seq IN (
     SELECT c.seq FROM cancelling AS q CROSS JOIN jobs AS c INDEXED BY jobs_living_children
         ON c.parent = q.parent AND c.parent IS NOT NULL AND c.finished_at IS NULL AND c.cancel_requested_at IS NULL
+    WHERE (SELECT body ->> '$.cleanup' FROM specs WHERE id = c.spec_id) IS NULL
     ORDER BY q.parent, c.seq LIMIT :limit
 );
 
@@ -189,4 +191,5 @@ WHERE seq IN (
 DELETE FROM cancelling WHERE NOT EXISTS (
     SELECT 1 FROM jobs AS c INDEXED BY jobs_living_children
     WHERE c.parent = cancelling.parent AND c.parent IS NOT NULL AND c.finished_at IS NULL AND c.cancel_requested_at IS NULL
+        AND (SELECT body ->> '$.cleanup' FROM specs WHERE id = c.spec_id) IS NULL
 );

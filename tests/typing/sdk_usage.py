@@ -11,6 +11,7 @@ from typing import assert_type
 from blixard import (
     App,
     BlixardError,
+    Client,
     Executor,
     JobFuture,
     JobHandle,
@@ -110,6 +111,19 @@ async def in_a_loop() -> None:
     assert_type(await gather_async(awaited.submit(1)), list[str])
 
 
+class CountingClient(Client):
+    def get_blob(self, digest: str) -> bytes:
+        return super().get_blob(digest)
+
+
+client = Client()
+assert_type(client.job(job_id="a").state, JobState)
+assert_type(client.cancel("a").id, str)
+assert_type(client.webhooks.list()[0].name, str)
+
+client.job(3)  # error
+client.jobs(limt=3)  # error
+client.webhooks.remove()  # error
 plain(3)  # error
 plain.submit()  # error
 plain.submit("a", "b")  # error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from blixard.client.calls import BlockingGroup, Calls
+from blixard.client.calls import BlockingGroup, Calls, blocking
 from blixard.domain.job_limits import LimitRule, check_limit_name
 from blixard.domain.spec import check_queue
 from blixard.protocol import routes
@@ -52,29 +52,15 @@ class QueueCalls(Calls):
         await self._link.call(routes.REMOVE_QUEUE_LIMIT, repeat=False, queue=check_queue(queue))
 
 
-class BlockingLimits(BlockingGroup[LimitCalls]):
-    def set(self, name: str, rule: LimitRule) -> LimitView:
-        return self._call(lambda c: c.set(name, rule))
-
-    def list(self) -> list[LimitView]:
-        return self._call(lambda c: c.list())
-
-    def remove(self, name: str) -> None:
-        self._call(lambda c: c.remove(name))
+class BlockingLimits(BlockingGroup):
+    set = blocking(LimitCalls.set)
+    list = blocking(LimitCalls.list)
+    remove = blocking(LimitCalls.remove)
 
 
-class BlockingQueues(BlockingGroup[QueueCalls]):
-    def list(self) -> list[QueueView]:
-        return self._call(lambda c: c.list())
-
-    def pause(self, queue: str) -> QueueView:
-        return self._call(lambda c: c.pause(queue))
-
-    def resume(self, queue: str) -> QueueView:
-        return self._call(lambda c: c.resume(queue))
-
-    def set_limit(self, queue: str, rule: LimitRule) -> LimitView:
-        return self._call(lambda c: c.set_limit(queue, rule))
-
-    def remove_limit(self, queue: str) -> None:
-        self._call(lambda c: c.remove_limit(queue))
+class BlockingQueues(BlockingGroup):
+    list = blocking(QueueCalls.list)
+    pause = blocking(QueueCalls.pause)
+    resume = blocking(QueueCalls.resume)
+    set_limit = blocking(QueueCalls.set_limit)
+    remove_limit = blocking(QueueCalls.remove_limit)

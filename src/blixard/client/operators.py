@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
-from blixard.client.calls import BlockingCalls, Calls
+from blixard.client.calls import BlockingCalls, Calls, blocking
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
@@ -247,142 +247,40 @@ class OperatorCalls(Calls):
         return await self._link.call(routes.REMOVE_NODE, query=query, repeat=False, node_id=str(node_id))
 
 
-class BlockingOperators(BlockingCalls[OperatorCalls], Protocol):
+class BlockingOperators(BlockingCalls):
     """The blocking counterparts of ``OperatorCalls``."""
 
-    def stats(self) -> StatsView:
-        return self.call(lambda c: c.stats())
-
-    def troubles(self) -> list[Trouble]:
-        return self.call(lambda c: c.troubles())
-
-    def problems(
-        self, search: str = "", *, ignored: bool = False, limit: int = 100, cursor: str | None = None
-    ) -> JobProblemPage:
-        return self.call(lambda c: c.problems(search, ignored=ignored, limit=limit, cursor=cursor))
-
-    def ignore_problem(self, problem: int, *, seconds: int = 7 * 24 * 3600) -> JobProblem:
-        return self.call(lambda c: c.ignore_problem(problem, seconds=seconds))
-
-    def history(self, over: HistoryRange = HistoryRange.HOUR, *, queue: str | None = None) -> HistoryView:
-        return self.call(lambda c: c.history(over, queue=queue))
-
-    def workers(self) -> list[WorkerView]:
-        return self.call(lambda c: c.workers())
-
-    def drain_worker(self, session: str) -> WorkerView:
-        return self.call(lambda c: c.drain_worker(session))
-
-    def cordon_worker(self, session: str) -> WorkerView:
-        return self.call(lambda c: c.cordon_worker(session))
-
-    def uncordon_worker(self, session: str) -> WorkerView:
-        return self.call(lambda c: c.uncordon_worker(session))
-
-    def health(self) -> Health:
-        return self.call(lambda c: c.health())
-
-    def whoami(self) -> Identity:
-        return self.call(lambda c: c.whoami())
-
-    def begin_sign_in(self, digest: str, client: str) -> BegunSignInReply:
-        return self.call(lambda c: c.begin_sign_in(digest, client))
-
-    def sign_in_state(self, digest: str) -> SignInState:
-        return self.call(lambda c: c.sign_in_state(digest))
-
-    def sign_out(self) -> None:
-        return self.call(lambda c: c.sign_out())
-
-    def members(self) -> list[MemberView]:
-        return self.call(lambda c: c.members())
-
-    def set_member(self, kind: MemberKind, name: str, role: AccessRole) -> MemberView:
-        return self.call(lambda c: c.set_member(kind, name, role))
-
-    def remove_member(self, kind: MemberKind, name: str) -> MemberView:
-        return self.call(lambda c: c.remove_member(kind, name))
-
-    def people(self) -> list[PersonView]:
-        return self.call(lambda c: c.people())
-
-    def set_person(self, name: str, *, disabled: bool) -> list[PersonView]:
-        return self.call(lambda c: c.set_person(name, disabled=disabled))
-
-    def audit(self, *, after: int | None = None, before: int | None = None, limit: int = 100) -> list[AuditEntry]:
-        return self.call(lambda c: c.audit(after=after, before=before, limit=limit))
-
-    def create_token(self, request: CreateTokenRequest) -> CreateTokenReply:
-        return self.call(lambda c: c.create_token(request))
-
-    def tokens(self) -> list[TokenView]:
-        return self.call(lambda c: c.tokens())
-
-    def revoke_token(self, token_id: str) -> TokenView:
-        return self.call(lambda c: c.revoke_token(token_id))
-
-    def namespaces(self) -> list[NamespaceView]:
-        return self.call(lambda c: c.namespaces())
-
-    def add_namespace(self, name: str) -> NamespaceView:
-        return self.call(lambda c: c.add_namespace(name))
-
-    def set_namespace(
-        self,
-        name: str,
-        *,
-        restricted: bool | None = None,
-        read: Sequence[str] | None = None,
-        write: Sequence[str] | None = None,
-        hosts: Sequence[str] | None = None,
-        dry_run: bool = False,
-    ) -> NamespaceView:
-        return self.call(
-            lambda c: c.set_namespace(name, restricted=restricted, read=read, write=write, hosts=hosts, dry_run=dry_run)
-        )
-
-    def quotas(self) -> list[QuotaView]:
-        return self.call(lambda c: c.quotas())
-
-    def set_quota(
-        self,
-        name: str,
-        *,
-        cpus: float | None = None,
-        memory_mb: int | None = None,
-        running: int | None = None,
-        waiting: int | None = None,
-        submissions: str | None = None,
-        storage_mb: int | None = None,
-        sandboxes: int | None = None,
-    ) -> QuotaView:
-        return self.call(
-            lambda c: c.set_quota(
-                name,
-                cpus=cpus,
-                memory_mb=memory_mb,
-                running=running,
-                waiting=waiting,
-                submissions=submissions,
-                storage_mb=storage_mb,
-                sandboxes=sandboxes,
-            )
-        )
-
-    def remove_namespace(self, name: str, *, cancel: bool = False) -> NamespaceRemoval:
-        return self.call(lambda c: c.remove_namespace(name, cancel=cancel))
-
-    def prune(self, *, unused: bool = False, dry_run: bool = False) -> dict[str, int]:
-        return self.call(lambda c: c.prune(unused=unused, dry_run=dry_run))
-
-    def remove_jobs(self, job_ids: Sequence[str], *, dry_run: bool = False) -> list[str]:
-        return self.call(lambda c: c.remove_jobs(job_ids, dry_run=dry_run))
-
-    def cluster(self) -> ClusterView:
-        return self.call(lambda c: c.cluster())
-
-    def create_join_token(self, request: CreateJoinTokenRequest) -> CreateJoinTokenReply:
-        return self.call(lambda c: c.create_join_token(request))
-
-    def remove_node(self, node_id: int, *, leave_two: bool = False) -> ClusterView:
-        return self.call(lambda c: c.remove_node(node_id, leave_two=leave_two))
+    stats = blocking(OperatorCalls.stats)
+    troubles = blocking(OperatorCalls.troubles)
+    problems = blocking(OperatorCalls.problems)
+    ignore_problem = blocking(OperatorCalls.ignore_problem)
+    history = blocking(OperatorCalls.history)
+    workers = blocking(OperatorCalls.workers)
+    drain_worker = blocking(OperatorCalls.drain_worker)
+    cordon_worker = blocking(OperatorCalls.cordon_worker)
+    uncordon_worker = blocking(OperatorCalls.uncordon_worker)
+    health = blocking(OperatorCalls.health)
+    whoami = blocking(OperatorCalls.whoami)
+    begin_sign_in = blocking(OperatorCalls.begin_sign_in)
+    sign_in_state = blocking(OperatorCalls.sign_in_state)
+    sign_out = blocking(OperatorCalls.sign_out)
+    members = blocking(OperatorCalls.members)
+    set_member = blocking(OperatorCalls.set_member)
+    remove_member = blocking(OperatorCalls.remove_member)
+    people = blocking(OperatorCalls.people)
+    set_person = blocking(OperatorCalls.set_person)
+    audit = blocking(OperatorCalls.audit)
+    create_token = blocking(OperatorCalls.create_token)
+    tokens = blocking(OperatorCalls.tokens)
+    revoke_token = blocking(OperatorCalls.revoke_token)
+    namespaces = blocking(OperatorCalls.namespaces)
+    add_namespace = blocking(OperatorCalls.add_namespace)
+    set_namespace = blocking(OperatorCalls.set_namespace)
+    quotas = blocking(OperatorCalls.quotas)
+    set_quota = blocking(OperatorCalls.set_quota)
+    remove_namespace = blocking(OperatorCalls.remove_namespace)
+    prune = blocking(OperatorCalls.prune)
+    remove_jobs = blocking(OperatorCalls.remove_jobs)
+    cluster = blocking(OperatorCalls.cluster)
+    create_join_token = blocking(OperatorCalls.create_join_token)
+    remove_node = blocking(OperatorCalls.remove_node)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from blixard.client.calls import BlockingGroup, Calls
+from blixard.client.calls import BlockingGroup, Calls, blocking
 from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.rules.limits import KIB, MIB
@@ -243,90 +243,29 @@ class SandboxCalls(Calls):
         )
 
 
-class BlockingSandboxes(BlockingGroup[SandboxCalls]):
-    def create(self, request: CreateSandboxRequest) -> SandboxView:
-        return self._call(lambda b: b.create(request))
-
-    def snapshot(self, sandbox: str, image: str) -> NamedImage:
-        return self._call(lambda b: b.snapshot(sandbox, image))
-
-    def fork(self, sandbox: str, name: str | None = None, *, temporary: bool = False) -> SandboxView:
-        return self._call(lambda b: b.fork(sandbox, name, temporary=temporary))
-
-    def get(self, sandbox: str) -> SandboxView:
-        return self._call(lambda b: b.get(sandbox))
-
-    def pause(self, sandbox: str) -> SandboxView:
-        return self._call(lambda b: b.pause(sandbox))
-
-    def resume(self, sandbox: str) -> SandboxView:
-        return self._call(lambda b: b.resume(sandbox))
-
-    def end(self, sandbox: str) -> SandboxView:
-        return self._call(lambda b: b.end(sandbox))
-
-    def start(self, sandbox: str, request: StartProgramRequest) -> ProgramOutput:
-        return self._call(lambda b: b.start(sandbox, request))
-
-    def programs(self, sandbox: str) -> list[ProgramView]:
-        return self._call(lambda b: b.programs(sandbox))
-
-    def output(self, sandbox: str, program: str, *, after: int = 0, wait: float = 0.0) -> ProgramOutput:
-        return self._call(lambda b: b.output(sandbox, program, after=after, wait=wait))
-
-    def signal(self, sandbox: str, program: str, number: int) -> ProgramView:
-        return self._call(lambda b: b.signal(sandbox, program, number))
-
-    def run_cell(self, sandbox: str, request: RunCellRequest) -> ProgramOutput:
-        return self._call(lambda b: b.run_cell(sandbox, request))
-
-    def contexts(self, sandbox: str) -> list[ContextView]:
-        return self._call(lambda b: b.contexts(sandbox))
-
-    def end_context(self, sandbox: str, context: str) -> None:
-        self._call(lambda b: b.end_context(sandbox, context))
-
-    def give(self, sandbox: str, program: str, data: bytes, *, at: int | None = None, is_last: bool = False) -> None:
-        self._call(lambda b: b.give(sandbox, program, data, at=at, is_last=is_last))
-
-    def resize(self, sandbox: str, program: str, size: TerminalSize) -> None:
-        self._call(lambda b: b.resize(sandbox, program, size))
-
-    def read(self, sandbox: str, path: str) -> bytes:
-        return self._call(lambda b: b.read(sandbox, path))
-
-    def write(self, sandbox: str, path: str, data: bytes) -> None:
-        self._call(lambda b: b.write(sandbox, path, data))
-
-    def write_all(self, sandbox: str, files: Mapping[str, bytes]) -> None:
-        self._call(lambda b: b.write_all(sandbox, files))
-
-    def remove(self, sandbox: str, path: str) -> None:
-        self._call(lambda b: b.remove(sandbox, path))
-
-    def files(self, sandbox: str, path: str = ".", *, after: str | None = None) -> list[FileView]:
-        return self._call(lambda b: b.files(sandbox, path, after=after))
-
-    def extend(
-        self,
-        sandbox: str,
-        *,
-        keep: float | None = None,
-        idle_timeout: float | None = None,
-        grants: Grants | None = None,
-        secrets: tuple[str, ...] | None = None,
-    ) -> SandboxView:
-        return self._call(
-            lambda b: b.extend(sandbox, keep=keep, idle_timeout=idle_timeout, grants=grants, secrets=secrets)
-        )
-
-    def link_port(self, sandbox: str, port: int, *, seconds: float = DEFAULT_LINK_SECONDS) -> PortLink:
-        return self._call(lambda b: b.link_port(sandbox, port, seconds=seconds))
-
-    def connect_port(self, client: ClientStream, sandbox: str, port: int) -> None:
-        self._call(lambda b: b.connect_port(client, sandbox, port))
-
-    def list(
-        self, *, states: Sequence[SandboxState] = (), labels: Mapping[str, str] = NO_LABELS, tag: str | None = None
-    ) -> list[SandboxView]:
-        return self._call(lambda b: b.list(states=states, labels=labels, tag=tag))
+class BlockingSandboxes(BlockingGroup):
+    create = blocking(SandboxCalls.create)
+    snapshot = blocking(SandboxCalls.snapshot)
+    fork = blocking(SandboxCalls.fork)
+    get = blocking(SandboxCalls.get)
+    pause = blocking(SandboxCalls.pause)
+    resume = blocking(SandboxCalls.resume)
+    end = blocking(SandboxCalls.end)
+    start = blocking(SandboxCalls.start)
+    programs = blocking(SandboxCalls.programs)
+    output = blocking(SandboxCalls.output)
+    signal = blocking(SandboxCalls.signal)
+    run_cell = blocking(SandboxCalls.run_cell)
+    contexts = blocking(SandboxCalls.contexts)
+    end_context = blocking(SandboxCalls.end_context)
+    give = blocking(SandboxCalls.give)
+    resize = blocking(SandboxCalls.resize)
+    read = blocking(SandboxCalls.read)
+    write = blocking(SandboxCalls.write)
+    write_all = blocking(SandboxCalls.write_all)
+    remove = blocking(SandboxCalls.remove)
+    files = blocking(SandboxCalls.files)
+    extend = blocking(SandboxCalls.extend)
+    link_port = blocking(SandboxCalls.link_port)
+    connect_port = blocking(SandboxCalls.connect_port)
+    list = blocking(SandboxCalls.list)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from blixard.client.calls import BlockingGroup, Calls
+from blixard.client.calls import BlockingGroup, Calls, blocking
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.schedule import Schedule, ScheduleOrigin
 from blixard.errors import InvalidRequest
@@ -71,38 +71,15 @@ class ScheduleCalls(Calls):
         return await self._link.call(routes.BACKFILL_SCHEDULE, request, schedule=_validate_name(name))
 
 
-class BlockingSchedules(BlockingGroup[ScheduleCalls]):
-    def put(
-        self,
-        name: str,
-        schedule: Schedule,
-        *,
-        replace: bool = False,
-        paused: bool = False,
-        origin: ScheduleOrigin | None = None,
-    ) -> ScheduleView:
-        return self._call(lambda s: s.put(name, schedule, replace=replace, paused=paused, origin=origin))
-
-    def list(self, *, limit: int = 100, cursor: str | None = None) -> SchedulePage:
-        return self._call(lambda s: s.list(limit=limit, cursor=cursor))
-
-    def show(self, name: str) -> ScheduleView:
-        return self._call(lambda s: s.show(name))
-
-    def pause(self, name: str) -> ScheduleView:
-        return self._call(lambda s: s.pause(name))
-
-    def resume(self, name: str) -> ScheduleView:
-        return self._call(lambda s: s.resume(name))
-
-    def remove(self, name: str) -> None:
-        self._call(lambda s: s.remove(name))
-
-    def run(self, name: str) -> routes.RunScheduleReply:
-        return self._call(lambda s: s.run(name))
-
-    def backfill(self, name: str, request: routes.BackfillRequest) -> routes.BackfillReply:
-        return self._call(lambda s: s.backfill(name, request))
+class BlockingSchedules(BlockingGroup):
+    put = blocking(ScheduleCalls.put)
+    list = blocking(ScheduleCalls.list)
+    show = blocking(ScheduleCalls.show)
+    pause = blocking(ScheduleCalls.pause)
+    resume = blocking(ScheduleCalls.resume)
+    remove = blocking(ScheduleCalls.remove)
+    run = blocking(ScheduleCalls.run)
+    backfill = blocking(ScheduleCalls.backfill)
 
 
 def _validate_name(name: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from blixard.client.calls import BlockingGroup, Calls
+from blixard.client.calls import BlockingGroup, Calls, blocking
 from blixard.domain.secret import check_secret_name
 from blixard.protocol import routes
 from blixard.protocol.secrets import DEFAULT_HEADER, RekeyReply, SecretView, SetSecretRequest
@@ -31,15 +31,8 @@ class SecretCalls(Calls):
         return await self._link.call(routes.REKEY_SECRETS)
 
 
-class BlockingSecrets(BlockingGroup[SecretCalls]):
-    def set(self, name: str, value: str, *, host: str | None = None, header: str = DEFAULT_HEADER) -> SecretView:
-        return self._call(lambda s: s.set(name, value, host=host, header=header))
-
-    def list(self) -> list[SecretView]:
-        return self._call(lambda s: s.list())
-
-    def remove(self, name: str) -> None:
-        self._call(lambda s: s.remove(name))
-
-    def rekey(self) -> RekeyReply:
-        return self._call(lambda s: s.rekey())
+class BlockingSecrets(BlockingGroup):
+    set = blocking(SecretCalls.set)
+    list = blocking(SecretCalls.list)
+    remove = blocking(SecretCalls.remove)
+    rekey = blocking(SecretCalls.rekey)

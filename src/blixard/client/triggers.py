@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from blixard.client.calls import BlockingGroup, Calls
+from blixard.client.calls import BlockingGroup, Calls, blocking
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.trigger import Trigger
 from blixard.protocol import routes
@@ -60,30 +60,15 @@ class TriggerCalls(Calls):
         return await self._link.call(routes.TRIGGER_DELIVERIES, trigger=_validate_name(name))
 
 
-class BlockingTriggers(BlockingGroup[TriggerCalls]):
-    def put(self, name: str, trigger: Trigger, *, secret: str | None = None, replace: bool = False) -> PutTriggerReply:
-        return self._call(lambda t: t.put(name, trigger, secret=secret, replace=replace))
-
-    def list(self) -> TriggerList:
-        return self._call(lambda t: t.list())
-
-    def show(self, name: str) -> TriggerView:
-        return self._call(lambda t: t.show(name))
-
-    def pause(self, name: str) -> TriggerView:
-        return self._call(lambda t: t.pause(name))
-
-    def resume(self, name: str) -> TriggerView:
-        return self._call(lambda t: t.resume(name))
-
-    def remove(self, name: str) -> None:
-        self._call(lambda t: t.remove(name))
-
-    def rotate(self, name: str, *, secret: str | None = None, at_once: bool = False) -> PutTriggerReply:
-        return self._call(lambda t: t.rotate(name, secret=secret, at_once=at_once))
-
-    def deliveries(self, name: str) -> TriggerDeliveryList:
-        return self._call(lambda t: t.deliveries(name))
+class BlockingTriggers(BlockingGroup):
+    put = blocking(TriggerCalls.put)
+    list = blocking(TriggerCalls.list)
+    show = blocking(TriggerCalls.show)
+    pause = blocking(TriggerCalls.pause)
+    resume = blocking(TriggerCalls.resume)
+    remove = blocking(TriggerCalls.remove)
+    rotate = blocking(TriggerCalls.rotate)
+    deliveries = blocking(TriggerCalls.deliveries)
 
 
 def _validate_name(name: str) -> str:

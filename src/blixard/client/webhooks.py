@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from blixard.client.calls import BlockingGroup, Calls
+from blixard.client.calls import BlockingGroup, Calls, blocking
 from blixard.domain.identifiers.ids import check_id
 from blixard.protocol import routes
 from blixard.protocol.webhooks import AddWebhookReply, AddWebhookRequest, DeliveryView, WebhookView
@@ -43,24 +43,13 @@ class WebhookCalls(Calls):
         return await self._link.call(routes.WEBHOOK_DELIVERIES, webhook=_validate_name(name))
 
 
-class BlockingWebhooks(BlockingGroup[WebhookCalls]):
-    def add(self, request: AddWebhookRequest) -> AddWebhookReply:
-        return self._call(lambda w: w.add(request))
-
-    def list(self) -> WebhookList:
-        return self._call(lambda w: w.list())
-
-    def remove(self, name: str) -> None:
-        self._call(lambda w: w.remove(name))
-
-    def test(self, name: str) -> DeliveryView:
-        return self._call(lambda w: w.test(name))
-
-    def resume(self, name: str) -> WebhookView:
-        return self._call(lambda w: w.resume(name))
-
-    def deliveries(self, name: str) -> DeliveryList:
-        return self._call(lambda w: w.deliveries(name))
+class BlockingWebhooks(BlockingGroup):
+    add = blocking(WebhookCalls.add)
+    list = blocking(WebhookCalls.list)
+    remove = blocking(WebhookCalls.remove)
+    test = blocking(WebhookCalls.test)
+    resume = blocking(WebhookCalls.resume)
+    deliveries = blocking(WebhookCalls.deliveries)
 
 
 def _validate_name(name: str) -> str:

@@ -65,6 +65,12 @@ def test_the_blocking_client_has_the_same_methods_with_the_same_parameters() -> 
         assert parameters(Client, name) == parameters(AsyncClient, name)
 
 
+def test_blocking_methods_can_be_inspected():
+    assert Client.job.__doc__ == AsyncClient.job.__doc__
+    assert get_type_hints(Client.job) == get_type_hints(AsyncClient.job)
+    assert not inspect.iscoroutinefunction(inspect.unwrap(Client.job))  # how unittest.mock chooses AsyncMock
+
+
 def test_the_blocking_client_has_the_same_groups_of_calls() -> None:
     wanted = groups(AsyncClient)
     assert {"secrets", "schedules"} <= set(wanted)

@@ -115,7 +115,7 @@ def describe(root):
 
 def assert_like_umoci(source, original, directory):
     (root := directory / "root").mkdir()
-    assert unpack_base(str(source), None, str(root), GIB)["GREETING"].startswith("hello from")
+    assert unpack_base(str(source), None, str(root), GIB).environment["GREETING"].startswith("hello from")
     subprocess.run(["umoci", "unpack", "--rootless", "--image", original, directory / "umoci"], check=True)
     expected = describe(directory / "umoci/rootfs")
     assert len(expected) > 200

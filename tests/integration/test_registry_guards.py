@@ -102,7 +102,7 @@ async def test_the_target_of_a_redirect_cannot_ask_for_the_password(rig):
     registry = await rig.serve(redirect_blobs(storage.host))
     with pytest.raises(ImageBuildFailed, match="HTTP 401"):
         await rig.pull(registry.host, storage)
-    assert storage.logins == [None]
+    assert storage.logins == [None, None]  # the blob, and an anonymous token
 
 
 async def test_a_private_token_service_must_be_allowed_and_expired_tokens_are_renewed(rig):

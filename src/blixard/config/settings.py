@@ -346,11 +346,17 @@ class ImageSettings(Section):
     cache_size: int = setting(
         Size(0, 1024 * TIB),
         default=10 * GIB,
-        description="Total size of built images and downloaded packages. The least recently used are evicted first.",
+        description="Total size of built images, packages and layers. The least recently used are evicted first.",
     )
     max_size: int = setting(Size(MIB, 1024 * TIB), default=8 * GIB, description="Maximum size of an image.")
     build_timeout: float = setting(
         Duration(1, DAY), default=15.0 * MINUTE, description="Maximum duration of an image build."
+    )
+    docker_login_namespaces: tuple[str, ...] = setting(
+        NameList(),
+        default=(),
+        description="Namespaces that may pull bases with the worker's Docker logins and credential helpers. "
+        "Default: none.",
     )
 
 

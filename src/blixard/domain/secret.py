@@ -70,7 +70,7 @@ def check_key(name: str, value: str, host: str, header: str) -> KeyTarget:
     return KeyTarget(host=f"{target.name}:{target.port}", header=header)
 
 
-def check_secret_value(value: str) -> bytes:
+def check_secret_value(name: str, value: str) -> bytes:
     """Validate a secret value and return it as bytes.
 
     A raised ``InvalidRequest`` or ``LimitExceeded`` never includes the value.
@@ -80,7 +80,8 @@ def check_secret_value(value: str) -> bytes:
         raise LimitExceeded(
             f"the secret is {len(data)} bytes; the limit is {MAX_SECRET_BYTES} (MAX_SECRET_BYTES)", field="value"
         )
-    if len(data) < MIN_SECRET_BYTES:
+    # A user name, such as Amazon ECR's "AWS", is not chosen freely and needs no masking.
+    if len(data) < (1 if name.endswith("_USERNAME") else MIN_SECRET_BYTES):
         raise LimitExceeded(
             f"the secret is {len(data)} bytes; secrets shorter than {MIN_SECRET_BYTES} (MIN_SECRET_BYTES) cannot be "
             "masked in output",

@@ -20,6 +20,8 @@ _TAG = r"\w[\w.-]{0,127}"
 _COMPONENT = r"[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*"
 _REMOTE = re.compile(rf"({_COMPONENT}(?:/{_COMPONENT})*)(?::({_TAG}))?(?:@({DIGEST}))?", re.ASCII)
 _LOCAL = re.compile(rf"(/[^\0]+?)(?::({_TAG}))?", re.ASCII)
+ARCHIVE_SUFFIX = r"\.(?:tar(?:\.\w+)?|tgz)"
+_NAMED_IN_ARCHIVE = re.compile(rf"(/[^\0]+?{ARCHIVE_SUFFIX}):(\w[\w./:-]*)", re.ASCII)
 _HINT = "use [REGISTRY/]NAME[:TAG][@DIGEST], such as python:3.13-slim, or the absolute path of a layout or archive"
 
 
@@ -33,14 +35,14 @@ class RegistryImage(msgspec.Struct, frozen=True):
 
 
 class LocalImage(msgspec.Struct, frozen=True):
-    """An OCI layout or ``docker save`` archive. ``tag`` selects an image if it contains several."""
+    """An OCI layout or ``docker save`` archive. ``tag`` selects one of several images by tag, name or both."""
 
     path: str
     tag: str | None = None
 
 
 def parse_base(text: str) -> RegistryImage | LocalImage:
-    """Parse a reference as Docker does, or ``/PATH[:TAG]``. Raises ``InvalidRequest``.
+    """Parse a reference as Docker does, or ``/PATH[:NAME][:TAG]``. Raises ``InvalidRequest``.
 
     Registries use HTTPS, except on loopback. A leading ``http://`` or ``https://`` overrides that.
     """
@@ -50,7 +52,7 @@ def parse_base(text: str) -> RegistryImage | LocalImage:
     invalid = InvalidRequest(f"{text[:200]!r} is not a valid base image", field="image.base", hint=_HINT)
     if len(text) > MAX_REFERENCE_CHARACTERS:
         raise invalid
-    if local := _LOCAL.fullmatch(text):
+    if local := _NAMED_IN_ARCHIVE.fullmatch(text) or _LOCAL.fullmatch(text):
         if posixpath.normpath(local[1]) != local[1] or local[1].startswith("//"):
             raise invalid
         return LocalImage(local[1], local[2])
@@ -67,6 +69,17 @@ def parse_base(text: str) -> RegistryImage | LocalImage:
     repository = f"library/{remote[1]}" if host == DOCKER_HUB and "/" not in remote[1] else remote[1]
     address = parse_host(f"{host}:{port or (443 if scheme == 'https' else 80)}", field="image.base")
     return RegistryImage(scheme, address, repository, remote[3] or remote[2] or "latest")
+
+
+def parse_registry(text: str) -> Host | None:
+    """Parse a registry's address or URL, as ``docker login`` accepts it. Return None if it is invalid."""
+    scheme, separator, rest = text.rpartition("://")
+    address = rest.partition("/")[0]
+    try:
+        image = parse_base(f"{scheme}{separator}{address}/any/name")
+    except InvalidRequest:
+        return None
+    return image.host if isinstance(image, RegistryImage) and image.repository == "any/name" else None
 
 
 def base_grants(text: str) -> Grants:

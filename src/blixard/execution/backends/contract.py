@@ -220,6 +220,8 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Blixard's own data and credentials, which stay hidden even if a parent directory is granted."""
     waits_for_jobs: bool = False
     """Start the zygote lazily, with the first job. A single command's worker needs at most one backend."""
+    uses_proxy: bool = False
+    """Connect to allowed hosts through the worker's HTTP proxy, if it has one."""
     preloaded: tuple[str, ...] = ()
     """Additional Blixard modules to preload for this backend's jobs."""
     grace_seconds: float = 5.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 from pathlib import Path
 
@@ -17,16 +18,43 @@ from blixard.domain.payload import FunctionPayload
 from blixard.errors import ImageBuildFailed
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.backends.environment import SYSTEM_PATH
-from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.sandbox.plan import GENERATED
-from blixard.execution.images.layout import INDEX
+from blixard.execution.images.docker_logins import find_docker_login
+from blixard.execution.images.layout import INDEX, ImageConfig, find_cpu_level
 from blixard.execution.images.steps import Build, StepFailed
+from blixard.execution.images.store import LAYERS, ImageDirectory
+from blixard.execution.images.unpack import BaseFindings
 
 _SOURCE, _ROOT = f"{GENERATED}/source", f"{GENERATED}/root"
 _UNPACK = FunctionPayload(function="blixard.execution.images.unpack:unpack_base")
 _ADAPT = FunctionPayload(function="blixard.execution.images.unpack:adapt_base")
+_INSPECT = FunctionPayload(function="blixard.execution.images.unpack:inspect_base")
 _OWN_VARIABLES = ("HOME", "TMPDIR", "PWD")
 """Variables that name a sandbox's writable directories, so a base cannot set them."""
+# This runs in the base's Python. uv ignores a user site, and jobs have another home directory than builds.
+_MERGE_USER_SITE = """
+import os, site, sysconfig
+from importlib.metadata import distributions
+user, system = map(os.path.realpath, (site.getusersitepackages(), sysconfig.get_path("purelib")))
+def move(source, target):
+    if os.path.isdir(source) and os.path.isdir(target) and not os.path.islink(source):
+        for name in os.listdir(source):
+            move(os.path.join(source, name), os.path.join(target, name))
+        os.rmdir(source)
+    else:
+        os.replace(source, target)
+if site.ENABLE_USER_SITE and os.path.isdir(user) and user != system:
+    names = [each.metadata["Name"] for each in distributions(path=[user])]
+    shadowed = [old for name in filter(None, names) for old in distributions(name=name, path=[system])]
+    for path in [os.path.normpath(file.locate()) for old in shadowed for file in old.files or ()]:
+        if path.startswith(system + "/") and os.path.isfile(path):
+            os.unlink(path)
+            if not os.listdir(os.path.dirname(path)):
+                os.removedirs(os.path.dirname(path))
+    os.makedirs(system, exist_ok=True)
+    move(user, system)
+    os.symlink(system, user)
+"""
 
 
 class BaseImage(msgspec.Struct, frozen=True):
@@ -48,46 +76,79 @@ def get_base_stamp(reference: str) -> str:
     return ""
 
 
-async def prepare_base(build: Build) -> BaseImage:
-    """Fill ``build.root``. Raises ``ImageBuildFailed`` or ``ImageUnavailable``."""
+async def prepare_base(build: Build, *, resolves: bool) -> BaseImage:
+    """Fill ``build.root``. ``resolves`` looks a tag up again. Raises ``ImageBuildFailed`` or ``ImageUnavailable``."""
     reference = build.image.base
     assert reference is not None
-    source, download = parse_base(reference), build.directory / "layout"
+    source, download = parse_base(reference), build.directory.parent / LAYERS
     if isinstance(source, RegistryImage):
-        reference = f"{reference.partition('@')[0]}@{await _pull(build, source, download)}"
+        known = None if resolves else await asyncio.to_thread(_find_known_digest, download.parent, source)
+        reference = f"{reference.partition('@')[0]}@{await _pull(build, source, known, download)}"
+        await asyncio.to_thread(
+            lambda: [build.chown_to_sandbox_user(path) for path in (download, *download.rglob("*"))]
+        )
         source = LocalImage(str(download))
     elif not await asyncio.to_thread(os.path.exists, source.path):
         raise ImageBuildFailed(f"the base {source.path} does not exist on this worker")
     build.report("unpacking the base")
     write = {build.make_directory(build.root): _ROOT}
-    arguments = (_SOURCE, source.tag, _ROOT, build.settings.max_size)
+    arguments = (_SOURCE, source.tag, _ROOT, build.settings.max_size, find_cpu_level())
     result = await build.run(
         "unpacking the base", _UNPACK, arguments=arguments, read={Path(source.path): _SOURCE}, write=write
     )
-    await asyncio.to_thread(remove_tree, str(download))
-    variables = {"PATH": SYSTEM_PATH, **msgspec.json.decode(result, type=dict[str, str])}
+    config = msgspec.json.decode(result, type=ImageConfig)
+    if config.entry_point:
+        build.report(
+            f"jobs do not run the base's entry point {config.entry_point[:200]!r}, or get the variables it sets"
+        )
+    variables = {"PATH": SYSTEM_PATH, **config.environment}
     environment = {name: value for name, value in variables.items() if name not in _OWN_VARIABLES}
     await _run_commands(build, environment)
     result = await build.run("preparing the base", _ADAPT, arguments=(_ROOT, environment["PATH"]), write=write)
-    return BaseImage(reference, environment, msgspec.json.decode(result, type=str | None))
+    base = BaseImage(reference, environment, msgspec.json.decode(result, type=str | None))
+    await _check_files(build, base)
+    return base
 
 
-async def _pull(build: Build, source: RegistryImage, layout: Path) -> str:
+async def _check_files(build: Build, base: BaseImage) -> None:
+    """Make the packages of ``pip install --user`` available to jobs, and report other files that they will not find."""
+    arguments = (_ROOT, base.environment.get("PYTHONUSERBASE"))
+    result = await build.run("inspecting the base", _INSPECT, arguments=arguments, read={build.root: _ROOT})
+    findings = msgspec.json.decode(result, type=BaseFindings)
+    for note in findings.notes:
+        build.report(note)
+    if findings.has_user_site and base.python is not None:
+        image = MountedImage(root=str(build.root), is_writable=True, environment=base.environment)
+        try:
+            await build.run("moving them", (base.python, "-c", _MERGE_USER_SITE), image=image)
+        except StepFailed as error:
+            build.report(f"jobs may not find the packages in the base's user site, because {error.message}")
+
+
+def _find_known_digest(namespace: Path, source: RegistryImage) -> str | None:
+    """Return the digest that a tag has in the namespace's other images on this host. Blocks."""
+    for built in reversed(ImageDirectory(namespace.parent).list()):
+        if built.namespace == namespace.name and built.base and parse_base(built.image.base or "") == source:
+            return built.base.partition("@")[2]
+    return None
+
+
+async def _pull(build: Build, source: RegistryImage, known_digest: str | None, layout: Path) -> str:
     from blixard.execution.images.registry import pull  # Imported lazily: aiohttp is slow to import.
+    from blixard.execution.images.registry_session import MissingFromRegistry
 
     build.report("pulling the base")
     username, password = find_credentials(build.secrets, "REGISTRY")
-    digest = await pull(
-        source,
-        layout,
-        login=None if username is None and password is None else (username or "", password or ""),
-        hosts=[parse_host(host) for host in build.image.hosts if ":" in host],
-        max_bytes=build.settings.max_size,
-        report=build.report,
-    )
-    for path in (layout, *await asyncio.to_thread(lambda: list(layout.rglob("*")))):
-        build.chown_to_sandbox_user(path)
-    return digest
+    login = None if username is None and password is None else (username or "", password or "")
+    if login is None and build.namespace in build.settings.docker_login_namespaces:
+        login = await asyncio.to_thread(find_docker_login, source.host)
+    hosts = [parse_host(host) for host in build.image.hosts if ":" in host]
+    fetch = functools.partial(pull, login=login, hosts=hosts, max_bytes=build.settings.max_size, report=build.report)
+    if known_digest is not None and known_digest != source.version:
+        with contextlib.suppress(MissingFromRegistry):
+            return await fetch(msgspec.structs.replace(source, version=known_digest), layout)
+        build.report(f"the registry has deleted the version of {build.image.base} that this worker's other images use")
+    return await fetch(source, layout)
 
 
 async def _run_commands(build: Build, environment: dict[str, str]) -> None:

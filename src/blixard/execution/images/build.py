@@ -103,7 +103,7 @@ class JobImageBuilder:
             stack.push_async_callback(asyncio.to_thread, remove_tree, str(staging))
             backend = self._create_backend(lock.fd)
             stack.push_async_callback(backend.stop)
-            build = Build(request.image, request.secrets, self._settings, staging, backend, report)
+            build = Build(request.namespace, request.image, request.secrets, self._settings, staging, backend, report)
             work = asyncio.create_task(self._build(build, request, target, resolves=resolves))
             stack.push_async_callback(lambda: asyncio.gather(work, return_exceptions=True))
             stack.callback(work.cancel)
@@ -117,6 +117,7 @@ class JobImageBuilder:
         """
         settings = self._backend_settings
         limits = {name: max(getattr(settings, name), least) for name, least in BUILD_LIMITS.items()}
+        settings = msgspec.structs.replace(settings, uses_proxy=True)
         return SandboxBackend(
             msgspec.structs.replace(settings, slots=1, shared_slots=None, lock_fd=lock, waits_for_jobs=True, **limits)
         )
@@ -204,7 +205,7 @@ async def _assemble_base(
     build: Build, built: BuiltImage, lines: list[RequirementLine], *, resolves: bool
 ) -> tuple[BuiltImage, list[RequirementLine]]:
     """Prepare the base, and install the packages into its own Python."""
-    base = await prepare_base(build)
+    base = await prepare_base(build, resolves=resolves)
     built = msgspec.structs.replace(
         built, base=base.reference, executable=base.python or "", environment=base.environment
     )

@@ -32,7 +32,7 @@ MAX_LINKS = 40
 """The kernel's limit on symlinks followed in one path."""
 WHITEOUT = ".wh."
 OPAQUE = ".wh..wh..opq"
-_DAMAGE = (OSError, EOFError, ValueError, OverflowError, tarfile.TarError, zlib.error, zstd.ZstdError)
+ARCHIVE_ERRORS = (OSError, EOFError, ValueError, OverflowError, tarfile.TarError, zlib.error, zstd.ZstdError)
 
 
 class RootTree:
@@ -50,11 +50,11 @@ class RootTree:
         self._added.clear()
         place = "the start"
         try:
-            with tarfile.open(fileobj=_decompress(layer), mode="r|", bufsize=64 * KIB) as archive:
+            with tarfile.open(fileobj=decompress(layer), mode="r|", bufsize=64 * KIB) as archive:
                 for member in _read_members(archive):
                     place = repr(member.name[:200])
                     self._apply_member(archive, member)
-        except _DAMAGE as error:
+        except ARCHIVE_ERRORS as error:
             if is_disk_full(error):
                 raise
             reason = getattr(error, "strerror", None) or error
@@ -107,7 +107,10 @@ class RootTree:
         if self._files > MAX_FILES:
             raise ImageBuildFailed(f"the image has more than {MAX_FILES:,} files")
         if self._bytes > self._max_bytes:
-            raise ImageBuildFailed(f"the image is larger than {self._max_bytes // MIB} MiB (images.max_size)")
+            raise ImageBuildFailed(
+                f"the image is larger than {self._max_bytes // MIB} MiB (images.max_size), "
+                "counting files that later layers replace or delete"
+            )
 
     def _apply_whiteout(self, directory: str, whiteout: str) -> None:
         name = whiteout.removeprefix(WHITEOUT)
@@ -163,7 +166,7 @@ def _delete(place: str) -> None:
         pass
 
 
-def _decompress(layer: IO[bytes]) -> IO[bytes]:
+def decompress(layer: IO[bytes]) -> IO[bytes]:
     """Detect the compression from the content, because archives have no media types."""
     magic = layer.read(4)
     layer.seek(0)

@@ -3,27 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import contextlib
 import hashlib
-import ipaddress
 import re
-import socket
-import ssl
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
 
-import aiohttp
 import msgspec
-from yarl import URL
 
-from blixard.domain.network.address import is_loopback
-from blixard.domain.network.host import Host, is_allowed
-from blixard.domain.network.registry import LOGIN_SECRETS, RegistryImage
+from blixard.domain.network.host import Host
+from blixard.domain.network.registry import DIGEST, RegistryImage
 from blixard.domain.rules.limits import MIB
-from blixard.errors import ImageBuildFailed, ImageUnavailable
+from blixard.errors import ImageBuildFailed
 from blixard.execution.images.layout import (
     INDEX,
     MAX_DOCUMENT_BYTES,
@@ -31,24 +22,21 @@ from blixard.execution.images.layout import (
     BlobDescriptor,
     OciManifest,
     decode_document,
-    read_environment,
+    find_cpu_level,
+    read_config,
 )
-from blixard.local_peers import create_relay_socket
+from blixard.execution.images.registry_session import CONNECTION_ERRORS, RegistrySession, read_document
 
 PARALLEL_DOWNLOADS = 3
-TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=15, sock_read=60)
+MAX_RESUMES = 5
+"""How often one pull resumes a layer. After that, the job's next attempt does."""
 MANIFEST_TYPES = (
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.oci.image.manifest.v1+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
     "application/vnd.docker.distribution.manifest.v2+json",
 )
-_TRANSIENT = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
-
-
-class _TokenResponse(msgspec.Struct, frozen=True):
-    token: str = ""
-    access_token: str = ""
+_ACCEPT = {"Accept": ", ".join(MANIFEST_TYPES)}
 
 
 async def pull(
@@ -60,152 +48,109 @@ async def pull(
     max_bytes: int,
     report: Callable[[str], None],
 ) -> str:
-    """Download the image for this machine into the new directory ``layout``, and return the digest that pins it.
+    """Make ``layout`` the image for this machine, reusing the blobs that it has, and return the digest that pins it.
 
     Private addresses are refused, also for redirects and token services, unless the reference or ``hosts`` names them.
     Raises ``ImageBuildFailed``, or ``ImageUnavailable`` if a later attempt might succeed.
     """
-    refused: list[str] = []
-
-    def create_socket(address_info: tuple[Any, ...]) -> socket.socket:
-        address, port = address_info[4][:2]
-        if not is_allowed(ipaddress.ip_address(address), port, (image.host, *hosts)):
-            refused.append(f"{address}:{port}")
-            raise PermissionError("the address is private")
-        return create_relay_socket(address_info)
-
-    context = await asyncio.to_thread(ssl.create_default_context)
-    connector = aiohttp.TCPConnector(ssl=context, socket_factory=create_socket)
-    try:
-        async with aiohttp.ClientSession(
-            connector=connector,
-            timeout=TIMEOUT,
-            auto_decompress=False,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            skip_auto_headers=("Accept-Encoding",),
-        ) as session:
-            return await _RegistryClient(session, image, login, layout).pull(max_bytes, report)
-    except aiohttp.ClientConnectorCertificateError as error:
-        raise ImageBuildFailed(f"the certificate of {error.host} is not trusted: {error.certificate_error}") from None
-    except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, TimeoutError) as error:
-        if refused and isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, PermissionError):
-            # Prefer IPv4, since only IPv4 addresses can be allowed.
-            address = min(refused, key=lambda each: each.count(":"))
-            message = f"{error.host} has a private address; allow it with --build-host {address}"
-            raise ImageBuildFailed(message) from None
-        reason = getattr(error, "strerror", None) or type(error).__name__
-        raise ImageUnavailable(f"the registry {image.host.name}:{image.host.port} is unreachable: {reason}") from None
-    except (aiohttp.ClientError, ValueError) as error:  # These errors' messages can contain signed URLs.
-        raise ImageBuildFailed(f"the registry sent an invalid response ({type(error).__name__})") from None
+    session = RegistrySession(image, login, hosts)
+    async with session.connect():
+        return await _Download(session, layout).pull(image.version, max_bytes, report)
 
 
-class _RegistryClient:
-    def __init__(
-        self, session: aiohttp.ClientSession, image: RegistryImage, login: tuple[str, str] | None, layout: Path
-    ) -> None:
+class _Download:
+    def __init__(self, session: RegistrySession, layout: Path) -> None:
         self._session = session
-        self._image = image
-        self._login = login
         self._layout = layout
-        self._origin = URL(f"{image.scheme}://{image.host.name}:{image.host.port}")
-        self._headers = {"Accept": ", ".join(MANIFEST_TYPES)}
         self._downloads = asyncio.Semaphore(PARALLEL_DOWNLOADS)
 
-    async def pull(self, max_bytes: int, report: Callable[[str], None]) -> str:
-        (self._layout / "blobs/sha256").mkdir(parents=True)
-        top, data = await self._fetch_document("manifests", self._image.version)
-        entry, manifest = top, decode_document(data, OciManifest, "the manifest")
+    async def pull(self, version: str, max_bytes: int, report: Callable[[str], None]) -> str:
+        digest, data = await self._fetch_top_manifest(version)
+        entry, manifest = BlobDescriptor(digest, len(data)), decode_document(data, OciManifest, "the manifest")
         for _ in range(MAX_NESTED_INDEXES):
             if manifest.config is not None:
                 break
-            entry, data = await self._fetch_document("manifests", manifest.select_platform().digest)
-            manifest = decode_document(data, OciManifest, "the manifest")
+            entry = manifest.select_platform(find_cpu_level())
+            manifest = decode_document(await self._load_document("manifests", entry), OciManifest, "the manifest")
         if manifest.config is None:
             raise ImageBuildFailed(f"more than {MAX_NESTED_INDEXES} indexes are nested")
-        read_environment((await self._fetch_document("blobs", manifest.config.digest))[1])  # checks the platform
+        read_config(await self._load_document("blobs", manifest.config))  # checks the platform
         layers = {layer.digest: layer for layer in manifest.layers}.values()
-        size = sum(layer.size for layer in layers)
-        if size > max_bytes:
+        if sum(layer.size for layer in layers) > max_bytes:
             raise ImageBuildFailed(f"the image is larger than {max_bytes // MIB} MiB (images.max_size)")
-        report(f"downloading {size / MIB:.0f} MiB")
+        missing = [layer for layer in layers if not await asyncio.to_thread(self._is_stored, layer)]
+        report(f"downloading {sum(layer.size - self._get_offset(layer) for layer in missing) / MIB:.0f} MiB")
         try:
             async with asyncio.TaskGroup() as group:
-                for layer in layers:
+                for layer in missing:
                     group.create_task(self._download(layer))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        (self._layout / INDEX).write_bytes(msgspec.json.encode(OciManifest(manifests=(entry,))))
-        return top.digest
+        index = OciManifest(manifests=(BlobDescriptor(entry.digest, entry.size),))
+        (self._layout / INDEX).write_bytes(msgspec.json.encode(index))
+        return digest
 
-    async def _fetch_document(self, kind: str, version: str) -> tuple[BlobDescriptor, bytes]:
+    async def _fetch_top_manifest(self, version: str) -> tuple[str, bytes]:
+        """Return a manifest and its digest. The registry must grant access to it, even if it is stored."""
+        blobs = self._layout / "blobs/sha256"
+        if blobs.exists():  # Docker Hub does not count a HEAD request as a pull.
+            async with await self._session.request("HEAD", f"manifests/{version}", _ACCEPT) as response:
+                digest = version if ":" in version else response.headers.get("Docker-Content-Digest", "")
+            if response.status == HTTPStatus.OK and re.fullmatch(DIGEST, digest):
+                return digest, await self._load_document("manifests", BlobDescriptor(digest, 0))
+        blobs.mkdir(parents=True, exist_ok=True)
+        return await self._fetch_document("manifests", version)
+
+    async def _load_document(self, kind: str, entry: BlobDescriptor) -> bytes:
+        if await asyncio.to_thread(self._is_stored, entry):
+            with (self._layout / entry.path).open("rb") as file:
+                return file.read(MAX_DOCUMENT_BYTES + 1)
+        return (await self._fetch_document(kind, entry.digest))[1]
+
+    async def _fetch_document(self, kind: str, version: str) -> tuple[str, bytes]:
         """Store and return a manifest or configuration, verifying it if ``version`` is a digest."""
-        async with self._get(f"{kind}/{version}") as response:
-            data = await _read_document(response)
+        async with self._session.get(f"{kind}/{version}", _ACCEPT) as response:
+            data = await read_document(response)
         digest = hashlib.sha256(data).hexdigest()
         entry = BlobDescriptor(version if ":" in version else f"sha256:{digest}", len(data))
         entry.check(digest)
         (self._layout / entry.path).write_bytes(data)
-        return entry, data
+        return entry.digest, data
+
+    def _is_stored(self, blob: BlobDescriptor) -> bool:
+        """Return whether a blob is complete and intact, and mark it as used. Blocks."""
+        if not (path := self._layout / blob.path).exists():
+            return False
+        path.touch()
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest() == path.name
+
+    def _get_offset(self, layer: BlobDescriptor) -> int:
+        """Return where the download of an incomplete or damaged layer continues."""
+        path = self._layout / layer.path
+        return size if path.exists() and (size := path.stat().st_size) < layer.size else 0
 
     async def _download(self, layer: BlobDescriptor) -> None:
         """Store a layer. ``LayoutReader`` verifies its digest before it is unpacked."""
-        async with self._downloads, self._get(f"blobs/{layer.digest}") as response:
-            with (self._layout / layer.path).open("wb") as file:
+        async with self._downloads:
+            for remaining in range(MAX_RESUMES, -1, -1):
+                offset = self._get_offset(layer)
+                try:
+                    await self._download_from(layer, offset)
+                except CONNECTION_ERRORS:
+                    if not remaining or self._get_offset(layer) <= offset:
+                        raise
+                else:
+                    # A crash may have damaged the part that was kept. The next iteration then starts over.
+                    if not offset or await asyncio.to_thread(self._is_stored, layer):
+                        return
+
+    async def _download_from(self, layer: BlobDescriptor, offset: int) -> None:
+        headers = {"Range": f"bytes={offset}-"} if offset else {}
+        async with self._session.get(f"blobs/{layer.digest}", headers) as response:
+            is_resumed = offset and response.headers.get("Content-Range", "").startswith(f"bytes {offset}-")
+            with (self._layout / layer.path).open("ab" if is_resumed else "wb") as file:
                 async for chunk in response.content.iter_any():
                     if file.tell() + len(chunk) > layer.size:
                         raise ImageBuildFailed(f"the layer {layer.digest} exceeds the size declared in its manifest")
                     file.write(chunk)
-
-    @contextlib.asynccontextmanager
-    async def _get(self, path: str) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Request a path of the repository. aiohttp drops the Authorization header in redirects to other origins."""
-        url = self._origin / f"v2/{self._image.repository}/{path}"
-        response = await self._session.get(url, headers=self._headers)
-        # Authenticate again if the token expired between layers, but never send the password to a redirect target.
-        if response.status == HTTPStatus.UNAUTHORIZED and not response.history:
-            response.close()
-            self._headers |= await self._authenticate(response.headers.get("WWW-Authenticate", ""))
-            response = await self._session.get(url, headers=self._headers)
-        async with response:
-            self._check_status(response, path)
-            yield response
-
-    async def _authenticate(self, challenge: str) -> dict[str, str]:
-        """Return the header that answers a challenge."""
-        if not challenge.lower().startswith("bearer "):
-            return self._password_header(self._origin)
-        parameters = dict(re.findall(r'(\w{1,32})="([^"]*)"', challenge))
-        query = {"service": parameters.get("service", ""), "scope": f"repository:{self._image.repository}:pull"}
-        realm = URL(parameters.get("realm", "")).update_query(query)
-        async with self._session.get(realm, headers=self._password_header(realm)) as response:
-            self._check_status(response, "a token")
-            answer = decode_document(await _read_document(response), _TokenResponse, "the token")
-        return {"Authorization": f"Bearer {answer.token or answer.access_token}"}
-
-    def _password_header(self, url: URL) -> dict[str, str]:
-        if self._login is None:
-            return {}
-        if url.scheme == "http" and not is_loopback(url.host or ""):
-            raise ImageBuildFailed(f"refusing to send the password to {url.host} without HTTPS")
-        return {"Authorization": f"Basic {base64.b64encode(':'.join(self._login).encode()).decode()}"}
-
-    def _check_status(self, response: aiohttp.ClientResponse, what: str) -> None:
-        status = response.status
-        if status == HTTPStatus.OK:
-            return
-        message = f"{response.url.host} responded to the request for {what} with HTTP {status}"
-        if status in _TRANSIENT or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise ImageUnavailable(message)
-        if status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
-            verb = "check" if self._login else "log in with"
-            raise ImageBuildFailed(f"{message}; check the name, or {verb} {LOGIN_SECRETS}")
-        raise ImageBuildFailed(f"{message}; check the name and tag" if status == HTTPStatus.NOT_FOUND else message)
-
-
-async def _read_document(response: aiohttp.ClientResponse) -> bytes:
-    data = bytearray()
-    async for chunk in response.content.iter_any():
-        data += chunk
-        if len(data) > MAX_DOCUMENT_BYTES:
-            raise ImageBuildFailed(f"the registry sent a document of more than {MAX_DOCUMENT_BYTES // MIB} MiB")
-    return bytes(data)

@@ -55,6 +55,7 @@ class Build:
 
     def __init__(
         self,
+        namespace: str,
         image: Image,
         secrets: Mapping[str, str],
         settings: ImageSettings,
@@ -62,6 +63,7 @@ class Build:
         backend: ExecutionBackend,
         report: Callable[[str], None],
     ) -> None:
+        self.namespace = namespace
         self.image = image
         self.secrets = secrets
         self.settings = settings

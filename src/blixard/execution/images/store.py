@@ -8,6 +8,7 @@ import fcntl
 import os
 import stat
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -22,6 +23,8 @@ FILES, ROOT = "files", "root"
 """The parts of an image's directory that sandboxes see: its Python packages, and its base."""
 UV = "uv"
 """The directory of a namespace that holds uv's cache."""
+LAYERS = "layers"
+"""The OCI layout of a namespace that holds the blobs of its bases, including incomplete ones."""
 _RECORD, _LOCK = "image.json", "lock"
 _MIN_FILE_BYTES = 4096
 """The size that every file counts for at least, so that a size limit also limits the number of files."""
@@ -46,6 +49,15 @@ class BuiltImage(msgspec.Struct, frozen=True, kw_only=True):
     size: int = 0
     used_at: int = 0
     """When a job last used it, in microseconds since the epoch. Set only by ``ImageDirectory.list``."""
+
+
+class CachedBlob(msgspec.Struct, frozen=True):
+    """A downloaded layer, manifest or configuration."""
+
+    namespace: str
+    path: Path
+    size: int
+    used_at: int
 
 
 class ImageDirectory:
@@ -115,19 +127,21 @@ class ImageDirectory:
         return sorted(found, key=lambda built: built.used_at)
 
     def prune(self, limit: int = 0) -> tuple[BuiltImage, ...]:
-        """Remove unused images, oldest first, and then uv's caches, until at most ``limit`` bytes remain."""
+        """Remove unused images and layers, oldest first, and then uv's caches, until at most ``limit`` bytes remain."""
         for leftover in self.path.glob("*/removed-*"):
             with contextlib.suppress(OSError):  # Another process is removing the image.
                 remove_tree(str(leftover))
         images, removed = self.list(), []
         # Files shared between an image and a cache count only toward the image.
         caches = self._measure_caches()
-        total = sum(built.size for built in images) + sum(caches.values())
-        for built in images:
-            if total > limit and self._remove(self.get_path(built.namespace, built.key)):
-                total -= built.size
-                removed.append(built)
-        total = sum(built.size for built in self.list())
+        entries: list[BuiltImage | CachedBlob] = [*images, *self.list_blobs()]
+        total = sum(entry.size for entry in entries) + sum(caches.values())
+        for entry in sorted(entries, key=lambda entry: entry.used_at):
+            if total > limit and self._evict(entry):
+                total -= entry.size
+                if isinstance(entry, BuiltImage):
+                    removed.append(entry)
+        total = sum(built.size for built in self.list()) + sum(blob.size for blob in self.list_blobs())
         for namespace, cache_size in (self._measure_caches() if removed else caches).items():
             total += cache_size
             if (lock := self.lock_builds(namespace.name)) is not None:
@@ -139,6 +153,27 @@ class ImageDirectory:
                 finally:
                     lock.release()
         return tuple(removed)
+
+    def list_blobs(self) -> Iterator[CachedBlob]:
+        for namespace in self.path.glob("*/"):
+            for path in namespace.glob(f"{LAYERS}/blobs/sha256/*"):
+                with contextlib.suppress(FileNotFoundError):
+                    found = path.stat()
+                    yield CachedBlob(
+                        namespace.name, path, max(found.st_size, _MIN_FILE_BYTES), found.st_mtime_ns // 1000
+                    )
+
+    def _evict(self, entry: BuiltImage | CachedBlob) -> bool:
+        """Remove an image or blob, unless a job or build may be using it."""
+        if isinstance(entry, BuiltImage):
+            return self._remove(self.get_path(entry.namespace, entry.key))
+        if (lock := self.lock_builds(entry.namespace)) is None:
+            return False
+        try:
+            entry.path.unlink(missing_ok=True)
+        finally:
+            lock.release()
+        return True
 
     def _measure_caches(self) -> dict[Path, int]:
         return {namespace: measure_tree(namespace / UV, shared=False) for namespace in self.path.glob("*/")}

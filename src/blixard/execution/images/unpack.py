@@ -6,19 +6,35 @@ import contextlib
 import posixpath
 from pathlib import Path
 
+import msgspec
+
 from blixard.execution.backends.environment import SYSTEM_PATH
-from blixard.execution.backends.sandbox.base_root import LINKED_FILES
+from blixard.execution.backends.sandbox.base_root import BUILD_VARIABLES, LINKED_FILES
 from blixard.execution.backends.sandbox.layout import JOB_GROUP, JOB_USER
-from blixard.execution.backends.sandbox.plan import BUILD_MOUNTS, GENERATED, TEMPORARY
+from blixard.execution.backends.sandbox.plan import BUILD_MOUNTS, CODE, GENERATED, HOME, TEMPORARY, WORK
 from blixard.execution.images.layers import RootTree, is_directory
-from blixard.execution.images.layout import LayoutReader
+from blixard.execution.images.layout import ImageConfig, LayoutReader
+
+_BUILD_HOME = BUILD_VARIABLES["HOME"]
+_UNIMPORTANT = frozenset(
+    {".bashrc", ".bash_history", ".profile", ".python_history", ".wget-hsts", ".gnupg", ".npm"}
+    | {".cache/pip", ".cache/uv", ".local/bin", ".local/lib"}
+)
+"""Entries of a home directory that jobs do not need, or that they find anyway."""
 
 
-def unpack_base(source: str, tag: str | None, root: str, max_bytes: int) -> dict[str, str]:
-    """Unpack the layout or archive ``source`` into ``root``, and return the image's environment variables."""
+class BaseFindings(msgspec.Struct, frozen=True):
+    """``notes`` describe the files of a base that jobs will not find."""
+
+    notes: list[str]
+    has_user_site: bool
+
+
+def unpack_base(source: str, tag: str | None, root: str, max_bytes: int, cpu_level: int = 1) -> ImageConfig:
+    """Unpack the layout or archive ``source`` into ``root``, and return the image's configuration."""
     tree = RootTree(root, max_bytes)
     with contextlib.ExitStack() as resources:
-        reader = LayoutReader(source, tag, resources)
+        reader = LayoutReader(source, tag, cpu_level, resources)
         for layer in reader.open_layers():
             tree.apply(layer)
     for path in (*BUILD_MOUNTS, TEMPORARY):
@@ -26,7 +42,7 @@ def unpack_base(source: str, tag: str | None, root: str, max_bytes: int) -> dict
             if not is_directory(f"{root}{directory}"):
                 Path(tree.clear(str(directory))).mkdir()
     _link_generated(tree)
-    return reader.environment
+    return reader.config
 
 
 def adapt_base(root: str, search_path: str | None) -> str | None:
@@ -42,6 +58,33 @@ def adapt_base(root: str, search_path: str | None) -> str | None:
         Path(tree.clear(path)).write_bytes(content)
     programs = (posixpath.join("/", directory, "python3") for directory in (search_path or SYSTEM_PATH).split(":"))
     return next((program for program in programs if Path(tree.resolve(program)).is_file()), None)
+
+
+def inspect_base(root: str, user_base: str | None) -> BaseFindings:
+    """Find the files that build commands and containers can use, but jobs cannot."""
+    tree = RootTree(root)
+
+    def list_entries(path: str) -> list[str]:
+        try:
+            return sorted(entry.name for entry in Path(tree.resolve(path)).iterdir() if entry.name.isprintable())
+        except OSError:
+            return []
+
+    notes = [
+        f"jobs do not see the base's files in {path}, because each job has its own {path}"
+        for path in (WORK, CODE, HOME)
+        if list_entries(path)
+    ]
+    nested = (".cache", ".local")
+    home = {f"{parent}/{name}" for parent in nested for name in list_entries(f"{_BUILD_HOME}/{parent}")}
+    home = home.union(list_entries(_BUILD_HOME)).difference(nested, _UNIMPORTANT)
+    paths = (f"{_BUILD_HOME}/{name}" for name in sorted(home))
+    if used := [path for path in paths if list_entries(path) or not is_directory(f"{root}{path}")]:
+        notes.append(
+            f"the home directory of jobs is not {_BUILD_HOME}, so they may not find {', '.join(used[:5])}; "
+            f"pass --env HOME={_BUILD_HOME} if they need to"
+        )
+    return BaseFindings(notes, bool(list_entries(f"{user_base or f'{_BUILD_HOME}/.local'}/lib")))
 
 
 def _link_generated(tree: RootTree) -> None:

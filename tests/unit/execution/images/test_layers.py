@@ -151,7 +151,7 @@ def test_no_entry_ever_lands_outside_the_target(tmp_path):
 def test_an_index_selects_the_image_for_this_machine(tmp_path, root):
     ours = add_image(tmp_path, layer(file("ours")), env=["A=b=c", "EMPTY=", "invalid", "=x"])
     index = add_index(tmp_path, add_image(tmp_path, layer(file("other")), architecture="s390x"), ours)
-    assert unpack_base(tag(tmp_path, latest=index), None, str(root), MIB) == {"A": "b=c", "EMPTY": ""}
+    assert unpack_base(tag(tmp_path, latest=index), None, str(root), MIB).environment == {"A": "b=c", "EMPTY": ""}
     assert set(files_in(root)) == {"ours"}
 
 

@@ -30,7 +30,7 @@ class SecretService:
         that encrypts the existing ones.
         """
         check_secret_name(name)
-        data = check_secret_value(request.value)
+        data = check_secret_value(name, request.value)
         target = None if request.host is None else check_key(name, request.value, request.host, request.header)
         ring = await asyncio.to_thread(self._keys.ring)
         others = await self._secrets.list_all(namespace)

@@ -64,7 +64,7 @@ def _exec_image_python(python: ImagePython, channel: socket.socket, launch: Laun
     program = f"from {__name__} import resume; resume{descriptors}"
     # As in the zygote, the job's own variables are set only after the interpreter has started.
     environment = {"LANG": "C.UTF-8", **python.environment}
-    os.execve(python.executable, [python.executable, "-P", "-s", "-X", "utf8", "-c", program], environment)  # noqa: S606 -- inside the sandbox
+    os.execve(python.executable, [python.executable, "-P", "-X", "utf8", "-c", program], environment)  # noqa: S606 -- inside the sandbox
 
 
 def resume(channel: int, launch_file: int) -> NoReturn:

@@ -20,6 +20,7 @@ from typing import Protocol
 from blixard.domain.lease import GrantedKey
 from blixard.domain.network.host import Host, IpAddress, is_allowed
 from blixard.execution.backends.network.key_gateway import KeyGateway
+from blixard.execution.backends.network.upstream_proxy import find_worker_proxy, open_tunnel, order_routes
 from blixard.execution.backends.sandbox.plan import SandboxListener
 from blixard.local_peers import create_relay_socket
 
@@ -89,7 +90,9 @@ class HostForwarder:
         lookup: Resolve = resolve,
         *,
         keys: Mapping[str, GrantedKey] = MappingProxyType({}),
+        uses_proxy: bool = False,
     ) -> None:
+        self._uses_proxy = uses_proxy
         self._hosts = hosts
         self._listeners = listeners
         self._warn = warn
@@ -152,6 +155,23 @@ class HostForwarder:
         """Connect to the host, using only addresses that have been validated. Raises ``OSError``."""
         if host.key:
             return await self._gateway.connect(host.key)
+        scheme = "http" if host.port == 80 else "https"
+        if not self._uses_proxy or (proxy := find_worker_proxy(scheme, host.name, host.port)) is None:
+            return await self._connect_directly(host)
+        addresses: list[IpAddress] = []
+        with contextlib.suppress(socket.gaierror):  # On some networks, only the proxy can resolve public names.
+            addresses = await self._lookup(host.name, host.port)
+        if not all(is_allowed(address, host.port, self._hosts) for address in addresses):
+            return await self._connect_directly(host)
+        if None in order_routes(proxy, scheme, addresses):
+            with contextlib.suppress(OSError):
+                return await self._connect_directly(host)
+        async with asyncio.timeout(CONNECT_SECONDS):
+            reader, writer = await open_tunnel(proxy, host)
+        _disable_buffer(writer)
+        return reader, writer
+
+    async def _connect_directly(self, host: Host) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         failure: OSError = OSError("the name does not resolve to any address")
         async with asyncio.timeout(CONNECT_SECONDS):
             for address in await self._resolve_addresses(host):

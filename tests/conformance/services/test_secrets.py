@@ -160,6 +160,17 @@ async def test_a_changed_key_takes_the_keys_of_webhooks_and_triggers_along(
     assert [alone.open(sealed, purpose) for purpose, sealed in await keys.signing_keys()] == before
 
 
+async def test_rekey_needs_a_restart(plane, clock, tmp_path):
+    path = tmp_path / "rotated.key"
+    running = SecretService(plane.secrets._secrets, KeySource(path), clock)
+    await running.set(NAMESPACE, "A", SetSecretRequest(value=VALUE))
+    path.write_text(f"{encode_key(b'n' * KEY_BYTES)}\n{path.read_text()}")
+    with pytest.raises(ConfigError, match="has changed since it was loaded"):
+        await running.rekey(NAMESPACE)
+    restarted = SecretService(plane.secrets._secrets, KeySource(path), clock)
+    assert (await restarted.rekey(NAMESPACE)).resealed == 1
+
+
 async def test_the_key_can_be_changed(plane: ControlPlane, clock: FakeClock) -> None:
     old, new = b"o" * KEY_BYTES, b"n" * KEY_BYTES
     await with_keys(plane, clock, old).set(NAMESPACE, "A", SetSecretRequest(value=VALUE))

@@ -91,6 +91,17 @@ class KeySource:
                 self._ring = KeyRing(self._load())
             return self._ring
 
+    def check_unchanged(self) -> None:
+        """Raise ``ConfigError`` if the file's first key is no longer the one that this process encrypts with."""
+        current = self.ring().current
+        if self._text or self._path is None:
+            return
+        if key_id(_read_keys(_read_file(self._path), str(self._path))[0]) != current:
+            raise ConfigError(
+                f"the key file {self._path} has changed since it was loaded",
+                hint="keep the old key in the file, restart the server, and run this command again",
+            )
+
     def _load(self) -> list[bytes]:
         if self._text:
             return _read_keys(self._text, "secrets.key")

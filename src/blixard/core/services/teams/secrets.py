@@ -60,6 +60,8 @@ class SecretService:
         Safe to repeat after an interruption. Raises ``ConfigError``.
         """
         del namespace
+        # Success tells the operator that every key but the first can be deleted from the file.
+        await asyncio.to_thread(self._keys.check_unchanged)
         ring = await asyncio.to_thread(self._keys.ring)
         resealed = 0
         for owner in await self._secrets.namespaces():  # every namespace, so that the old key can be retired

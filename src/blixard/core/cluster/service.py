@@ -61,13 +61,14 @@ class NodeClusterService(ClusterService):
         self._version = version or __version__
         self._registry = ClusterRepository(database, STATEMENTS)
         self._admitting = asyncio.Lock()
+        self._saving = asyncio.Lock()
 
     async def check_start(self) -> None:
         await check_start(self._identity, self._directory, self._version, to_datetime(self._clock.now()))
 
     async def open(self) -> None:
         await self._registry.record_version(self._identity.node_id, self._version)
-        await self._save_nodes()
+        await self.save_nodes()
         with contextlib.suppress(StoreUnavailable):  # the leader retries later
             await self.promote_learners()
 
@@ -163,7 +164,7 @@ class NodeClusterService(ClusterService):
         key = key_digest(request.request)
         async with self._admitting:
             node = await self._admit(request, addresses, key, token)
-        await self._save_nodes()
+        await self.save_nodes()
         return await asyncio.to_thread(self._build_join_reply, node, request, await self._registry.nodes())
 
     async def _check_token(self, secret: str) -> StoredJoinToken:
@@ -252,7 +253,7 @@ class NodeClusterService(ClusterService):
         if node_id in [member for member, *_ in status["members"]]:
             await self._database.remove_member(node_id)
         await self._registry.remove(node_id, self._clock.now())
-        await self._save_nodes()
+        await self.save_nodes()
         return await self.view()
 
     def _check_removal(self, view: routes.ClusterView, node_id: int, *, leave_two: bool) -> None:
@@ -278,13 +279,15 @@ class NodeClusterService(ClusterService):
                 hint="add a replacement first with `blixard cluster token`, or pass --leave-two",
             )
 
-    async def _save_nodes(self) -> None:
+    async def save_nodes(self) -> dict[str, int]:
         """Save the membership to ``cluster.json``, because a node needs its peers' addresses to open the store."""
-        nodes = tuple(node.addresses for node in await self._registry.nodes())
-        if nodes == self._identity.nodes or self._identity.node_id not in [node.id for node in nodes]:
-            return
-        self._identity = msgspec.structs.replace(self._identity, nodes=nodes)
-        await asyncio.to_thread(save_identity, self._directory, self._identity, replace=True)
+        async with self._saving:
+            nodes = tuple(node.addresses for node in await self._registry.nodes())
+            if nodes != self._identity.nodes and self._identity.node_id in [node.id for node in nodes]:
+                identity = msgspec.structs.replace(self._identity, nodes=nodes)
+                await asyncio.to_thread(save_identity, self._directory, identity, replace=True)
+                self._identity = identity
+        return {}
 
 
 def _check_files(view: routes.ClusterView, stored: Sequence[StoredNode], node_id: int) -> None:

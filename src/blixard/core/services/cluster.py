@@ -42,6 +42,10 @@ class ClusterService:
         """Promote eligible members to voters and return counters. The leader calls this periodically."""
         return {}
 
+    async def save_nodes(self) -> dict[str, int]:
+        """Save the membership outside the store and return counters. Every node calls this periodically."""
+        return {}
+
     async def mark_synced(self) -> None:
         """Record that this node has copied all job files that existed when it joined."""
 

@@ -37,7 +37,7 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of one node.
 
     ``members`` lists all nodes, including this one; once the node has joined, the cluster's own list takes precedence.
-    Every cluster has a member with id 1, which bootstraps it. The secrets are the same on all nodes and never change.
+    Node 1 bootstraps a cluster, and may be removed later. The secrets are the same on all nodes and never change.
     """
 
     node_id: int
@@ -68,7 +68,8 @@ def check_settings(settings: NodeSettings) -> None:
         raise ConfigError("duplicate cluster member id", hint="give each node a unique id")
     if settings.node_id not in ids:
         raise ConfigError(f"node {settings.node_id} is not among the members {sorted(ids)}")
-    if 1 not in ids:
+    is_bootstrapping = len(ids) == 1 and not settings.data_dir.exists()
+    if is_bootstrapping and 1 not in ids:
         raise ConfigError("no member has the id 1", hint="the first node of a cluster must have the id 1")
     addresses = [address for member in settings.members for address in (member.raft, member.api)]
     if len(set(addresses)) != len(addresses):

@@ -107,6 +107,32 @@ async def test_a_source_build_leaves_no_fifo_and_nothing_that_cannot_be_measured
     assert (hidden.stat().st_mode & 0o700, list(hidden.iterdir())) == (0o700, [])
 
 
+async def test_maximum_isolation_installs_only_wheels(tmp_path, index):
+    async with open_cache(tmp_path, index) as images:
+        await pin(images, "one", wheels_only=True)
+        with pytest.raises(ImageBuildFailed) as raised:
+            await pin(images, "odd", wheels_only=True)
+    assert "maximum isolation" in raised.value.hint
+
+
+@pytest.mark.parametrize("url", ["http://127.0.0.1:{}/x-1-py3-none-any.whl", "git+http://127.0.0.1:{}/x"])
+async def test_a_denied_address_fails_at_once(tmp_path, index, url):
+    async with open_cache(tmp_path, index) as images:
+        with refusing_port() as port, pytest.raises(ImageBuildFailed) as raised:
+            await pin(images, f"x @ {url.format(port)}")
+    assert "--build-host" in raised.value.hint
+
+
+async def test_a_malformed_pip_conf_is_the_reported_cause(tmp_path, monkeypatch):
+    (tmp_path / "pip.conf").write_text("index-url\n")
+    monkeypatch.setenv("PIP_CONFIG_FILE", str(tmp_path / "pip.conf"))
+    for name in ("UV_DEFAULT_INDEX", "UV_INDEX_URL"):
+        monkeypatch.delenv(name, raising=False)
+    async with open_cache(tmp_path, "") as images:
+        with pytest.raises(ImageBuildFailed, match=r"pip cannot read its configuration.*pip\.conf"):
+            await pin(images, "one")
+
+
 async def test_namespaces_share_nothing_and_built_images_need_no_index(tmp_path, monkeypatch):
     files = {}
     with pypiserver(tmp_path) as index:

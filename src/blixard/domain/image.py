@@ -116,6 +116,7 @@ class RequirementLine(msgspec.Struct, frozen=True):
     name: str
     text: str
     hashes: tuple[str, ...] = ()
+    url: str | None = None
 
     def __str__(self) -> str:
         return " --hash=".join((self.text, *self.hashes))
@@ -196,18 +197,23 @@ def find_credentials(secrets: Mapping[str, str], kind: Literal["INDEX", "REGISTR
     return values.get((kind, "USERNAME")), values.get((kind, "PASSWORD"))
 
 
+def get_url_host(url: str) -> str:
+    """Return the ``HOST:PORT`` of an HTTP or HTTPS URL, which may start with ``git+``, or else an empty string."""
+    try:
+        parts = urlsplit(url.removeprefix("git+"))
+        return f"{parts.hostname or ''}:{parts.port or _PORTS[parts.scheme]}" if parts.scheme in _PORTS else ""
+    except ValueError:
+        return ""
+
+
 def get_index_host(url: str) -> str:
     """Return the ``HOST:PORT`` of an index. Raises ``InvalidRequest``, without repeating a password."""
-    try:
-        parts = urlsplit(url)
-        host = f"{parts.hostname or ''}:{parts.port or _PORTS[parts.scheme]}"
-    except (ValueError, KeyError):
-        host = ""
+    host = get_url_host(url)
     if not host or not url.isprintable() or " " in url:
         raise InvalidRequest(
             "the index is not an HTTP or HTTPS URL", field="image.index", hint="use https://HOST/simple"
         )
-    if parts.password is not None:
+    if urlsplit(url).password is not None:
         raise InvalidRequest(
             "the index URL contains a password",
             field="image.index",
@@ -303,4 +309,6 @@ def _parse_line(entry: str) -> RequirementLine:
         or (requirement.url and requirement.url.removeprefix("git+").partition("://")[0] not in _PORTS)
     ):
         raise ValueError("refers to a local path, which a worker cannot read")
-    return RequirementLine(canonicalize_name(requirement.name), str(requirement), tuple(_HASH.findall(entry)))
+    return RequirementLine(
+        canonicalize_name(requirement.name), str(requirement), tuple(_HASH.findall(entry)), requirement.url
+    )

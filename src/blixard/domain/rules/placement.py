@@ -38,8 +38,10 @@ def _feature_label(field: str) -> str:
 
 
 IMAGE_LABEL = _feature_label("image")
+_WHEELS_ONLY = _feature_label("wheels-only")
 FEATURES: Mapping[str, str] = {
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
+    _WHEELS_ONLY: "building images safely for maximum isolation",
     _TYPED_VALUES: "encoding='typed'",
     **{_feature_label(field): f"the option {field}" for kind in LAST_FIELDS for field in find_newer_fields(kind)},
 }
@@ -152,6 +154,8 @@ def _required_features(spec: JobSpec) -> dict[str, str]:
         labels.append(_RELEASE_0_2_LABEL)
     if isinstance(spec.payload, FunctionPayload) and spec.payload.encoding is Encoding.TYPED:
         labels.append(_TYPED_VALUES)
+    if spec.image is not None and spec.requirements.isolation is Isolation.MAXIMUM:
+        labels.append(_WHEELS_ONLY)
     return dict.fromkeys(labels, "yes")
 
 

@@ -9,8 +9,9 @@ import msgspec
 
 from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import TURN_TAG
+from blixard.domain.image import Image, get_url_host, parse_packages, parse_requirements
 from blixard.domain.job import NewJob
-from blixard.domain.network.host import credential_name
+from blixard.domain.network.host import PIP, credential_name
 from blixard.domain.payload import Encoding, FunctionPayload, required_blobs
 from blixard.domain.requirements import STRENGTH, Isolation, JobRequirements
 from blixard.domain.spec import JobSpec, get_effective_grants, get_secret_names
@@ -86,6 +87,31 @@ def check_lock(parent: JobSpec, spec: JobSpec, lock: str | None) -> None:
             f"the image of {spec.name} references a blob, which a workflow cannot pass to its children",
             hint="set lock to a file bundled with the workflow, or use a named image",
         )
+
+
+def check_downloads(parent: JobSpec, spec: JobSpec, lock: str | None) -> None:
+    """Raise ``Forbidden`` if the child's build could request URLs of the workflow's choice that the workflow cannot.
+
+    Such a build inherits no access: neither that of the workflow's own build, nor the worker's index.
+    """
+    own, image = parent.image or Image(), spec.image
+    if image is None:
+        return
+    lines = parse_packages(package for package in image.packages if package not in own.packages)
+    if lock is not None and image.lock != own.lock:
+        lines += parse_requirements(lock)
+    # A backslash ends the host for uv, but not for urlsplit.
+    hosts = [get_url_host(line.url.replace("\\", "/")) for line in lines if line.url]
+    if not hosts:
+        return
+    wanted = image.grants()
+    if PIP not in parent.grants.hosts:  # Otherwise, the build reaches no other host than the workflow does.
+        wanted = msgspec.structs.replace(wanted, hosts=(*wanted.hosts, *hosts))
+    is_unconfined = parent.requirements.isolation is Isolation.MINIMAL
+    for excess, option in _find_excess_access(
+        parent.secrets, parent.grants, image.secrets, wanted, is_unconfined=is_unconfined
+    ):
+        raise excess_permission_error(spec.name, f"{excess} to build its image", option)
 
 
 def _find_excess(parent: JobSpec, child: JobSpec) -> Iterator[tuple[str, str]]:

@@ -16,7 +16,6 @@ import msgspec
 from blixard.config.settings import ImageSettings
 from blixard.domain.image import (
     MAX_LOCK_BYTES,
-    Image,
     ImagePins,
     RequirementLine,
     find_credentials,
@@ -64,11 +63,14 @@ class JobImageBuilder:
         self._settings = settings
         self._backend_settings = backend
 
-    def get_target(self, image: Image, python: HostPython | None) -> ImageTarget:
+    def get_target(self, request: ImageRequest, python: HostPython | None) -> ImageTarget:
+        image = request.image
+        if request.wheels_only and image.base is not None:  # Its commands and its Python would run on this kernel.
+            raise ImageBuildFailed("base images are not supported with maximum isolation")
         content = msgspec.structs.replace(image, python=None, files=None, if_missing=False)
         index = None if image.index else self._settings.index
         key = msgspec.json.encode([BUILDER_VERSION, content, python, index, image.base and get_base_stamp(image.base)])
-        return ImageTarget(hashlib.sha256(key).hexdigest()[:32], python)
+        return ImageTarget(hashlib.sha256(key + b"wheels" * request.wheels_only).hexdigest()[:32], python)
 
     def mount(self, built: BuiltImage, python: HostPython | None, *, needs_python: bool) -> MountedImage | None:
         """Describe a built image to a backend. Return None if it lacks the runtime."""
@@ -103,7 +105,7 @@ class JobImageBuilder:
             stack.push_async_callback(asyncio.to_thread, remove_tree, str(staging))
             backend = self._create_backend(lock.fd)
             stack.push_async_callback(backend.stop)
-            build = Build(request.namespace, request.image, request.secrets, self._settings, staging, backend, report)
+            build = Build(request, self._settings, staging, backend, report)
             work = asyncio.create_task(self._build(build, request, target, resolves=resolves))
             stack.push_async_callback(lambda: asyncio.gather(work, return_exceptions=True))
             stack.callback(work.cancel)
@@ -186,7 +188,8 @@ class JobImageBuilder:
             size=size,
         )
         pinned = pins.apply(image)
-        return msgspec.structs.replace(built, image=pinned, key=self.get_target(pinned, python).key), pins
+        key = self.get_target(msgspec.structs.replace(request, image=pinned), python).key
+        return msgspec.structs.replace(built, image=pinned, key=key), pins
 
     async def _add_runtime(self, build: Build, built: BuiltImage, python: HostPython | None) -> None:
         check_python(built)

@@ -42,6 +42,7 @@ class _RunningBuild:
     def __init__(self) -> None:
         self.started_at = time.monotonic()
         self.activity = "waiting for another build"
+        self.notes: list[str] = []
 
 
 class _Pin(msgspec.Struct):
@@ -56,7 +57,7 @@ class ImageCache:
         self._directory = ImageDirectory(path)
         self._settings = settings
         self._builder = JobImageBuilder(self._directory, settings, backend)
-        self._targets: dict[Image, tuple[float, ImageTarget | None]] = {}
+        self._targets: dict[tuple[Image, bool], tuple[float, ImageTarget | None]] = {}
         """Where each image is, and until when that is assumed. None means that the worker's Python suffices."""
         self._pins: dict[str | None, _Pin] = {}
         self._mounted: dict[tuple[str, str, bool], MountedImage] = {}
@@ -67,14 +68,14 @@ class ImageCache:
         self._turn = asyncio.Lock()
 
     async def pin(self, request: ImageRequest, report: Report) -> MountedImage | None:
-        while (target := await self._find_target(request.image)) is not None:
+        while (target := await self._find_target(request)) is not None:
             if (mounted := self._open(request, target)) is not None:
                 return mounted
             await self._wait_for_build(request, target, report, resolves=False)
         return None
 
     def pin_ready(self, request: ImageRequest) -> tuple[bool, MountedImage | None]:
-        until, target = self._targets.get(request.image, (0.0, None))
+        until, target = self._targets.get((request.image, request.wheels_only), (0.0, None))
         if time.monotonic() >= until:
             return False, None
         mounted = None if target is None else self._open(request, target)
@@ -89,7 +90,8 @@ class ImageCache:
             self._mounted = {key: each for key, each in self._mounted.items() if each.files != mounted.files}
 
     async def resolve(self, request: ImageRequest, report: Report) -> ImagePins:
-        target = await self._find_target(msgspec.structs.replace(request.image, if_missing=False))
+        image = msgspec.structs.replace(request.image, if_missing=False)
+        target = await self._find_target(msgspec.structs.replace(request, image=image))
         assert target is not None
         pins = await self._wait_for_build(request, target, report, resolves=True)
         assert pins is not None
@@ -101,20 +103,22 @@ class ImageCache:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _find_target(self, image: Image) -> ImageTarget | None:
-        until, target = self._targets.get(image, (0.0, None))
+    async def _find_target(self, request: ImageRequest) -> ImageTarget | None:
+        name = request.image, request.wheels_only
+        until, target = self._targets.get(name, (0.0, None))
         if time.monotonic() >= until:
-            target = await asyncio.to_thread(self._locate, image)
+            target = await asyncio.to_thread(self._locate, request)
             if len(self._targets) >= MAX_REMEMBERED:
                 self._targets.clear()
-            self._targets[image] = time.monotonic() + TARGET_SECONDS, target
+            self._targets[name] = time.monotonic() + TARGET_SECONDS, target
         return target
 
-    def _locate(self, image: Image) -> ImageTarget | None:
+    def _locate(self, request: ImageRequest) -> ImageTarget | None:
+        image = request.image
         if image.if_missing and is_installed(image):
             return None
         runtime_name()  # The first call reads many files, so keep it off the event loop.
-        return self._builder.get_target(image, None if image.base else find_python(image.python))
+        return self._builder.get_target(request, None if image.base else find_python(image.python))
 
     def _open(self, request: ImageRequest, target: ImageTarget) -> MountedImage | None:
         """Pin an image if it is built. The jobs of this process share one lock on it."""
@@ -148,6 +152,9 @@ class ImageCache:
                 report(time.monotonic() - build.started_at, build.activity)
         if (error := build.task.exception()) is not None:
             raise error.with_traceback(None)  # The traceback would otherwise grow with every job.
+        if request.on_note is not None:
+            for note in dict.fromkeys(build.notes):
+                request.on_note(note)
         return build.task.result()
 
     def _on_build_done(
@@ -167,6 +174,7 @@ class ImageCache:
         def report(activity: str) -> None:
             build.activity = activity
 
+        request = msgspec.structs.replace(request, on_note=build.notes.append)
         async with self._turn:
             try:
                 pins = await self._builder.build(request, target, report, resolves=resolves)

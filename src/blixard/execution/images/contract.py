@@ -25,6 +25,10 @@ class ImageRequest(msgspec.Struct, frozen=True, kw_only=True):
     needs_python: bool = False
     """Whether it must be able to run functions and scripts."""
     namespace_created_at: int = 0
+    wheels_only: bool = False
+    """Whether the build must run no code from the image, because the job may run code only in a virtual machine."""
+    on_note: Callable[[str], None] | None = None
+    """Receives the warnings of a build for which the job has waited."""
 
     @property
     def cache_name(self) -> str:

@@ -29,16 +29,20 @@ class BuildIndex(msgspec.Struct, frozen=True, kw_only=True):
     environment: dict[str, str]
     logins: dict[str, str]
     files: dict[Path, str]
+    problem: str
 
 
 def find_index(image: Image, setting: str, secrets: Mapping[str, str]) -> BuildIndex:
     """Return the image's index, or else the worker's: from its settings, uv's variables or pip's configuration."""
     own = setting or os.environ.get("UV_DEFAULT_INDEX") or os.environ.get("UV_INDEX_URL")
     url = image.index or own
-    pip = _NO_INDEX
+    pip, problem = _NO_INDEX, "this worker has no package index"
     if not url or url.startswith("https:") or PIP in image.hosts:
-        with contextlib.suppress(InvalidRequest):  # pip is not installed
+        read_pip_config.cache_clear()  # The configuration may have been corrected.
+        try:
             pip = read_pip_config()
+        except InvalidRequest as error:
+            problem = error.message
     index = msgspec.structs.replace(pip, urls=(url,), links=()) if url else pip
     urls = [urlsplit(each.replace("://localhost:", "://127.0.0.1:")) for each in index.urls if each.startswith("http")]
     public = [parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl() for parts in urls]
@@ -69,6 +73,7 @@ def find_index(image: Image, setting: str, secrets: Mapping[str, str]) -> BuildI
         hosts=tuple(host for host in dict.fromkeys([*hosts, *image.hosts]) if host != PIP),
         environment={name: value for name, value in environment.items() if value},
         logins=logins,
+        problem=problem,
         files={Path(certificates): CERTIFICATES} if certificates else {},
     )
 

@@ -32,8 +32,10 @@ _NEEDS_SOURCE = re.compile(r"--no-build|no usable wheels|[Bb]uilding (from )?sou
 _UNREACHABLE = re.compile(
     r"error sending request|HTTP status server error|429 Too Many Requests|network timeout|error decoding response"
 )
-_NOT_ALLOWED = re.compile(r"dns error|cannot be reached: .* private")
-"""The sandbox resolves only the names of allowed hosts, and the forwarder rejects their private addresses."""
+_NOT_ALLOWED = re.compile(
+    r"dns error|tcp connect error|Could not resolve host|Failed to connect to|cannot be reached: .* private"
+)
+"""The sandbox resolves and accepts only allowed hosts, even if they are down. Their private addresses are rejected."""
 _REASON = re.compile(r"\S+ cannot be reached: .*|Failed to (fetch|download).*")
 # This runs in the image's Python, which may be older than any that Blixard supports.
 _COMPILE = r"""
@@ -145,6 +147,9 @@ class PackageInstaller:
         except StepFailed as error:
             if not _NEEDS_SOURCE.search(error.output):
                 raise
+            if self._build.wheels_only:
+                hint = "maximum isolation installs only wheels, since builds do not run in a VM; publish a wheel"
+                raise ImageBuildFailed(error.message, hint=hint) from error
             if self._build.index.logins:
                 hint = "a build with an index password installs only wheels, since a setup.py could read the password"
                 raise ImageBuildFailed(error.message, hint=hint) from error
@@ -169,7 +174,9 @@ class PackageInstaller:
         if is_online:
             index = await asyncio.to_thread(lambda: self._build.index)
             if "UV_DEFAULT_INDEX" not in index.environment:
-                raise ImageBuildFailed("this worker has no package index", hint="set images.index, or name an index")
+                raise ImageBuildFailed(
+                    index.problem, hint="check `pip config list`, set images.index, or name an index"
+                )
             files, environment, hosts = files | index.files, environment | index.environment | index.logins, index.hosts
         try:
             return await self._build.run(

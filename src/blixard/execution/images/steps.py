@@ -13,7 +13,7 @@ import msgspec
 
 from blixard.config.settings import ImageSettings
 from blixard.domain.grants import Grants
-from blixard.domain.image import MAX_LOCK_BYTES, Image
+from blixard.domain.image import MAX_LOCK_BYTES
 from blixard.domain.job_io.job_call import JobCall
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import EXIT_CODE, OutcomeKind
@@ -24,6 +24,7 @@ from blixard.errors import ImageBuildFailed, ImageUnavailable
 from blixard.execution.backends.contract import Execution, ExecutionBackend, MountedImage, OutputStream
 from blixard.execution.backends.masking import Masker
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
+from blixard.execution.images.contract import ImageRequest
 from blixard.execution.images.index import BuildIndex, find_index
 from blixard.execution.images.store import ROOT
 
@@ -55,17 +56,18 @@ class Build:
 
     def __init__(
         self,
-        namespace: str,
-        image: Image,
-        secrets: Mapping[str, str],
+        request: ImageRequest,
         settings: ImageSettings,
         directory: Path,
         backend: ExecutionBackend,
         report: Callable[[str], None],
     ) -> None:
-        self.namespace = namespace
-        self.image = image
-        self.secrets = secrets
+        self.namespace = request.namespace
+        self.image = request.image
+        self.secrets = request.secrets
+        self.wheels_only = request.wheels_only
+        self.note = request.on_note or (lambda _: None)
+        """Shows a warning to the jobs that wait for the build."""
         self.settings = settings
         self.directory = directory
         self.root = directory / ROOT

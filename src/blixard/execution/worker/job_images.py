@@ -40,7 +40,8 @@ class JobImages:
         if _is_ignored(held):
             self._warn(held, "packages are installed only in sandboxes with standard isolation")
             return None
-        request, started_at = _image_request(held), time.monotonic()
+        request = msgspec.structs.replace(_image_request(held), on_note=partial(self._print, held, "note"))
+        started_at = time.monotonic()
         try:
             if _is_pinning(held):
                 pins = await self.provider.resolve(request, partial(_report, held))
@@ -61,8 +62,10 @@ class JobImages:
         return None
 
     def _warn(self, held: HeldAttempt, reason: str) -> None:
-        reason = _collapse_whitespace(reason)
-        line = f"blixard: warning: the job runs without the packages in its script header: {reason}\n"
+        self._print(held, "warning", f"the job runs without the packages in its script header: {reason}")
+
+    def _print(self, held: HeldAttempt, kind: str, text: str) -> None:
+        line = f"blixard: {kind}: {_collapse_whitespace(text)}\n"
         held.output(self._clock.now(), OutputStream.STDERR, line.encode())
 
 
@@ -76,6 +79,7 @@ def _image_request(held: HeldAttempt) -> ImageRequest:
         lock=held.blobs.get(spec.image.lock or ""),
         secrets=held.build_secrets,
         needs_python=spec.runtime is Runtime.PYTHON and not (_is_pinning(held) or spec.requirements.in_vm),
+        wheels_only=spec.requirements.isolation is Isolation.MAXIMUM,
     )
 
 

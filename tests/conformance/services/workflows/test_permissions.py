@@ -133,6 +133,21 @@ async def test_a_child_cannot_run_its_own_commands_with_the_access_of_the_workfl
     assert await rig.result(body, image=own) == [True, True, False]
 
 
+async def test_a_childs_url_requirement_needs_the_workflows_own_access(rig, tmp_path):
+    own = blixard.Image(packages=("x @ https://a.org/x.whl",), hosts=("a.org:443",))
+    chosen = "x @ https://a.org/x.whl?text"
+    (tmp_path / "requirements.txt").write_text(chosen)
+    await rig.plane.images.put(NAMESPACE, "named", PutImageRequest(packages=(chosen,)))
+    images = [own, "named", msgspec.structs.replace(own, packages=(chosen,))]
+    images += [blixard.Image(packages=(chosen,)), blixard.Image(lock="requirements.txt")]
+
+    def body():
+        return [error_in(echo.options(image=each).call(number).submit) is None for number, each in enumerate(images)]
+
+    assert await rig.result(body, image=own) == [True, True, False, False, False]
+    assert await rig.result(body, allow_net=["a.org:443"]) == [True] * 5
+
+
 async def test_children_inherit_only_the_image_of_a_script_header(rig):
     images = [blixard.Image(packages=("rich",), if_missing=if_missing) for if_missing in (True, False)]
     for image in images:

@@ -43,7 +43,7 @@ from blixard.domain.rules.limits import (
     MAX_WORKFLOW_CHILDREN,
     MAX_WORKFLOW_DEPTH,
 )
-from blixard.domain.rules.workflow_children import check_lock, resolve_child_spec
+from blixard.domain.rules.workflow_children import check_downloads, check_lock, resolve_child_spec
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlobNotFound, ConstraintFailed, Forbidden, InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol import routes
@@ -177,6 +177,7 @@ class WorkflowService:
     async def _resolve_child_spec(self, workflow: _Workflow, calls: ChildCalls) -> JobSpec:
         """Return the spec with which these children run. Raises ``Forbidden`` or ``InvalidRequest``."""
         check_lock(workflow.spec, calls.spec, calls.lock)
+        check_downloads(workflow.spec, calls.spec, calls.lock)
         resolved = await self._submissions.resolve_image(workflow.stored.namespace, calls.spec)
         spec = resolve_child_spec(workflow.spec, workflow.stored.priority, resolved, calls.jobs)
         if calls.lock is not None:

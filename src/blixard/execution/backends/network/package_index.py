@@ -107,7 +107,9 @@ def read_pip_config() -> PipConfig:
     argv = [sys.executable, "-P", "-c", PROGRAM, *filter(None, [wheel])]
     done = subprocess.run(argv, check=False, capture_output=True, text=True, timeout=SECONDS)
     if done.returncode:
-        reason = (done.stderr.strip() or done.stdout.strip()).rpartition("\n")[2][:200]
+        lines = (done.stderr.strip() or done.stdout.strip()).splitlines()
+        # configparser quotes the invalid lines, which may contain a password.
+        reason = " ".join([line for line in lines if not line.startswith(("'", '"', "\t", " "))][-2:])[:400]
         raise InvalidRequest(
             f"pip cannot read its configuration: {reason}",
             field="grants.hosts",

@@ -15,9 +15,10 @@ import psutil
 import pytest
 
 from blixard.domain.grants import Grants
-from blixard.domain.lease import AttemptRef
+from blixard.domain.lease import AttemptRef, GrantedKey
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import Encoding, FunctionPayload
+from blixard.domain.secret import KeyTarget
 from blixard.domain.spec import JobSpec
 from blixard.execution.backends.contract import Execution, OutputStream, StopReason
 from tests.passing_time import let_time_pass
@@ -654,3 +655,24 @@ def job():
     )
     seen = [json.loads(bytes((await rig.run(job))[0].result)) for job in (scheduled, rig.function(source, warm=warm))]
     assert seen == [["2026-11-01 02:00:00+00:00", tick, 2, "2"], ["None", None, 1, "1"]]
+
+
+@pytest.mark.parametrize("warm", [False, True])
+async def test_modules_are_not_shared_between_environments(rig: Rig, warm: bool) -> None:
+    source = "import os\nDATABASE = os.getenv('DATABASE')\ndef job(): return DATABASE"
+    for environment in ({"DATABASE": "production"}, {"DATABASE": "staging"}, {}):
+        outcome, _ = await rig.run(rig.function(source, environment=environment, warm=warm))
+        assert json.loads(bytes(outcome.result or b"null")) == environment.get("DATABASE")
+
+
+@pytest.mark.parametrize("change", ["namespace", "key"])
+async def test_another_namespace_or_key_gets_another_process(rig: Rig, change: str) -> None:
+    source = "import uuid\nID = uuid.uuid4().hex\ndef job(): return ID"
+    first, second = (rig.function(source, warm=change == "key") for _ in range(2))
+    if change == "key":
+        second = msgspec.structs.replace(
+            second, keys={"API": GrantedKey(use=KeyTarget(host="api.test:443", header="Key: {}"), secret="new")}
+        )
+    else:
+        second = msgspec.structs.replace(second, ref=AttemptRef("other", second.ref.job_id, 1))
+    assert bytes((await rig.run(first))[0].result) != bytes((await rig.run(second))[0].result)

@@ -20,6 +20,7 @@ from blixard.execution.backends.requests import (
     find_placeholders,
     list_input_placements,
 )
+from blixard.execution.backends.reuse import executor_key
 from blixard.execution.backends.runner_backend import Plan, RunnerBackend
 from blixard.execution.backends.zygote.messages import Launch
 
@@ -31,7 +32,7 @@ NOTES = (
 
 
 class ProcessBackend(RunnerBackend):
-    """Runs functions in warm executors, shared by jobs of one bundle, and each script or command in a new process."""
+    """Runs functions in warm executors, shared by similar jobs, and each script or command in a new process."""
 
     def info(self) -> BackendInfo:
         if sys.platform != "linux":
@@ -71,7 +72,7 @@ class ProcessBackend(RunnerBackend):
             return Plan(task=task, is_warm=True, code=self.unique_code_key(execution), bundle=root)
         if has_limits:
             return Plan(launch=self._build_single_use_launch(execution), task=task, code=bundle, bundle=root)
-        return Plan(task=task, is_warm=True, code=bundle, bundle=root)
+        return Plan(task=task, is_warm=True, code=executor_key(execution), bundle=root)
 
     def build_warm_launch(self, execution: Execution) -> Launch:
         spec = execution.spec

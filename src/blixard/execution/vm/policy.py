@@ -108,13 +108,10 @@ def _round_up(what: str, steps: tuple[int, ...], wanted: int) -> int:
 
 
 def satisfies(shape: VmShape, need: VmRequirements) -> bool:
-    """Return whether a shape satisfies ``need``: the same image and network access, and enough memory and vCPUs."""
-    return (
-        shape.image == need.image
-        and shape.network == need.network
-        and shape.memory_mb >= need.memory_mb
-        and shape.vcpus >= need.vcpus
-    )
+    """Return whether a shape satisfies ``need``: it may have more memory and vCPUs, but no other difference."""
+    if shape.memory_mb < need.memory_mb or shape.vcpus < need.vcpus:
+        return False
+    return shape == msgspec.structs.replace(select_shape(need), memory_mb=shape.memory_mb, vcpus=shape.vcpus)
 
 
 def has_labels(labels: dict[str, str], wanted: dict[str, str]) -> bool:

@@ -3,10 +3,12 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-host demo check format test test-integration test-browser test-vm test-kvm test-cluster test-faults \
-	counterparts test-slow test-all soak bench docs site reference dist lock clean
+	counterparts test-slow test-all test-release stress soak bench docs site reference dist lock clean
 MAKEFLAGS += --no-print-directory
 DEV = venv="$$(scripts/venv dev)"; export PATH="$$venv/bin:$$PATH";
 SEED ?= random
+CI_VERSIONS = 3.14
+RELEASE_VERSIONS = 3.12 3.13 lowest newest
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 26
@@ -51,24 +53,29 @@ test-cluster: ## Test clusters, then run the tests that need idle cores; needs c
 test-faults: ## Kill and pause servers and workers under load
 	@scripts/test faults -- $(ARGS)
 
-counterparts: ## Test with third-party programs, other Python versions and the lowest library versions
+counterparts: ## Test with third-party programs and the newest Python
 	@scripts/test counterparts -- $(ARGS)
-	@$(if $(ARGS),,scripts/test-versions)
+	@$(if $(ARGS),,scripts/test-versions $(CI_VERSIONS))
 
 # Tiers that mostly wait share a session with another, so that the cores stay busy.
 SLOW_TIERS = integration+browser+vm cluster+faults alone counterparts
 
-test-slow: ## Run every tier except those of `make test` and `make test-kvm`
-	@scripts/test $(SLOW_TIERS)
-	@scripts/test-versions
+test-slow: ## Run the tiers of CI except that of `make test`
+	@scripts/test $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}
 
-test-all: ## Run every tier except that of `make test-kvm`
-	@scripts/test default $(SLOW_TIERS)
-	@scripts/test-versions
+test-all: ## Run every tier except those of `make test-release` and `make test-kvm`
+	@scripts/test default $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}
+
+test-release: ## Run the repetitions and matrix cells that CI leaves out; needs cargo and root
+	@scripts/test --cases release default+$(SLOW_TIERS) -- $(ARGS) || failed=1; \
+		$(if $(ARGS),,scripts/test-versions $(RELEASE_VERSIONS);) exit $${failed:-0}
+
+stress: ## Repeat the changed test files ten times beside two busy loops; BASE=… selects the commit to compare with
+	@scripts/stress $(ARGS)
 
 soak: ## Run the randomized tests for hours with new seeds; SEED=N repeats a run; needs cargo and root
 	@BLIXARD_TEST_SEED=$(SEED) BLIXARD_TEST_CLUSTER_FAULTS=long BLIXARD_TEST_TEAM_SECONDS=3600 \
-		scripts/test default integration cluster+faults alone -- $(ARGS)
+		scripts/test --cases all default integration cluster+faults alone -- $(ARGS)
 
 bench: ## Measure Blixard and its peers, and print the tables of the benchmarks page; see ARGS=--help
 	@$(DEV) exec python -m benches $(ARGS)

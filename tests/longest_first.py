@@ -1,87 +1,49 @@
-"""A pytest plugin that starts the slowest files first, so that no process is left alone with one at the end."""
+"""A pytest plugin that starts the slowest files first, so that no process is left alone with one at the end.
+
+pytest-xdist would sort by the number of tests, and the slowest files have few. After a run of ``.ci/run``,
+``python -m tests.longest_first`` regenerates ``durations.json`` from the reports in ``build/test-results``.
+"""
 
 from __future__ import annotations
 
+import json
+import re
+import sys
+from collections import Counter
+from pathlib import Path
+from xml.etree import ElementTree as ET
+
 import pytest
 
-SECONDS = {
-    "tests/integration/test_compat.py": 750,
-    "tests/integration/test_docs.py": 425,
-    "tests/conformance/backends/test_programs.py": 380,
-    "tests/team/test_two_teams.py": 330,
-    "tests/counterparts/test_distribution.py": 280,
-    "tests/dashboard/test_actions.py": 255,
-    "tests/dashboard/test_pages.py": 215,
-    "tests/integration/test_mcp.py": 210,
-    "tests/counterparts/test_libraries.py": 200,
-    "tests/conformance/backends/test_interrupts.py": 195,
-    "tests/cluster/test_compat.py": 185,
-    "tests/integration/test_sandboxes.py": 185,
-    "tests/vm/test_image_boot.py": 175,
-    "tests/cluster/test_failover.py": 160,
-    "tests/dashboard/test_browser.py": 155,
-    "tests/integration/test_sandbox_network.py": 155,
-    "tests/integration/test_wasm_backend.py": 155,
-    "tests/vm/test_microvm_backend.py": 155,
-    "tests/cluster/test_restart.py": 140,
-    "tests/counterparts/test_e2b.py": 130,
-    "tests/integration/test_new_code.py": 130,
-    "tests/cluster/test_faults.py": 125,
-    "tests/counterparts/test_base_images.py": 120,
-    "tests/integration/test_sdk_programs.py": 120,
-    "tests/conformance/backends/test_output_directory.py": 115,
-    "tests/conformance/backends/test_functions.py": 90,
-    "tests/conformance/backends/test_granted_directory.py": 90,
-    "tests/conformance/backends/test_ends.py": 85,
-    "tests/faults/test_intake.py": 85,
-    "tests/integration/test_sandbox_unprivileged.py": 85,
-    "tests/cluster/jobs/test_checker.py": 80,
-    "tests/cluster/test_dev.py": 80,
-    "tests/counterparts/test_image_jobs.py": 80,
-    "tests/faults/test_stops.py": 80,
-    "tests/faults/test_bad_places.py": 75,
-    "tests/cluster/test_operation.py": 70,
-    "tests/vm/test_hypervisor_faults.py": 70,
-    "tests/conformance/backends/test_same_python.py": 65,
-    "tests/faults/test_kills.py": 65,
-    "tests/integration/test_examples.py": 65,
-    "tests/conformance/services/test_dependencies.py": 60,
-    "tests/counterparts/test_e2b_templates.py": 60,
-    "tests/counterparts/test_mcp_frameworks.py": 60,
-    "tests/faults/test_rule_kills.py": 60,
-    "tests/faults/test_turns.py": 60,
-    "tests/integration/test_cli.py": 60,
-    "tests/integration/test_cli_serve.py": 60,
-    "tests/integration/test_openapi.py": 60,
-    "tests/integration/test_sandbox_escape.py": 60,
-    "tests/dashboard/test_log.py": 55,
-    "tests/integration/test_cells.py": 55,
-    "tests/integration/test_sandbox_any_library.py": 55,
-    "tests/integration/test_sandbox_trust.py": 55,
-    "tests/integration/test_sandboxes_outlive_server.py": 55,
-    "tests/cluster/test_membership.py": 50,
-    "tests/conformance/backends/test_job_calls.py": 50,
-    "tests/conformance/client/test_client.py": 50,
-    "tests/conformance/services/test_model.py": 50,
-    "tests/counterparts/test_uv_project.py": 50,
-    "tests/faults/test_feature_kills.py": 50,
-    "tests/faults/test_schedule_kills.py": 50,
-    "tests/integration/test_embedded.py": 50,
-    "tests/integration/test_sandbox_backend.py": 50,
-    "tests/integration/test_sdk.py": 50,
-    "tests/integration/test_serve.py": 50,
-    "tests/faults/test_pauses.py": 45,
-    "tests/integration/test_damage.py": 45,
-    "tests/integration/test_warm_functions.py": 45,
-    "tests/counterparts/test_object_store.py": 40,
-    "tests/dashboard/test_tabs.py": 40,
-    "tests/integration/test_registry_guards.py": 40,
-    "tests/integration/test_sandbox_options.py": 40,
-    "tests/integration/test_sdk_executor.py": 40,
-}
-"""Approximate seconds on two cores. pytest-xdist would sort by the number of tests, and the slowest files have few."""
+DURATIONS = Path(__file__).with_name("durations.json")
+REPORTS = Path(__file__).parents[1] / "build/test-results/ci"
+MIN_SECONDS = 15
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: -SECONDS.get(item.nodeid.partition("::")[0], 0))
+        seconds = json.loads(DURATIONS.read_text())
+        items.sort(key=lambda item: -seconds.get(item.nodeid.partition("::")[0], 0))
+
+
+def read_durations(report: Path) -> Counter[str]:
+    """Return the seconds that each test file took, according to a JUnit report."""
+    seconds: Counter[str] = Counter()
+    for case in ET.parse(report).iter("testcase"):
+        if module := re.match(r".*\.test_\w+", case.attrib["classname"]):
+            seconds[module[0].replace(".", "/") + ".py"] += float(case.attrib["time"])
+    return seconds
+
+
+def main() -> None:
+    longest: Counter[str] = Counter()
+    for report in REPORTS.glob("*.xml"):
+        longest |= read_durations(report)
+    if not longest:
+        sys.exit(f"There are no reports in {REPORTS}. Run .ci/run first.")
+    slow = {path: round(seconds) for path, seconds in longest.most_common() if seconds >= MIN_SECONDS}
+    DURATIONS.write_text(json.dumps(slow, indent=2) + "\n")
+
+
+if __name__ == "__main__":
+    main()

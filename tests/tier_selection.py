@@ -2,6 +2,8 @@
 
 Without the option, folders contribute their tests of the default tier, and files that are named contribute all of
 theirs. A test whose tier cannot run on this host is then skipped. In CI, a skipped test fails.
+
+Cases with the marker ``release`` run only with ``--cases release`` or ``--cases all``, or if their file is named.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests import tiers
+from tests.release import find_unchecked_guarantees
 
 TESTS = Path(__file__).parent
 TIER_ERROR = pytest.StashKey[str]()
@@ -23,6 +26,7 @@ unmet_requirements = functools.cache(tiers.unmet_requirements)
 def pytest_addoption(parser: pytest.Parser) -> None:
     choices = [*tiers.TIERS, "all"]
     parser.addoption("--tier", action="append", choices=choices, help="run this tier of tests; can be repeated")
+    parser.addoption("--cases", choices=["ci", "release", "all"], help="select by the marker release")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -54,11 +58,28 @@ def tier_of(item: pytest.Item) -> str:
     return tiers.tier_of_test(str(item.path.relative_to(TESTS)), markers)
 
 
+def is_release(item: pytest.Item) -> bool:
+    return item.get_closest_marker("release") is not None
+
+
+def find_misplaced(config: pytest.Config, items: list[pytest.Item]) -> list[str]:
+    """Return the ids of the cases whose marker leaves a guarantee without a test in CI."""
+    if any("::" in argument for argument in config.args):  # the other cases of the file were not collected
+        return []
+    index = (TESTS / "PROMISES.md").read_text()
+    return find_unchecked_guarantees(index, {item.nodeid: is_release(item) for item in items})
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(session: pytest.Session, config: pytest.Config, items: list[pytest.Item]) -> None:
     selected = selected_tiers(config)
     kept, deselected = [], []
+    misplaced = find_misplaced(config, items)
     for item in items:
+        if item.nodeid in misplaced:
+            item.stash[TIER_ERROR] = "this is the first test of a row in tests/PROMISES.md, so it needs a case in CI"
+            kept.append(item)
+            continue
         try:
             name = tier_of(item)
         except ValueError as error:  # reported as a failure, since pytest-xdist would hide an error raised here
@@ -66,7 +87,9 @@ def pytest_collection_modifyitems(session: pytest.Session, config: pytest.Config
             kept.append(item)
             continue
         is_named = not config.getoption("tier") and session.isinitpath(item.path)
-        (kept if name in selected or is_named else deselected).append(item)
+        cases = config.getoption("cases") or ("all" if is_named else "ci")
+        is_wanted = cases in {"all", "release" if is_release(item) else "ci"}
+        (kept if is_wanted and (name in selected or is_named) else deselected).append(item)
         if unmet := unmet_requirements(name):
             item.add_marker(pytest.mark.skip(reason=f"the tier {name} needs {'; '.join(unmet)}"))
     config.hook.pytest_deselected(items=deselected)

@@ -97,6 +97,7 @@ async def test_a_node_that_builds_its_database_anew_lists_nothing_old_meanwhile(
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.release
 async def test_a_node_that_stood_still_for_longer_than_the_log_lasts_gets_a_snapshot_and_goes_on(
     cluster: Cluster,
 ) -> None:
@@ -129,6 +130,7 @@ async def grow_until_snapshot(node: NodeProcess) -> Path:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.release
 async def test_a_leader_survives_the_replacement_of_a_snapshot_that_it_is_opening(tmp_path: Path) -> None:
     """A file lease holds the leader in ``open`` while the test does what the end of a new snapshot does."""
     cluster = Cluster(tmp_path / "cluster", SCHEMA, entries_until_snapshot=ENTRIES)
@@ -155,6 +157,7 @@ async def test_a_leader_survives_the_replacement_of_a_snapshot_that_it_is_openin
         await cluster.stop()
 
 
+@pytest.mark.release
 async def test_taking_a_snapshot_keeps_the_one_that_is_being_received(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "cluster", SCHEMA, entries_until_snapshot=ENTRIES)
     try:

@@ -108,6 +108,7 @@ def test_an_index_takes_the_files(files: Path, installers: Path) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.release
 def test_the_first_line_of_the_readme_works_on_debian(newcomer: Newcomer) -> None:
     """In the unpacked source distribution, with the Python that refuses `pip install` by itself."""
     if DEBIANS_PYTHON.exists():
@@ -132,6 +133,7 @@ def test_uv_installs_the_command_and_the_store_of_a_cluster_without_cargo(newcom
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.release
 def test_pipx_installs_the_command(newcomer: Newcomer) -> None:
     newcomer.run(f"pipx install {only(newcomer.files, 'blixard-*.whl')}")
     newcomer.run_main_job()

@@ -10,6 +10,7 @@ from tests.counterparts.index_rig import make_wheel, pypiserver
 from tests.counterparts.install import install
 from tests.integration.serve_rig import running
 from tests.ports import hold_ports
+from tests.release import cells
 from tests.support.e2b_port import E2bPort
 
 
@@ -47,7 +48,7 @@ def test_a_template_has_its_system_packages_files_and_python_packages(check, rep
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("version", ["newest", "older"])
+@pytest.mark.parametrize("version", cells(["newest", "older"], ci=["newest"]))
 def test_snapshots_and_forks_keep_the_template_and_the_files(check, port, version):
     check(version, "snapshots_and_forks")
     with port.client() as client:

@@ -16,6 +16,7 @@ from blixard.execution.backends.fork_safety import TESTED
 from tests.counterparts.install import find_uv, install
 from tests.counterparts.library_cases import CASES
 from tests.counterparts.library_driver import JOBS, MODES
+from tests.release import cells
 from tests.waiting import PATIENCE
 
 pytestmark = pytest.mark.timeout(func_only=True)  # the first run installs the environment
@@ -101,7 +102,7 @@ def test_a_library_in_an_image_behaves_as_in_plain_python(python):
     assert not any(report["was_loaded"] for reports in modes.values() for report in reports)
 
 
-@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+@pytest.mark.parametrize("case", cells(CASES.values(), ci=[CASES["numpy"], CASES["pandas"]]), ids=CASES)
 def test_a_library_behaves_as_in_plain_python(python, case):
     modes = run_everywhere(python, case.library, case.source)
     compare_with_plain(modes, case)

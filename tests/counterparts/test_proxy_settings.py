@@ -16,6 +16,7 @@ import pytest
 from blixard import Client, Sandbox, open_client
 from tests.integration.serve_rig import Running, running
 from tests.ports import hold_ports
+from tests.release import cells
 from tests.support.certificates import make_certificate
 from tests.support.processes import answers
 from tests.support.sandboxes import start_page
@@ -102,7 +103,10 @@ def page(server: Running, token: str) -> Iterator[str]:
         yield box.url(8000)
 
 
-@pytest.fixture(params=[write_nginx, write_caddy, write_haproxy, write_apache], ids=lambda write: write.__name__[6:])
+@pytest.fixture(
+    params=cells([write_nginx, write_caddy, write_haproxy, write_apache], ci=[write_nginx]),
+    ids=lambda write: write.__name__[6:],
+)
 def proxy(request: pytest.FixtureRequest, server: Running, tmp_path: Path) -> Iterator[str]:
     make_certificate(tmp_path / "certificate", tmp_path / "key")
     (tmp_path / "pem").write_text((tmp_path / "certificate").read_text() + (tmp_path / "key").read_text())

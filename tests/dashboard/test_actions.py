@@ -336,7 +336,9 @@ def use_tokens(person: Person, site: Site) -> None:
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    ("width", "scheme", "has_keyboard"), [(1280, "light", True), (390, "dark", False)], ids=["keyboard", "touch"]
+    ("width", "scheme", "has_keyboard"),
+    [(1280, "light", True), pytest.param(390, "dark", False, marks=pytest.mark.release)],
+    ids=["keyboard", "touch"],
 )
 def test_every_button_does_what_it_says(
     browser: Browser, receiver: str, tmp_path: Path, width: int, scheme: Literal["light", "dark"], has_keyboard: bool

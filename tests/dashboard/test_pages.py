@@ -12,6 +12,7 @@ from blixard.server.dashboard.templates import MENU
 from tests.dashboard.site import HURT, Site, fill
 from tests.dashboard.watching import AXE, barriers, open_tab
 from tests.integration.serve_rig import running
+from tests.release import cells
 
 SQUEEZED = "h => h.clientWidth < 250 && h.clientHeight > 2 * parseFloat(getComputedStyle(h).lineHeight)"
 """A short heading of one line needs no more room."""
@@ -66,7 +67,7 @@ def places(site: Site) -> list[str]:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("width", [1280, 390])
+@pytest.mark.parametrize("width", cells([1280, 390], ci=[1280]))
 def test_every_page_is_whole(browser: Browser, site: Site, places: list[str], width: int) -> None:
     found: dict[str, object] = {}
     with open_tab(browser, site.url, width=width) as page:

@@ -15,6 +15,7 @@ import blixard
 from tests.faults import feature_jobs as jobs
 from tests.faults.history import GIVEN_BACK, History
 from tests.faults.plant import plant
+from tests.release import cells
 from tests.seeds import seeded
 from tests.support.killer import KINDS, Killer
 
@@ -115,7 +116,8 @@ def check_rest(load: Load, ends: dict[str, list[tuple[int, str, Any]]], notes: d
 
 
 @pytest.mark.timeout(400)
-def test_features_survive_kills(tmp_path: Path) -> None:
+@pytest.mark.parametrize("rounds", cells([ROUNDS // 2, ROUNDS], ci=[ROUNDS // 2]))
+def test_features_survive_kills(tmp_path: Path, rounds: int) -> None:
     chance = seeded()
     settings = {"leases__duration": "5s", "maintenance__interval": "200ms", "worker__types": "process"}
     notes_path = tmp_path / "notes"
@@ -126,13 +128,13 @@ def test_features_survive_kills(tmp_path: Path) -> None:
         try:
             app.client.limits.set("pair", blixard.LimitRule(concurrency=jobs.PLACES))
             load = Load(app, notes_path)
-            kinds = [KINDS[number % len(KINDS)] for number in range(ROUNDS)]
+            kinds = [KINDS[number % len(KINDS)] for number in range(rounds)]
             chance.shuffle(kinds)
             for number, kind in enumerate(kinds):
                 load.submit(number)
                 time.sleep(chance.uniform(0, LONGEST_PAUSE))  # sleep: the moment of the kill, by the seed
                 killer.kill(kind)
-            load.handles["unique again"] = [(number, load.submit_once(number)) for number in range(ROUNDS)]
+            load.handles["unique again"] = [(number, load.submit_once(number)) for number in range(rounds)]
             ends = load.ends()
         finally:
             app.close()

@@ -18,6 +18,7 @@ from blixard.client.links.outage import GIVE_UP_SECONDS
 from tests.faults.history import GIVEN_BACK, History, Marks
 from tests.faults.load import Kind, Submitter, make_kinds
 from tests.faults.plant import Plant, plant
+from tests.release import cells
 from tests.seeds import choose_seed
 from tests.support.killer import KINDS, Killer, is_done
 from tests.waiting import until
@@ -31,35 +32,36 @@ LONGEST_DELAY = 0.05
 """Seconds between the begin of a burst of submissions and the kill."""
 
 
-def plan_kills(chance: random.Random) -> list[str]:
+def plan_kills(chance: random.Random, kills: int) -> list[str]:
     """Return the kinds in random order, each about as often as the others."""
-    kinds = [KINDS[number % len(KINDS)] for number in range(KILLS)]
+    kinds = [KINDS[number % len(KINDS)] for number in range(kills)]
     chance.shuffle(kinds)
     return kinds
 
 
 @pytest.mark.timeout(KILLS * 60)
-def test_kills_lose_nothing_and_complete_nothing_twice(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kills", cells([KILLS // 2, KILLS], ci=[KILLS // 2]))
+def test_kills_lose_nothing_and_complete_nothing_twice(tmp_path: Path, kills: int) -> None:
     seed = choose_seed()
     settings = {"leases__duration": "5s", "maintenance__interval": "200ms", "worker__types": "process"}
     with plant(tmp_path, **settings, worker__slots=2) as site:
         marks = Marks(tmp_path / "marks")
         chance = random.Random(seed)
         killer = Killer(site, chance)
-        submitters = start_load(site, marks, seed)
-        kill_all(killer, chance, submitters)
+        submitters = start_load(site, marks, seed, kills)
+        kill_all(killer, chance, submitters, kills)
         finish_load(site, submitters)
         assert site.stop(killer.remote) == 0
         assert site.stop(killer.server) == 0
         site.check_nothing_left()
-        check_outcome(site, marks, submitters)
-        tell(killer, submitters, History(site.data_dir))
+        check_outcome(site, marks, submitters, kills)
+        tell(killer, submitters, History(site.data_dir), kills)
         site.check_no_traceback()
 
 
-def start_load(site: Plant, marks: Marks, seed: int) -> list[Submitter]:
+def start_load(site: Plant, marks: Marks, seed: int, kills: int) -> list[Submitter]:
     kinds = make_kinds(site.client(), site.directory, marks.path)
-    total = KILLS * JOBS_PER_KILL // CLIENTS
+    total = kills * JOBS_PER_KILL // CLIENTS
     # Half of them leave it to the client to reach the server again; the others repeat by themselves, and count.
     clients = [site.client(patience=GIVE_UP_SECONDS if number % 2 else 0.0) for number in range(CLIENTS)]
     submitters = [
@@ -76,16 +78,16 @@ def allow(submitters: list[Submitter], share: float) -> None:
         submitter.allow(share)
 
 
-def kill_all(killer: Killer, chance: random.Random, submitters: list[Submitter]) -> None:
+def kill_all(killer: Killer, chance: random.Random, submitters: list[Submitter], kills: int) -> None:
     pause = threading.Event()
     try:
-        for number, kind in enumerate(plan_kills(chance)):
-            allow(submitters, (number + 0.5) / KILLS)
+        for number, kind in enumerate(plan_kills(chance, kills)):
+            allow(submitters, (number + 0.5) / kills)
             pause.wait(chance.uniform(0, LONGEST_PAUSE))
-            allow(submitters, (number + 1) / KILLS)  # so that the kill comes while clients submit
+            allow(submitters, (number + 1) / kills)  # so that the kill comes while clients submit
             pause.wait(chance.uniform(0, LONGEST_DELAY))
             if kind == "server":
-                allow(submitters, (number + 2) / KILLS)  # more than can be done before it is gone
+                allow(submitters, (number + 2) / kills)  # more than can be done before it is gone
             killer.kill(kind)
     except BaseException:
         for submitter in submitters:
@@ -107,10 +109,10 @@ def finish_load(site: Plant, submitters: list[Submitter]) -> None:
     until(lambda: is_done(client.stats()), "every job has ended", progress=lambda: client.stats().jobs)
 
 
-def check_outcome(site: Plant, marks: Marks, submitters: list[Submitter]) -> None:
+def check_outcome(site: Plant, marks: Marks, submitters: list[Submitter], kills: int) -> None:
     history = History(site.data_dir)
     acknowledged = {job_id: job for submitter in submitters for job_id, job in submitter.acknowledged.items()}
-    assert len(acknowledged) >= KILLS * JOBS_PER_KILL - CLIENTS
+    assert len(acknowledged) >= kills * JOBS_PER_KILL - CLIENTS
     history.check(acknowledged)
     marks.check(history)
     for job_id, submitted in acknowledged.items():
@@ -131,16 +133,16 @@ def _check_result(history: History, job_id: str, kind: Kind, number: int) -> Non
         assert json.loads(job.result or "null") == {"number": number, "square": number * number}
 
 
-def tell(killer: Killer, submitters: list[Submitter], history: History) -> None:
+def tell(killer: Killer, submitters: list[Submitter], history: History, kills: int) -> None:
     given_back = history.attempts_with(*GIVEN_BACK)
     refused = sum(submitter.refused for submitter in submitters)
     unknown = sum(submitter.unknown for submitter in submitters)
     outcomes = Counter(attempt.outcome for attempts in history.attempts.values() for attempt in attempts)
     print(f"kills: {dict(killer.hits)}; submissions without a server: {refused}, without an answer: {unknown}")
     print(f"jobs: {len(history.jobs)}; attempts: {dict(outcomes)}")
-    assert sum(killer.hits.values()) >= 30
+    assert sum(killer.hits.values()) >= min(30, kills * 5 // 6)
     assert all(killer.hits[kind] for kind in KINDS), f"a kind of kill hit nothing: {killer.hits}"
     assert refused + unknown > 0, "no kill hit a submission"
-    assert len(given_back) >= KILLS // 4, "the kills hardly hit any job"
+    assert len(given_back) >= kills // 4, "the kills hardly hit any job"
     workers = {attempt.worker for attempt in history.attempts_with("completed")}
     assert len(workers) > 1, f"only one worker did all the work: {workers}"

@@ -16,6 +16,7 @@ from blixard.domain.state_machine import JobState
 from blixard.protocol.jobs import SubmitRequest
 from tests.faults.history import ENDED, History, Marks
 from tests.faults.plant import Plant, plant
+from tests.release import cells
 from tests.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.timeout(300)
@@ -53,7 +54,7 @@ def submit_quick(client: Client, marks: Marks) -> list[str]:
     return client.submit_many(SubmitRequest(spec=spec, jobs=[NewJob() for _ in range(JOBS)])).ids
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", cells([signal.SIGTERM, signal.SIGINT], ci=[signal.SIGTERM]))
 def test_a_stop_under_load_loses_nothing_and_costs_no_job_anything(tmp_path: Path, number: signal.Signals) -> None:
     with plant(tmp_path, worker__types="process", worker__slots=2) as site:
         marks = Marks(tmp_path / "marks")

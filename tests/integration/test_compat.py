@@ -9,11 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.compat_rig import COMPAT, check
+from tests.integration.compat_rig import COMPAT, NEWEST, check
 
 PROGRAMS = sorted(path.name for path in (COMPAT / "programs").iterdir() if path.suffix in {".py", ".sh"})
 DATA = [
-    (name, f"{name.replace('backup-', 'data-')}.json")
+    pytest.param(
+        name,
+        f"{name.replace('backup-', 'data-')}.json",
+        marks=pytest.mark.release if name.startswith(("backup-", "data-killed-")) and NEWEST not in name else (),
+    )
     for name in sorted(path.name.removesuffix(".tar.xz") for path in COMPAT.glob("*.tar.xz"))
     if not name.startswith("cluster-")
 ]

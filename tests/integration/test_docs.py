@@ -40,7 +40,11 @@ from tests.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-TIER_OF_PAGE = {ROOT / "README.md": (), ROOT / "docs/how-to/cluster.md": pytest.mark.cluster}
+TIER_OF_PAGE = {
+    ROOT / "README.md": (),
+    ROOT / "docs/tutorial.md": pytest.mark.integration,
+    ROOT / "docs/how-to/cluster.md": (pytest.mark.cluster, pytest.mark.release),
+}
 LINK = re.compile(r"\]\((?P<target>[^)#:\s]+)(?:#[^)]*)?\)")
 COMMAND = re.compile(r"^\$ (?P<command>.*?)(?:  # exit code (?P<code>\d+)|  # .*)?$")
 LANGUAGES = {"console", "json", "python", "text", "toml", ""}
@@ -189,7 +193,10 @@ class Shell:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(page, marks=TIER_OF_PAGE.get(page, pytest.mark.integration)) for page in PAGES],
+    [
+        pytest.param(page, marks=TIER_OF_PAGE.get(page, (pytest.mark.integration, pytest.mark.release)))
+        for page in PAGES
+    ],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
 def test_the_examples_of_a_page_do_what_it_says(page: Path, tmp_path: Path, port: int) -> None:

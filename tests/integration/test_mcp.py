@@ -24,12 +24,22 @@ from tests.support.shell import environment
 from tests.waiting import PATIENCE, until
 
 
-@pytest.fixture
-def agent(tmp_path: Path) -> Iterator[Agent]:
+@pytest.fixture(scope="module")
+def shared_agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    tmp_path = tmp_path_factory.mktemp("agent")
     (tmp_path / "shared").mkdir()
     made = Agent(tmp_path, "--share", str(tmp_path / "shared"))
     yield made
     made.close()
+
+
+@pytest.fixture
+def agent(shared_agent: Agent) -> Iterator[Agent]:
+    """The module's server, with a new default sandbox and an empty shared directory."""
+    yield shared_agent
+    shared_agent.use("stop_sandbox", sandbox="default")
+    for path in (shared_agent.directory / "shared").iterdir():
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
 def test_clients_of_both_kinds_find_the_same_tools(tmp_path: Path) -> None:
@@ -437,7 +447,8 @@ def test_jobs_run_by_themselves_and_an_agent_reaches_only_its_own(agent: Agent) 
             assert agent.use(tool, id=mine)[1].startswith(f"job '{mine}' not found")
 
 
-def test_jobs_of_agents_run_code_with_files_of_the_sandbox_in_their_order(agent: Agent) -> None:
+def test_jobs_of_agents_run_code_with_files_of_the_sandbox_in_their_order(tmp_path: Path) -> None:
+    agent = Agent(tmp_path)
     agent.use("write_file", path="data/a.txt", text="3 apples")
     code = "print(open('data/a.txt').read())"
     first = agent.use("submit_job", code=code, files=["data/a.txt"])[0].split()[0]
@@ -451,6 +462,7 @@ def test_jobs_of_agents_run_code_with_files_of_the_sandbox_in_their_order(agent:
         "pass either command or code\nWhat to do: use command for a shell command, or code for Python",
     )
     assert "No such file" in agent.use("submit_job", command="true", files=["no.txt"])[1]
+    agent.close()
 
 
 def test_a_person_allows_what_sandboxes_of_agents_use(tmp_path: Path) -> None:

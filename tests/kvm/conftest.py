@@ -25,6 +25,9 @@ def pytest_runtest_makereport(item):
     report = yield
     if report.failed and OUTER_GUEST_MARKER.exists():
         journal = run("journalctl", "--lines=40", "--no-hostname", check=False).stdout
+        # A unit may have restarted long before the test that notices it.
+        units = ("--unit=blixard", "--unit=blixard-worker")
+        journal += "\nThe units since boot:\n" + run("journalctl", "--no-hostname", *units, check=False).stdout
         item.config.get_terminal_writer().line(f"\n{report.longreprtext[-3000:]}\n{journal}")
     return report
 

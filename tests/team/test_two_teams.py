@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.release import cells
 from tests.seeds import choose_seed
 from tests.team.commands import find_untried
 from tests.team.leaky_server import VARIABLE
@@ -25,10 +26,11 @@ MOST_SHOWN = 10
 
 
 @pytest.mark.timeout(SECONDS + 900)
-async def test_no_team_is_told_of_the_other_or_harmed_by_it(tmp_path: Path) -> None:
+@pytest.mark.parametrize("seconds", cells([30, SECONDS], ci=[30]), ids=["short", "long"])
+async def test_no_team_is_told_of_the_other_or_harmed_by_it(tmp_path: Path, seconds: float) -> None:
     seed = choose_seed()
     with opened(tmp_path, seed) as site:
-        faults = await site.run(SECONDS)
+        faults = await site.run(seconds)
         print(f"{site.witness.read} answers read")
     assert not faults, f"{len(faults)} broken promises:\n" + "\n".join(faults[:MOST_SHOWN])
     assert all(len(work.ended) > 1 for work in site.work)
@@ -42,7 +44,7 @@ async def test_no_team_is_told_of_the_other_or_harmed_by_it(tmp_path: Path) -> N
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("statement", ["find_job", "list_webhooks", "remove_schedule"])
+@pytest.mark.parametrize("statement", cells(["find_job", "list_webhooks", "remove_schedule"], ci=["find_job"]))
 async def test_a_planted_leak_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, statement: str) -> None:
     """The test of the test: one statement of this server looks into all namespaces."""
     monkeypatch.setenv(VARIABLE, statement)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests import tiers
+from tests.release import find_unchecked_guarantees
 
 ROOT = Path(__file__).parents[2]
 
@@ -39,10 +41,69 @@ def test_the_paths_of_the_tiers_exist():
 
 
 def test_ci_runs_every_tier_once():
-    targets = re.findall(r"^make (\S+)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    targets = re.findall(r"^step (\S+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
     commands = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True, env={"PATH": os.defpath})
     sessions = re.findall(r"^scripts/test ([a-z+ ]+)", commands, re.MULTILINE)
     assert sorted(re.findall(r"[a-z]+", " ".join(sessions))) == sorted(tiers.TIERS.keys() - {"kvm"})
+
+
+def test_release_covers_the_tiers_of_ci():
+    command = subprocess.check_output(["make", "-n", "test-release"], cwd=ROOT, text=True, env={"PATH": os.defpath})
+    names = re.findall(r"[a-z]+", re.search(r"--cases release ([a-z+ ]+)", command)[1])
+    assert sorted(names) == sorted(tiers.TIERS.keys() - {"check", "kvm"})
+
+
+@pytest.mark.parametrize("failing", ["nothing", "check", "test"])
+def test_ci_continues_after_a_failure(tmp_path, failing):
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    targets = ["check", "site", "setup-host", "test", "test-slow"]
+    (tmp_path / "Makefile").write_text(f"{' '.join(targets)}:\n\t[ $@ != {failing} ]\n")
+    done = subprocess.run(
+        ["bash", ".ci/run"], cwd=tmp_path, env={"PATH": os.defpath}, capture_output=True, text=True, check=False
+    )
+    results = dict(re.findall(r"^make (\S+): (\w+) in [\d.]+ min", done.stdout, re.MULTILINE))
+    assert results == {name: "FAILED" if name == failing else "passed" for name in targets}
+    assert done.returncode == (failing in targets)
+
+
+@pytest.mark.parametrize(
+    ("row", "unchecked"),
+    [
+        ("`tests/test_a.py`", []),
+        ("`tests/test_a.py::test_mixed`, `tests/test_a.py::test_slow`", []),
+        ("`tests/test_a.py::test_slow`", ["tests/test_a.py::test_slow"]),
+        ("`tests/test_b.py`", ["tests/test_b.py::TestB::test_slow"]),
+    ],
+)
+def test_unchecked_guarantees(row, unchecked):
+    is_release = {
+        "tests/test_a.py::test_mixed[::1]": False,
+        "tests/test_a.py::test_mixed[2]": True,
+        "tests/test_a.py::test_slow": True,
+        "tests/test_b.py::TestB::test_slow": True,
+    }
+    assert find_unchecked_guarantees(f"| A guarantee. | {row} |", is_release) == unchecked
+
+
+@pytest.mark.parametrize(
+    ("promised", "options", "outcomes"),
+    [
+        ("quick", [], {"quick": "PASSED"}),
+        ("quick", ["--cases=release"], {"slow": "PASSED"}),
+        ("slow", [], {"quick": "PASSED", "slow": "FAILED"}),
+    ],
+)
+def test_guarantees_stay_in_ci(tmp_path, promised, options, outcomes):
+    tests = tmp_path / "tests"
+    tests.mkdir()
+    for name in ("__init__", "release", "tier_selection", "tiers"):
+        shutil.copy(ROOT / f"tests/{name}.py", tests)
+    (tests / "PROMISES.md").write_text(f"| A guarantee. | `tests/test_a.py::test_{promised}` |")
+    (tests / "test_a.py").write_text("import pytest\ndef test_quick(): ...\n@pytest.mark.release\ndef test_slow(): ...")
+    command = [sys.executable, "-m", "pytest", "-v", "-p", "tests.tier_selection", *options]
+    environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert dict(re.findall(r"::test_(\w+) ([A-Z]+)", done.stdout)) == outcomes
 
 
 def test_a_tier_names_its_missing_packages_and_the_command_for_them(monkeypatch):

@@ -120,6 +120,7 @@ def test_its_contents_are_on_record(image: GuestImage) -> None:
         (ImageSpec(name="x", requirements="a b c"), "requirements", "a b c"),
     ],
 )
+@pytest.mark.release
 async def test_what_does_not_exist_is_named(tmp_path: Path, spec: ImageSpec, field: str, words: str) -> None:
     store, boot = ImageStore(tmp_path / "images"), ImageRecipe(spec).boot_key
     default_image()  # has the kernel, which these builds need not fetch for nothing
@@ -133,6 +134,7 @@ async def test_what_does_not_exist_is_named(tmp_path: Path, spec: ImageSpec, fie
     assert not list(store.directory.glob(".building-*"))
 
 
+@pytest.mark.release
 async def test_without_a_network_it_is_told_at_once(tmp_path: Path) -> None:
     """A mirror at which nobody listens is no network to apt."""
     store = ImageStore(tmp_path / "images")
@@ -160,6 +162,7 @@ print(store.records(), list(scratch.iterdir()))
 """
 
 
+@pytest.mark.release
 def test_a_disk_that_fills_up_in_the_middle_is_told_and_nothing_stays(tmp_path: Path) -> None:
     scratch = tmp_path / "scratch"
     scratch.mkdir()

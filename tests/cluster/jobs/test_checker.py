@@ -25,6 +25,7 @@ from tests.cluster.jobs.load import Load
 from tests.cluster.jobs.model import is_explained
 from tests.cluster.jobs.node_program import build
 from tests.cluster.jobs.plant import read_stored, wait_until_ended
+from tests.release import cells
 
 SEED = 5
 OPERATIONS = 12_000
@@ -84,7 +85,7 @@ async def test_a_good_store_breaks_no_promise(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("defect", CAUGHT_ALONE)
+@pytest.mark.parametrize("defect", cells(CAUGHT_ALONE, ci=list(CAUGHT_ALONE)[:1]))
 async def test_a_planted_defect_is_caught(tmp_path: Path, defect: str) -> None:
     faults: list[str] = []
     try:

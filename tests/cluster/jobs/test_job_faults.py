@@ -1,8 +1,9 @@
 """Jobs on a cluster whose nodes are killed, paused, parted, filled and replaced: nothing acknowledged is lost, nothing
 stale is accepted.
 
-The short form is part of the tests. ``make soak`` runs the long one: ``BLIXARD_TEST_CLUSTER_FAULTS=long``; it may also
-name some faults, with commas between. ``BLIXARD_TEST_SEED`` repeats the choices of a run.
+CI runs three faults, and the release tier the short form. ``make soak`` runs the long one:
+``BLIXARD_TEST_CLUSTER_FAULTS=long``; it may also name some faults, with commas between. ``BLIXARD_TEST_SEED`` repeats
+the choices of a run.
 """
 
 from __future__ import annotations
@@ -22,10 +23,12 @@ from tests.cluster.jobs.faults import CALM, Mischief
 from tests.cluster.jobs.history import Kind, Told
 from tests.cluster.jobs.load import Load
 from tests.cluster.jobs.plant import Plant, read_stored, wait_until_ended
+from tests.release import cells
 from tests.seeds import choose_seed
 
 CHOSEN = os.environ.get("BLIXARD_TEST_CLUSTER_FAULTS", "")
 IS_LONG = CHOSEN == "long"
+IN_CI = {"kill leader": 1, "leader alone": 1, "disk full": 1}
 SHORT = {
     "kill": 1,
     "kill leader": 2,
@@ -90,10 +93,11 @@ def tell(load: Load, mischief: Mischief, seconds: float) -> None:
 
 
 @pytest.mark.timeout(3600 if IS_LONG else 600)
-async def test_faults_of_all_kinds_break_no_promise(tmp_path: Path) -> None:
+@pytest.mark.parametrize("faults", cells([IN_CI, FAULTS], ci=[IN_CI]), ids=["three", "all"])
+async def test_faults_of_all_kinds_break_no_promise(tmp_path: Path, faults: dict[str, int]) -> None:
     seed = choose_seed()
     chance = random.Random(seed)
-    plan = chance.sample(list(Counter(FAULTS).elements()), sum(FAULTS.values()))
+    plan = chance.sample(list(Counter(faults).elements()), sum(faults.values()))
     async with running(tmp_path, seed) as (site, load):
         begin = load.history.now()
         mischief = Mischief(site, load, chance)
@@ -102,14 +106,15 @@ async def test_faults_of_all_kinds_break_no_promise(tmp_path: Path) -> None:
         broken = await finish(site, load)
         tell(load, mischief, seconds)
     assert not broken, summarise(broken)
-    assert mischief.hits == Counter(FAULTS), "a fault hit nothing"
+    assert mischief.hits == Counter(faults), "a fault hit nothing"
     assert load.history.done > 2 * CALM * len(plan)
     assert all(load.history.count(kind, Told.DONE) for kind in Kind), load.history.counts
     assert sum(count for name, count in load.history.counts.items() if "unknown" in name), "no fault met an operation"
-    assert not IS_LONG or load.history.done / seconds >= LEAST_RATE
+    assert faults is not LONG or load.history.done / seconds >= LEAST_RATE
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.release
 async def test_an_answer_before_the_write_is_caught_when_its_node_is_killed(tmp_path: Path) -> None:
     """The test of the test: nodes with this defect lose what they have acknowledged."""
     async with running(tmp_path, 1, defect="early answer") as (site, load):

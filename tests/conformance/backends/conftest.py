@@ -19,6 +19,14 @@ HARNESSES = load_harnesses()
 DEFAULT_TIER = ("process-script", "sandbox-script", "sandbox-command", "wasm-standard")
 OTHER_PAYLOADS_IN_CLONES = ("microvm-script", "microvm-wasm")
 """Each job costs seconds under emulation. microvm-command also tests clones, and microvm-service also tests scripts."""
+SPECIFIC = {
+    "microvm-script": set(),
+    "microvm-service": {Capability.FUNCTIONS, Capability.CALLS, Capability.PROGRAM_TRACEBACK},
+    "microvm-wasm": {Capability.LINES},
+    "sandbox-fork": {Capability.FUNCTIONS},
+    "sandbox-warm": {Capability.FUNCTIONS, Capability.WARM},
+}
+"""On these harnesses, CI runs only guards and the tests that require one of these capabilities."""
 DISK_MB = 128
 """What a job may write for itself.
 
@@ -29,6 +37,14 @@ Less than usual, since some tests fill it: a virtual machine would send gigabyte
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "requires(*capabilities): runs on the harnesses that have all of these")
     config.addinivalue_line("markers", "any_payload: the kind of payload does not matter, so clones run only commands")
+    config.addinivalue_line("markers", "guard: tests confinement, so CI runs it on every harness")
+
+
+def tier_marks(name: str, wanted: set[Capability], *, is_guard: bool) -> Iterator[pytest.MarkDecorator]:
+    if name not in DEFAULT_TIER:
+        yield pytest.mark.integration
+    if name in SPECIFIC and not is_guard and not wanted & SPECIFIC[name]:
+        yield pytest.mark.release
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -41,8 +57,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     for mark in metafunc.definition.iter_markers("requires"):
         wanted.update(mark.args)
     redundant = OTHER_PAYLOADS_IN_CLONES if metafunc.definition.get_closest_marker("any_payload") else ()
+    is_guard = metafunc.definition.get_closest_marker("guard") is not None
     fitting = [
-        pytest.param(harness, marks=[] if harness.name in DEFAULT_TIER else [pytest.mark.integration], id=harness.name)
+        pytest.param(harness, marks=list(tier_marks(harness.name, wanted, is_guard=is_guard)), id=harness.name)
         for harness in HARNESSES
         if wanted <= harness.capabilities and harness.name not in redundant
     ]

@@ -91,6 +91,7 @@ async def test_no_output_directory_is_nothing_left(rig: Rig, replacement: str) -
 
 @pytest.mark.requires(Capability.SIGNALS)
 @pytest.mark.any_payload
+@pytest.mark.guard
 async def test_nothing_is_followed_out_of_the_output_directory(rig: Rig, root: Path) -> None:
     secret = root / "secret"
     secret.write_text("of the host")

@@ -94,6 +94,7 @@ async def test_the_time_is_that_of_the_zone_in_its_environment(rig: Rig) -> None
     assert heard.stdout != "ABC ABC 3\n"
 
 
+@pytest.mark.guard
 async def test_arguments_and_environment_arrive_as_given_and_nothing_of_the_worker_s_is_inherited(rig: Rig) -> None:
     words = ["", "two words", "ünïcode", "--flag", "$HOME", "a\nb"]
     source = "import json, os, sys; print(json.dumps([sys.argv[1:], dict(os.environ)]))"
@@ -137,6 +138,7 @@ with tempfile.NamedTemporaryFile() as file:
 
 
 @pytest.mark.requires(Capability.ENVIRONMENT_PATHS)
+@pytest.mark.guard
 async def test_home_and_tmpdir_are_private_and_writable(rig: Rig) -> None:
     source = f"INSTALLED = {[sys.prefix, sys.base_prefix, blixard.__file__]!r}{PRIVATE_DIRECTORIES}"
     for _ in range(2):
@@ -170,6 +172,7 @@ async def test_inputs_lie_at_their_paths_whatever_another_job_did_to_its_own(rig
         assert execution.blobs[execution.inputs[0].digest].read_bytes() == b"first"
 
 
+@pytest.mark.guard
 async def test_files_can_be_read_and_written_where_granted(rig: Rig) -> None:
     given, taken = rig.root / "given", rig.root / "taken"
     given.mkdir()
@@ -185,6 +188,7 @@ async def test_files_can_be_read_and_written_where_granted(rig: Rig) -> None:
 
 
 @pytest.mark.requires(Capability.FILES_PRIVATE)
+@pytest.mark.guard
 async def test_what_was_not_granted_is_not_there(rig: Rig) -> None:
     secret = rig.root / "secret"
     secret.write_text("secret")
@@ -216,6 +220,7 @@ async def test_stdin_comes_while_the_program_runs(rig: Rig) -> None:
     assert (await running.end()).kind is OutcomeKind.COMPLETED
 
 
+@pytest.mark.guard
 async def test_a_program_that_runs_too_long_is_ended(rig: Rig) -> None:
     running = rig.begin(rig.program("print('here', flush=True)\nwhile True: pass\n", timeout=600))
     await running.observer.wait_for_output("here")
@@ -230,6 +235,7 @@ async def test_a_program_that_runs_too_long_is_ended(rig: Rig) -> None:
 
 
 @pytest.mark.requires(Capability.MEMORY_LIMIT)
+@pytest.mark.guard
 async def test_a_program_cannot_use_more_memory_than_its_limit(rig: Rig) -> None:
     source = "data = []\nfor _ in range(2000): data.append(bytes(b'x') * 1_000_000)\n"
     outcome, _ = await rig.run(rig.program(source, memory_mb=256))

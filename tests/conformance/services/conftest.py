@@ -22,6 +22,14 @@ STORES = (
     "sqlite-memory",
     pytest.param("cluster", marks=pytest.mark.cluster),
 )
+ON_EVERY_STORE = {"test_job_life.py", "test_leases.py", "test_races.py", "test_unique.py", "test_waiting.py"}
+"""CI runs the other files only in memory. The release tier runs them on the other stores."""
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    store = item.callspec.params.get("plane") if hasattr(item, "callspec") else None
+    if store in {"sqlite-file", "cluster"} and item.path.name not in ON_EVERY_STORE:
+        item.add_marker(pytest.mark.release)
 
 
 @pytest.fixture

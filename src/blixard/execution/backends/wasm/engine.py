@@ -11,10 +11,10 @@ import platform
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 import wasmtime
-from wasmtime._exportable import AsExtern
 
 from blixard.domain.rules.limits import MAX_REPORT_LINE_BYTES
 from blixard.execution.backends.wasm.messages import (
@@ -24,6 +24,9 @@ from blixard.execution.backends.wasm.messages import (
     RunReport,
     RunRequest,
 )
+
+if TYPE_CHECKING:  # wasmtime does not export this name, so any release may move it.
+    from wasmtime._exportable import AsExtern
 
 MAX_TABLE_ELEMENTS = 1_000_000
 MAX_TABLES = 16

@@ -1,0 +1,59 @@
+"""The private attributes of CPython that Blixard relies on. ``scripts/test-versions`` runs this on each Python."""
+
+import importlib
+import multiprocessing
+import os
+import pkgutil
+import random
+import sys
+import tempfile
+
+import pytest
+
+NAMES = """
+_io:_IOBase _locale:setlocale _socket:socket _thread:_count
+_signal:alarm _signal:getsignal _signal:pthread_sigmask _signal:setitimer _signal:signal _signal:sigpending
+atexit:_clear atexit:_ncallbacks atexit:_run_exitfuncs
+logging:_handlerList
+multiprocessing.context:_default_context._default_context
+multiprocessing.forkserver:_forkserver._forkserver_pid
+multiprocessing.resource_tracker:_resource_tracker._pid
+random:_inst
+subprocess:_active
+sys:_getframe
+tempfile:_get_default_tempdir
+threading:_register_atexit threading:_shutdown
+weakref:finalize._registry
+"""
+
+
+@pytest.mark.parametrize("name", NAMES.split())
+def test_attribute_exists(name):
+    pkgutil.resolve_name(name)
+
+
+def test_gil_check():
+    assert hasattr(sys, "_is_gil_enabled") == (sys.version_info >= (3, 13))
+
+
+def test_environment_cache(monkeypatch):
+    monkeypatch.setenv("COLOR", "red")
+    assert vars(os.environ)["_data"][b"COLOR"] == b"red"
+
+
+def test_multiprocessing_tempdir(monkeypatch, tmp_path):
+    monkeypatch.setitem(vars(multiprocessing.current_process())["_config"], "tempdir", str(tmp_path))
+    assert importlib.import_module("multiprocessing.util").get_temp_dir() == str(tmp_path)
+
+
+def test_tempfile_generator():
+    names = vars(tempfile)["_get_candidate_names"]()
+    next(names)
+    assert isinstance(vars(names)["_rng"], random.Random)
+
+
+def test_module_is_marked_during_import(monkeypatch, tmp_path):
+    (tmp_path / "marked.py").write_text("WAS_MARKED = __spec__._initializing")
+    monkeypatch.syspath_prepend(tmp_path)
+    importlib.import_module("marked")
+    assert sys.modules.pop("marked").WAS_MARKED

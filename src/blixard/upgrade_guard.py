@@ -19,7 +19,10 @@ _fingerprints: list[int] = []
 
 
 async def preload_modules(modules: Iterable[str]) -> None:
-    """After a short delay, record a fingerprint of Blixard's files and preload modules that will be needed later."""
+    """After a short delay, record a fingerprint of Blixard's files and preload modules that will be needed later.
+
+    A package is preloaded with all of its modules.
+    """
     await asyncio.sleep(PRELOAD_DELAY_SECONDS)
     await asyncio.to_thread(_load, modules)
 
@@ -35,9 +38,13 @@ def get_restart_hint(default: str) -> str:
 
 
 def _load(modules: Iterable[str]) -> None:
+    import pkgutil  # Imported lazily: short commands never preload.
+
     _fingerprints.append(_fingerprint())
-    for module in modules:
-        importlib.import_module(module)
+    for name in modules:
+        path = getattr(importlib.import_module(name), "__path__", [])
+        for module in pkgutil.walk_packages(path, f"{name}."):
+            importlib.import_module(module.name)
 
 
 def _fingerprint() -> int:

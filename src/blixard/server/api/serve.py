@@ -25,28 +25,11 @@ PRELOADED_MODULES = (
     "blixard.sandboxes.host_connection",
     "blixard.sandboxes.records",
     "blixard.sandboxes.request",
-    "blixard.core.services.jobs.artifacts",
-    "blixard.core.services.jobs.batches",
-    "blixard.core.services.history",
-    "blixard.core.services.images",
-    "blixard.core.services.jobs.job_logs",
-    "blixard.core.services.teams.people",
-    "blixard.core.services.maintenance.storage_counter",
-    "blixard.core.services.teams.quotas",
-    "blixard.core.services.teams.sign_ins",
-    "blixard.core.services.automation.triggers",
-    "blixard.core.storage.repositories.artifacts",
-    "blixard.core.storage.repositories.teams.audit",
-    "blixard.core.storage.repositories.teams.people",
-    "blixard.core.storage.repositories.teams.quotas",
-    "blixard.core.storage.repositories.teams.sign_ins",
-    "blixard.core.storage.repositories.tree",
-    "blixard.core.storage.repositories.triggers",
-    "blixard.core.storage.repositories.workflows",
+    "blixard.core.services",
     "blixard.execution.vm.control",
     "blixard.execution.vm.owner",
 )
-"""Modules that routes import lazily on first use."""
+"""Modules and whole packages that routes import lazily on first use."""
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 

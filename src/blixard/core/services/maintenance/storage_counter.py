@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from blixard.core.services.core import Core
 from blixard.errors import BlobNotFound
-
-if TYPE_CHECKING:
-    from blixard.core.storage.repositories.teams.quotas import QuotaRepository
 
 MAX_CONCURRENT_STATS = 16
 BLOB_BATCH_SIZE = 500
@@ -24,13 +20,9 @@ class StorageCounter:
     """
 
     def __init__(self, core: Core) -> None:
-        self._repositories = core.repositories
+        self._quotas = core.repositories.quotas
         self._blobs = core.blobs
         self._logs = core.logs
-
-    @property
-    def _quotas(self) -> QuotaRepository:
-        return self._repositories.quotas  # accessed lazily, because few processes need it
 
     async def run_once(self) -> dict[str, int]:
         for namespace in await self._quotas.list_storage_limited():

@@ -3,109 +3,89 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from blixard.cli.invocation import Invocation
+from blixard.cli.parsing.catalogue import GLOBAL_OPTIONS
 from blixard.cli.parsing.grammar import CompletionContext
 from blixard.domain.rules.limits import MAX_LIST_JOBS
 from blixard.errors import BlixardError
 
+if TYPE_CHECKING:
+    from blixard.client.async_client import AsyncClient
+
 MAX_SUGGESTIONS = 50
 TIMEOUT_SECONDS = 2.0
+Suggestions = list[tuple[str, str]]
+"""Pairs of a word and its description."""
+Completer = Callable[[CompletionContext, str], Suggestions]
 
 
-def complete_job_ids(ctx: CompletionContext, incomplete: str) -> list[tuple[str, str]]:
+def _completer(fetch: Callable[[Invocation], Awaitable[Suggestions]]) -> Completer:
+    """Turn a function that lists all candidates into a completion callback."""
+
+    def complete(ctx: CompletionContext, incomplete: str) -> Suggestions:
+        invocation = _make_invocation(ctx)
+        try:
+            found = invocation.run(asyncio.wait_for(fetch(invocation), TIMEOUT_SECONDS))
+        except (BlixardError, TimeoutError, OSError):
+            return []
+        return [(word, description) for word, description in found if word.startswith(incomplete)]
+
+    return complete
+
+
+def _client_completer(fetch: Callable[[AsyncClient], Awaitable[Suggestions]]) -> Completer:
+    async def connect_and_fetch(invocation: Invocation) -> Suggestions:
+        async with invocation.connect() as client:
+            return await fetch(client)
+
+    return _completer(connect_and_fetch)
+
+
+@_client_completer
+async def complete_job_ids(client: AsyncClient) -> Suggestions:
     """Suggest the newest jobs, with name and state."""
-    invocation = _make_invocation(ctx)
-
-    async def fetch() -> list[tuple[str, str]]:
-        async with asyncio.timeout(TIMEOUT_SECONDS), invocation.connect() as client:
-            page = await client.jobs(limit=MAX_SUGGESTIONS)
-        return [(job.id, f"{job.state} {job.name}") for job in page.jobs if job.id.startswith(incomplete)]
-
-    try:
-        return invocation.run(fetch())
-    except (BlixardError, TimeoutError, OSError):
-        return []
+    page = await client.jobs(limit=MAX_SUGGESTIONS)
+    return [(job.id, f"{job.state} {job.name}") for job in page.jobs]
 
 
-def complete_maps(ctx: CompletionContext, incomplete: str) -> list[tuple[str, str]]:
+@_client_completer
+async def complete_maps(client: AsyncClient) -> Suggestions:
     """Suggest the newest maps, with the names of their functions."""
-    invocation = _make_invocation(ctx)
-
-    async def fetch() -> list[tuple[str, str]]:
-        async with asyncio.timeout(TIMEOUT_SECONDS), invocation.connect() as client:
-            found = await client.batches(limit=MAX_SUGGESTIONS)
-        return [(batch.id, batch.name) for batch in found if batch.id.startswith(incomplete)]
-
-    try:
-        return invocation.run(fetch())
-    except (BlixardError, TimeoutError, OSError):
-        return []
+    return [(batch.id, batch.name) for batch in await client.batches(limit=MAX_SUGGESTIONS)]
 
 
-def complete_schedules(ctx: CompletionContext, incomplete: str) -> list[tuple[str, str]]:
+@_client_completer
+async def complete_schedules(client: AsyncClient) -> Suggestions:
     """Suggest the names of schedules, with their timing."""
-    invocation = _make_invocation(ctx)
-
-    async def fetch() -> list[tuple[str, str]]:
-        async with asyncio.timeout(TIMEOUT_SECONDS), invocation.connect() as client:
-            page = await client.schedules.list(limit=MAX_LIST_JOBS)
-        return [(view.name, str(view.timing)) for view in page.schedules if view.name.startswith(incomplete)]
-
-    try:
-        return invocation.run(fetch())
-    except (BlixardError, TimeoutError, OSError):
-        return []
+    page = await client.schedules.list(limit=MAX_LIST_JOBS)
+    return [(view.name, str(view.timing)) for view in page.schedules]
 
 
-def complete_triggers(ctx: CompletionContext, incomplete: str) -> list[tuple[str, str]]:
+@_client_completer
+async def complete_triggers(client: AsyncClient) -> Suggestions:
     """Suggest the names of triggers, with their webhook source."""
-    invocation = _make_invocation(ctx)
-
-    async def fetch() -> list[tuple[str, str]]:
-        async with asyncio.timeout(TIMEOUT_SECONDS), invocation.connect() as client:
-            found = await client.triggers.list()
-        return [(view.name, str(view.source)) for view in found if view.name.startswith(incomplete)]
-
-    try:
-        return invocation.run(fetch())
-    except (BlixardError, TimeoutError, OSError):
-        return []
+    return [(view.name, str(view.source)) for view in await client.triggers.list()]
 
 
-def complete_sandboxes(ctx: CompletionContext, incomplete: str) -> list[tuple[str, str]]:
+@_client_completer
+async def complete_sandboxes(client: AsyncClient) -> Suggestions:
     """Suggest the sandboxes that have not ended, with their state."""
     from blixard.protocol.boxes import SandboxState  # Imported lazily: nothing else here needs it.
 
-    invocation = _make_invocation(ctx)
-
-    async def fetch() -> list[tuple[str, str]]:
-        async with asyncio.timeout(TIMEOUT_SECONDS), invocation.connect() as client:
-            live = [view for view in await client.sandboxes.list() if view.state is not SandboxState.ENDED]
-        named = [(view.name or view.id, str(view.state)) for view in live]
-        return [(name, state) for name, state in named if name.startswith(incomplete)]
-
-    try:
-        return invocation.run(fetch())
-    except (BlixardError, TimeoutError, OSError):
-        return []
+    live = [view for view in await client.sandboxes.list() if view.state is not SandboxState.ENDED]
+    return [(view.name or view.id, str(view.state)) for view in live]
 
 
-def complete_vm_ids(ctx: CompletionContext, incomplete: str) -> list[tuple[str, str]]:
+@_completer
+async def complete_vm_ids(invocation: Invocation) -> Suggestions:
     """Suggest the VMs running on this host, with their jobs."""
     from blixard.cli.local_vms import find_vms, vm_directory
 
-    invocation = _make_invocation(ctx)
-
-    async def fetch() -> list[tuple[str, str]]:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            found = [item.vm for item in await find_vms(vm_directory(invocation))]
-        return [(vm.id, f"{vm.state} {vm.job_id}".strip()) for vm in found if vm.id.startswith(incomplete)]
-
-    try:
-        return invocation.run(fetch())
-    except (BlixardError, TimeoutError, OSError):
-        return []
+    found = [item.vm for item in await find_vms(vm_directory(invocation))]
+    return [(vm.id, f"{vm.state} {vm.job_id}".strip()) for vm in found]
 
 
 def _make_invocation(ctx: CompletionContext) -> Invocation:
@@ -113,6 +93,6 @@ def _make_invocation(ctx: CompletionContext) -> Invocation:
     invocation = Invocation()
     invocation.is_completing = True
     params = ctx.find_root().params
-    invocation.overrides = {"server.url": params.get("server") or None, "storage.data_dir": params.get("data_dir")}
-    invocation.config_file = params.get("config")
+    options = {name: params.get(name) for name in GLOBAL_OPTIONS.values()}
+    invocation.set_global_options(**options, verbose=False, quiet=False)
     return invocation

@@ -90,8 +90,3 @@ def expand_states(names: Iterable[str]) -> tuple[JobState, ...]:
 def count_jobs(counts: Mapping[JobState, int], states: Iterable[JobState]) -> int:
     """Return how many jobs are in one of these states."""
     return sum(counts.get(state, 0) for state in states)
-
-
-def can_transition(state: JobState, target: JobState) -> bool:
-    """Return whether a transition from ``state`` to ``target`` exists."""
-    return target in ALLOWED[state]

@@ -24,7 +24,7 @@ from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.lease import AttemptRef, FinishedAttempt, StartedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
-from blixard.domain.state_machine import JobState, can_transition
+from blixard.domain.state_machine import ALLOWED, JobState
 from blixard.errors import InvalidTransition, SessionExpired
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, completed, failed, make_spec, submit
@@ -231,7 +231,7 @@ class JobsMachine(RuleBasedStateMachine):
     def end_attempt(self, job: ModelJob, kind: OutcomeKind) -> None:
         before = job.state
         job.state = self.state_after(job, kind)
-        assert can_transition(before, job.state)
+        assert job.state in ALLOWED[before]
         job.failures += kind in {OutcomeKind.FAILED, OutcomeKind.TIMED_OUT}
         job.lost += kind is OutcomeKind.LOST
         job.holder = None

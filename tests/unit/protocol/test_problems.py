@@ -16,7 +16,6 @@ from blixard.protocol.transport.problems import (
     TABLE,
     Problem,
     error_from_problem,
-    get_http_status,
     parse_retry_after,
     problem_from_error,
 )
@@ -96,7 +95,8 @@ def test_an_error_comes_back_as_the_same_class_with_its_fields(kind: type[Blixar
 def test_a_problem_names_its_status_code_and_request(kind: type[BlixardError]) -> None:
     problem = problem_from_error(example(kind), request_id="r1")
 
-    assert problem.status == get_http_status(example(kind))
+    statuses = (row.status for base in kind.__mro__ for row in TABLE if row.error is base)
+    assert problem.status == next(statuses, 500)
     assert problem.title == HTTPStatus(problem.status).phrase
     assert problem.type.endswith(problem.code)
     assert problem.request_id == "r1"

@@ -111,23 +111,15 @@ def _read_directory(directory: Traversable) -> dict[str, SqlBlock]:
     entries = [entry for top in directory.iterdir() for entry in (top.iterdir() if top.is_dir() else [top])]
     for file in sorted(entries, key=lambda entry: entry.name):
         if file.name.endswith(".sql"):
-            for block in _split(file.read_text(encoding="utf-8"), file.name)[0]:
+            for block in _split(file.read_text(encoding="utf-8"), file.name):
                 if block.name in found:
                     raise InternalError(f"{file.name}: the statement {block.name!r} is defined twice")
                 found[block.name] = block
     return found
 
 
-def parse_statements(text: str, *, source: str) -> list[Statement]:
-    """Parse the statements of one file, in order. Raises ``InternalError`` if the file is malformed."""
-    blocks, lists = _split(text, source)
-    for block in lists.values():  # validate unused lists too
-        _parse_block(block)
-    return [_parse_statement(block) for block in blocks]
-
-
-def _split(text: str, source: str) -> tuple[list[SqlBlock], dict[str, SqlBlock]]:
-    """Split a file into its statements and its column lists."""
+def _split(text: str, source: str) -> list[SqlBlock]:
+    """Split a file into its statements, which share its column lists."""
     blocks: list[SqlBlock] = []
     lists: dict[str, SqlBlock] = {}
     lines: list[str] | None = None
@@ -143,7 +135,7 @@ def _split(text: str, source: str) -> tuple[list[SqlBlock], dict[str, SqlBlock]]
             lines.append(line)
         elif line.strip() and not line.startswith("--"):
             raise InternalError(f"{source}:{number}: text before the first '-- name:' line")
-    return blocks, lists
+    return blocks
 
 
 def _parse_statement(block: SqlBlock) -> Statement:

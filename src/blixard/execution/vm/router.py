@@ -7,7 +7,7 @@ does no I/O and never blocks, so each decision is atomic and tests can drive it 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from blixard.domain.requirements import VmMode
 from blixard.domain.vm import VmState
@@ -579,7 +579,3 @@ class VmRouter:
 
     def _emit(self, message: Message) -> None:
         self._out.append(message)
-
-    def iter_vms(self) -> Iterator[Vm]:
-        """Iterate over every VM that holds a permit. For tests."""
-        return iter(self._vms.values())

@@ -163,12 +163,6 @@ def error_from_problem(problem: Problem) -> BlixardError:
     return error
 
 
-def get_http_status(error: BaseException) -> int:
-    """Return the HTTP status that ``problem_from_error`` assigns to the error."""
-    row = _find_mapping(error)
-    return row.status if row else 500
-
-
 def _find_mapping(error: BaseException) -> ErrorMapping | None:
     """Return the row for the error's class or its nearest base class."""
     return next((_BY_ERROR[kind] for kind in type(error).__mro__ if kind in _BY_ERROR), None)

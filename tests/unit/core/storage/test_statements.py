@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import tempfile
 from importlib.resources import files
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from blixard.core.storage.sqlite.migrator import load_migrations
-from blixard.core.storage.statements import load_statements, parse_statements
+from blixard.core.storage.statements import load_statements
 from blixard.errors import InternalError
 
 TWO = """-- Everything about jobs.
@@ -26,6 +27,12 @@ WHERE id = :id AND note <> ';';
 -- local
 SELECT count(*) FROM jobs
 """
+
+
+def parse(text):
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "x.sql").write_text(text, encoding="utf-8")
+        return list(load_statements(Path(directory)))
 
 
 def test_statements_are_found_by_name(tmp_path: Path) -> None:
@@ -74,25 +81,23 @@ def test_nothing_is_read_before_it_is_needed_and_then_only_once(tmp_path: Path) 
         ("-- name: A b\n-- Purpose.\nSELECT 1;", "not a valid statement name"),
         ("-- name: \n-- Purpose.\nSELECT 1;", "not a valid statement name"),
         ("-- name: a\n-- Purpose.\nSELECT {job};", "list 'job' is not defined"),
-        ("-- list: job\nid", "description"),
+        ("-- name: a\n-- Purpose.\nSELECT {job};\n-- list: job\nid", "description"),
     ],
 )
 def test_a_file_that_breaks_the_rules_says_how(text: str, complaint: str) -> None:
     with pytest.raises(InternalError, match=complaint):
-        parse_statements(text, source="x.sql")
+        parse(text)
 
 
 def test_what_several_statements_return_is_listed_once() -> None:
     text = "-- name: a\n-- Purpose.\nSELECT {job}, '{job}';\n-- list: job\n-- Purpose.\nid,\nstate\n"
-    assert [(found.name, found.sql) for found in parse_statements(text, source="x.sql")] == [
-        ("a", "SELECT id,\nstate, '{job}'")
-    ]
+    assert [(found.name, found.sql) for found in parse(text)] == [("a", "SELECT id,\nstate, '{job}'")]
 
 
 @given(st.text())
 def test_any_text_is_parsed_or_refused(text: str) -> None:
     try:
-        statements = parse_statements(text, source="x.sql")
+        statements = parse(text)
     except InternalError:
         return
     assert all(statement.sql and statement.name for statement in statements)
@@ -107,7 +112,7 @@ LITERALS = st.text(st.characters(exclude_categories=["Cs", "Cc"]), max_size=20).
 @given(st.dictionaries(NAMES, LITERALS, max_size=5))
 def test_what_is_written_is_read_back(literals: dict[str, str]) -> None:
     text = "\n".join(f"-- name: {name}\n-- Purpose.\nSELECT {literal};\n" for name, literal in literals.items())
-    parsed = {statement.name: statement.sql for statement in parse_statements(text, source="x.sql")}
+    parsed = {statement.name: statement.sql for statement in parse(text)}
     assert parsed == {name: f"SELECT {literal}" for name, literal in literals.items()}
 
 

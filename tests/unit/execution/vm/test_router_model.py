@@ -274,7 +274,7 @@ class RouterMachine(RuleBasedStateMachine):
     @invariant()
     def nobody_waits_without_a_cause(self) -> None:
         """A job that waits has a machine on its way, or there is no room and nothing idle that could make some."""
-        promised = {vm.holder for vm in self.router.iter_vms()}
+        promised = {vm.holder for vm in self.router._vms.values()}
         unserved = [
             ticket
             for ticket in self.open
@@ -284,7 +284,7 @@ class RouterMachine(RuleBasedStateMachine):
             return
         idle = [
             vm
-            for vm in self.router.iter_vms()
+            for vm in self.router._vms.values()
             if vm.state is VmState.READY and not (vm.holder or vm.is_paused or vm.is_held)
         ]
         room = len(self.machines) < MAX_VMS

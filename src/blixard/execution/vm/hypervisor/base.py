@@ -118,7 +118,7 @@ class BaseHypervisor(ABC):
         if (accelerator := self._accelerator) is None:
             accelerator = await asyncio.to_thread(self._get_accelerator, shape)
         require_memory(shape.memory_mb, self._available())
-        return MachineLaunch(self._get_confinement(), accelerator, shape, machine_id, directory)
+        return MachineLaunch(self._get_confinement(), accelerator, shape, machine_id, directory, self._version)
 
     # Machines
 

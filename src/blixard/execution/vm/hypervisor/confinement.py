@@ -62,8 +62,8 @@ QEMU = Program(
 FIRECRACKER = Program(
     title="Firecracker",
     executable="firecracker",
-    install_hint="install Firecracker 1.12 or later from https://github.com/firecracker-microvm/firecracker/releases "
-    "as /usr/local/bin/firecracker",
+    install_hint="install Firecracker 1.15.1 from https://github.com/firecracker-microvm/firecracker/releases "
+    "as /usr/local/bin/firecracker (1.12 or later is required, and only 1.12.1 has been tested)",
     min_version=(1, 12),
     has_sockets=True,
 )

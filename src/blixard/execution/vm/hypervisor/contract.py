@@ -69,7 +69,7 @@ class Machine(Protocol):
         """
 
     async def pause(self) -> None:
-        """Pause the vCPUs. Raises ``MachineLost``."""
+        """Pause the vCPUs. Raises ``MachineLost``, or ``NotSupportedHere`` if the VM could not be resumed."""
 
     async def resume(self) -> None:
         """Resume the vCPUs. Raises ``MachineLost``."""

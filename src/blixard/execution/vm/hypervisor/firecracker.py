@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from pathlib import Path
 
 from blixard.errors import NotSupportedHere
@@ -13,7 +14,13 @@ from blixard.execution.vm.hypervisor.confinement import FIRECRACKER, LINKS, can_
 from blixard.execution.vm.hypervisor.contract import Accelerator, Machine, MachineShape, Template
 from blixard.execution.vm.hypervisor.definition import KERNEL_ARGUMENTS
 from blixard.execution.vm.hypervisor.elf_kernel import idle_kernel, unpack_kernel
-from blixard.execution.vm.hypervisor.firecracker_machine import VSOCK_PATH, FirecrackerMachine, start_firecracker
+from blixard.execution.vm.hypervisor.firecracker_machine import (
+    CANNOT_PAUSE,
+    OTHER_VERSION,
+    VSOCK_PATH,
+    FirecrackerMachine,
+    start_firecracker,
+)
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory_from_bytes
 from blixard.execution.vm.hypervisor.launch import MachineLaunch, unreadable_image_error
 from blixard.execution.vm.hypervisor.machine import destroy_on_error
@@ -26,6 +33,10 @@ NO_NESTING = (("0x1", 5), ("0x80000001", 2))
 USE_QEMU = 'use a worker with vm.hypervisor = "qemu"'
 _VSOCK_DRIVER = b"modules/vsock.ko\0"
 """The name of an entry that the initrds of older images lack."""
+CANNOT_CLONE = "1.16.0"
+"""A clone hangs if a vsock packet was in flight: https://github.com/firecracker-microvm/firecracker/issues/5969"""
+_BOOT_WARNING = f"clones can hang in Firecracker {CANNOT_CLONE}, so every VM boots from scratch, which is slower"
+logger = logging.getLogger(__name__)
 
 
 class FirecrackerHypervisor(BaseHypervisor):
@@ -33,6 +44,7 @@ class FirecrackerHypervisor(BaseHypervisor):
 
     program = FIRECRACKER
     definition_version = 1
+    _has_warned = False
 
     def _choose_accelerator(self, kernel: Path | None, *, retry: bool = False) -> tuple[Accelerator, tuple[str, ...]]:
         del kernel, retry  # there is no fallback, so a probe would only delay the error
@@ -44,7 +56,10 @@ class FirecrackerHypervisor(BaseHypervisor):
                 hint="grant the capability, or run the worker as an ordinary user in the kvm group",
             )
         self._accelerator = Accelerator.KVM
-        return self._accelerator, ()
+        notes = [_BOOT_WARNING] if self._version == CANNOT_CLONE else []
+        if self._version in CANNOT_PAUSE:
+            notes.append(f"Firecracker {self._version} cannot pause VMs; {OTHER_VERSION}")
+        return self._accelerator, tuple(notes)
 
     async def _prepare(self, machine_id: str, shape: MachineShape, directory: Path) -> MachineLaunch:
         if shape.network:
@@ -54,11 +69,22 @@ class FirecrackerHypervisor(BaseHypervisor):
             )
         return await super()._prepare(machine_id, shape, directory)
 
-    async def _boot(self, launch: MachineLaunch) -> FirecrackerMachine:
+    async def clone(self, machine_id: str, template: Template, directory: Path) -> Machine:
+        if self._version != CANNOT_CLONE or not template.shape.image.digest:  # the self-test's VM sends no packets
+            return await super().clone(machine_id, template, directory)
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning("%s; %s", _BOOT_WARNING, OTHER_VERSION)
+        # Templates are always freshly booted guests, because running VMs cannot be snapshotted.
+        return await self._boot(await self._prepare(machine_id, template.shape, directory), can_save=False)
+
+    async def _boot(self, launch: MachineLaunch, *, can_save: bool = True) -> FirecrackerMachine:
         with Descriptors() as owned:
             kernel, initrd = map(owned.own, await asyncio.to_thread(_load_boot_files, launch.shape))
             arguments = f"{BOOT_ARGUMENTS} {self._kernel_arguments}"
-            return await _start_guest(launch, {"kernel": kernel, "initrd": initrd}, boot_args=arguments)
+            return await _start_guest(
+                launch, {"kernel": kernel, "initrd": initrd}, can_save=can_save, boot_args=arguments
+            )
 
     async def _boot_empty(self, launch: MachineLaunch) -> FirecrackerMachine:
         with Descriptors() as owned:
@@ -100,9 +126,11 @@ def _load_boot_files(shape: MachineShape) -> tuple[int, int]:
     return unpack_kernel(kernel), create_memory_from_bytes("initrd", initrd)
 
 
-async def _start_guest(launch: MachineLaunch, files: dict[str, int], **boot: str) -> FirecrackerMachine:
+async def _start_guest(
+    launch: MachineLaunch, files: dict[str, int], *, can_save: bool = True, **boot: str
+) -> FirecrackerMachine:
     """Define the virtual hardware and boot it. ``files`` holds the kernel and, optionally, the initrd."""
-    machine, shape = start_firecracker(launch, files, can_save=True), launch.shape
+    machine, shape = start_firecracker(launch, files, can_save=can_save), launch.shape
     boot |= {"initrd_path": f"{LINKS}/initrd"} if "initrd" in files else {}
     async with destroy_on_error(machine):
         await machine.connect()

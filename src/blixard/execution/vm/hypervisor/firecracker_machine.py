@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import httptools
 import msgspec
 
-from blixard.errors import MachineLost
+from blixard.errors import MachineLost, NotSupportedHere
 from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.guest.protocol import VSOCK_HANDSHAKE, VSOCK_PORT
 from blixard.execution.vm.hypervisor.confinement import LINKS, SOCKETS, find_child
@@ -38,6 +38,9 @@ HANDSHAKE_TIMEOUT = 10.0
 FIRST_BACKOFF, MAX_BACKOFF = 0.002, 0.2
 OWN_EXIT_CODES = range(148, 158)
 """Firecracker's codes for fatal errors, such as a seccomp violation. They look like those of signals."""
+CANNOT_PAUSE = ("1.16.0", "1.16.1")
+"""Versions whose guests get no vsock data after a pause: https://github.com/firecracker-microvm/firecracker/pull/6100"""
+OTHER_VERSION = "install Firecracker 1.15.1"
 
 
 def start_firecracker(launch: MachineLaunch, files: dict[str, int], *, can_save: bool) -> FirecrackerMachine:
@@ -65,6 +68,7 @@ class FirecrackerMachine(ConfinedMachine):
         """Take ownership of ``outputs``, the memfds that receive a snapshot. A clone has none."""
         super().__init__(launch, process, files)
         self._confinement = launch.confinement
+        self._version = launch.version
         self._outputs = outputs
         self._agent: socket.socket | None = None
 
@@ -86,6 +90,11 @@ class FirecrackerMachine(ConfinedMachine):
         return await self.connect_agent(BOOT_TIMEOUT)
 
     async def pause(self) -> None:
+        if self._version in CANNOT_PAUSE:
+            raise NotSupportedHere(
+                f"Firecracker {self._version} cannot pause a VM: its agent would not respond after it resumes",
+                hint=f"{OTHER_VERSION}, or use QEMU",
+            )
         await self.call("PATCH", "/vm", state="Paused")
 
     async def resume(self) -> None:
@@ -96,7 +105,7 @@ class FirecrackerMachine(ConfinedMachine):
             raise MachineLost(f"machine {self.id} is a clone, which Firecracker cannot save")
         self._disconnect_agent()  # otherwise every clone would have to clean up the reset connection
         await self.wait_idle()
-        await self.pause()
+        await self.call("PATCH", "/vm", state="Paused")  # safe in every version, as this VM is never resumed
         paths = {"snapshot_path": f"{LINKS}/state", "mem_file_path": f"{LINKS}/memory"}
         await self.call("PUT", "/snapshot/create", SAVE_TIMEOUT, snapshot_type="Full", **paths)
         await finish_in_thread(free_zero_chunks, self._outputs["memory"])

@@ -38,6 +38,8 @@ class MachineLaunch(msgspec.Struct, frozen=True):
     shape: MachineShape
     machine_id: str
     directory: Path
+    version: str = ""
+    """The hypervisor's version."""
 
     @contextlib.contextmanager
     def open_files(self) -> Iterator[MachineFiles]:

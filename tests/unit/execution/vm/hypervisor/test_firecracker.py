@@ -226,7 +226,7 @@ def test_the_worker_type_is_microvm_with_firecracker(start_worker):
 @pytest.mark.parametrize(
     ("lack", "message"),
     [
-        ("program", "lacks firecracker; install Firecracker 1.12 or later from https://"),
+        ("program", "lacks firecracker; install Firecracker 1.15.1 from https://"),
         ("version", "firecracker is version 1.4, 1.12 is needed: install"),
         ("kvm", "needs KVM, but there is no /dev/kvm: enable KVM"),
         ("capability", "needs CAP_SYS_PTRACE"),
@@ -243,3 +243,27 @@ def test_a_worker_says_at_its_start_what_is_missing(lack, message, settings, sta
         monkeypatch.setattr(firecracker, "can_access_sandboxes", lambda: False)
     with pytest.raises(NotSupportedHere, match=message):
         start_worker(settings)
+
+
+@pytest.mark.parametrize(
+    ("version", "clones", "pauses"), [("1.15.1", True, True), ("1.16.0", False, False), ("1.16.1", True, False)]
+)
+async def test_known_faults_of_a_version_are_avoided(hypervisor, stand_in, shape, caplog, version, clones, pauses):
+    stand_in.output, directory = f"Firecracker v{version}\n", stand_in.directory / "vm"
+    machine = await hypervisor.boot("vm", shape, directory)
+    template = await hypervisor.save(machine, hypervisor.template_path(shape, directory.parent / "templates"))
+    directory.mkdir()
+    machine = await hypervisor.clone("vm", template, directory)
+    if pauses:
+        await machine.pause()
+        await machine.resume()
+    else:
+        with pytest.raises(NotSupportedHere, match="cannot pause"):
+            await machine.pause()
+    assert await echo(machine) == b"hello\n"
+    await machine.destroy()
+    requests = str(stand_in.requests())
+    assert ("/snapshot/load" in requests, requests.count("Paused")) == (clones, 1 + pauses)
+    assert ("boots from scratch" in caplog.text) != clones
+    assert len(hypervisor.info().notes) == 2 - clones - pauses
+    assert stand_in.file_limits[1] < stand_in.file_limits[0]

@@ -208,12 +208,16 @@ class SandboxCalls(Calls):
         idle_timeout: float | None = None,
         grants: Grants | None = None,
         secrets: tuple[str, ...] | None = None,
+        drop_revoked: bool = False,
     ) -> SandboxView:
         """Reset the sandbox's timers and update the settings that are passed. A paused sandbox stays paused.
 
         Changing ``grants`` or ``secrets`` pauses a running sandbox and takes effect when it resumes.
+        ``drop_revoked`` removes the grants that the namespace no longer has, and the image if its build needs one.
         """
-        request = ExtendSandboxRequest(keep=keep, idle_timeout=idle_timeout, grants=grants, secrets=secrets)
+        request = ExtendSandboxRequest(
+            keep=keep, idle_timeout=idle_timeout, grants=grants, secrets=secrets, drop_revoked=drop_revoked
+        )
         return await self._link.call(routes.EXTEND_SANDBOX, request, sandbox=check_id(sandbox))
 
     async def link_port(self, sandbox: str, port: int, *, seconds: float = DEFAULT_LINK_SECONDS) -> PortLink:

@@ -133,13 +133,15 @@ class SandboxesQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 class ExtendSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Reset a sandbox's timeouts without resuming it. Fields that are set replace the current values.
 
-    Changing ``grants`` or ``secrets`` pauses a running sandbox and takes effect when it resumes.
+    Changing ``grants`` or ``secrets`` pauses a running sandbox and takes effect when it resumes. ``drop_revoked``
+    removes the grants that the namespace no longer has, and the image if its build needs one.
     """
 
     keep: float | None = None
     idle_timeout: float | None = None
     grants: Grants | None = None
     secrets: tuple[str, ...] | None = None
+    drop_revoked: bool = False
 
 
 class ProgramState(enum.StrEnum):

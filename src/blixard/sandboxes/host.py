@@ -43,7 +43,7 @@ from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, S
 from blixard.sandboxes.images import LOCK, SandboxImages
 from blixard.sandboxes.job_store import JobStoreAccess
 from blixard.sandboxes.records import WRITABLE, SandboxRecord, SandboxRecords
-from blixard.sandboxes.request import check_durations, check_permissions, get_build_image
+from blixard.sandboxes.request import check_durations, check_permissions, drop_revoked, get_build_image
 from blixard.sandboxes.run import FREE_SPACE_HINT, KILLED, SandboxRun
 
 MAX_RETAINED_RUNS = 40
@@ -213,6 +213,7 @@ class SandboxHost:
 
     async def extend(self, record: SandboxRecord, request: ExtendSandboxRequest) -> None:
         """Update a sandbox's timeouts and permissions, and restart its timeouts."""
+        allowed = await self.job_store.get_allowed(record.namespace) if request.drop_revoked else None
         old = record.asked
         idle_timeout = old.idle_timeout if request.idle_timeout is None else request.idle_timeout
         keep = old.keep if request.keep is None else request.keep
@@ -220,11 +221,13 @@ class SandboxHost:
         grants = old.grants if request.grants is None else request.grants
         secrets = old.secrets if request.secrets is None else request.secrets
         new = msgspec.structs.replace(old, idle_timeout=idle_timeout, keep=keep, grants=grants, secrets=secrets)
+        if allowed is not None:
+            new = drop_revoked(new, allowed)
         check_permissions(new)
         record.asked, record.had_secrets = new, record.had_secrets or bool(old.secrets)
         record.extended_at, record.is_warned = dt.datetime.now(dt.UTC), False
         self.records.save(record)
-        if (grants, secrets) != (old.grants, old.secrets):
+        if (new.grants, new.secrets, new.image) != (old.grants, old.secrets, old.image):
             await self.pause(record, "the sandbox's permissions changed")
         if (run := self._runs.get(record.id)) is not None:
             self._record_use(run)
@@ -351,6 +354,12 @@ class SandboxHost:
                 raise Forbidden(
                     "the sandbox is paused, and a read-only token cannot resume it",
                     hint="use a token with the `submit` scope, or retry while the sandbox is running",
+                )
+            if revoked := await self.job_store.find_revoked(record):
+                raise Forbidden(
+                    f"the sandbox cannot start: {revoked}",
+                    hint="keep its files, and remove the grant or the image that needs it: "
+                    f"`blixard sandbox extend {record.asked.name or record.id} --drop-revoked`",
                 )
             self._starting[record.namespace] += 1
             try:
@@ -525,6 +534,8 @@ class SandboxHost:
             await self._check_disk(run)
         if run.turn is not None and run.turn.lost is not None:
             await self.pause(run.record, run.turn.lost)
+        elif revoked := await self.job_store.find_revoked(run.record):
+            await self.pause(run.record, revoked)
         elif now - run.since > MAX_RUN_SECONDS:
             await self.pause(run.record, "the sandbox reached the maximum run time of one day")
         elif run.background and now - run.used < self._max_awake:

@@ -13,7 +13,8 @@ from blixard.domain.event import SandboxEvent
 from blixard.domain.image import MAX_LOCK_BYTES, Image
 from blixard.domain.lease import GrantedSecrets
 from blixard.domain.network.host import credential_names
-from blixard.domain.rules.namespaces import is_default
+from blixard.domain.rules.namespaces import SharedGrants, is_default
+from blixard.domain.spec import get_effective_grants
 from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, OutcomeUnknown, StoreFull
 from blixard.filesystem import is_full, write_private
 from blixard.protocol.images import NamedImage, PutImageRequest
@@ -139,6 +140,20 @@ class JobStoreAccess:
     async def get_created_at(self, namespace: str) -> int:
         """Return when a namespace was created, or 0 for ``default``."""
         return 0 if is_default(namespace) else await (await self._get_plane()).shared_hosts.get_created_at(namespace)
+
+    async def get_allowed(self, namespace: str) -> SharedGrants | None:
+        """Return a namespace's current permissions on this host, or None if it is unrestricted."""
+        return await (await self._get_plane()).shared_hosts.get_allowed(namespace)
+
+    async def find_revoked(self, record: SandboxRecord) -> str:
+        """Describe a permission that a sandbox or its image needs and its namespace lacks; empty if there is none."""
+        needs = record.asked.isolation, get_effective_grants(to_job_spec(record.asked))
+        if not SharedGrants().find_denied_permission(*needs):
+            return ""  # Every namespace has these permissions, so the store need not be opened.
+        allowed = await self.get_allowed(record.namespace)
+        if allowed is None or not (excess := allowed.find_denied_permission(*needs)):
+            return ""
+        return f"namespace {record.namespace} is no longer allowed to use the following on shared hosts: {excess}"
 
     async def get_sandbox_quota(self, namespace: str) -> int | None:
         """Return the namespace's quota of running sandboxes, or None if it is unlimited."""

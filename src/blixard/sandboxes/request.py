@@ -10,6 +10,7 @@ from blixard.domain.image import Image, check_image
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.requirements import Isolation, check_policy
 from blixard.domain.rules.limits import KIB, MAX_TIMEOUT_SECONDS
+from blixard.domain.rules.namespaces import SharedGrants
 from blixard.domain.rules.options import fill_spec
 from blixard.domain.spec import DEFAULT_QUEUE, JobSpec, check_spec
 from blixard.errors import InvalidRequest
@@ -64,6 +65,14 @@ def check_permissions(request: CreateSandboxRequest) -> JobSpec:
     spec = to_job_spec(request)
     check_spec(spec)
     return spec
+
+
+def drop_revoked(request: CreateSandboxRequest, allowed: SharedGrants) -> CreateSandboxRequest:
+    """Return the request without the grants that are not allowed, and without an image whose build needs any."""
+    image = request.image
+    if isinstance(image, Image) and allowed.find_denied_permission(request.isolation, image.grants()):
+        image = None
+    return msgspec.structs.replace(request, grants=allowed.restrict(request.grants), image=image)
 
 
 def needs_lease(request: CreateSandboxRequest) -> bool:

@@ -14,9 +14,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from blixard.domain.requirements import Isolation
-from blixard.errors import NotFound, NotSupportedHere
+from blixard.errors import Forbidden, NotFound, NotSupportedHere
 from blixard.locks import is_free
-from blixard.protocol.boxes import PROGRAMS, SANDBOX, SANDBOXES, CreateSandboxRequest, SandboxesQuery
+from blixard.protocol.boxes import (
+    DELETE_SANDBOX,
+    EXTEND_SANDBOX,
+    PAUSE_SANDBOX,
+    PROGRAMS,
+    SANDBOX,
+    SANDBOXES,
+    CreateSandboxRequest,
+    SandboxesQuery,
+)
 from blixard.protocol.route import NoQuery, Route
 
 # The host's client is imported lazily, because most programs use no sandboxes.
@@ -28,6 +37,10 @@ if TYPE_CHECKING:
     from blixard.sandboxes.host_connection import HostConnection
 
 R = TypeVar("R")
+_MANAGEMENT_ROUTES = frozenset(
+    route.name for route in (SANDBOX, PROGRAMS, PAUSE_SANDBOX, EXTEND_SANDBOX, DELETE_SANDBOX)
+)
+"""The routes of a sandbox that run nothing in it."""
 
 
 class HostSandboxService:
@@ -79,6 +92,11 @@ class HostSandboxService:
             from blixard.sandboxes.request import check_request
 
             check_request(body, self._minimum)
+        if self._minimum is Isolation.MAXIMUM and "sandbox" in parameters and route.name not in _MANAGEMENT_ROUTES:
+            raise Forbidden(
+                "persistent sandboxes have standard isolation, but this server now requires maximum",
+                hint="to use the sandbox or copy its files, lower sandbox.minimum_isolation",
+            )
         if route.name in (SANDBOX.name, SANDBOXES.name, PROGRAMS.name) and is_free(directory / "host.lock"):
             return self._read_records(route, namespace, parameters, query)
         from blixard.sandboxes.host_calls import HostCall, HostCallPool

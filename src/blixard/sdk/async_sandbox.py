@@ -402,8 +402,10 @@ class AsyncSandbox:
     async def resume(self) -> SandboxView:
         return await self._sandboxes.resume(self.id)
 
-    async def extend(self, *, keep: float | None = None, idle_timeout: float | None = None) -> SandboxView:
-        return await self._sandboxes.extend(self.id, keep=keep, idle_timeout=idle_timeout)
+    async def extend(
+        self, *, keep: float | None = None, idle_timeout: float | None = None, drop_revoked: bool = False
+    ) -> SandboxView:
+        return await self._sandboxes.extend(self.id, keep=keep, idle_timeout=idle_timeout, drop_revoked=drop_revoked)
 
     async def snapshot(self, image: str) -> NamedImage:
         return await self._sandboxes.snapshot(self.id, image)

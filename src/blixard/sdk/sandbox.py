@@ -338,9 +338,14 @@ class Sandbox:
         """Resume a paused sandbox ahead of time, so that the next call does not have to wait for it to start."""
         return self._client.sandboxes.resume(self.id)
 
-    def extend(self, *, keep: float | None = None, idle_timeout: float | None = None) -> SandboxView:
-        """Reset the sandbox's timers and update any timeouts that are passed. A paused sandbox stays paused."""
-        return self._client.sandboxes.extend(self.id, keep=keep, idle_timeout=idle_timeout)
+    def extend(
+        self, *, keep: float | None = None, idle_timeout: float | None = None, drop_revoked: bool = False
+    ) -> SandboxView:
+        """Reset the sandbox's timers and update any timeouts that are passed. A paused sandbox stays paused.
+
+        ``drop_revoked`` removes the grants that the namespace no longer has, and the image if its build needs one.
+        """
+        return self._client.sandboxes.extend(self.id, keep=keep, idle_timeout=idle_timeout, drop_revoked=drop_revoked)
 
     def snapshot(self, image: str) -> NamedImage:
         """Store the sandbox's image and files under a name, for ``Sandbox.create(image=...)``."""

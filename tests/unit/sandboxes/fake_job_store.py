@@ -17,6 +17,7 @@ class FakeJobStore(JobStoreAccess):
     def __init__(self) -> None:
         self.events: list[SandboxEvent] = []
         self.most: dict[str, int] = {}
+        self.allowed = None
 
     def add_event(self, event: SandboxEvent) -> None:
         self.events.append(event)
@@ -31,6 +32,10 @@ class FakeJobStore(JobStoreAccess):
     async def acquire_lease(self, record: SandboxRecord) -> SandboxLease | None:
         del record
         return None
+
+    async def get_allowed(self, namespace):
+        del namespace
+        return self.allowed
 
     async def get_sandbox_quota(self, namespace: str) -> int | None:
         return self.most.get(namespace)

@@ -370,11 +370,21 @@ def extend(
         str | None, option(metavar="TIME", help="Delete the sandbox after it has been paused this long.")
     ] = None,
     idle: Annotated[str | None, option(metavar="TIME", help="Pause the sandbox after this much idle time.")] = None,
+    drop_revoked: Annotated[
+        bool,
+        option(
+            "--drop-revoked",
+            help="Remove the paths and hosts that the namespace may no longer use, and the image if it needs them. "
+            "Files are kept.",
+        ),
+    ] = False,
     as_json: Json = False,
 ) -> int:
     kept = None if keep is None else parse_seconds(keep, "--keep")
     idle_timeout = None if idle is None else parse_seconds(idle, "--idle")
-    view = ctx.obj.call(lambda client: client.sandboxes.extend(name, keep=kept, idle_timeout=idle_timeout))
+    view = ctx.obj.call(
+        lambda client: client.sandboxes.extend(name, keep=kept, idle_timeout=idle_timeout, drop_revoked=drop_revoked)
+    )
     return print_sandbox_state(view, as_json=as_json)
 
 

@@ -45,6 +45,20 @@ class SharedGrants(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
             return "the whole network"
         return next((f"to reach {host}" for host in grants.hosts if not self._allows_host(host)), "")
 
+    def restrict(self, grants: Grants) -> Grants:
+        """Return the part of ``grants`` that is allowed. A path that may only be read becomes read-only."""
+        write = tuple(path for path in grants.write if path in self.write)
+        readable = (*grants.read, *(path for path in grants.write if path not in write))
+        read = tuple(path for path in dict.fromkeys(readable) if path in self.read or path in self.write)
+        return msgspec.structs.replace(
+            grants,
+            read=read,
+            write=write,
+            network=grants.network and ANY_HOST in self.hosts,
+            hosts=tuple(host for host in grants.hosts if ANY_HOST in self.hosts or self._allows_host(host)),
+            places={path: place for path, place in grants.places.items() if path in read or path in write},
+        )
+
     def _allows_host(self, host: str) -> bool:
         """Return whether jobs may connect to the host.
 

@@ -23,12 +23,16 @@ class SharedHostPolicy:
     def __init__(self, repositories: Repositories) -> None:
         self._repositories = repositories
 
+    async def get_allowed(self, namespace: str) -> SharedGrants | None:
+        """Return a namespace's current permissions, or None if it is unrestricted."""
+        return _allowed_grants(namespace, await self._repositories.namespaces.find(namespace))
+
     async def find_denied_permission(self, namespace: str, isolation: Isolation, grants: Grants) -> str:
         """Describe, for users, the first permission that is denied on shared hosts; empty if all are allowed.
 
         The ``default`` namespace is unrestricted until an owner restricts it.
         """
-        allowed = _allowed_grants(namespace, await self._repositories.namespaces.find(namespace))
+        allowed = await self.get_allowed(namespace)
         return "" if allowed is None else allowed.find_denied_permission(isolation, grants)
 
     async def find_forbidden(self, namespace: str, specs: Mapping[int, JobSpec]) -> dict[int, str]:

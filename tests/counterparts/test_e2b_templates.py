@@ -4,7 +4,7 @@ import pytest
 
 from blixard import Image
 from blixard.server.e2b.templates import MAX_BUILDS, MAX_COPIES
-from tests.counterparts.base_rig import add_msgspec_wheel, apt_repository, busybox_base, debian_base
+from tests.counterparts.base_rig import add_msgspec_wheel, apt_repository, busybox_base, debian_base, registries
 from tests.counterparts.e2b_rig import PROGRAMS, run
 from tests.counterparts.index_rig import make_wheel, pypiserver
 from tests.counterparts.install import install
@@ -21,13 +21,20 @@ def repository():
 
 
 @pytest.fixture(scope="module")
-def port(tmp_path_factory, repository):
+def registry():
+    with registries() as started:
+        started.push(debian_base(), "public/debian:13")
+        yield started
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory, repository, registry):
     packages, data_dir = tmp_path_factory.mktemp("packages"), tmp_path_factory.mktemp("e2b") / "data"
     add_msgspec_wheel(packages)
     for version in ("1.0", "2.0"):
         make_wheel(packages, "tool", version)
     with pypiserver(packages) as index, hold_ports() as free:
-        server = {"e2b_port": free, "e2b_hosts": [repository.host]}
+        server = {"e2b_port": free, "e2b_hosts": [repository.host, registry.tokens, registry.token_service]}
         with running(data_dir, server, worker=True, others={"images": {"index": index}}):
             port = E2bPort(f"http://127.0.0.1:{free}", data_dir)
             with port.http:
@@ -43,8 +50,8 @@ def check(port, tmp_path, monkeypatch):
 
 
 @pytest.mark.timeout(300)
-def test_a_template_has_its_system_packages_files_and_python_packages(check, repository):
-    check("newest", "system_packages", debian_base(), repository.setup)
+def test_a_template_has_its_system_packages_files_and_python_packages(check, repository, registry):
+    check("newest", "system_packages", f"{registry.tokens}/public/debian:13", repository.setup)
 
 
 @pytest.mark.timeout(300)
@@ -56,8 +63,8 @@ def test_snapshots_and_forks_keep_the_template_and_the_files(check, port, versio
 
 
 @pytest.mark.timeout(300)
-def test_a_step_that_cannot_be_applied_is_refused(check):
-    check("newest", "refusals", debian_base())
+def test_a_step_that_cannot_be_applied_is_refused(check, registry):
+    check("newest", "refusals", f"{registry.tokens}/public/debian:13")
 
 
 def test_builds_and_uploads_are_limited_and_belong_to_their_key(port):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import struct
 import subprocess
@@ -15,12 +16,16 @@ from blixard import Client, open_client
 from blixard.protocol.tokens import CreateTokenRequest
 from blixard.protocol.workers import Scope
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
-from blixard.server.e2b.keys import token_to_key
 from tests.integration.serve_rig import running
 from tests.integration.terminal_rig import PROGRAM
 from tests.ports import hold_ports
 
 HTTP_SECONDS = 100.0
+
+
+def token_to_key(secret):
+    """Encode an ordinary token as a key, as release 0.3 did."""
+    return "e2b_" + base64.urlsafe_b64decode(secret.removeprefix("blx_") + "=").hex()
 
 
 class E2bPort:
@@ -35,8 +40,8 @@ class E2bPort:
 
     def key(self, *scopes: Scope) -> dict[str, str]:
         with self.client() as client:
-            request = CreateTokenRequest(name="agents", scopes=scopes or (Scope.READ, Scope.SUBMIT))
-            return {"X-API-KEY": token_to_key(client.create_token(request).secret)}
+            request = CreateTokenRequest(name="agents", scopes=scopes or (Scope.READ, Scope.SUBMIT), e2b=True)
+            return {"X-API-KEY": client.create_token(request).secret}
 
     def key_of_other(self) -> dict[str, str]:
         """Return a key of another namespace."""

@@ -10,7 +10,7 @@ import httpx
 
 from blixard.protocol.routes import JSON
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
-from blixard.server.e2b.keys import token_to_key
+from tests.support.e2b_port import token_to_key
 from tests.team.team import Team
 
 CONTROL = (("GET", ""), ("POST", "/timeout"), ("POST", "/pause"), ("POST", "/connect"), ("DELETE", ""))

@@ -21,11 +21,14 @@ from blixard.cli.invocation import Invocation
 from blixard.core.services.cluster import MIN_FREE_BYTES
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.errors import BlixardError, NotSupportedHere
+from blixard.protocol.route import Scope
+from blixard.protocol.tokens import E2bUse, TokenView
 
 if TYPE_CHECKING:
     from blixard.execution.backends.contract import BackendInfo, ExecutionBackend
 
 SERVER_SECONDS = 5.0
+MAX_NAMED_TOKENS = 10
 CLONE_SECONDS = 30.0
 """Timeout for cloning a VM, which usually takes less than a second."""
 
@@ -65,6 +68,7 @@ def run_checks(invocation: Invocation) -> list[CheckResult]:
         ("backends", lambda: _check_backends(invocation)),
         ("virtual machines", lambda: _check_vms(invocation)),
         ("server", lambda: _check_server(invocation)),
+        ("E2B keys", lambda: _check_e2b_keys(invocation)),
         ("clock", _check_clock),
     ]
     return [finding for name, check in checks for finding in _run_guarded(name, check)]
@@ -286,7 +290,7 @@ def _check_hypervisor(invocation: Invocation, directory: Path) -> CheckResult:
     slow = info.accelerator != "kvm"
     return CheckResult(
         check=name,
-        status=Status.LIMITED if slow else Status.OK,
+        status=Status.LIMITED if slow or info.notes else Status.OK,
         found=f"{info.name} {info.version} with {info.accelerator}{', which is slower than KVM' if slow else ''}",
         fix="; ".join(info.notes),
     )
@@ -346,6 +350,47 @@ def _check_server(invocation: Invocation) -> Iterator[CheckResult]:
         yield CheckResult(
             check="server", status=Status.MISSING, found=f"{where}: {error or 'no response'}", fix=fix, essential=True
         )
+
+
+def _check_e2b_keys(invocation: Invocation) -> Iterator[CheckResult]:
+    """Report valid tokens that agents may hold as E2B keys, although they also work on the main API."""
+    now = dt.datetime.now(dt.UTC)
+    valid = [t for t in _list_tokens(invocation) if not t.revoked_at and (t.expires_at is None or t.expires_at > now)]
+    used = [token for token in valid if token.e2b is E2bUse.USED]
+    older = [token for token in valid if token.e2b is E2bUse.UNKNOWN and Scope.SUBMIT in token.scopes]
+    for tokens, what in ((used, "tokens used as E2B keys"), (older, "tokens from before 0.4 that may be E2B keys")):
+        names = [f"{token.name} ({token.id} in {token.namespace})" for token in tokens[:MAX_NAMED_TOKENS]]
+        more = f" and {len(tokens) - len(names)} more" if len(tokens) > len(names) else ""
+        if tokens:
+            yield CheckResult(
+                check="E2B keys",
+                status=Status.LIMITED if used or invocation.config.settings.server.e2b_port else Status.OK,
+                found=f"{what}: {', '.join(names)}{more}",
+                fix="replace those that E2B clients use, because they also give access to the main API: "
+                "`blixard token create NAME --e2b`, then `blixard token revoke ID`",
+            )
+
+
+def _list_tokens(invocation: Invocation) -> list[TokenView]:
+    """Return all tokens in the data directory, or those of a remote server that the caller may see."""
+    from blixard.core.services.views import token_view
+    from blixard.core.storage.repositories.teams.tokens import StoredToken
+    from blixard.core.storage.sqlite.existing import read_table
+
+    async def fetch() -> list[TokenView]:
+        async with asyncio.timeout(SERVER_SECONDS), invocation.connect() as client:
+            return await client.tokens()
+
+    settings = invocation.config.settings
+    if settings.server.url:
+        try:
+            return invocation.run(fetch())
+        except (BlixardError, TimeoutError):  # Only admins can list tokens, and another check reports an outage.
+            return []
+    path = settings.storage.data_dir / "blixard.db"
+    rows = read_table(path, "tokens") if os.access(path, os.R_OK) else []  # A client would upgrade the schema.
+    rows = [{"e2b": E2bUse.UNKNOWN, **row, "scopes": msgspec.json.decode(str(row["scopes"]))} for row in rows]
+    return [token_view(token) for token in msgspec.convert(rows, list[StoredToken])]
 
 
 def _check_clock() -> Iterator[CheckResult]:

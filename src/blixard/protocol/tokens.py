@@ -3,11 +3,24 @@
 from __future__ import annotations
 
 import datetime as dt
+import enum
 
 import msgspec
 
 from blixard.domain.values.json_view import JsonView
 from blixard.protocol.route import ADMIN_SCOPE, NOTHING, AccessRole, Route, Scope
+
+
+class E2bUse(enum.StrEnum):
+    """Whether a token is an E2B API key."""
+
+    ONLY = "only"
+    """A key that works only on the E2B port."""
+    USED = "used"
+    """An ordinary token that has been used on the E2B port. Its holder can also call the main API."""
+    UNKNOWN = "unknown"
+    """A token from release 0.3 or earlier, whose keys were ordinary tokens in another encoding."""
+    NO = "no"
 
 
 class TokenView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
@@ -19,14 +32,19 @@ class TokenView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     expires_at: dt.datetime | None
     revoked_at: dt.datetime | None
     last_used_at: dt.datetime | None = None
+    e2b: E2bUse = E2bUse.UNKNOWN
 
 
 class CreateTokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Create a token that expires after ``expires_in`` seconds, or never if that is omitted."""
+    """Create a token that expires after ``expires_in`` seconds, or never if that is omitted.
+
+    With ``e2b``, create an E2B API key, which works only on the E2B port.
+    """
 
     name: str
     scopes: tuple[Scope, ...]
     expires_in: float | None = None
+    e2b: bool = False
 
 
 class CreateTokenReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):

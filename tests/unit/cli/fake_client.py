@@ -66,7 +66,7 @@ from blixard.protocol.jobs import (
 )
 from blixard.protocol.secrets import RekeyReply, SecretView
 from blixard.protocol.system import Health
-from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, TokenView
+from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
 from blixard.protocol.tree import JobTree
 from blixard.protocol.troubles import Trouble
 from blixard.protocol.workers import WorkerView
@@ -477,11 +477,11 @@ class FakeClient(AsyncClient):
     async def create_token(self, request: CreateTokenRequest) -> CreateTokenReply:
         view = TokenView(
             id=f"token_{len(self.store.tokens)}", name=request.name, namespace="default", scopes=request.scopes,
-            created_at=EPOCH, revoked_at=None,
+            created_at=EPOCH, revoked_at=None, e2b=E2bUse.ONLY if request.e2b else E2bUse.NO,
             expires_at=None if request.expires_in is None else EPOCH + dt.timedelta(seconds=request.expires_in),
         )  # fmt: skip
         self.store.tokens[view.id] = view
-        return CreateTokenReply(token=view, secret="blx_secret")
+        return CreateTokenReply(token=view, secret="e2b_5ec2e7" if request.e2b else "blx_secret")
 
     async def tokens(self) -> list[TokenView]:
         return list(self.store.tokens.values())

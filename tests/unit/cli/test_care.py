@@ -176,7 +176,7 @@ def test_a_token_is_printed_once_and_alone_on_standard_output(shell: Shell) -> N
 def test_a_key_for_clients_of_e2b_looks_like_theirs_and_may_submit(shell: Shell) -> None:
     said = shell.run("token", "create", "agents", "--e2b")
     assert re.fullmatch(r"e2b_[0-9a-f]+\n", said.out)
-    assert "(editor)" in said.err
+    assert "(editor, E2B only)" in said.err
 
 
 @pytest.mark.parametrize(

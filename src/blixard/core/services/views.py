@@ -224,4 +224,5 @@ def token_view(token: StoredToken) -> TokenView:
         expires_at=to_optional_datetime(token.expires_at),
         revoked_at=to_optional_datetime(token.revoked_at),
         last_used_at=to_optional_datetime(token.last_used_at),
+        e2b=token.e2b,
     )

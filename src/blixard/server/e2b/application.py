@@ -27,6 +27,7 @@ from blixard.server.e2b import files, lifecycle, programs, templates
 from blixard.server.e2b.code import CellPort
 from blixard.server.e2b.errors import end_of_stream, error_response
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
+from blixard.server.e2b.hosts import SandboxHostFilter
 from blixard.server.e2b.options import check_user
 from blixard.server.e2b.request import E2bRequest, get_header, parse_query
 from blixard.server.e2b.rights import ApiKeyLink
@@ -50,7 +51,8 @@ class E2bApplication:
 
     def __init__(self, context: ApiContext, hosts: tuple[str, ...], domain: str) -> None:
         self._context = context
-        self._tokens = AccessTokens(context.plane, context.authenticator)
+        self._tokens = AccessTokens(context.plane)
+        self._host_filter = SandboxHostFilter(context.plane.sandboxes, hosts, lifecycle.TAG)
         self._builds = templates.TemplateBuilds(hosts)
         self._control = _compile_routes(_control_routes(lifecycle.Lifecycle(self._tokens, hosts, domain), self._builds))
         self._sandbox_routes = {
@@ -69,7 +71,7 @@ class E2bApplication:
             elif scope["path"].startswith(templates.UPLOAD_PATH):
                 response = await self._builds.upload(scope, receive)
             else:
-                access, digest = await self._tokens.authenticate(scope, get_exchange(scope).caller)
+                access, digest = await self._tokens.authenticate(scope)
                 request = E2bRequest(scope, receive, self._make_link(scope, access), digest=digest)
                 response = await _dispatch(self._control, request)
         except ClientDisconnected:
@@ -80,7 +82,9 @@ class E2bApplication:
         return response
 
     def _make_link(self, scope: HTTPScope, access: Access) -> ApiKeyLink:
-        return ApiKeyLink(self._context, access, client_address(scope, self._context.trusted_proxies))
+        return ApiKeyLink(
+            self._context, access, client_address(scope, self._context.trusted_proxies), self._host_filter
+        )
 
     async def _serve_sandbox(self, scope: HTTPScope, receive: Receive, sandbox: str, port: str) -> Response:
         if port not in self._sandbox_routes:

@@ -21,6 +21,7 @@ from blixard.server.api.auth.audit import audit_subject
 
 if TYPE_CHECKING:
     from blixard.server.api.operation import ApiContext
+    from blixard.server.e2b.hosts import SandboxHostFilter
 
 R = TypeVar("R")
 
@@ -42,11 +43,12 @@ class ApiKeyLink(Link):
 
     max_poll_timeout = MAX_WAIT_SECONDS
 
-    def __init__(self, context: ApiContext, access: Access, address: str) -> None:
+    def __init__(self, context: ApiContext, access: Access, address: str, host_filter: SandboxHostFilter) -> None:
         """``address`` is the client's address, for the audit log."""
         self._context = context
         self._access = access
         self._address = address
+        self._host_filter = host_filter
 
     def direct(self, *, waits: bool) -> None:
         """Return None: calls are handled on the server's event loop."""
@@ -61,6 +63,8 @@ class ApiKeyLink(Link):
         check_scopes(request.route, self._access)
         for name, value in request.parameters.items():
             check_parameter(name, value)
+        if "sandbox" in request.parameters:
+            await self._host_filter.apply(self._access.namespace, request.parameters["sandbox"])
         query = request.route.query() if request.query is None else request.query
         call = ApiKeyCall(
             self._context.plane, self._access.namespace, request.parameters, request.body, query, self._access

@@ -24,6 +24,7 @@ from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.bodies import is_encrypted, read_body
 from blixard.server.api.http.response import Response, json_response
 from blixard.server.e2b.errors import format_error
+from blixard.server.e2b.hosts import check_base
 from blixard.server.e2b.request import E2bRequest
 from blixard.server.e2b.template_steps import HOME, StepTranslator, TemplateStep
 
@@ -150,7 +151,11 @@ class TemplateBuilds:
 
     async def start(self, request: E2bRequest, build_id: str) -> Response:
         params, build = await request.read(StartBuildRequest), self._find(request, build_id)
-        parent = await _find_parent(request, params)
+        parent = await _find_parent(request, params, self._hosts)
+        for host in parent.hosts:
+            if host not in self._hosts:
+                build.log(f"the build cannot reach its parent's host {host}, which is not in server.e2b_hosts", "warn")
+        parent = msgspec.structs.replace(parent, hosts=self._hosts)
         uploads = {key: upload.data for key, upload in build.uploads.items() if upload.data is not None}
         if any(step.type == "COPY" and step.files_hash not in uploads for step in params.steps):
             raise LimitExceeded(
@@ -159,7 +164,6 @@ class TemplateBuilds:
             )
         translator = StepTranslator(parent, uploads)
         image = translator.translate(params.steps, skips_cache=params.force)
-        image = msgspec.structs.replace(image, hosts=tuple(dict.fromkeys((*image.hosts, *self._hosts))))
         check_image(image)
         if build.task is not None:
             raise Conflict("the build has already started")
@@ -189,7 +193,7 @@ class TemplateBuilds:
         return build
 
 
-async def _find_parent(request: E2bRequest, params: StartBuildRequest) -> Image:
+async def _find_parent(request: E2bRequest, params: StartBuildRequest, hosts: tuple[str, ...]) -> Image:
     """Return the image to which a build adds its steps. Raises ``NotSupportedHere`` for an unsupported option."""
     if params.start_cmd or params.ready_cmd:
         raise NotSupportedHere(
@@ -202,6 +206,7 @@ async def _find_parent(request: E2bRequest, params: StartBuildRequest) -> Image:
             hint="run `blixard image build NAME --base IMAGE --build-secret ...`, and use from_template(NAME)",
         )
     if params.from_image is not None:
+        check_base(params.from_image, hosts)
         return Image(base=params.from_image)
     parent = await find_template(request, params.from_template) or Image()
     if parent.files is not None:

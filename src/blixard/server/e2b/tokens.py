@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from blixard.errors import Unauthenticated
-from blixard.server.api.auth.access import Access, Authenticator, access_from_permissions
-from blixard.server.api.auth.caller import Caller
+from blixard.server.api.auth.access import Access, access_from_permissions
 from blixard.server.api.auth.sealed import seal, unseal
 from blixard.server.api.http.asgi import HeaderScope
 from blixard.server.api.http.bodies import find_header
@@ -50,22 +49,19 @@ class SandboxTokenRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AccessTokens:
-    def __init__(self, plane: ControlPlane, authenticator: Authenticator) -> None:
+    def __init__(self, plane: ControlPlane) -> None:
         self._plane = plane
-        self._authenticator = authenticator
         self._recent: OrderedDict[str, str] = OrderedDict()
         """Maps tokens to sandboxes, least recently used first."""
 
-    async def authenticate(self, scope: HeaderScope, caller: Caller) -> tuple[Access, str]:
+    async def authenticate(self, scope: HeaderScope) -> tuple[Access, str]:
         """Authenticate a request's API key, and return its permissions and token digest. Raises ``Unauthenticated``."""
         key = find_header(scope, b"x-api-key").decode("latin-1")
         bearer = find_header(scope, b"authorization").decode("latin-1").partition(" ")[2]
         if not (api_key := (key or bearer).strip()):
             raise Unauthenticated("an API key is required", hint="create one with `blixard token create NAME --e2b`")
-        secret = key_to_token(api_key)
-        headers = [(b"authorization", f"Bearer {secret}".encode())]
-        access = await self._authenticator.identify({"headers": headers}, caller, trusted=False)
-        return access, self._plane.tokens.hash_token(secret)
+        rights, digest = await self._plane.tokens.authenticate_e2b(api_key, key_to_token(api_key))
+        return access_from_permissions(rights), digest
 
     async def issue(self, digest: str, sandbox: str) -> dict[TokenKind, str]:
         """Return new tokens for a sandbox."""

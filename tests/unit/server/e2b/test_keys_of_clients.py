@@ -9,8 +9,9 @@ import pytest
 
 from blixard.core.services.teams.tokens import PREFIX, SECRET_BYTES
 from blixard.errors import Unauthenticated
-from blixard.server.e2b.keys import key_to_token, token_to_key
+from blixard.server.e2b.keys import key_to_token
 from blixard.server.e2b.tokens import AccessTokens
+from tests.support.e2b_port import token_to_key
 
 
 def test_a_key_and_its_token_stand_for_each_other() -> None:
@@ -29,4 +30,4 @@ def test_what_is_no_key_is_refused(key: str) -> None:
 @pytest.mark.parametrize("expires", ["", "0", "soon", "9" * 5_000])
 def test_a_link_that_nobody_signed_is_refused(expires: str) -> None:
     with pytest.raises(Unauthenticated):
-        AccessTokens(None, None).find_by_signature("/a:read:", "v1_", expires)
+        AccessTokens(None).find_by_signature("/a:read:", "v1_", expires)

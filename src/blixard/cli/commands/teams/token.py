@@ -5,16 +5,13 @@ from __future__ import annotations
 import datetime as dt
 from typing import Annotated
 
-import msgspec
-
 from blixard.cli.output import format_time, note, print_json, print_line, print_list
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.cli.parsing.quantities import parse_seconds
 from blixard.client.async_client import AsyncClient
 from blixard.errors import InvalidRequest
 from blixard.protocol.route import ROLE_SCOPES, AccessRole, Scope, role_of
-from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, TokenView
-from blixard.server.e2b.keys import token_to_key
+from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Create, list and revoke access tokens.")
@@ -45,7 +42,7 @@ def create(
         ),
     ] = None,
     expires: Annotated[str | None, option(metavar="TIME", help="How long the token is valid: 12h, 30d.")] = None,
-    e2b: Annotated[bool, option("--e2b", help="Print the token as an E2B API key, with the editor role.")] = False,
+    e2b: Annotated[bool, option("--e2b", help="Create an E2B API key, which works only on the E2B port.")] = False,
     as_json: Json = False,
 ) -> int:
     if role is None and e2b and not scope:
@@ -59,6 +56,7 @@ def create(
         name=name,
         scopes=tuple(dict.fromkeys(scope or [])) if role is None else ROLE_SCOPES[role],
         expires_in=None if expires is None else parse_seconds(expires, "--expires"),
+        e2b=e2b,
     )
 
     async def run_with_client(client: AsyncClient) -> tuple[CreateTokenReply, bool]:
@@ -66,8 +64,6 @@ def create(
         return await client.create_token(request), is_first
 
     reply, is_first = invocation.call(run_with_client)
-    if e2b:
-        reply = msgspec.structs.replace(reply, secret=token_to_key(reply.secret))
     if as_json:
         print_json(reply)
         return 0
@@ -102,7 +98,8 @@ def list_tokens(ctx: Context, as_json: Json = False) -> int:
 
 
 def _describe(token: TokenView) -> str:
-    return role_of(token.scopes) or ", ".join(token.scopes)
+    role = role_of(token.scopes) or ", ".join(token.scopes)
+    return f"{role}, E2B only" if token.e2b is E2bUse.ONLY else role
 
 
 def _token_row(token: TokenView, now: dt.datetime) -> tuple[str, ...]:

@@ -19,12 +19,14 @@ from blixard.domain.rules.limits import MAX_TOKENS
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, is_default
 from blixard.errors import InvalidRequest, LimitExceeded, TokenNotFound, Unauthenticated, Unavailable
 from blixard.protocol.route import Scope
-from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, TokenView
+from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
 
 if TYPE_CHECKING:
     from blixard.core.services.teams.people import PeopleService
 
 PREFIX = "blx_"
+E2B_PREFIX = "e2b_"
+"""An E2B API key is hashed with this prefix, so no encoding of a key is a token, even to an older server."""
 SECRET_BYTES = 32
 LAST_USE_INTERVAL = 60_000_000
 """Minimum interval in microseconds between updates of a token's last use, so that authentication rarely writes."""
@@ -70,7 +72,8 @@ class TokenService:
         _check(request)
         if namespace == ALL_NAMESPACES and set(request.scopes) != {Scope.WORKER}:
             raise InvalidRequest("a token for all namespaces can only have the worker scope", field="scopes")
-        secret, now = new_secret(), self._clock.now()
+        secret = E2B_PREFIX + secrets.token_hex(SECRET_BYTES) if request.e2b else new_secret()
+        now = self._clock.now()
         token = StoredToken(
             id=new_id("token"),
             namespace=namespace,
@@ -80,6 +83,7 @@ class TokenService:
             created_at=now,
             expires_at=None if request.expires_in is None else now + int(request.expires_in * 1e6),
             made_by=made_by,
+            e2b=E2bUse.ONLY if request.e2b else E2bUse.NO,
         )
         if not await self._tokens.add(token):
             raise LimitExceeded(
@@ -130,7 +134,24 @@ class TokenService:
         Raises ``Unauthenticated``, with the same message for every cause except expiry. The lookup compares hashes of a
         256-bit secret, so its timing reveals nothing about the secret.
         """
+        if secret.startswith(E2B_PREFIX):
+            raise Unauthenticated(
+                "an E2B API key works only on the E2B port",
+                hint="create a token with `blixard token create NAME --role editor`",
+            )
         return await self.identify(_hash(secret) if secret.startswith(PREFIX) else "")
+
+    async def authenticate_e2b(self, key: str, as_token: str) -> tuple[CallerPermissions, str]:
+        """Return the permissions and hash of an E2B API key. Raises ``Unauthenticated``.
+
+        An ordinary token, ``as_token``, is accepted too. Its use is recorded, so that ``blixard doctor`` reports it.
+        """
+        token = await self._tokens.find_by_hash(_hash(key)) or await self._tokens.find_by_hash(_hash(as_token))
+        token = self._check(token)
+        if token.e2b in {E2bUse.UNKNOWN, E2bUse.NO}:
+            with contextlib.suppress(Unavailable):
+                await self._tokens.record_e2b_use(token.id)
+        return await self.identify(token.hash), token.hash
 
     @staticmethod
     def hash_token(secret: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import apsw
 from blixard.errors import ConfigError, StoreUnavailable
 
 _PAGE = 4096
+_BUSY_MILLISECONDS = 5_000
 
 
 def open_existing(path: Path) -> apsw.Connection:
@@ -28,6 +30,14 @@ def open_existing(path: Path) -> apsw.Connection:
         )
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     return apsw.Connection(f"{path.absolute().as_uri()}?immutable=1", flags=flags)
+
+
+def read_table(path: Path, table: str) -> list[dict[str, object]]:
+    """Return the rows of a small table without migrating the database. Raises the errors of ``open_existing``."""
+    with contextlib.closing(open_existing(path)) as connection:
+        connection.set_busy_timeout(_BUSY_MILLISECONDS)
+        cursor = connection.execute(f"SELECT * FROM {table}")
+        return [dict(zip((name for name, _ in cursor.get_description()), row, strict=True)) for row in cursor]
 
 
 def check_not_lost(path: Path) -> None:

@@ -11,6 +11,7 @@ from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_o
 from blixard.core.storage.statements import Repository
 from blixard.domain.rules.limits import MAX_LOGINS, MAX_TOKENS
 from blixard.protocol.route import Scope
+from blixard.protocol.tokens import E2bUse
 
 MAX_LISTED = 1_000
 _scopes_decoder = msgspec.json.Decoder(tuple[Scope, ...])
@@ -34,6 +35,7 @@ class StoredToken(msgspec.Struct, frozen=True, kw_only=True):
     """The actor id recorded in jobs submitted with this token: its own, or for a login token its owner's."""
     made_by: int | None = None
     """The actor that created the token. Stored, but not read back."""
+    e2b: E2bUse = E2bUse.NO
 
 
 def _token_from_row(row: Row) -> StoredToken:
@@ -49,6 +51,7 @@ def _token_from_row(row: Row) -> StoredToken:
         last_used_at=as_optional_int(row[8]),
         login_of=as_optional_text(row[9]),
         actor=as_optional_int(row[10]),
+        e2b=E2bUse(as_text(row[11])),
     )
 
 
@@ -67,6 +70,7 @@ def _to_params(token: StoredToken) -> Params:
         "expires_at": token.expires_at,
         "login_of": token.login_of,
         "made_by": token.made_by,
+        "e2b": token.e2b.value,
         "most": MAX_TOKENS,
     }
 
@@ -115,6 +119,9 @@ class TokenRepository(Repository):
 
     async def record_use(self, token_id: str, now: int) -> None:
         await self._database.write(self._sql["use_token"], {"id": token_id, "now": now})
+
+    async def record_e2b_use(self, token_id: str) -> None:
+        await self._database.write(self._sql["use_token_for_e2b"], {"id": token_id})
 
     async def has_valid_token(self, now: int) -> bool:
         return bool((await self._database.read(self._sql["has_token"], {"now": now}))[0][0])

@@ -1,12 +1,12 @@
 -- list: token
 -- What makes a token.
 id, namespace, name, hash, scopes, created_at, expires_at, revoked_at, last_used_at, login_of,
-(SELECT a.id FROM actors AS a WHERE a.token = coalesce(tokens.login_of, tokens.id))
+(SELECT a.id FROM actors AS a WHERE a.token = coalesce(tokens.login_of, tokens.id)), e2b
 
 -- name: add_token
 -- Store a token by the hash of its secret. One that belongs to no sign-in needs room among the valid ones of its namespace.
-INSERT INTO tokens (id, namespace, name, hash, scopes, created_at, expires_at, login_of, made_by)
-SELECT :id, :namespace, :name, :hash, :scopes, :now, :expires_at, :login_of, :made_by
+INSERT INTO tokens (id, namespace, name, hash, scopes, created_at, expires_at, login_of, made_by, e2b)
+SELECT :id, :namespace, :name, :hash, :scopes, :now, :expires_at, :login_of, :made_by, :e2b
 WHERE :login_of IS NOT NULL OR :most > (
     SELECT count(*) FROM tokens
     WHERE namespace = :namespace AND login_of IS NULL AND revoked_at IS NULL AND (expires_at IS NULL OR expires_at > :now)
@@ -60,6 +60,10 @@ RETURNING {token};
 -- name: use_token
 -- Note that a token was used.
 UPDATE tokens SET last_used_at = :now WHERE id = :id RETURNING id;
+
+-- name: use_token_for_e2b
+-- Record that an ordinary token was used on the E2B port.
+UPDATE tokens SET e2b = 'used' WHERE id = :id RETURNING id;
 
 -- name: has_token
 -- Whether a valid token exists. Once there is one it stays so except by revoking, after which a server asks for tokens all the same.

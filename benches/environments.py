@@ -10,7 +10,8 @@ from pathlib import Path
 from tests.support.environments import CONSTRAINTS, create_once, create_venv, install_commit, output, pip_install
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASE = "a3c7689f"
+RELEASE = "0.2.0.post1"
+RELEASE_COMMIT = "a3c7689f"
 
 
 @functools.cache
@@ -25,7 +26,7 @@ def checkout(requirements: Path | None = None) -> Path:
 
 @functools.cache
 def release() -> Path:
-    return install_commit(RELEASE)
+    return install_commit(RELEASE_COMMIT)
 
 
 @functools.cache

@@ -42,7 +42,7 @@ def _uv_tool_args(package: str) -> list[str]:
     """Return the `uv tool install` arguments that add a package. uv removes any package that is not listed again."""
     import tomllib
 
-    with open(os.path.join(sys.prefix, _UV_RECEIPT), "rb") as file:  # noqa: PTH118, PTH123 -- see _is_made_by
+    with open(os.path.join(sys.prefix, _UV_RECEIPT), "rb") as file:  # noqa: PTH118, PTH123 -- see _is_installed_by
         own, *others = tomllib.load(file)["tool"]["requirements"]
     kept = [arg for each in others for arg in ("--with", _requirement_source(each))]
     return [*kept, "--with", package, *(["--editable"] if "editable" in own else []), _requirement_source(own)]

@@ -76,7 +76,7 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
         "map --files facts.py:measure files.txt    # sends each job its file",
         "map facts.py:measure < files.txt",
     ),
-    context_settings={"allow_extra_args": True},  # _check_words rejects extra arguments with a better hint.
+    context_settings={"allow_extra_args": True},  # _check_arguments rejects them with a better hint.
 )
 @with_job_options("input", "unique_key", "unique_scope", "unique_policy")
 def map(  # noqa: A001 - the command's name

@@ -323,7 +323,7 @@ def _make_body_reader(route: Route[Q, R]) -> Reader[Q]:
 async def _skip_body(scope: HTTPScope, receive: Receive, limit: int) -> Q:
     """Skip the body: either there is none, or the handler streams it."""
     del scope, receive, limit
-    return None  # type: ignore[return-value]  # Q is NoneType or bytes here, see _reader_for
+    return None  # type: ignore[return-value]  # Q is NoneType or bytes here, see _make_body_reader
 
 
 _LISTS: dict[type, str] = {SubmitRequest: "jobs", GraphRequest: "jobs", WaitRequest: "ids"}

@@ -23,7 +23,7 @@ async def call_engine(
     method: str = "GET",
     body: object = None,
 ) -> HttpReply:
-    """Call the ``membership`` or ``metrics`` endpoint of the engine at ``address``. Raises ``NO_ANSWER``."""
+    """Call the ``membership`` or ``metrics`` endpoint of the engine at ``address``. Raises ``TRANSPORT_ERRORS``."""
     scheme = "http" if settings.tls is None else "https"
     return await client.request(
         f"{scheme}://{address}/cluster/{endpoint}/sqlite",

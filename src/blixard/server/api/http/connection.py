@@ -262,7 +262,7 @@ class HttpConnection(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         if self._head_bytes > MAX_HEADER_BYTES:
-            raise _head_too_large_error()  # stops the parser, which leads to _refuse_invalid
+            raise _head_too_large_error()  # stops the parser, which leads to _reject_invalid
         self._check_host()
         if self.parser.should_upgrade() and _has_upgrade_and_body(self.headers):
             # The parser would treat the body as the next request. A server may ignore an upgrade (RFC 9110, 7.8).

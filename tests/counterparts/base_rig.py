@@ -7,6 +7,7 @@ import datetime as dt
 import functools
 import hashlib
 import json
+import re
 import subprocess
 import tempfile
 import threading
@@ -141,6 +142,11 @@ class Registries:
     basic: str
     tokens: str
     token_service: str
+    access_log: Path
+
+    def count_downloads(self):
+        """Return how many manifests and blobs Blixard has downloaded."""
+        return len(re.findall(r'"GET /v2/\S+ HTTP/1.1" 20[06] .*aiohttp', self.access_log.read_text()))
 
     def push(self, layout, name, *options):
         """Push ``PATH[:TAG]`` as ``REPOSITORY:TAG``. ``options`` are passed to skopeo."""
@@ -160,9 +166,10 @@ def registries(tls=None):
             {"htpasswd": {"realm": "tests", "path": f"{place}/passwords"}},
             {"token": {**token, "rootcertbundle": f"{place}/token.pem"}},
         )
+        access_log = stack.enter_context((directory / "access.log").open("a"))
         for own, auth in enumerate(methods, port):
             storage = {"filesystem": {"rootdirectory": f"{place}/store"}}
-            log = {"level": "error", "accesslog": {"disabled": True}}
+            log = {"level": "error"}
             config = {
                 "version": 0.1,
                 "log": log,
@@ -171,7 +178,9 @@ def registries(tls=None):
                 "auth": auth,
             }
             (directory / f"{own}.yml").write_text(json.dumps(config))
-            process = stack.enter_context(subprocess.Popen(["docker-registry", "serve", directory / f"{own}.yml"]))
+            process = stack.enter_context(
+                subprocess.Popen(["docker-registry", "serve", directory / f"{own}.yml"], stdout=access_log)
+            )
             stack.callback(process.terminate)
             until(functools.partial(answers, own), "the registry listens")
-        yield Registries(f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}", service)
+        yield Registries(f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}", service, Path(access_log.name))

@@ -184,7 +184,7 @@ async def test_an_index_selects_this_architecture(registry, tmp_path):
     [
         ("team/app", None, "HTTP 401.*log in with"),
         ("team/app", (LOGIN[0], "wrong"), "HTTP 401.*check the build secrets"),
-        ("team/app:unknown", LOGIN, "HTTP 404; check the name and tag"),
+        ("team/app:unknown", LOGIN, r"HTTP 404 \(manifest unknown\); check the name and tag"),
     ],
 )
 async def test_refusals_say_what_to_do(registry, tmp_path, kind, name, login, message):

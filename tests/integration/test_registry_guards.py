@@ -1,6 +1,10 @@
 """The puller against registries that misbehave. tests/counterparts/test_base_images.py has real ones."""
 
+import asyncio
 import contextlib
+import hashlib
+import inspect
+import random
 import tracemalloc
 from dataclasses import dataclass, field
 
@@ -15,6 +19,7 @@ from blixard.execution.images.registry import pull
 from tests.integration.own_network import own_network
 from tests.oci_files import MANIFEST, add_blob, add_image, file, layer
 from tests.ports import refusing_port
+from tests.waiting import until
 
 __all__ = ["own_network"]
 MIB = 1 << 20
@@ -41,7 +46,7 @@ class Rig:
         async def handle(request):
             mock.logins.append(request.headers.get("Authorization"))
             if mock.intercept and (response := mock.intercept(request)) is not None:
-                return response
+                return await response if inspect.isawaitable(response) else response
             digest = request.path.rpartition("/")[2].replace("latest", self.image["digest"])
             return web.FileResponse(self.directory / "blobs" / digest.replace(":", "/"))
 
@@ -49,12 +54,12 @@ class Rig:
         mock.host = f"127.0.0.1:{server.port}"
         return mock
 
-    async def pull(self, host, *allowed, version="", max_bytes=MIB):
-        self.pulls += 1
+    async def pull(self, host, *allowed, version="", max_bytes=MIB, is_cached=False, login=("me", "password")):
+        self.pulls += not is_cached
         return await pull(
             parse_base(f"{host}/app{version}"),
             self.directory / f"pull-{self.pulls}",
-            login=("me", "password"),
+            login=login,
             hosts=[parse_host(each.host) for each in allowed],
             max_bytes=max_bytes,
             report=lambda _: None,
@@ -133,6 +138,9 @@ async def test_a_password_needs_https_beyond_loopback(rig):
     ("response", "error", "message"),
     [
         ({"status": 429}, ImageUnavailable, "HTTP 429"),
+        ({"status": 429, "headers": {"Retry-After": "3600"}}, ImageBuildFailed, "try again in 1 ?h.*REGISTRY_PASSWORD"),
+        ({"status": 429, "headers": {"Retry-After": "Fri, 01 Jan 2100 00:00:00 GMT"}}, ImageBuildFailed, "try again"),
+        ({"status": 403, "text": '{"errors": [{"message": "password expired"}]}'}, ImageBuildFailed, r"\* expired"),
         ({"status": 503}, ImageUnavailable, "HTTP 503"),
         ({"text": "<html>"}, ImageBuildFailed, "the manifest is invalid"),
         ({"text": " " * (5 * MIB)}, ImageBuildFailed, "more than 4 MiB"),
@@ -166,6 +174,83 @@ async def test_downloads_are_limited(rig, size, message):
     rig.set_layer(bytes(1000), size)
     with pytest.raises(ImageBuildFailed, match=message):
         await rig.pull((await rig.serve()).host)
+
+
+async def test_signed_url_is_unchanged(rig):
+    query = "key=a%2Fb%3D%7e&name=a+b"
+
+    def sign(request):
+        if request.query:
+            return None if request.raw_path.endswith(query) else web.Response(status=403)
+        return web.Response(status=307, headers={"Location": f"{request.path}?{query}"})
+
+    assert await rig.pull((await rig.serve(sign)).host) == rig.image["digest"]
+
+
+def require_token(tokens):
+    headers = [("WWW-Authenticate", each) for each in ("Negotiate", f'Bearer realm="http://{tokens.host}/"')]
+    return lambda request: (
+        None if request.headers.get("Authorization") == "Bearer ok" else web.Response(status=401, headers=headers)
+    )
+
+
+async def test_redirect_target_gets_an_anonymous_token(rig):
+    tokens = await rig.serve(lambda _: web.json_response({"token": "ok"}))
+    mirror = await rig.serve(require_token(tokens))
+    registry = await rig.serve(
+        lambda r: web.Response(status=302, headers={"Location": f"http://{mirror.host}{r.path}"})
+    )
+    assert await rig.pull(registry.host, mirror, tokens) == rig.image["digest"]
+    assert (tokens.logins, set(registry.logins)) == ([None], {None})
+
+
+async def test_identity_token(rig):
+    async def exchange(request):
+        return web.json_response({"access_token": (await request.post())["refresh_token"]})
+
+    tokens = await rig.serve(exchange)
+    registry = await rig.serve(require_token(tokens))
+    assert await rig.pull(registry.host, tokens, login=("<token>", "ok")) == rig.image["digest"]
+
+
+@pytest.mark.parametrize("has_ranges", [True, False])
+async def test_broken_download_resumes(rig, has_ranges):
+    content, ranges = random.Random(1).randbytes(9000), []
+    rig.set_layer(content, len(content))
+    path = rig.directory / "pull-0/blobs/sha256" / hashlib.sha256(content).hexdigest()
+
+    async def send_part(request):
+        response = web.StreamResponse(headers={"Content-Length": "9000"})
+        await response.prepare(request)
+        await response.write(content[:8500])
+        await asyncio.to_thread(until, path.exists)
+        request.transport.close()
+        return response
+
+    def intercept(request):
+        if not request.path.endswith(path.name):
+            return None
+        ranges.append(request.headers.get("Range"))
+        if len(ranges) <= 2:
+            return send_part(request) if len(ranges) == 1 else web.Response(status=503)
+        return None if has_ranges else web.Response(body=content)
+
+    registry = await rig.serve(intercept)
+    with pytest.raises(ImageUnavailable):
+        await rig.pull(registry.host, is_cached=True)
+    await rig.pull(registry.host, is_cached=True)
+    assert (ranges, path.read_bytes()) == ([None, "bytes=8500-", "bytes=8500-"], content)
+
+
+async def test_proxy_does_not_open_private_addresses(rig, monkeypatch):
+    proxy, storage = await rig.serve(), await rig.serve()
+    registry = await rig.serve(lambda _: web.Response(status=307, headers={"Location": f"https://{storage.host}/"}))
+    monkeypatch.setattr(
+        "blixard.execution.backends.network.upstream_proxy.find_proxy", lambda *_: f"http://{proxy.host}"
+    )
+    with pytest.raises(ImageBuildFailed, match="private address"):
+        await rig.pull(registry.host)
+    assert proxy.logins == []
 
 
 async def test_a_layer_is_not_held_in_memory(rig):

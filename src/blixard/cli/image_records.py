@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
+from blixard.cli.local_vms import vm_directory
 from blixard.cli.output import note
 from blixard.errors import Forbidden, NotFound, Unauthenticated, Unavailable
 from blixard.execution.images.store import ImageDirectory
@@ -34,10 +35,24 @@ def list_named(invocation: Invocation) -> list[ImageRecord]:
         return []
     try:
         with contextlib.suppress(NotFound):  # Older servers lack this route.
-            return list(map(describe_named, invocation.call(lambda client: client.images.list())))
+            return list(map(describe_named, invocation.call_blocking(lambda client: client.images.list())))
     except (Unavailable, Unauthenticated, Forbidden) as error:
         note(f"cannot list the namespace's named images: {error.message}")
     return []
+
+
+def warn_about_shadowing(named: Sequence[ImageRecord], vm_names: Container[str]) -> None:
+    """Report the VM images that jobs cannot select, because a named image takes precedence."""
+    for name in (record.names[0] for record in named if record.names[0] in vm_names):
+        note(f"warning: the named image {name} hides the VM image {name}; to use both, build one under another name")
+
+
+def report_named_image(invocation: Invocation, name: str) -> None:
+    """Report that a VM job gets a named image, if a worker may have a VM image of the same name."""
+    if name in ImageStore(vm_directory(invocation) / "images").names():
+        warn_about_shadowing(list_named(invocation), [name])
+    elif invocation.is_served and not invocation.quiet and any(name in each.names for each in list_named(invocation)):
+        note(f"using the named image {name}, which takes precedence over any VM image of that name")
 
 
 def list_cached(invocation: Invocation) -> list[ImageRecord]:
@@ -67,11 +82,14 @@ def prune_images(invocation: Invocation, store: ImageStore, names: Sequence[str]
 
     if shared:
         invocation.call(remove)
-    cached = _open_cache(invocation).prune()
+    cache = _open_cache(invocation)
+    layer_bytes = sum(blob.size for blob in cache.list_blobs())
+    cached = cache.prune()
+    layer_bytes -= sum(blob.size for blob in cache.list_blobs())
     return PruneResult(
         images=(*guests.images, *(named[name] for name in shared), *(built.key for built in cached)),
         names=tuple(dict.fromkeys((*guests.names, *shared))),
-        freed_bytes=guests.freed_bytes + sum(built.size for built in cached),
+        freed_bytes=guests.freed_bytes + sum(built.size for built in cached) + max(layer_bytes, 0),
     )
 
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import json
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
+from blixard import Image
+from blixard.protocol.images import NamedImage
 from tests.unit.cli.conftest import Shell
+from tests.unit.cli.fake_client import FakeImages
 from tests.unit.execution.vm.image.builds import Builds
 
 
@@ -40,6 +45,37 @@ def test_a_refreshed_image_is_another_one_and_stays_so(shell_with_images: Shell)
     refreshed = run("image", "build", "--refresh").out
     assert refreshed != first
     assert run("image", "build").out == refreshed
+
+
+def test_both_commands_build_the_same_vm_image(shell_with_images):
+    run = shell_with_images.run
+    old, new = (run(*group, "image", "build", "mine", "--package", "git") for group in ((), ("vm",)))
+    assert old.out == new.out
+    assert all("mine is a VM image" in each.err and "hides" not in each.err for each in (old, new))
+    assert run("vm", "image", "list").out.endswith("\tvm\n")
+
+
+def test_shadowing_is_reported(shell_with_images, monkeypatch):
+    run = shell_with_images.run
+    named = NamedImage(
+        name="mine", image=Image(), digest="0" * 64, installed=(), size=0, created_at=dt.datetime.now(dt.UTC)
+    )
+    monkeypatch.setattr(FakeImages, "list", AsyncMock(return_value=[named]))
+    monkeypatch.setattr(FakeImages, "build", AsyncMock(return_value=named))
+    monkeypatch.setenv("BLIXARD_SERVER", "http://127.0.0.1:1")
+    job = "submit --isolation maximum --image mine -- true"
+    assert "using the named image mine" in run(*job.split()).err
+    assert "mine is a named image for sandboxes" in run("image", "build", "mine", "--with", "six").err
+    for line in ("vm image build mine", "image build mine --with six", "image list", job):
+        assert "the named image mine hides the VM image" in run("--quiet", *line.split()).err, line
+
+
+@pytest.mark.parametrize(("base", "file"), [("dist/app.tar:web", "app.tar"), ("dist/app", "app/oci-layout")])
+def test_relative_base_needs_a_dot(shell, base, file):
+    Path("dist/app").mkdir(parents=True)
+    Path("dist", file).touch()
+    said = shell.run("run", "--base", base, "--", "true")
+    assert (said.code, f"use ./{base}" in said.err) == (2, True)
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
+import re
 import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,6 +16,7 @@ from blixard.cli.output import note
 from blixard.cli.own_project import find_local_project, project_install_command
 from blixard.client.lock_files import load_image
 from blixard.domain.image import Image, check_image, parse_packages
+from blixard.domain.network.registry import ARCHIVE_SUFFIX
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.placement import IMAGE_LABEL
 from blixard.domain.spec import JobSpec, check_spec, replace_image
@@ -41,6 +44,7 @@ def read_image_flags(options: CliJobOptions) -> Image | None:
             field="--image",
             hint="pass them to `blixard image build NAME`, or remove --image",
         )
+    _check_base(options.base or "")
     return Image(
         packages=options.packages,
         lock=options.requirements,
@@ -51,6 +55,19 @@ def read_image_flags(options: CliJobOptions) -> Image | None:
         hosts=options.build_host,
         secrets=options.build_secret,
     )
+
+
+def _check_base(base: str) -> None:
+    """Reject a relative path that would be pulled from a registry, where anyone may own that name."""
+    path = base.partition(":")[0]
+    is_archive = re.search(f"{ARCHIVE_SUFFIX}$", path) and os.path.isfile(path)  # noqa: PTH113 -- never raises
+    is_layout = "/" in path and os.path.isfile(f"{path}/oci-layout")  # noqa: PTH113 -- never raises
+    if (is_archive or is_layout) and not path.startswith(("/", ".")):
+        raise InvalidRequest(
+            f"{base} names an image in a registry, but is also a local path",
+            field="--base",
+            hint=f"use ./{base} for the path, or docker.io/{base} for Docker Hub",
+        )
 
 
 def apply_image(

@@ -96,6 +96,10 @@ def add_image(
     spec: JobSpec, target: Target, options: CliJobOptions, invocation: Invocation
 ) -> tuple[JobSpec, bytes | None]:
     """Return the spec with the image of the flags or the script's header, and the lock to upload."""
+    if spec.requirements.in_vm and spec.requirements.image is not None:
+        from blixard.cli.image_records import report_named_image
+
+        report_named_image(invocation, spec.requirements.image)
     is_python = target.kind in {TargetKind.SCRIPT, TargetKind.FUNCTION}
     headers = find_headers(Path(target.file).read_text("utf-8", "replace")) if is_python else []
     if not headers and not options.has_image_flags:

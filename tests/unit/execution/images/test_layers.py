@@ -165,6 +165,22 @@ def test_a_tag_selects_one_of_several_images(tmp_path, root):
     assert set(files_in(root)) == {"two"}
 
 
+def test_processor_variants(tmp_path, root, monkeypatch):
+    monkeypatch.setattr("blixard.execution.images.layout.ARCHITECTURE", "amd64")
+    images = [
+        {
+            **add_image(tmp_path, layer(file(name))),
+            "platform": {"os": "linux", "architecture": "amd64", "variant": name},
+        }
+        for name in ("v4", "v2")
+    ]
+    layout = tag(tmp_path, latest=add_index(tmp_path, *images))
+    with pytest.raises(ImageBuildFailed, match="is for linux/amd64/v2, linux/amd64/v4"):
+        unpack_base(layout, None, str(root), MIB, cpu_level=1)
+    unpack_base(layout, None, str(root), MIB, cpu_level=4)
+    assert set(files_in(root)) == {"v2"}
+
+
 def test_unsuitable_layouts_are_refused(tmp_path, root):
     def refuse(message, image):
         with pytest.raises(ImageBuildFailed, match=message):

@@ -1,4 +1,4 @@
-"""`blixard image list | build | prune`."""
+"""`blixard image list | build | prune`, and `blixard vm image build | list`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,14 @@ if TYPE_CHECKING:
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="List, build and remove images.")
 app.add_group(group, "image")
+vm_group = CommandGroup(no_args_is_help=True, help="Build and list the images that virtual machines boot.")
 SHORT_DIGEST = 12
+Name = Annotated[str, argument(metavar="NAME", help="Name of the image.")]
+Packages = Annotated[list[str] | None, option(metavar="P", help="Debian package to install in a VM image. Repeatable.")]
+Suite = Annotated[str, option(metavar="S", help=f"Debian release: {', '.join(GUEST_PYTHON)}.")]
+Size = Annotated[int, option(metavar="MB", help="Size of the read-only file system (0 to fit the contents).")]
+Mirror = Annotated[str, option(metavar="URL", help="Debian mirror. Default: this host's mirror.")]
+Refresh = Annotated[bool, option("--refresh", help="Rebuild a VM image with the latest packages.")]
 
 
 @group.command(
@@ -34,12 +41,24 @@ SHORT_DIGEST = 12
     epilog=examples("image list", "image list --json"),
 )
 def list_images(ctx: Context, as_json: Json = False) -> int:
-    from blixard.cli.image_records import list_cached, list_named
+    from blixard.cli.image_records import list_cached, list_named, warn_about_shadowing
 
-    found = [*list_named(ctx.obj), *_open_store(ctx.obj).records(), *list_cached(ctx.obj)]
+    named, store = list_named(ctx.obj), _open_store(ctx.obj)
+    warn_about_shadowing(named, store.names())
+    return _print_images([*named, *store.records(), *list_cached(ctx.obj)], as_json=as_json)
+
+
+@vm_group.command(
+    name="list", help="List this host's VM images, and verify their checksums.", epilog=examples("vm image list")
+)
+def list_vm_images(ctx: Context, as_json: Json = False) -> int:
+    return _print_images(list(_open_store(ctx.obj).records()), as_json=as_json)
+
+
+def _print_images(found: list[ImageRecord], *, as_json: bool) -> int:
     print_list(
         found,
-        ("NAME", "DIGEST", "STATE", "SIZE", "CREATED", "DEBIAN", "PACKAGES"),
+        ("NAME", "DIGEST", "STATE", "SIZE", "CREATED", "DEBIAN", "PACKAGES", "KIND"),
         [_format_row(record) for record in found],
         state="STATE",
         as_json=as_json,
@@ -60,38 +79,32 @@ def _format_row(record: ImageRecord) -> tuple[str, ...]:
         created,
         spec.suite if spec else "-",
         ", ".join(packages) or "-",
+        record.kind,
     )
 
 
 @group.command(
     help="Build a named image, which jobs select with --image. With --with, --python, --base, --index or a uv.lock, a "
-    "worker builds it for sandboxes and pins its versions. Otherwise, this host builds it for virtual machines, which "
-    "requires mmdebstrap and network access, but not root.",
+    "worker builds it for sandboxes and pins its versions. Otherwise, this is the same as `blixard vm image build`.",
     epilog=examples(
         "image build science --python 3.13 --requirements requirements.txt",
         "image build tools --base node:22 --run 'corepack enable'",
-        "image build guest --package libgomp1 --requirements requirements.txt",
     ),
 )
 @with_job_options(only=IMAGE_FLAGS)
 def build(
     ctx: Context,
-    name: Annotated[str, argument(metavar="NAME", help="Name of the image.")] = DEFAULT_NAME,
-    package: Annotated[
-        list[str] | None, option(metavar="P", help="Debian package to install in a VM image. Repeatable.")
-    ] = None,
-    suite: Annotated[str, option(metavar="S", help=f"Debian release: {', '.join(GUEST_PYTHON)}.")] = DEFAULT_SUITE,
-    size: Annotated[int, option(metavar="MB", help="Size of the read-only file system (0 to fit the contents).")] = 0,
-    mirror: Annotated[str, option(metavar="URL", help="Debian mirror. Default: this host's mirror.")] = "",
-    refresh: Annotated[bool, option("--refresh", help="Rebuild a VM image with the latest packages.")] = False,
+    name: Name = DEFAULT_NAME,
+    package: Packages = None,
+    suite: Suite = DEFAULT_SUITE,
+    size: Size = 0,
+    mirror: Mirror = "",
+    refresh: Refresh = False,
     as_json: Json = False,
     *,
     options: CliJobOptions,
 ) -> int:
-    from blixard.cli.views.build_view import show_build
     from blixard.client.lock_files import is_uv_lock
-    from blixard.execution.vm.image.builder import ImageBuilder
-    from blixard.execution.vm.image.spec import ImageSpec
 
     invocation, requirements = ctx.obj, options.requirements
     if msgspec.structs.replace(options, requirements=None).has_image_flags or is_uv_lock(Path(requirements or "")):
@@ -102,11 +115,42 @@ def build(
                 hint="for system packages in a sandbox, use --base and --run",
             )
         return _build_named(invocation, name, options, as_json=as_json)
+    files = [requirements] if requirements else None
+    build_vm_image(ctx, name, package, files, suite, size, mirror, refresh, as_json)
+    if requirements and not package and not invocation.quiet:
+        note("to build an image for sandboxes instead, add --python 3")
+    return 0
+
+
+@vm_group.command(
+    name="build",
+    help="Build a VM image on this host. This requires mmdebstrap and network access, but not root.",
+    epilog=examples("vm image build guest --package libgomp1 --requirements requirements.txt"),
+)
+def build_vm_image(
+    ctx: Context,
+    name: Name = DEFAULT_NAME,
+    package: Packages = None,
+    requirements: Annotated[
+        list[str] | None, option(metavar="FILE", help="A requirements.txt to install. Repeatable.")
+    ] = None,
+    suite: Suite = DEFAULT_SUITE,
+    size: Size = 0,
+    mirror: Mirror = "",
+    refresh: Refresh = False,
+    as_json: Json = False,
+) -> int:
+    from blixard.cli.image_records import list_named, warn_about_shadowing
+    from blixard.cli.views.build_view import show_build
+    from blixard.execution.vm.image.builder import ImageBuilder
+    from blixard.execution.vm.image.spec import ImageSpec
+
+    invocation = ctx.obj
     spec = ImageSpec(
         name=name,
         suite=suite,
         packages=tuple(package or ()),
-        requirements=_read_requirements(requirements) if requirements is not None else "",
+        requirements="\n".join(map(_read_requirements, requirements or ())),
         size_mb=size,
         mirror=mirror,
         as_of=dt.datetime.now(dt.UTC).date().isoformat() if refresh else _last_refresh_date(invocation, name),
@@ -117,11 +161,15 @@ def build(
         image = ImageBuilder(store).build(spec, progress)
     record = next(record for record in store.records() if record.digest == image.digest)
     print_result(record, f"{image.name}\t{image.digest}", as_json=as_json)
+    if not invocation.quiet:
+        note(f"{name} is a VM image on this host; use it with --isolation maximum --image {name}")
+    if name != DEFAULT_NAME:
+        warn_about_shadowing(list_named(invocation), [name])
     return 0
 
 
 def _build_named(invocation: Invocation, name: str, options: CliJobOptions, *, as_json: bool) -> int:
-    from blixard.cli.image_records import describe_named
+    from blixard.cli.image_records import describe_named, warn_about_shadowing
     from blixard.cli.run.images import read_image_flags
 
     image = read_image_flags(options)
@@ -130,6 +178,9 @@ def _build_named(invocation: Invocation, name: str, options: CliJobOptions, *, a
         raise InvalidRequest("a custom image name is required", field="NAME", hint="blixard image build NAME …")
     named = invocation.call(lambda client: client.images.build(name, image, None if invocation.quiet else note))
     print_result(describe_named(named), f"{name}\t{named.digest}", as_json=as_json)
+    if not invocation.quiet:
+        note(f"{name} is a named image for sandboxes; use it with --image {name}")
+    warn_about_shadowing([describe_named(named)], _open_store(invocation).names())
     return 0
 
 

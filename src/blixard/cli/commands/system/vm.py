@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Annotated
 
+from blixard.cli.commands.system.image import vm_group
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note, print_json, print_line, print_table
 from blixard.cli.parsing.completion import complete_vm_ids
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Set up and manage virtual machines. Use `blixard vms` to list them.")
 app.add_group(group, "vm")
+group.add_group(vm_group, "image")
 VmId = Annotated[
     str,
     argument(metavar="ID", help="Id or id prefix of the VM or its job.", autocompletion=complete_vm_ids),

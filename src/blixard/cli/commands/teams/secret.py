@@ -1,4 +1,4 @@
-"""`blixard secret set | list | remove | rekey`."""
+"""`blixard secret set | import-docker | list | remove | rekey`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from blixard.cli.hidden_input import read_secret
 from blixard.cli.output import format_time, note, print_json, print_line, print_list, print_result
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.secret import check_secret_name
+from blixard.errors import InvalidRequest
 from blixard.protocol.secrets import DEFAULT_HEADER
 
 app = CommandGroup()
@@ -60,6 +61,38 @@ def set_secret(
             note(
                 f"credential {name} is stored; jobs with --credential {name} can call {view.host} at http://{name}.key/"
             )
+    return 0
+
+
+@group.command(
+    name="import-docker",
+    help="Store your `docker login` for a registry as the secrets REGISTRY_USERNAME and REGISTRY_PASSWORD. For logins "
+    "that expire, use the worker's setting images.docker_login_namespaces instead.",
+    epilog=examples("secret import-docker ghcr.io", "secret import-docker docker.io --prefix HUB_"),
+)
+def import_docker(
+    ctx: Context,
+    registry: Annotated[str, argument(metavar="REGISTRY", help="The registry, such as ghcr.io.")],
+    prefix: Annotated[str, option(metavar="TEXT", help="Prefix for the names of the secrets.")] = "",
+    as_json: Json = False,
+) -> int:
+    from blixard.domain.network.registry import parse_registry
+    from blixard.execution.images.docker_logins import find_docker_login
+
+    names = [check_secret_name(f"{prefix}REGISTRY_{part}", field="--prefix") for part in ("USERNAME", "PASSWORD")]
+    ctx.obj.config.check_destination(f"the secret {names[1]}")
+    if (host := parse_registry(registry)) is None:
+        raise InvalidRequest(
+            "the registry is not a valid address", field="REGISTRY", hint="use HOST[:PORT], such as ghcr.io"
+        )
+    if (login := find_docker_login(host)) is None:
+        raise InvalidRequest(f"Docker has no login for {registry}", hint=f"run `docker login {registry}`")
+    password = ctx.obj.call(lambda client: client.secrets.set(names[1], login[1]))
+    username = ctx.obj.call(lambda client: client.secrets.set(names[0], login[0]))
+    if as_json:
+        print_json([username, password])
+    elif not ctx.obj.quiet:
+        note(f"the login is stored; use it with --build-secret {names[0]} --build-secret {names[1]}")
     return 0
 
 

@@ -9,6 +9,9 @@ import msgspec
 from blixard.domain.payload import Encoding
 from blixard.domain.values.json_view import JsonView
 
+INPUT_FILES = "input"
+"""The first item of a ``ResultArgument.path`` that refers to artifacts."""
+
 
 class On(enum.StrEnum):
     """The outcome that a dependency must have. On any other outcome, the dependent job is cancelled."""
@@ -40,6 +43,8 @@ class ResultArgument(
     ``[1, "size"]`` is the one named ``size``. Longer paths index into lists and dictionaries. ``encoding`` is the
     encoding of the other job's function. The results of a batch replace the items of the list at ``path``, which must
     have the same length.
+
+    The path ``["input", directory]`` passes the artifacts instead, as input files in that directory.
     """
 
     job: str

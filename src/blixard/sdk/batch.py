@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from blixard.domain.payload import Encoding
 from blixard.protocol.jobs import BatchView
+from blixard.sdk.awaiting.lazy_map import iter_results, iter_results_async
 from blixard.sdk.awaiting.value_reader import ValueReader
 from blixard.sdk.mapping import StoredBatch
 from blixard.sdk.parent import Parent
@@ -74,7 +75,7 @@ class Batch(Parent, Generic[R]):
         after a total of ``timeout`` seconds, without cancelling the jobs.
         """
         reader = self._make_reader(ordered=ordered, return_exceptions=return_exceptions, timeout=timeout)
-        return reader.read(StoredBatch(self._template, self.id))
+        return iter_results(reader, StoredBatch(self._template, self.id))
 
     def results_async(
         self,
@@ -85,7 +86,7 @@ class Batch(Parent, Generic[R]):
     ) -> AsyncIterator[R]:
         """Asynchronous version of ``results``, for use with ``async for``."""
         reader = self._make_reader(ordered=ordered, return_exceptions=return_exceptions, timeout=timeout)
-        return reader.read_async(StoredBatch(self._template, self.id))
+        return iter_results_async(reader, StoredBatch(self._template, self.id))
 
     def _make_reader(self, *, ordered: bool, return_exceptions: bool, timeout: float | None) -> ValueReader[R]:
         return ValueReader(self._template, ordered=ordered, return_exceptions=return_exceptions, timeout=timeout)

@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar
 
 from blixard.client.opening import make_client_factory
 from blixard.domain.image import Image
-from blixard.errors import BlobNotFound
+from blixard.errors import BlixardError, BlobNotFound
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
     from blixard.client.blocking import Client
+    from blixard.domain.payload import Encoding
     from blixard.domain.spec import JobSpec
     from blixard.execution.bundling.archive import Bundle
     from blixard.execution.bundling.bundler import Bundler
+    from blixard.protocol.jobs import JobResult
     from blixard.sdk.options import JobOptions
     from blixard.sdk.submitting.arguments import BoundCall
 
@@ -47,6 +49,11 @@ class CallTemplate(Protocol):
 class ActiveWorkflow(Protocol):
     """What the SDK does differently inside a workflow (see ``replay/``). Coroutines run on the loop of ``client``."""
 
+    unused: dict[object, str]
+    """The maps and pipelines that the code has created but not submitted, with their descriptions."""
+    encoding: Encoding
+    """The encoding that the workflow itself declares."""
+
     @property
     def client(self) -> Client:
         """The client of every app."""
@@ -66,8 +73,8 @@ class ActiveWorkflow(Protocol):
     def refuse(self, feature: str) -> NoReturn:
         """Raise ``InvalidRequest`` for a feature that a workflow cannot use."""
 
-    def record_error(self, job_id: str, error: BaseException) -> None:
-        """Record that the workflow's code receives a child's failure."""
+    def receive_error(self, result: JobResult, error: BlixardError) -> BlixardError:
+        """Record that the workflow's code receives a child's failure, and return the error with its first cause."""
 
 
 _IN_CONTEXT: ContextVar[ActiveWorkflow | None] = ContextVar("blixard workflow", default=None)

@@ -178,6 +178,7 @@ class BatchMap(StoredBatch):
         spec = prepared.spec
         # Encoded arguments never start with a letter, so they cannot collide with these entries.
         files = [f"input {item.path} {item.digest}".encode() for item in prepared.inputs]
+        files += [f"input {item.path[1]} {item.job}".encode() for item in prepared.model.results]
         identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(spec), [*self._arguments, *files])
         identity = await add_named_image(client, spec, identity)
         request = OpenBatchRequest(
@@ -240,13 +241,15 @@ class WorkflowMap(StoredBatch):
 
     def __init__(self, workflow: ActiveWorkflow, template: JobTemplate, arguments: Sequence[bytes]) -> None:
         super().__init__(template, "")
+        self.name = template.name
+        self.total = len(arguments)
         self._workflow = workflow
         self._arguments = arguments
         self._remaining = set(range(len(arguments)))
 
     async def begin(self, client: AsyncClient) -> None:
         del client
-        self.batch_id = await self._workflow.submit_map(self._template, self._arguments)
+        self.batch_id = self.batch_id or await self._workflow.submit_map(self._template, self._arguments)
 
     async def submit_all(self, client: AsyncClient) -> None:
         del client

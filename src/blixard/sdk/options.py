@@ -21,7 +21,7 @@ from blixard.client.submission import (
     path_in_job,
     to_microseconds,
 )
-from blixard.domain.dependency import Dependency
+from blixard.domain.dependency import INPUT_FILES, Dependency, ResultArgument
 from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Limit, Share
@@ -35,6 +35,7 @@ from blixard.domain.spec import DEFAULT_QUEUE, WHOLE_NUMBERS, JobSpec, Warmth, c
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.sdk.parent import Parent
+from blixard.sdk.submitting.arguments import BoundCall
 
 SCHEDULE_IGNORED = "schedule is ignored here: declare it with @app.job(schedule=…), or call app.schedule(…)"
 
@@ -62,7 +63,7 @@ class OptionArguments(TypedDict, total=False):
     allow_read: Sequence[str | os.PathLike[str]]
     allow_write: Sequence[str | os.PathLike[str]]
     allow_net: bool | list[str] | tuple[str, ...]
-    input: Sequence[str | os.PathLike[str]] | Mapping[str, str | os.PathLike[str] | bytes]
+    input: Sequence[str | os.PathLike[str] | Parent] | Mapping[str, str | os.PathLike[str] | bytes | Parent]
     labels: Mapping[str, str]
     prefers: Mapping[str, str]
     resources: Mapping[str, int]
@@ -114,7 +115,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     allow_write: tuple[str, ...] = ()
     allow_net: bool | tuple[str, ...] = False
     input: Mapping[str, object] = {}
-    """Each file's absolute path or content. Typed ``object`` because msgspec does not support ``str | bytes``."""
+    """Each file's absolute path or content, or a ``ResultArgument``. msgspec does not support such a union."""
     labels: Mapping[str, str] = {}
     prefers: Mapping[str, str] = {}
     resources: Mapping[str, int] = {}
@@ -189,6 +190,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
         return {
             job_path: file if isinstance(file, bytes) else Path(str(file))
             for job_path, file in sorted(self.input.items())
+            if not isinstance(file, ResultArgument)
         }
 
     def _build_unique(self) -> Unique | None:
@@ -203,9 +205,13 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     def model(self) -> NewJob:
         """Return a ``NewJob`` with the per-job options, but without arguments or input files."""
         run_at = None if self.run_at is None else to_microseconds(self.run_at)
-        return NewJob(
+        model = NewJob(
             priority=self.priority, run_at=run_at, delay=self.delay, after=self.after, unique=self._build_unique()
         )
+        if not self.input:
+            return model
+        artifacts = tuple(item for item in self.input.values() if isinstance(item, ResultArgument))
+        return BoundCall(b"", artifacts).apply_dependencies(model)
 
     def values(self, names: Iterable[str]) -> dict[str, object]:
         """Return the values of some options, in the form that ``find_overridden`` compares."""
@@ -320,7 +326,21 @@ def _parse_paths(field: str, value: object) -> tuple[str, ...]:
     return tuple(map(make_absolute, _path_list(field, value)))
 
 
-def _parse_inputs(field: str, value: object) -> dict[str, str | bytes]:
+def _parse_inputs(field: str, value: object) -> dict[str, object]:
+    """Return the input files, and a reference to the artifacts of each handle or batch."""
+    jobs: list[tuple[str, Parent]] = []
+    if isinstance(value, Mapping):
+        jobs = [(str(directory), item) for directory, item in value.items() if isinstance(item, Parent)]
+        value = {job_path: item for job_path, item in value.items() if not isinstance(item, Parent)}
+    elif isinstance(value, list | tuple | Parent):
+        items = [value] if isinstance(value, Parent) else value
+        jobs = [(".", item) for item in items if isinstance(item, Parent)]
+        value = [item for item in items if not isinstance(item, Parent)]
+    artifacts = {f"{place}/<{job.id}>": ResultArgument(job=job.id, path=(INPUT_FILES, place)) for place, job in jobs}
+    return {**_parse_files(field, value), **artifacts}
+
+
+def _parse_files(field: str, value: object) -> dict[str, str | bytes]:
     """Return the absolute path or content of each input file, keyed by its path inside the job.
 
     That path defaults to the file's relative path, or to its base name if it is outside the current directory or given

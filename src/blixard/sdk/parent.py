@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from blixard.domain.dependency import Dependency, On
 from blixard.domain.payload import Encoding
@@ -29,6 +29,9 @@ class Parent(ABC):
     def result_type(self) -> Converter | None:
         """The converter for the result, or for each result of a batch, with ``encoding="typed"``; None if unknown."""
         return None
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
 
     def hold_place(self) -> object:
         """Return the placeholder that represents the result in another job's arguments."""

@@ -91,13 +91,11 @@ def error_from_result(result: JobResult) -> BlixardError | None:
     """
     if result.state is JobState.COMPLETED:
         return None
-    error = _make_error(result)
-    if (workflow := current_workflow()) is not None:
-        workflow.record_error(result.id, error)
-    return error
+    error, workflow = make_error(result), current_workflow()
+    return error if workflow is None else workflow.receive_error(result, error)
 
 
-def _make_error(result: JobResult) -> BlixardError:
+def make_error(result: JobResult) -> BlixardError:
     text, error = describe_outcome(result), result.error
     hint = error.hint if error else None
     if is_cancelled(result):

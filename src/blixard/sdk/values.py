@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any  # Arguments and results can be of any typ
 import msgspec
 
 from blixard.domain.payload import Encoding
-from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES
+from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_JOB_CALL_BYTES
 from blixard.domain.values.converters import NotCarried
 from blixard.domain.values.encodings import read_value, suggest_replacement, write_value
 from blixard.domain.values.json_text import encode_json
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.sdk.changes import warn_if_arguments_change, warn_if_result_changes
+from blixard.sdk.connection import current_workflow
+from blixard.sdk.parent import Parent
 
 if TYPE_CHECKING:
     from blixard.domain.values.typed_calls import CallTypes
@@ -52,6 +54,8 @@ def encode_arguments(
             if encoding is _JSON and function is not None
             else write_value(encoding, arguments, pickled)
         )
+    except InvalidRequest:
+        raise
     except Exception as error:  # Serializing a user-defined type may raise anything.
         raise _serialization_error(encoding, args, kwargs, function, error) from error
     return check_size(data)
@@ -59,6 +63,13 @@ def encode_arguments(
 
 def check_size(data: bytes) -> bytes:
     """Return the encoded arguments unchanged, or raise ``LimitExceeded`` if they are too large."""
+    if len(data) > MAX_JOB_CALL_BYTES and current_workflow() is not None:
+        raise LimitExceeded(
+            f"the arguments are {len(data)} bytes; the limit in a workflow is {MAX_JOB_CALL_BYTES} "
+            "(MAX_JOB_CALL_BYTES)",
+            field="arguments",
+            hint="create the data in another child, and pass that child's handle instead of its result",
+        )
     if len(data) > MAX_ARGUMENTS_BYTES:
         raise LimitExceeded(
             f"the arguments are {len(data)} bytes; the limit is {MAX_ARGUMENTS_BYTES} (MAX_ARGUMENTS_BYTES)",
@@ -83,7 +94,8 @@ def _serialization_error(
         for other in Encoding
         if other is not encoding and _is_serializable(other, [args, kwargs], get_types(other, function))
     ]
-    plain = suggest_replacement(invalid[1] if invalid else None)
+    culprit = invalid[1] if invalid else None
+    plain = "the handle's .result()" if isinstance(culprit, Parent) else suggest_replacement(culprit)
     chosen = f", or choose encoding={' or '.join(repr(str(other)) for other in others)} for the job" if others else ""
     return InvalidRequest(
         f"{what} cannot be serialized as {encoding}: {error}", field="arguments", hint=f"pass {plain}{chosen}"
@@ -139,6 +151,10 @@ def _decode(encoding: Encoding, data: bytes) -> object:
 
 
 def _unpickle(data: bytes) -> object:
+    if (workflow := current_workflow()) is not None:
+        if workflow.encoding is not Encoding.PICKLE:
+            workflow.refuse("encoding")
+        return pickle.loads(data)  # noqa: S301 -- the workflow has opted in
     from blixard.sdk.pickling import unpickle  # Imported lazily: it pulls in the bundler.
 
     return unpickle(data)

@@ -27,7 +27,7 @@ from blixard.domain.worker import Registration, WorkerOffer
 from blixard.execution.worker.artifacts import ArtifactShipper
 from blixard.execution.worker.bound_results import bind_results
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
-from blixard.execution.worker.outcomes import apply_retry_policy
+from blixard.execution.worker.outcomes import apply_retry_policy, binding_failure_outcome
 from blixard.protocol.jobs import JobFilter
 from blixard.protocol.workers import JobCallRequest
 from blixard.testing.clock import FakeClock
@@ -120,6 +120,10 @@ class InlineWorker:
     async def _claim(self) -> InlineCall | None:
         for session in await self._ensure_sessions():
             reply = await self._sync(session, want=1)
+            while reply.claimed and (job := reply.claimed[0]).problem:
+                failed = FinishedAttempt(ref=job.ref, outcome=binding_failure_outcome(job.problem))
+                await self._sync(session, [failed], want=0)
+                reply = await self._sync(session, want=1)
             for claimed in reply.claimed:
                 self._listening.discard(claimed.ref.job_id)
                 return await self._complete(session, claimed, reply)

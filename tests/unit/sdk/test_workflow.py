@@ -209,9 +209,9 @@ def test_a_batch_among_the_arguments_stands_for_all_results(jobs: Submissions, e
 def test_what_cannot_be_put_together_is_refused(jobs: Submissions, tmp_path: Path) -> None:
     other = App("other", data_dir=tmp_path).job(flow_jobs.add)
     with pytest.raises(InvalidRequest, match="nothing to run"):
-        group()
+        chain()
     with pytest.raises(InvalidRequest, match="nothing to run"):
-        group([])
+        chain([])
     with pytest.raises(InvalidRequest, match="different apps"):
         chain(add.call(1), other.call())
     with pytest.raises(InvalidRequest, match="is not a call"):

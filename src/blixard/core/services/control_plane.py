@@ -198,7 +198,7 @@ class ControlPlane:
             **children.handlers(),
             **workflows.handlers(),
         }
-        binder = ResultBinder(repositories.jobs, repositories.batches)
+        binder = ResultBinder(repositories.jobs, repositories.batches, repositories.artifacts)
         return WorkerService(
             core, self.commands, binder, JobCallService(handlers), self.secrets, keep_leases=self._should_keep_leases
         )

@@ -220,12 +220,13 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             '`["api.example.org:443"]`, or `["pip"]` for the package index',
         ),
         "input": Option(
-            kind="paths, or a mapping to paths or `bytes`",
+            kind="paths and handles, or a mapping to them or to `bytes`",
             default="none",
             takes='a list of files, or a mapping of job paths to files or content, such as {"data/notes.txt": path}',
             means="local files to upload with each submission; they appear read-only in the job's working directory, "
             "at their relative path or, if outside the current directory, under their file name. Use "
-            '`{"data/notes.txt": path}` to choose the path, or `{"photo.jpg": data}` to send `bytes`',
+            '`{"data/notes.txt": path}` to choose the path, or `{"photo.jpg": data}` to send `bytes`. '
+            "A handle or batch waits for those jobs and passes their artifacts; in a mapping, its key is a directory",
         ),
         "labels": Option(
             kind="mapping",

@@ -13,9 +13,10 @@ from blixard.client.links.job_link import JobLink
 from blixard.domain.job_io.workflow_call import BLOB_PAGE_BYTES, WorkflowCall
 from blixard.domain.rules.batch import batch_job_id
 from blixard.domain.rules.workflow_children import unsupported_feature_error
-from blixard.errors import InvalidTransition, StoreUnavailable
+from blixard.errors import InvalidRequest, InvalidTransition, StoreUnavailable
 from blixard.job.replay import IN_STEP
 from blixard.protocol.jobs import (
+    ArtifactList,
     BatchResults,
     CancelReply,
     JobResult,
@@ -101,3 +102,11 @@ class WorkflowClient(AsyncClient):
     async def stream(self, job_id: str, *, after: int = 0, wait: float = 0.0) -> StreamPage:
         del job_id, after, wait
         raise unsupported_feature_error("stream")
+
+    async def artifacts(self, job_id: str) -> ArtifactList:
+        del job_id
+        raise InvalidRequest(
+            "artifacts() is not available inside a workflow",
+            field="route",
+            hint="pass the files to another child with input=[handle]",
+        )

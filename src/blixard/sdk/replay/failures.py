@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from blixard.client.results import describe_outcome
 from blixard.domain.dependency import Dependency, On
@@ -10,6 +10,7 @@ from blixard.domain.job_io.workflow_call import FailedChild
 from blixard.domain.rules.batch import parent_batch_id
 from blixard.errors import ChildFailed
 from blixard.protocol.jobs import JobResult
+from blixard.sdk.replay.child_errors import add_cause, get_hint
 from blixard.sdk.results import PARENT_ENDED
 
 
@@ -34,16 +35,23 @@ class Failures:
 
         If the error ``uncaught`` ended the code, only the failures behind that error are considered.
         """
-        ended_badly = {name for child in failed for name in (child.id, parent_batch_id(child.id))}
-        causes = [child for child in failed if not self._is_skipped_dependent(child, ended_badly)]
         if (source := self.find_source(uncaught)) is not None:
-            behind = self._expand_dependencies({source})
-            return next((child for child in causes if {child.id, parent_batch_id(child.id)} & behind), None)
+            return self.find_first_cause(failed, source)
+        causes = self._list_causes(failed)
         caught = {job_id for job_id, _ in self.received}
         # A map or a gather raises only its first error, so catching that one handles the others too.
         caught |= {job_id for ids in self.awaited_together if not caught.isdisjoint(ids) for job_id in ids}
         handled = self._expand_dependencies({parent_batch_id(job_id) or job_id for job_id in caught}).union(cancelled)
         return next((child for child in causes if not {child.id, parent_batch_id(child.id)} & handled), None)
+
+    def find_first_cause(self, failed: Sequence[FailedChild], job_id: str) -> FailedChild | None:
+        """Return the first failure among a child and everything that had to complete before it."""
+        behind = self._expand_dependencies({job_id})
+        return next((each for each in self._list_causes(failed) if {each.id, parent_batch_id(each.id)} & behind), None)
+
+    def _list_causes(self, failed: Sequence[FailedChild]) -> Iterator[FailedChild]:
+        ended_badly = {name for child in failed for name in (child.id, parent_batch_id(child.id))}
+        return (child for child in failed if not self._is_skipped_dependent(child, ended_badly))
 
     def _is_skipped_dependent(self, child: FailedChild, ended_badly: set[str | None]) -> bool:
         """Return whether a child was skipped, because a dependency failed or because it was to run only if one did."""
@@ -69,7 +77,7 @@ def child_failed_error(child: FailedChild, result: JobResult) -> ChildFailed:
     cause = result.error
     is_nested = cause is not None and cause.type == ChildFailed.__name__
     message = cause.message if cause is not None and is_nested else f"{child.name}: {describe_outcome(result)}"
-    error = ChildFailed(message, job_id=child.id, error_type=child.error_type)
+    error = ChildFailed(message, job_id=child.id, error_type=child.error_type, hint=get_hint(result))
     if cause is not None and cause.traceback:
         error.add_note(f"\nThe traceback of {child.name}:\n{cause.traceback.rstrip()}")
-    return error
+    return add_cause(error, result)

@@ -33,7 +33,7 @@ class ChildSpecs:
     def get_function_name(self, template: CallTemplate) -> str:
         """Return the ``module:qualname`` of a child. Raises ``InvalidRequest`` if it cannot be a child."""
         options = template.options
-        check_supported(options.encoding, has_inputs=bool(options.input), is_unique=options.unique_key is not None)
+        check_supported(options.encoding, has_inputs=bool(options.files), is_unique=options.unique_key is not None)
         file = getattr(sys.modules["__main__"], "__file__", None)
         return import_path(template.function, main=None if file is None else Path(file).stem)
 
@@ -51,7 +51,7 @@ class ChildSpecs:
         options = msgspec.structs.replace(options, allow_read=read, allow_write=write, here=here, image=image)
         payload = FunctionPayload(function=self.get_function_name(template), encoding=options.encoding)
         spec = self._inherit_isolation(options).spec(template.name, payload)
-        template.warn_ineffective(spec, has_inputs=False)
+        template.warn_ineffective(spec, has_inputs=bool(options.input))
         return ChildCalls(spec, [], lock)
 
     def _load_image(self, template: CallTemplate, image: Image) -> tuple[Image, str | None]:

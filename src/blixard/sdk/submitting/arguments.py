@@ -49,7 +49,7 @@ class BoundCall(msgspec.Struct, frozen=True):
             raise LimitExceeded(
                 f"the job depends on {len(after)} jobs; the limit is {MAX_AFTER} (MAX_AFTER)", field="after"
             )
-        return msgspec.structs.replace(model, after=tuple(after.values()), results=self.results)
+        return msgspec.structs.replace(model, after=tuple(after.values()), results=model.results + self.results)
 
 
 def check_signature(
@@ -65,6 +65,16 @@ def check_signature(
         is_method = next(iter(signature.parameters), "") == "self" if signature else False
         hint = "jobs do not receive self; use a function or a staticmethod" if is_method else hint
         raise InvalidRequest(f"{name}{signature}: {error}", field="arguments", hint=hint) from None
+
+
+def check_no_handles(values: Iterable[object]) -> None:
+    """Raise ``InvalidRequest`` if one of a map's iterables or arguments is a handle."""
+    if _has_handle(values):
+        raise InvalidRequest(
+            "a map takes values, not handles",
+            field="arguments",
+            hint="pass handle.result() or batch.results(), or use group(f.call(h) for h in handles).submit()",
+        )
 
 
 @functools.lru_cache(maxsize=1024)

@@ -60,6 +60,9 @@ class Rig:
         self.job_calls[kind] += 1
         return await self._worker.handle_call(call, kind, payload)
 
+    async def store_artifacts(self, call, output):
+        return await self._worker.store_artifacts(call, output)
+
     async def report(self, result):
         await self._worker._report(result)
 

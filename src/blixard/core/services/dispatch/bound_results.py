@@ -1,22 +1,30 @@
-"""Bind the results of other jobs to the arguments of a claimed job."""
+"""Bind the results of other jobs to the arguments of a claimed job, and their artifacts to its input files."""
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from blixard.core.storage.repositories.artifacts import ArtifactRepository
 from blixard.core.storage.repositories.batches import BatchRepository
 from blixard.core.storage.repositories.jobs import JobRepository
+from blixard.domain.dependency import INPUT_FILES
+from blixard.domain.grants import InputFile, check_input_paths
 from blixard.domain.lease import BoundResult, ClaimedJob
 from blixard.domain.rules.batch import batch_job_id, is_batch_id
-from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_BOUND_BYTES
+from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_BOUND_BYTES, MAX_INPUTS
 from blixard.domain.state_machine import JobState
+from blixard.errors import InvalidRequest
 from blixard.protocol.jobs import JobResult
+
+_SEPARATE = "use distinct file names, or a directory for each job: input={'a': first, 'b': second}"
 
 
 class ResultBinder:
-    def __init__(self, jobs: JobRepository, batches: BatchRepository) -> None:
+    def __init__(self, jobs: JobRepository, batches: BatchRepository, artifacts: ArtifactRepository) -> None:
+        self._artifacts = artifacts
         self._jobs = jobs
         self._batches = batches
 
@@ -45,7 +53,12 @@ class ResultBinder:
                     f"the result of job {unfinished_id} is required, but that job is {found[unfinished_id].state} again"
                 ),
             )
-        results = tuple(_attach_result(item, found) for item in items)
+        if sources := [item for item in items if item.path[0] == INPUT_FILES]:
+            try:
+                job = msgspec.structs.replace(job, inputs=await self._list_inputs(job, sources))
+            except InvalidRequest as error:
+                return msgspec.structs.replace(job, results=(), problem=f"{error.message}; {error.hint or _SEPARATE}")
+        results = tuple(_attach_result(item, found) for item in items if item.path[0] != INPUT_FILES)
         size = sum(len(item.value) for item in results if item.value is not None)
         if size > MAX_BOUND_BYTES:
             problem = (
@@ -53,6 +66,21 @@ class ResultBinder:
             )
             return msgspec.structs.replace(job, results=(), problem=problem)
         return msgspec.structs.replace(job, results=results)
+
+    async def _list_inputs(self, job: ClaimedJob, sources: Sequence[BoundResult]) -> tuple[InputFile, ...]:
+        """Return the job's own input files and the artifacts of ``sources``. Raises ``InvalidRequest``."""
+        found = await self._artifacts.list_for_jobs(job.ref.namespace, [item.job for item in sources], MAX_INPUTS + 1)
+        if len(job.inputs) + len(found) > MAX_INPUTS:
+            raise InvalidRequest(
+                f"the job has more than {MAX_INPUTS} input files (MAX_INPUTS)", hint="combine them into an archive"
+            )
+        digests = {file.path: file.digest for file in job.inputs}
+        for index, name, digest in found:
+            path = posixpath.join(str(sources[index].path[1]), name).removeprefix("./")
+            if digests.setdefault(path, digest) != digest:
+                raise InvalidRequest(f"the file {path!r} of job {sources[index].job} conflicts with another input")
+        check_input_paths(list(digests))
+        return tuple(InputFile(path=path, digest=digest) for path, digest in digests.items())
 
     async def _expand_batch(self, namespace: str, item: BoundResult) -> list[BoundResult]:
         """Expand a reference to a batch into one reference per job, each with its index in the list argument."""

@@ -9,7 +9,8 @@ import msgspec
 
 from blixard.core.storage.repositories.dependencies import PlacedJob
 from blixard.core.storage.repositories.rows import encode
-from blixard.domain.dependency import Dependency, On
+from blixard.domain.dependency import INPUT_FILES, Dependency, On
+from blixard.domain.grants import check_input_path
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import NewJob
 from blixard.domain.rules.batch import is_batch_id
@@ -55,7 +56,10 @@ def check_results(job: NewJob, field: str) -> None:
                 field=f"{field}[{index}].job",
                 hint="add that job to `after`",
             )
-        if len(item.path) < 2 or item.path[0] not in {0, 1} or len(item.path) > MAX_PATH:
+        if len(item.path) == 2 and item.path[0] == INPUT_FILES:
+            if item.path[1] != ".":
+                check_input_path(str(item.path[1]))
+        elif len(item.path) < 2 or item.path[0] not in {0, 1} or len(item.path) > MAX_PATH:
             raise InvalidRequest(
                 f"{list(item.path)} is not a valid argument path",
                 field=f"{field}[{index}].path",

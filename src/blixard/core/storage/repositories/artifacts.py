@@ -34,3 +34,9 @@ class ArtifactRepository(Repository):
             for row in rows
         ]
         return (as_int(rows[0][0]) if rows else 0), files
+
+    async def list_for_jobs(self, namespace: str, ids: Sequence[str], limit: int) -> list[tuple[int, str, str]]:
+        """Return the artifacts of completed jobs, each as its job's index in ``ids``, its name and its digest."""
+        params: Params = {"namespace": namespace, "ids": encode(ids), "limit": limit}
+        rows = await self._database.read(self._sql["list_artifacts_of_jobs"], params)
+        return [(as_int(row[0]), as_text(row[1]), as_text(row[2])) for row in rows]

@@ -27,3 +27,10 @@ WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND
     WHERE a.job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND a.outcome NOT IN ('released', 'suspended')
 )
 ORDER BY name;
+
+-- name: list_artifacts_of_jobs
+-- Artifacts of the jobs :ids, which have completed: the job's index in :ids, name and digest.
+SELECT wanted.key, a.name, a.digest
+FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
+CROSS JOIN artifacts AS a ON a.job = j.seq AND a.attempt = j.attempt
+LIMIT :limit;

@@ -125,7 +125,7 @@ class FunctionCaller:
             function = self._function
             if self._task.workflow:
                 value = find_function(_RUN_WORKFLOW)(
-                    lambda: self._run_to_completion(function(*args, **kwargs), converters), self._task.root
+                    lambda: self._run_to_completion(function(*args, **kwargs), converters), self._task.root, encoding
                 )
             elif isinstance(value := function(*args, **kwargs), _NOT_RUN):
                 value = self._run_to_completion(value, converters)
@@ -317,7 +317,7 @@ def _classify_exception(error: BaseException, memory_mb: int | None, root: str |
     trace = format_traceback(error)
     described = AttemptError(
         type=kind,
-        message=message,
+        message=message.removesuffix(f"\nhint: {hint}"),
         traceback=trace,
         retryable=retryable,
         hint=hint,

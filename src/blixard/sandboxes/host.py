@@ -581,7 +581,7 @@ class SandboxHost:
         """
         before = self._sizes.get(run.record.id, 0)
         size = await self._measure(run.record)
-        # Keep reservations that the measurement may have missed; take_room measures again before it refuses.
+        # Keep reservations that the measurement may have missed; reserve_disk measures again before it refuses.
         self._sizes[run.record.id] = max(size, min(self._sizes.get(run.record.id, 0), self._disk))
         if size > max(self._disk, before):
             writing = [program for program in run.running if program.problem is None]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -35,9 +36,10 @@ def shared_agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 
 @pytest.fixture
 def agent(shared_agent: Agent) -> Iterator[Agent]:
-    """The module's server, with a new default sandbox and an empty shared directory."""
+    """The module's server, with no sandboxes and an empty shared directory."""
     yield shared_agent
-    shared_agent.use("stop_sandbox", sandbox="default")
+    for name in re.findall(r"^(\S+)(?: \(the project\))?: ", shared_agent.use("list_sandboxes")[0], re.MULTILINE):
+        assert shared_agent.use("stop_sandbox", sandbox=name)[0] != "error"
     for path in (shared_agent.directory / "shared").iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
 

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import signal
+import socket
 import subprocess
 from pathlib import Path
 
@@ -178,4 +179,17 @@ def test_a_server_paused_beyond_the_lease_loses_and_doubles_nothing(tmp_path: Pa
         marks.check(history)
         assert f"received no response for {LEASE_SECONDS} s; killing its jobs" in site.said()
         assert {history.jobs[job_id].lost for job_id in IDS} == {1}, json.dumps(list(map(str, history.jobs.values())))
+        site.check_no_traceback()
+
+
+def test_worker_outlasts_slow_server(tmp_path):
+    with plant(tmp_path, worker__types="process") as site:
+        worker = site.work("early")
+        until(lambda: "retrying indefinitely: cannot connect" in site.said(), "a refused connection")
+        # A server binds its port before it can respond.
+        with socket.create_server(("127.0.0.1", site.port)):
+            until(lambda: "retrying indefinitely: lost the connection" in site.said(), "a request that times out")
+        site.serve("--no-worker")
+        until(lambda: "opened session" in site.said(), "the worker's session")
+        assert site.stop(worker) == 0
         site.check_no_traceback()

@@ -32,6 +32,7 @@ from blixard.execution.backends.contract import Execution, StopReason
 from blixard.execution.backends.executor.main import MAX_CALLS
 from blixard.execution.backends.packets import create_socket_pair
 from blixard.execution.backends.process import ProcessBackend
+from blixard.execution.backends.zygote import client as zygote_client
 from blixard.execution.backends.zygote.client import ZygoteClient
 from blixard.execution.backends.zygote.messages import Launch, Role, SpawnFailed, encode
 from tests.seeds import seeded
@@ -283,6 +284,41 @@ async def test_a_zygote_that_cannot_start_is_one_clear_error(tmp_path: Path, mon
         await backend.start()
     assert caught.value.hint
     await backend.stop()
+
+
+@pytest.fixture
+def stopped_zygotes(monkeypatch):
+    pids, launch = [], zygote_client.launch_zygote
+
+    def launch_stopped(preloaded):
+        started = launch(preloaded)
+        os.kill(started.process.pid, signal.SIGSTOP)
+        pids.append(started.process.pid)
+        return started
+
+    monkeypatch.setattr(zygote_client, "launch_zygote", launch_stopped)
+    monkeypatch.setattr(zygote_client, "SLOW_START_SECONDS", 0.01)
+    return pids
+
+
+async def test_slow_zygote_is_awaited(tmp_path, jobs, stopped_zygotes, caplog):
+    backend = make(tmp_path)
+    starting = asyncio.create_task(backend.start())
+    await until_async(lambda: "slow to start" in caplog.text, "the warning")
+    os.kill(*stopped_zygotes, signal.SIGCONT)
+    await starting
+    assert value(await run(backend, jobs.function(PIDS)))
+    await backend.stop()
+
+
+async def test_hung_zygote_is_reported(tmp_path, stopped_zygotes, monkeypatch):
+    monkeypatch.setattr(zygote_client, "START_SECONDS", 0.01)
+    monkeypatch.setattr(zygote_client, "STOP_SECONDS", 0.01)
+    backend = make(tmp_path)
+    with pytest.raises(NotSupportedHere, match="did not start in time"):
+        await backend.start()
+    await backend.stop()
+    assert [is_alive(pid) for pid in stopped_zygotes] == [False] * zygote_client.TRIES
 
 
 async def test_work_is_reported_lost_when_no_zygote_can_replace_a_dead_one(

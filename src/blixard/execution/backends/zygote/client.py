@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
 import subprocess
 from collections.abc import Callable, Mapping
@@ -24,11 +25,14 @@ from blixard.execution.backends.zygote.messages import (
     encode,
 )
 
-START_SECONDS = 60.0
-"""Startup timeout for a zygote. It usually needs a tenth of a second, but far longer on a host that is swapping."""
+SLOW_START_SECONDS = 60.0
+"""Delay before a warning. A zygote usually starts in a tenth of a second, but can take minutes on a busy host."""
+START_SECONDS = 600.0
+"""Further time before a zygote counts as hung. It is long, because a new zygote or worker would be just as slow."""
 STOP_SECONDS = 10.0
 TRIES = 3
 """Tries to start a zygote before the host counts as unsupported, because a single one may just have been killed."""
+logger = logging.getLogger(__name__)
 
 
 class ZygoteClient:
@@ -70,8 +74,7 @@ class ZygoteClient:
             with contextlib.suppress(ConnectionError):  # the zygote has exited, which its socket will report
                 message = LOCK_FOR_SANDBOXES if self._makes_sandboxes else LOCK
                 send_packet(control, message, () if lock is None else (lock,))
-            async with asyncio.timeout(START_SECONDS):
-                await self._ready
+            await _wait_until_ready(self._ready)
         except BaseException:
             await self.stop()
             raise
@@ -142,6 +145,20 @@ class ZygoteClient:
             asyncio.get_running_loop().remove_reader(self._control)
             self._control.close()
             self._control = None
+
+
+async def _wait_until_ready(ready: asyncio.Future[None]) -> None:
+    message = "the fork server for jobs is slow to start; the host may be overloaded"
+    warning = asyncio.get_running_loop().call_later(SLOW_START_SECONDS, logger.warning, message)
+    try:
+        async with asyncio.timeout(SLOW_START_SECONDS + START_SECONDS):
+            await ready
+    except TimeoutError:
+        raise NotSupportedHere(
+            "the fork server for jobs did not start in time", hint="check the host's load and free memory"
+        ) from None
+    finally:
+        warning.cancel()
 
 
 async def start_zygote(make: Callable[[], ZygoteClient], shortage: ResourceShortage) -> ZygoteClient:

@@ -15,8 +15,16 @@ from blixard.core.services.views import check_page_limit, mask_environment, to_d
 from blixard.core.storage.repositories.schedules import ScheduleRepository, StoredSchedule
 from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import check_id, new_id
-from blixard.domain.rules.limits import MAX_SCHEDULES
-from blixard.domain.schedule import SECOND, Schedule, ScheduleOrigin, check_schedule, next_tick, ticks_between
+from blixard.domain.rules.limits import MAX_AFTER, MAX_SCHEDULES
+from blixard.domain.schedule import (
+    SECOND,
+    OverlapPolicy,
+    Schedule,
+    ScheduleOrigin,
+    check_schedule,
+    next_tick,
+    ticks_between,
+)
 from blixard.domain.state_machine import JobState
 from blixard.errors import Conflict, ConstraintFailed, InvalidRequest, LimitExceeded, ScheduleNotFound
 from blixard.protocol.jobs import SubmitRequest
@@ -187,6 +195,7 @@ class ScheduleService:
     async def backfill(self, namespace: str, name: str, request: BackfillRequest) -> BackfillReply:
         """Submit the jobs of past ticks, including ticks skipped because of an overlap or a pause.
 
+        If the schedule forbids overlap, they run one at a time, oldest first, after its unfinished jobs.
         Raises ``ScheduleNotFound`` or ``LimitExceeded``.
         """
         since, until = _to_microseconds("since", request.since), _to_microseconds("until", request.until)
@@ -195,16 +204,24 @@ class ScheduleService:
         found = await self._find(namespace, name)
         ticks = ticks_between(found.schedule.timing, since, until, anchor=found.anchor)
         ids = [tick_job_id(found.id, tick) for tick in ticks]
-        created = 0 if request.dry_run or not ids else await self._submit(namespace, found, ids)
+        after = None
+        if found.schedule.overlap is OverlapPolicy.SKIP:
+            runs = await self._schedules.list_runs(namespace, [found.id], MAX_AFTER)
+            after = [run.job for run in runs[found.id] if not run.state.is_terminal]
+        created = 0 if request.dry_run or not ids else await self._submit(namespace, found, ids, after)
         return BackfillReply(ids=ids, created=created)
 
-    async def _submit(self, namespace: str, found: StoredSchedule, ids: list[str]) -> int:
+    async def _submit(
+        self, namespace: str, found: StoredSchedule, ids: list[str], after: list[str] | None = None
+    ) -> int:
         """Submit jobs if the schedule still exists, retrying if a concurrent tick changes its revision."""
         name = found.name
         for _ in range(MAX_RETRIES):
             try:
                 guard = self._schedules.build_guard(found)
-                return await self._submissions.submit_with_writes(namespace, build_tick_request(found, ids), [guard])
+                return await self._submissions.submit_with_writes(
+                    namespace, build_tick_request(found, ids), [guard], in_turn_after=after
+                )
             except ConstraintFailed:
                 reloaded = await self._find(namespace, name)
                 if reloaded.revision == found.revision:

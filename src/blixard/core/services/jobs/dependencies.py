@@ -91,6 +91,15 @@ def encode_results(job: NewJob) -> str | None:
     return encode(job.results) if job.results else None
 
 
+def chain_jobs(jobs: Sequence[tuple[str, NewJob]], after: Sequence[str]) -> dict[str, NewJob]:
+    """Make each job wait for the end of the previous one, and the first for the end of the jobs ``after``."""
+    chained = {}
+    for job_id, job in jobs:
+        chained[job_id] = msgspec.structs.replace(job, after=tuple(Dependency(job=each, on=On.ENDED) for each in after))
+        after = [job_id]
+    return chained
+
+
 def sort_topologically(jobs: Mapping[str, NewJob]) -> list[str]:
     """Return the job ids, parents first. Raises ``InvalidRequest`` for a cycle, or ``LimitExceeded``."""
     if (edges := sum(len(job.after) for job in jobs.values())) > MAX_EDGES:

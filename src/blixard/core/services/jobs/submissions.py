@@ -15,6 +15,7 @@ import msgspec
 
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.dependencies import (
+    chain_jobs,
     check_graph,
     check_keys,
     encode_dependencies,
@@ -465,19 +466,32 @@ class SubmissionService:
         *,
         actor: int | None = None,
         is_charged: bool = False,
+        in_turn_after: Sequence[str] | None = None,
     ) -> int:
         """Execute ``writes`` and insert the jobs in one transaction. Return the number of new jobs.
 
         Existing ids are skipped. With ``is_charged``, the jobs count against the namespace's quota. Raises the same
         errors as ``submit`` except ``IdTaken``, or ``ConstraintFailed`` if a write fails; nothing is stored in either
         case.
+
+        With ``in_turn_after``, the new jobs run one at a time, once those jobs have ended. They are never charged.
         """
         validated = await self._check(namespace, request, is_recurring=True, are_referenced=True)
         stored = self._placement.cached_spec(namespace, request.spec, "")
         part = _make_submission(
             validated, request, stored or await self._placement.store(namespace, request.spec, ""), actor
         )
-        return await self._add(namespace, part, writes, is_charged=is_charged)
+        if in_turn_after is None:
+            return await self._add(namespace, part, writes, is_charged=is_charged)
+        known = await self._dependencies.get_states(namespace, list(part.ids))
+        jobs = chain_jobs([pair for pair in part.named if pair[0] not in known], in_turn_after)
+        placed = list(_placed_jobs(msgspec.structs.replace(part, named=list(jobs.items())), jobs))
+        strict = _strict_classes([part])
+        created = await self._dependencies.add(
+            namespace, placed, self._clock.now(), strict=strict, charge=writes, actor=actor
+        )
+        await self._resolver.resolve()
+        return len(created)
 
     def _build_insert(self, namespace: str, part: _Submission) -> JobInsert:
         request = part.request

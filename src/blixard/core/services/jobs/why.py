@@ -168,7 +168,7 @@ class WhyService:
         if queue is not None and queue.paused_at is not None:
             reasons.append(_paused_queue_reason(placement_class.queue, (now - queue.paused_at) / 1e6))
         for limit in await self._limits.list_for_class(placement_class.id, now):
-            reasons += await self._limit_reasons(limit, now)
+            reasons += await self._limit_reasons(job, limit, now)
         if placement_class.has_quota:
             reasons += await self._quota_reasons(placement_class)
         return [*reasons, *await self._worker_reasons(job, placement_class, is_held=bool(reasons))]
@@ -183,12 +183,17 @@ class WhyService:
                 return [_quota_reached_reason(state, name, size, holders) for name in short]
         return []
 
-    async def _limit_reasons(self, limit: ClassLimit, now: int) -> list[Reason]:
+    async def _limit_reasons(self, job: Job, limit: ClassLimit, now: int) -> list[Reason]:
         reasons = []
-        if limit.concurrency is not None and limit.running >= limit.concurrency:
-            holders = await self._limits.list_key_holders(limit.key_id, MAX_HOLDERS_SHOWN)
-            reasons.append(_limit_reached_reason(limit, holders))
-        if limit.token_at is not None:
+        has_place, has_token = await self._limits.find_exemptions(job.namespace, job.id)
+        used = limit.running + (0 if has_place else limit.held)
+        if limit.concurrency is not None and used >= limit.concurrency:
+            leased = await self._limits.list_key_holders(limit.key_id, MAX_HOLDERS_SHOWN)
+            runs = [] if has_place else await self._limits.list_holding_runs(limit.key_id, MAX_HOLDERS_SHOWN)
+            holders = [f"{other} on {worker}" for other, worker in leased]
+            holders += [f"{run} (waiting for its children)" for run in runs]
+            reasons.append(_limit_reached_reason(limit, used, holders))
+        if limit.token_at is not None and not has_token:
             reasons.append(_rate_limit_reason(limit, (limit.token_at - now) / 1e6))
         return reasons
 
@@ -457,12 +462,11 @@ def _limit_command(limit: ClassLimit) -> str:
     return f"`blixard queue set {limit.name}" if limit.kind == QUEUE else f"`blixard limit set {limit.name}"
 
 
-def _limit_reached_reason(limit: ClassLimit, holders: list[tuple[str, str]]) -> Reason:
-    held = ", ".join(f"{job} on {worker}" for job, worker in holders)
-    more = limit.running - len(holders)
+def _limit_reached_reason(limit: ClassLimit, used: int, holders: list[str]) -> Reason:
+    held, more = ", ".join(holders), used - len(holders)
     return Reason(
         code="limit_concurrency",
-        text=f"{_label(limit)} allows {limit.concurrency} at a time, and {limit.running} are running: {held}"
+        text=f"{_label(limit)} allows {limit.concurrency} at a time, and {used} are running: {held}"
         + (f" and {more} more" if more > 0 else ""),
         unblock=f"wait for one to finish, cancel one, or raise the limit: {_limit_command(limit)} --concurrency N`",
     )

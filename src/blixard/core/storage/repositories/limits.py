@@ -48,6 +48,8 @@ class ClassLimit(msgspec.Struct, frozen=True):
     running: int
     token_at: int | None
     key_id: int
+    held: int
+    """The places that suspended workflows hold."""
 
 
 class StoredQueue(msgspec.Struct, frozen=True):
@@ -77,6 +79,7 @@ def _class_limit_from_row(row: Row) -> ClassLimit:
         running=as_int(row[6]),
         token_at=as_optional_int(row[7]),
         key_id=as_int(row[8]),
+        held=as_int(row[9]),
     )
 
 
@@ -141,6 +144,16 @@ class LimitRepository(Repository):
         """Return the id and worker of up to ``limit`` jobs that count toward a limit key."""
         rows = await self._database.read(self._sql["list_holders"], {"key": key_id, "limit": limit})
         return [(as_text(row[0]), as_text(row[1])) for row in rows]
+
+    async def list_holding_runs(self, key_id: int, limit: int) -> list[str]:
+        """Return up to ``limit`` suspended workflows that count toward a limit key."""
+        rows = await self._database.read(self._sql["list_holding_runs"], {"key": key_id, "limit": limit})
+        return [as_text(row[0]) for row in rows]
+
+    async def find_exemptions(self, namespace: str, job_id: str) -> tuple[bool, bool]:
+        """Return whether a pending job ignores held places, and whether it needs no rate token."""
+        rows = await self._database.read(self._sql["find_exemptions"], {"namespace": namespace, "id": job_id})
+        return (bool(rows[0][0]), bool(rows[0][1])) if rows else (False, False)
 
     async def list_keys(self, namespace: str, name: str, limit: int) -> list[tuple[str, int, int]]:
         """Return (key, running jobs, waiting jobs) for the busiest keys of a limit."""

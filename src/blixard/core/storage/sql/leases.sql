@@ -59,20 +59,22 @@ RETURNING {claimed};
 -- Classes with a limit that has no room are left out, so the best candidate fits every limit that it counts for. Within a queue the share
 -- that was served least comes first; jobs without a share come by their place among those. A key with room for fewer than are wanted
 -- gives it to the first of its candidates, and so does the quota of their namespace. All classes are of one namespace.
+-- A class that has no room for new jobs still offers those of its continuing_jobs that already have what is lacking.
 WITH asked AS MATERIALIZED (
     SELECT value ->> 0 AS a_class, value ->> 1 AS a_most, value ->> 2 AS a_latest FROM json_each(:classes)
-), room AS MATERIALIZED (
-    SELECT k.id AS r_key, min(
+), usage AS MATERIALIZED (
+    SELECT k.id AS r_key,
         coalesce(l.concurrency - (
             SELECT coalesce(sum(n.n), 0) FROM class_limits AS x CROSS JOIN class_counts AS n ON n.class_id = x.class_id
             WHERE x.key_id = k.id AND n.state IN ('claimed', 'in_progress')
-        ), :want),
-        iif(k.interval > 0, (:now + l.burst * k.interval - max(k.full_at, :now)) / max(k.interval, 1), :want),
-        :want
-    ) AS r_free
+        ), :want) AS r_leases,
+        iif(l.concurrency IS NULL, 0, (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id)) AS r_held,
+        iif(k.interval > 0, (:now + l.burst * k.interval - max(k.full_at, :now)) / max(k.interval, 1), :want) AS r_tokens
     FROM (SELECT DISTINCT x.key_id FROM asked CROSS JOIN class_limits AS x ON x.class_id = a_class) AS d
     CROSS JOIN limit_keys AS k ON k.id = d.key_id
     CROSS JOIN limits AS l ON l.id = k.limit_id
+), room AS NOT MATERIALIZED (
+    SELECT *, min(r_leases - r_held, r_tokens, :want) AS r_free FROM usage
 ), quota AS MATERIALIZED (
     -- no row without a quota, so that nothing is summed then
     SELECT u.amounts AS u_amounts, {used} AS u_used FROM quotas AS u
@@ -84,8 +86,10 @@ WITH asked AS MATERIALIZED (
     FROM quota
 ), open AS MATERIALIZED (
     SELECT a_class AS o_class, a_latest AS o_latest,
+        EXISTS (SELECT 1 FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class AND r_leases <= r_held) AS o_is_full,
+        EXISTS (SELECT 1 FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class AND r_tokens <= 0) AS o_is_spent,
         min(a_most, coalesce((
-            SELECT min(r_free) FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class
+            SELECT min(iif(r_free > 0, r_free, r_leases)) FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class
         ), :want), coalesce((
             SELECT CAST(min(l_cpus / iif(p.cpus = 0, 1, p.cpus), l_memory_mb / iif(p.memory_mb = 0, :unsized_mb, p.memory_mb), l_running) AS INTEGER)
             FROM spare
@@ -106,17 +110,25 @@ WITH asked AS MATERIALIZED (
     SELECT j.seq AS c_seq, j.run_at - j.priority * 600000000 AS c_place, o_class AS c_class, o_stream AS c_stream,
         coalesce(o_begin - o_step + sum(o_step) OVER (
             PARTITION BY o_stream, o_share ORDER BY j.run_at - j.priority * 600000000, j.seq ROWS UNBOUNDED PRECEDING
-        ), -1) AS c_charge, o_step AS c_step
-    FROM open CROSS JOIN json_each((
+        ), -1) AS c_charge, o_step AS c_step, o_is_full AS c_has_place,
+        iif(j.attempt > 0, (SELECT r.has_token FROM continuing_jobs AS r WHERE r.seq = j.seq), 0) AS c_has_token
+    FROM open CROSS JOIN json_each(iif(o_is_full OR o_is_spent, (
+        SELECT json_group_array(seq) FROM (
+            SELECT seq FROM continuing_jobs
+            WHERE class_id = o_class AND (has_place OR NOT o_is_full) AND (has_token OR NOT o_is_spent)
+            ORDER BY place, seq LIMIT :heads
+        )
+    ), (
         SELECT json_group_array(seq) FROM (
             SELECT seq FROM jobs
             WHERE class_id = o_class AND is_ready = 1
             ORDER BY run_at - priority * 600000000, seq LIMIT :heads
         )
-    )) AS head CROSS JOIN jobs AS j ON j.seq = head.value
-    WHERE head.key < o_most AND (o_latest IS NULL OR j.run_at <= o_latest)
+    ))) AS head CROSS JOIN jobs AS j ON j.seq = head.value
+    WHERE o_most > 0 AND (NOT o_is_spent OR EXISTS (SELECT 1 FROM workflow_classes AS w WHERE w.id = o_class))
+        AND head.key < o_most AND (o_latest IS NULL OR j.run_at <= o_latest)
 ), merged AS MATERIALIZED (
-    SELECT c_seq, c_class, c_charge, c_step, row_number() OVER (ORDER BY c_turn, c_charge, c_place, c_seq) AS m_nth
+    SELECT c_seq, c_class, c_charge, c_step, c_has_place, c_has_token, row_number() OVER (ORDER BY c_turn, c_charge, c_place, c_seq) AS m_nth
     FROM (
         SELECT *, max(c_place) OVER (
             PARTITION BY c_stream ORDER BY iif(c_charge < 0, c_place, c_charge), c_place, c_seq ROWS UNBOUNDED PRECEDING
@@ -131,13 +143,14 @@ FROM (
     -- what a class pays for all of its jobs stands on the last of them: a trigger for each would cost as much as the rest
     SELECT c_seq AS p_seq, iif(
         row_number() OVER (PARTITION BY c_class ORDER BY m_nth DESC) = 1,
-        count(*) OVER (PARTITION BY c_class) + iif(c_charge < 0, 0, (c_charge + c_step) * 1024), NULL
+        sum(NOT c_has_token) OVER (PARTITION BY c_class) + iif(c_charge < 0, 0, (c_charge + c_step) * 1024), NULL
     ) AS p_charge
     FROM (
-        SELECT m_nth, c_seq, c_class, c_charge, c_step FROM merged
+        SELECT m_nth, c_seq, c_class, c_charge, c_step, c_has_token FROM merged
         WHERE c_seq NOT IN (
             SELECT t_seq FROM (
-                SELECT m.c_seq AS t_seq, r_free AS t_free, row_number() OVER (PARTITION BY r_key ORDER BY m.m_nth) AS t_nth
+                SELECT m.c_seq AS t_seq, min(r_leases - iif(m.c_has_place, 0, r_held), iif(m.c_has_token, :want, r_tokens)) AS t_free,
+                    row_number() OVER (PARTITION BY r_key ORDER BY m.m_nth) AS t_nth
                 FROM (SELECT count(*) AS tight FROM room WHERE r_free < :want)
                 CROSS JOIN merged AS m
                 CROSS JOIN class_limits AS x ON x.class_id = m.c_class
@@ -187,7 +200,8 @@ WITH open AS MATERIALIZED (
             WHERE l.concurrency - (
                 SELECT coalesce(sum(n.n), 0) FROM class_limits AS x CROSS JOIN class_counts AS n ON n.class_id = x.class_id
                 WHERE x.key_id = k.id AND n.state IN ('claimed', 'in_progress')
-            ) < :want OR (k.interval > 0 AND max(k.full_at, :now) + :want * k.interval > :now + l.burst * k.interval)
+            ) - iif(l.concurrency IS NULL, 0, (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id)) < :want
+                OR (k.interval > 0 AND max(k.full_at, :now) + :want * k.interval > :now + l.burst * k.interval)
         )
 ), turn AS MATERIALIZED (
     SELECT *, sum(o_turn) OVER () AS t_all, sum(o_turn) OVER (ORDER BY o_begin, o_class ROWS UNBOUNDED PRECEDING) - o_turn AS t_before
@@ -327,6 +341,7 @@ WITH returned AS MATERIALIZED (
     CROSS JOIN jobs ON jobs.namespace = r.value ->> 0 AND jobs.id = r.value ->> 1
     CROSS JOIN attempts AS a ON a.job = jobs.seq AND a.attempt = r.value ->> 2
     WHERE a.session = :session AND a.outcome = 'released' AND a.started_at IS NULL AND a.finished_at = :now
+        AND NOT EXISTS (SELECT 1 FROM continuing_jobs AS c WHERE c.seq = jobs.seq AND c.has_token)
 ), owed AS MATERIALIZED (
     SELECT k.id AS o_key, count(*) AS o_jobs, min(r_claimed_at) AS o_since
     FROM returned CROSS JOIN class_limits AS x ON x.class_id = r_class

@@ -37,13 +37,14 @@ SELECT kind, name FROM limits WHERE namespace = :namespace AND when_over <> 'que
 UNION ALL SELECT 'quota', amounts FROM quotas WHERE namespace = :namespace AND amounts <> '{}';
 
 -- name: find_limits_of_class
--- Every limit of a placement class with the leases that count for its key.
+-- Every limit of a placement class with the leases and the held places that count for its key.
 SELECT l.kind, l.name, k.key, l.concurrency, l.rate, l.when_over,
     (
         SELECT coalesce(sum(n.n), 0) FROM class_limits AS y CROSS JOIN class_counts AS n ON n.class_id = y.class_id
         WHERE y.key_id = k.id AND n.state IN ('claimed', 'in_progress')
     ),
-    iif(k.interval > 0 AND k.full_at > :now + (l.burst - 1) * k.interval, k.full_at - (l.burst - 1) * k.interval, NULL), k.id
+    iif(k.interval > 0 AND k.full_at > :now + (l.burst - 1) * k.interval, k.full_at - (l.burst - 1) * k.interval, NULL), k.id,
+    iif(l.concurrency IS NULL, 0, (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id))
 FROM class_limits AS x CROSS JOIN limit_keys AS k ON k.id = x.key_id CROSS JOIN limits AS l ON l.id = k.limit_id
 WHERE x.class_id = :class_id ORDER BY l.kind, l.name, k.key;
 
@@ -53,6 +54,17 @@ SELECT id, worker FROM jobs INDEXED BY jobs_leased
 WHERE state IN ('claimed', 'in_progress') AND session IN (SELECT id FROM sessions)
     AND class_id IN (SELECT class_id FROM class_limits WHERE key_id = :key)
 ORDER BY claimed_at, seq LIMIT :limit;
+
+-- name: list_holding_runs
+-- Some of the suspended workflows that hold a place under a key of a limit.
+SELECT id FROM held_places WHERE key_id = :key ORDER BY seq LIMIT :limit;
+
+-- name: find_exemptions
+-- Whether a pending job ignores held places, and whether it needs no rate token.
+SELECT j.parent IS NOT NULL OR EXISTS (SELECT 1 FROM holding_runs AS h WHERE h.seq = j.seq),
+    j.outcome IS 'suspended' AND EXISTS (SELECT 1 FROM workflow_classes AS w WHERE w.id = j.class_id)
+        OR EXISTS (SELECT 1 FROM continuing_jobs AS c WHERE c.seq = j.seq AND c.has_token)
+FROM jobs AS j WHERE j.namespace = :namespace AND j.id = :id;
 
 -- name: list_keys_of_limit
 -- Keys of a limit that jobs name, with the jobs that count for each and those that wait, the most used first.
@@ -84,12 +96,13 @@ WHERE l.when_over <> 'queue' AND l.concurrency IS NOT NULL
 GROUP BY k.id, l.concurrency
 HAVING sum((SELECT count(*) FROM jobs AS j WHERE j.class_id = x.class_id AND j.is_ready = 1)) > max(0, l.concurrency - sum((
     SELECT coalesce(sum(n.n), 0) FROM class_counts AS n WHERE n.class_id = x.class_id AND n.state IN ('claimed', 'in_progress')
-)))
+)) - (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id))
 LIMIT :limit;
 
 -- name: cancel_jobs_over_limit
 -- In the commit that adds or reopens jobs, given by their :classes or :ids: cancel what is too many for those limits that let no jobs wait.
 -- drop_newest cancels due jobs from the newest on, cancel_oldest due and leased ones from the oldest on (those by request to their worker); what is on its way out counts no more.
+-- Children do not compete with runs that have children, so a key with such runs is ranked twice: without the runs, and without the children.
 WITH changed AS MATERIALIZED (
     SELECT value AS h_class FROM json_each(:classes)
     UNION
@@ -100,19 +113,28 @@ WITH changed AS MATERIALIZED (
     CROSS JOIN limit_keys AS k ON k.id = x.key_id CROSS JOIN limits AS l ON l.id = k.limit_id
     WHERE l.when_over <> 'queue' AND l.concurrency IS NOT NULL
 ), live AS MATERIALIZED (
-    SELECT v_key AS e_key, v_most AS e_most, v_policy AS e_policy, j.seq AS e_seq, j.is_ready AS e_is_due
+    SELECT v_key AS e_key, v_most AS e_most, v_policy AS e_policy, j.seq AS e_seq, j.is_ready AS e_is_due,
+        j.parent IS NOT NULL AS e_is_child, 0 AS e_is_run
     FROM over CROSS JOIN class_limits AS x ON x.key_id = v_key CROSS JOIN jobs AS j ON j.class_id = x.class_id AND j.is_ready = 1
+    WHERE j.attempt = 0 OR NOT EXISTS (SELECT 1 FROM holding_runs AS h WHERE h.seq = j.seq)
     UNION ALL
-    SELECT v_key, v_most, v_policy, j.seq, 0
+    SELECT v_key, v_most, v_policy, h.seq, 0, 0, 1 FROM over CROSS JOIN held_places AS h ON h.key_id = v_key
+    UNION ALL
+    SELECT v_key, v_most, v_policy, j.seq, 0, j.parent IS NOT NULL,
+        j.parent IS NULL AND j.has_dependents AND EXISTS (SELECT 1 FROM workflow_classes AS w WHERE w.id = j.class_id)
     FROM (
-        SELECT seq, class_id FROM jobs INDEXED BY jobs_leased
+        SELECT seq, class_id, parent, has_dependents FROM jobs INDEXED BY jobs_leased
         WHERE state IN ('claimed', 'in_progress') AND session IN (SELECT id FROM sessions) AND cancel_requested_at IS NULL
             AND EXISTS (SELECT 1 FROM over)
     ) AS j CROSS JOIN class_limits AS x ON x.class_id = j.class_id CROSS JOIN over ON v_key = x.key_id
 ), ranked AS MATERIALIZED (
-    SELECT e_seq, e_policy, e_is_due, e_most, count(*) OVER (PARTITION BY e_key) AS e_all,
-        row_number() OVER (PARTITION BY e_key ORDER BY iif(e_policy = 'drop_newest', iif(e_is_due, -e_seq, 1), e_seq)) AS e_nth
-    FROM live
+    SELECT e_seq, e_policy, e_is_due, e_most, count(*) OVER (PARTITION BY e_key, e_round) AS e_all,
+        row_number() OVER (PARTITION BY e_key, e_round ORDER BY iif(e_policy = 'drop_newest', iif(e_is_due, -e_seq, 1), e_seq)) AS e_nth
+    FROM (
+        SELECT *, 1 AS e_round FROM live WHERE NOT e_is_run
+        UNION ALL
+        SELECT *, 2 FROM live WHERE NOT e_is_child AND e_key IN (SELECT e_key FROM live WHERE e_is_run)
+    )
 )
 UPDATE jobs SET
     state = iif(state = 'pending', 'cancelled', state),

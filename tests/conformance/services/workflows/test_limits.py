@@ -1,0 +1,117 @@
+"""Limits and schedules apply to a workflow's whole run, and never starve its children."""
+
+from unittest.mock import AsyncMock
+
+import pytest
+
+import blixard
+from blixard.core.services.jobs.dependency_resolver import DependencyResolver
+from blixard.core.services.views import to_datetime
+from blixard.domain.job_limits import LimitRule, WhenOver
+from blixard.domain.schedule import OverlapPolicy, Schedule, Timing
+from blixard.protocol.schedules import BackfillRequest, PutScheduleRequest
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker
+from tests.conformance.services.workflows.jobs import broken, calls, echo
+
+LIMITED = {"limits": ["api"]}
+
+
+def two_waits(**options):
+    def body():
+        for step in "12":
+            echo.options(**options).submit(blixard.current_job().id + step).result()
+
+    return body
+
+
+async def set_limit(rig, **rule):
+    await rig.plane.limits.set(NAMESPACE, "api", LimitRule(**rule))
+
+
+async def reasons(rig, job_id):
+    return " ".join(reason.text for reason in (await rig.plane.queries.why(NAMESPACE, job_id)).reasons)
+
+
+@pytest.mark.parametrize("child", [{}, LIMITED])
+async def test_runs_do_not_overlap(rig, child):
+    await set_limit(rig, concurrency=1)
+    await rig.start(two_waits(**child), "a", **LIMITED)
+    await rig.step()
+    await rig.start(two_waits(**child), "b", priority=9, **LIMITED)
+    assert "1 are running: a (waiting for its children)" in await reasons(rig, "b")
+    assert "at a time" not in await reasons(rig, "a")
+    await rig.drain()
+    assert calls == ["a1", "a2", "b1", "b2"]
+
+
+async def test_a_run_keeps_its_place_until_it_is_woken(rig, monkeypatch):
+    await set_limit(rig, concurrency=1)
+    monkeypatch.setattr(DependencyResolver, "resolve", AsyncMock())
+    for name in "ab":
+        await rig.finish(await rig.start(two_waits(), name, **LIMITED))
+    assert calls == ["a1"]
+
+
+async def test_one_claim_takes_children_but_only_the_free_places(rig):
+    await set_limit(rig, concurrency=3)
+    await rig.start(lambda: echo.options(**LIMITED).map(range(5)), "run", **LIMITED)
+    await rig.step()
+    for name in "abc":  # These are in the placement class of the children, and ahead of them.
+        await rig.start(None, name, workflow=False, priority=9, **LIMITED)
+    worker = ScriptedWorker(rig.plane)
+    await worker.register()
+    claimed = [job.ref.job_id for want in (3, 9, 9) for job in await worker.claim(want=want)]
+    assert claimed == ["a", "b", (await rig.named())[0].id]
+
+
+async def test_a_sleeping_run_gives_up_its_place(rig):
+    def body():
+        job = blixard.current_job()
+        echo.options(delay=100 if job.id == "b" else 0).submit(job.id).result()
+        job.sleep(10)
+
+    await set_limit(rig, concurrency=1)
+    for name in "ab":
+        await rig.finish(await rig.start(body, name, **LIMITED))
+    for state in ("pending", "completed"):
+        rig.clock.advance(60)
+        await rig.maintain()
+        assert (await rig.finish("a")).state == state
+
+
+@pytest.mark.parametrize("child", [{}, LIMITED])
+@pytest.mark.parametrize(("policy", "winner"), [(WhenOver.DROP_NEWEST, "a"), (WhenOver.CANCEL_OLDEST, "b")])
+async def test_strict_limits_count_suspended_runs(rig, child, policy, winner):
+    await set_limit(rig, concurrency=1, when_over=policy)
+    await rig.start(two_waits(**child), "a", **LIMITED)
+    await rig.step()
+    await rig.start(two_waits(**child), "b", **LIMITED)
+    while await rig.step():
+        await rig.maintain()
+    assert calls == [f"{winner}1", f"{winner}2"]
+    assert sorted(await rig.states("flow")) == ["cancelled", "completed"]
+
+
+@pytest.mark.parametrize("burst", [1, 3])
+async def test_a_run_takes_one_token(rig, burst):
+    await set_limit(rig, rate="1/h", burst=burst)
+    for _ in range(burst + 2):
+        await rig.run(two_waits(), **LIMITED)
+    assert await rig.states("flow") == ["completed"] * burst + ["pending"] * 2
+    rig.clock.advance(3600)
+    await rig.drain()
+    assert await rig.states("flow") == ["completed"] * (burst + 1) + ["pending"]
+
+
+async def test_a_backfill_runs_one_tick_at_a_time(rig):
+    spec, job = rig.prepare(two_waits())
+    schedule = Schedule(spec=spec, timing=Timing(cron="0 * * * *"), job=job, overlap=OverlapPolicy.SKIP)
+    await rig.plane.schedules.put(NAMESPACE, "hourly", PutScheduleRequest(schedule=schedule))
+    now = rig.clock.now() - 1
+    for hours, created in ((1, 1), (4, 3), (4, 0)):
+        request = BackfillRequest(since=to_datetime(now - hours * 3600 * 10**6), until=to_datetime(now))
+        reply = await rig.plane.schedules.backfill(NAMESPACE, "hourly", request)
+        assert reply.created == created
+    broken.add(f"{reply.ids[0]}2")
+    await rig.drain()
+    assert calls == [reply.ids[index] + step for index in (3, 0, 1, 2) for step in "12"]

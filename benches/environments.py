@@ -10,8 +10,8 @@ from pathlib import Path
 from tests.support.environments import CONSTRAINTS, create_once, create_venv, install_commit, output, pip_install
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASE = "0.2.0.post1"
-RELEASE_COMMIT = "a3c7689f"
+RELEASE = "0.3.0"
+RELEASE_COMMIT = "51a4de89"
 
 
 @functools.cache

@@ -8,6 +8,7 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 from benches import environments
 from benches.environments import RELEASE
@@ -133,12 +134,41 @@ def measure_fits(bench: Bench) -> str:
 
 
 def measure_workflows(bench: Bench) -> str:
-    venv, count = environments.checkout(), bench.size(300, 6)
+    ours, release = environments.checkout(), environments.release()
+    jobs, few, many = bench.size(300, 6), bench.size(50, 2), bench.size(500, 4)
 
-    def run(mode: str) -> Figures:
-        output, figures = bench.run([venv / "bin/python", "workflow.py", mode, str(count)], bench.embedded(venv))
+    def run(venv: Path, mode: str, count: int) -> Figures | None:
+        if mode == "loop" and len(bench.results.turns) > 1:  # A loop is slow, and already averages many waits.
+            return None
+        command: Command = [venv / "bin/python", "workflow.py", mode, str(count)]
+        output, figures = bench.run(command, bench.embedded(venv), timeout=10 * TIMEOUT)
         check(int(output), count * (count - 1))
-        return figures
+        return {"ms": 1000 * figures["s"] / count, **figures}
 
-    cases = {"Outside a workflow": partial(run, "outside"), "Inside a workflow": partial(run, "inside")}
-    return format_times(bench.measure(cases, turns=3, seconds=25), f"Map of {count} jobs", *cases)
+    short, long = (f"Loop of {count} sequential children, one turn" for count in (few, many))
+    rows = {
+        f"Map of {jobs} jobs outside a workflow": ("outside", jobs),
+        f"Map of {jobs} jobs inside a workflow": ("inside", jobs),
+        short: ("loop", few),
+        long: ("loop", many),
+    }
+    cases: Cases = {}
+    for name, arguments in rows.items():
+        cases[name] = partial(run, ours, *arguments)
+        if name != long:  # It takes minutes in the previous release.
+            cases[f"{name} {RELEASE}"] = partial(run, release, *arguments)
+    results = bench.measure(cases, turns=3, seconds=180)
+    table = format_table(
+        ["Program", "Time per job", RELEASE, "Ratio"],
+        *(
+            [
+                name,
+                results.value(name, "ms", "ms"),
+                results.value(f"{name} {RELEASE}", "ms", "ms"),
+                results.ratio(name, f"{name} {RELEASE}", "ms"),
+            ]
+            for name in rows
+        ),
+    )
+    growth = results.ratio(long, short, "ms")
+    return f"{table}\n\nA child of the long loop takes {growth} times as long as one of the short loop."

@@ -1,4 +1,4 @@
-"""``workflow.py inside|outside COUNT`` runs a map inside or outside a workflow, and prints the sum of its results."""
+"""``workflow.py inside|outside|loop COUNT`` runs a map, or a workflow's loop, and prints the sum of the results."""
 
 import sys
 
@@ -17,6 +17,11 @@ def total(count: int) -> int:
     return sum(double.map(range(count)))
 
 
+@app.job(workflow=True)
+def loop(count: int) -> int:
+    return sum(double.submit(number).result() for number in range(count))
+
+
 if __name__ == "__main__":
-    count = int(sys.argv[2])
-    print(total.submit(count).result() if sys.argv[1] == "inside" else total(count))
+    mode, count = sys.argv[1], int(sys.argv[2])
+    print(total(count) if mode == "outside" else {"inside": total, "loop": loop}[mode].submit(count).result())

@@ -14,6 +14,7 @@ from blixard.domain.rules.limits import MAX_NOTE_LENGTH, MAX_TIMEOUT_SECONDS
 from blixard.errors import InvalidRequest, JobCancelled
 from blixard.job.calls import JobCallSender, WorkerChannel
 from blixard.job.children import SUBMIT, ChildRequests, assume_ignored
+from blixard.job.keywords import accept_keywords
 from blixard.job.steps import Steps
 
 if TYPE_CHECKING:
@@ -118,7 +119,8 @@ class JobContext:
         if self.cancelled():
             raise JobCancelled(f"job {self.id} was cancelled", job_id=self.id)
 
-    def submit(self, function: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> str:
+    @accept_keywords
+    def submit(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Durably submit a call to another function in this job's code as a child job, and return its id.
 
         Children are identified by submission order, so a retry does not submit them twice. Use ``child`` if the order
@@ -134,12 +136,14 @@ class JobContext:
         self._check_child_options(function)
         return self._record_child(self.ask(SUBMIT, self._children.request(function, args, kwargs, None)))
 
-    def child(self, child_key: str, function: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> str:
+    @accept_keywords
+    def child(self, child_key: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Like ``submit``, but identify the child by ``child_key``, which refers to the same child in every attempt."""
         self._check_child_options(function)
         return self._record_child(self.ask(SUBMIT, self._children.request(function, args, kwargs, child_key)))
 
-    async def submit_async(self, function: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> str:
+    @accept_keywords
+    async def submit_async(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Asynchronous version of ``submit``."""
         # Number the child before the first await, so that concurrent calls get the same children in every attempt.
         request = self._children.request(function, args, kwargs, None)

@@ -17,6 +17,7 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.domain.values.signatures import get_signature
 from blixard.execution.backends.executor.calls import find_function
+from blixard.job.keywords import accept_keywords
 from blixard.sdk.function import JobFunction
 from blixard.sdk.options import JobOptions
 from blixard.sdk.values import decode_arguments
@@ -69,7 +70,8 @@ class Submissions:
         name = _function_name(function)
         return [submission for submission in self._all if submission.function == name]
 
-    def assert_submitted(self, function: JobFunction[P, Any], *args: P.args, **kwargs: P.kwargs) -> Submission:
+    @accept_keywords
+    def assert_submitted(self, function: JobFunction[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Submission:
         """Return the first job of this function with these arguments; raise ``AssertionError`` if there is none.
 
         Arguments are compared as the function receives them, including its defaults.

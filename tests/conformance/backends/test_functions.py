@@ -676,3 +676,17 @@ async def test_another_namespace_or_key_gets_another_process(rig: Rig, change: s
     else:
         second = msgspec.structs.replace(second, ref=AttemptRef("other", second.ref.job_id, 1))
     assert bytes((await rig.run(first))[0].result) != bytes((await rig.run(second))[0].result)
+
+
+@pytest.mark.parametrize("encoding", [Encoding.JSON, Encoding.TYPED])
+async def test_arguments_must_be_a_list_and_an_object(rig: Rig, encoding: Encoding) -> None:
+    for arguments in (b"[1,2]", b'["ab",{}]', b"[[1],[]]"):
+        outcome, _ = await rig.run(rig.function(ADD, arguments=arguments, encoding=encoding))
+        assert (outcome.error.type, outcome.error.retryable) == ("InvalidArguments", False)
+
+
+async def test_missing_program_state_has_a_hint(rig: Rig) -> None:
+    job = "import sys\ndef job(): return TARGET\n"
+    for rest in ("if __name__ == '__main__':\n    TARGET = 1", "TARGET = sys.argv[1]"):
+        assert "as an argument" in (await rig.run(rig.function(job + rest)))[0].error.hint
+    assert (await rig.run(rig.function(job)))[0].error.hint is None

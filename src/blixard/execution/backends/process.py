@@ -11,6 +11,7 @@ from blixard.domain.requirements import Isolation
 from blixard.execution.backends.access import find_home_links, resolve_access
 from blixard.execution.backends.contract import BackendInfo, Execution
 from blixard.execution.backends.environment import base_environment, job_variables
+from blixard.execution.backends.executor.reuse import executor_key
 from blixard.execution.backends.files.workspace import create_short_link, remove_short_link
 from blixard.execution.backends.outcomes import AttemptRefused, refused_outcome
 from blixard.execution.backends.processors import ALL, get_cpu_limit
@@ -20,7 +21,6 @@ from blixard.execution.backends.requests import (
     find_placeholders,
     list_input_placements,
 )
-from blixard.execution.backends.reuse import executor_key
 from blixard.execution.backends.runner_backend import Plan, RunnerBackend
 from blixard.execution.backends.zygote.messages import Launch
 

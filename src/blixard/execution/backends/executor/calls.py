@@ -10,6 +10,7 @@ import inspect
 import itertools
 import linecache
 import os
+import re
 import sys
 import traceback
 import types
@@ -96,7 +97,7 @@ class FunctionCaller:
             self._function = find_function(str(self._task.function))
             self.is_loaded = True
         except BaseException as error:  # noqa: BLE001 -- any import-time exception fails the job
-            return self._fail(error)
+            return _explain_import_failure(self._fail(error), error)
         return None
 
     def _fail(self, error: BaseException) -> CallOutcome:
@@ -203,10 +204,11 @@ def _decode_arguments(arguments: bytes, encoding: str, types: CallTypes | None) 
         results = []
         if isinstance(plain, dict):  # see execution/worker/bound_results.py
             plain, results = plain["arguments"], plain["results"]
-        if types is not None:
-            args, kwargs = plain
-            return types.read_arguments(args, kwargs, results)
         args, kwargs = read_value(encoding, plain)
+        if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
+            raise TypeError("expected a list and an object, such as [[1, 2], {}]")  # noqa: TRY301 -- shares the message
+        if types is not None:
+            return types.read_arguments(args, kwargs, results)
         for (top, *path), wrote, value in results:
             set_at_path((args, kwargs)[top], path, None if value is None else read_value(wrote, value))
     except (ValueError, TypeError, LookupError, msgspec.DecodeError) as error:
@@ -350,6 +352,37 @@ def _missing_module_hint(error: ModuleNotFoundError, name: str, root: str | None
     )
 
 
+def _is_set_elsewhere(error: NameError) -> bool:
+    """Return whether the main block or a ``global`` statement sets the missing name, which rules out a typo."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    if not isinstance(error.name, str) or frame.f_globals.get("__name__") == "__main__":
+        return False
+    source = "".join(linecache.getlines(frame.f_code.co_filename))
+    name = re.escape(error.name)
+    main = source.partition("__main__")[2]
+    return bool(
+        re.search(rf"\b{name}\b[\w, ]*(=|\bin\b)|\bas {name}\b", main) or re.search(rf"global .*\b{name}\b", source)
+    )
+
+
+def _explain_import_failure(outcome: CallOutcome, error: BaseException) -> CallOutcome:
+    """Add a hint if importing the function's module failed where it reads its command line or environment."""
+    if (
+        outcome.error is None
+        or outcome.error.hint
+        or not isinstance(error, LookupError | TypeError | ValueError | SystemExit)
+    ):
+        return outcome
+    lines = [frame.line or "" for frame in traceback.extract_tb(error.__traceback__)]
+    if not any(re.search(r"\b(argv|parse_args|environ|getenv)\b", line) for line in lines):
+        return outcome
+    hint = (
+        "a job imports its module without your command line and environment; pass the value as an argument, or set "
+        "variables with --env NAME (in Python: env={…})"
+    )
+    return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=hint))
+
+
 def _get_error_hint(error: BaseException, root: str | None) -> str | None:
     """Return a hint for an error that occurs only because the program runs as a job."""
     if isinstance(error, BlixardError):
@@ -358,6 +391,8 @@ def _get_error_hint(error: BaseException, root: str | None) -> str | None:
         return _missing_module_hint(error, error.name.partition(".")[0], root)
     if isinstance(error, ImportError) and "relative import with no known parent" in str(error):
         return "a script cannot use relative imports; run it as a module: blixard run --here -- python -m PACKAGE"
+    if isinstance(error, NameError) and _is_set_elsewhere(error):
+        return f"a job imports its module without running the main block; pass {error.name} as an argument"
     if isinstance(error, EOFError) and str(error) == "EOF when reading a line":
         return "jobs have no terminal to prompt on; pipe the input into `blixard run`, or pass it as arguments"
     if isinstance(error, FileNotFoundError) and isinstance(error.filename, str) and not _is_missing_program(error):

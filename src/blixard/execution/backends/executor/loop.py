@@ -41,7 +41,7 @@ class JobLoop:
 class _TrackingThreadPool(ThreadPoolExecutor):
     is_used = False
 
-    def submit(self, *args: Any, **kwargs: Any) -> Future[Any]:
+    def submit(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
         self.is_used = True
         return super().submit(*args, **kwargs)
 

@@ -351,4 +351,4 @@ class Session:
         except (BlixardError, TimeoutError) as error:
             # No jobs are running here. The server reassigns any that it still attributes to this session once their
             # leases expire.
-            logger.warning("session %s could not be closed: %s", self.id, error or "no response")
+            logger.warning("session %s could not be closed: %s", self.id, str(error) or "no response")

@@ -10,6 +10,7 @@ import pytest
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
 from blixard.server.api.http.bodies import read_body
 from blixard.server.api.http.listeners import HttpListener, bind_tcp
+from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.http.response import Response
 from tests.waiting import PATIENCE, until_async
 
@@ -35,6 +36,28 @@ async def test_a_repeated_request_is_served_as_the_first_one_and_each_answer_is_
         assert {**seen[-1], "headers": [], "state": {}} == {**seen[0], "headers": [], "state": {}}
     writer.close()
     await listener.stop()
+
+
+async def test_shutdown_interrupts_a_stuck_request(monkeypatch):
+    monkeypatch.setattr("blixard.server.api.http.listeners.SHUTDOWN_SECONDS", 0)
+    received = asyncio.Event()
+
+    async def hang(_scope, _receive):
+        received.set()
+        await asyncio.Future()
+
+    middleware = ServerMiddleware(hang, trusted=False)
+    listener = HttpListener(middleware, bound := bind_tcp("127.0.0.1", 0))
+    await listener.start()
+    reader, writer = await asyncio.open_connection(*bound.getsockname())
+    writer.write(b"POST /a HTTP/1.1\r\nHost: a\r\n\r\n")
+    await received.wait()
+    await middleware.waits.stop()
+    await listener.stop()
+    response = await asyncio.wait_for(reader.read(), PATIENCE)
+    writer.close()
+    assert response.startswith(b"HTTP/1.1 504")
+    assert b"outcome_unknown" in response
 
 
 async def echo(scope, receive, send):

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import structlog
 
+from blixard.errors import OutcomeUnknown
 from blixard.server.api.auth.caller import Caller
 from blixard.server.api.fast_path import SubmissionFastPath
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send, Sent
 from blixard.server.api.http.response import Responder
-from blixard.server.api.operation import Exchange, common_headers, get_request_id
+from blixard.server.api.operation import Exchange, common_headers, error_response, get_request_id
 from blixard.server.api.peers import PREFIX as PEER_PREFIX
 from blixard.server.api.peers import PeerApi
 from blixard.server.api.waits import WaitingCalls
@@ -46,7 +49,13 @@ class ServerMiddleware:
 
         peers = self._peers
         serve = peers if peers is not None and scope["path"].startswith(PEER_PREFIX) else self._app
-        response = await serve(scope, receive)
+        try:
+            response = await serve(scope, receive)
+        except asyncio.CancelledError:
+            if not self.waits.is_stopping:
+                raise
+            # uvicorn cancels requests that outlast the shutdown. It would send a 500, which clients do not retry.
+            response = error_response(OutcomeUnknown("the server stopped before the request finished"), request_id)
         if response.is_upstream:
             await response(scope, receive, send)
             return

@@ -13,7 +13,6 @@ from pathlib import Path
 from tests.cluster.jobs.door import Gone, Refused
 from tests.cluster.jobs.load import Load
 from tests.cluster.jobs.plant import DOOR_SECONDS, Machine, Plant
-from tests.cluster.nodes import RemoteError
 from tests.waiting import PATIENCE
 
 CALM = 150
@@ -47,6 +46,9 @@ class Mischief:
             "one-way": self.deafen_one,
             "flapping": self.flap,
             "replaced under cut": self.replace_under_cut,
+            "oldest replaced": self.replace_oldest,
+            "leader replaced": self.replace_leader,
+            "grow and shrink": self.grow_and_shrink,
             "disk full": self.fill_disk,
             "data lost": self.lose_data,
         }
@@ -142,19 +144,53 @@ class Mischief:
         gone = self._chance.choice(
             [node for node in self._site.nodes if node is not leader and not node.has_small_disk]
         )
-        rest = await self._part([gone])
+        await self._part([gone])
         await self._load.wait_for(CALM)
-        async with asyncio.timeout(PATIENCE):
-            while gone.node_id in [member for member, *_ in (await rest[0].status())["members"]]:
-                with contextlib.suppress(RemoteError):  # the leader may be changing just now
-                    await rest[0].ask("remove", node_id=gone.node_id)
-        self._site.nodes.remove(gone)
-        self._load.doors.remove(gone)
-        new = await self._site.add()
-        self._load.doors.append(new)
+        await self._remove(gone)
+        await self._add()
         await self._load.wait_for(CALM)
         await self._site.network.heal()
         await gone.kill()
+
+    async def replace_oldest(self) -> None:
+        """Kill and replace the oldest node, at first node 1. Then restart all with the new membership."""
+        gone = self._removable()[0]
+        await gone.kill()
+        await self._add()
+        await self._remove(gone)
+        await self.kill_all()
+
+    async def replace_leader(self) -> None:
+        """Remove the leader while it is running."""
+        await self._add()
+        gone = await self._site.find_leader()
+        if gone.has_small_disk:
+            gone = await self._make_leader(self._removable()[0])
+        await self._remove(gone)
+        await self._load.wait_for(CALM)
+        await gone.kill()
+
+    async def grow_and_shrink(self) -> None:
+        """Grow to five nodes, kill any two at once, and remove them."""
+        await self._add()
+        await self._add()
+        await self._load.wait_for(CALM)
+        lost = self._chance.sample(self._removable(), 2)
+        await asyncio.gather(*(node.kill() for node in lost))
+        await self._load.wait_for(CALM)
+        for node in lost:
+            await self._remove(node)
+
+    def _removable(self) -> list[Machine]:
+        """Return all nodes but the one that ``fill_disk`` needs."""
+        return [node for node in self._site.nodes if not node.has_small_disk]
+
+    async def _add(self) -> None:
+        self._load.doors.append(await self._site.add())
+
+    async def _remove(self, node: Machine) -> None:
+        await self._site.remove(node)
+        self._load.doors.remove(node)
 
     async def fill_disk(self) -> None:
         """Fill the disk of the node that has a small one while it leads; the others go on. Then make room; it returns

@@ -5,6 +5,7 @@ and replaced.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime as dt
 import hashlib
 import shutil
@@ -152,13 +153,26 @@ class Plant:
     async def add(self, clock_offset: float = 0.0) -> Machine:
         """Start one more node that knows those who are members now."""
         number = max(node.node_id for node in self.all_nodes) + 1
-        present = {node.node_id for node in self.nodes}
-        # Node 1 founds a cluster, so every list names it, also after its removal.
-        members = tuple(member for member in self._members if member.id in present | {1})
-        self._members = (*self._members, self._make_member(number))
-        node = await self._make(number, (*members, self._members[-1]), clock_offset)
+        self._announce((*self._members, self._make_member(number)))
+        node = await self._make(number, self._members, clock_offset)
         await node.start()
         return node
+
+    async def remove(self, gone: Machine) -> None:
+        """Remove a node from the cluster, whether or not it is running."""
+        self.nodes.remove(gone)
+        other = next(node for node in self.nodes if node.is_running)
+        async with asyncio.timeout(PATIENCE):
+            while gone.node_id in [member for member, *_ in (await other.status())["members"]]:
+                with contextlib.suppress(RemoteError):  # the leader may be changing just now
+                    await other.ask("remove", node_id=gone.node_id)
+        self._announce(tuple(member for member in self._members if member.id != gone.node_id))
+
+    def _announce(self, members: tuple[Member, ...]) -> None:
+        """Set the members that every node starts with from now on, as a server does in ``cluster.json``."""
+        self._members = members
+        for node in self.nodes:
+            node.meet(members)
 
     def _mount_small(self, node: Machine) -> None:
         """Give a node a small disk of its own; before it is started for the first time."""

@@ -29,6 +29,7 @@ from tests.seeds import choose_seed
 CHOSEN = os.environ.get("BLIXARD_TEST_CLUSTER_FAULTS", "")
 IS_LONG = CHOSEN == "long"
 IN_CI = {"kill leader": 1, "leader alone": 1, "disk full": 1}
+MEMBERSHIP = {"oldest replaced": 1, "leader replaced": 1, "grow and shrink": 1, "replaced under cut": 1, "data lost": 1}
 SHORT = {
     "kill": 1,
     "kill leader": 2,
@@ -53,9 +54,8 @@ LONG = {
     "minority": 1,
     "one-way": 2,
     "flapping": 1,
-    "replaced under cut": 1,
     "disk full": 1,
-    "data lost": 1,
+    **MEMBERSHIP,
 }
 FAULTS = LONG if IS_LONG else Counter(CHOSEN.split(",")) if CHOSEN else SHORT
 LEAST_RATE = 200.0
@@ -93,7 +93,7 @@ def tell(load: Load, mischief: Mischief, seconds: float) -> None:
 
 
 @pytest.mark.timeout(3600 if IS_LONG else 600)
-@pytest.mark.parametrize("faults", cells([IN_CI, FAULTS], ci=[IN_CI]), ids=["three", "all"])
+@pytest.mark.parametrize("faults", cells([IN_CI, MEMBERSHIP, FAULTS], ci=[IN_CI]), ids=["three", "membership", "all"])
 async def test_faults_of_all_kinds_break_no_promise(tmp_path: Path, faults: dict[str, int]) -> None:
     seed = choose_seed()
     chance = random.Random(seed)

@@ -26,9 +26,10 @@ table ip cut {
 class Network:
     """A switch and its machines. ``close`` removes all of it."""
 
-    def __init__(self) -> None:
+    def __init__(self, prefix: str = PREFIX) -> None:
         assert os.geteuid() == 0, "tests with network namespaces run as root"
         self._name = f"bx{os.getpid() % 100_000}{secrets.token_hex(2)}"
+        self._prefix = prefix
         self._machines: set[int] = set()
         self._spaces: list[str] = []
 
@@ -51,7 +52,7 @@ class Network:
         return f"{self._name}n{number}"
 
     def address(self, number: int) -> str:
-        return f"{PREFIX}.{number}"
+        return f"{self._prefix}.{number}"
 
     def command(self, number: int) -> list[str]:
         """Return what to put before a command line to run it on this machine."""

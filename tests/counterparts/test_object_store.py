@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
+import obstore
 import pytest
 
 from tests.cluster.operator import Machine
 from tests.counterparts.object_rig import ObjectServer, object_server
 from tests.ports import refusing_port
+from tests.support.manual import Section
+from tests.support.runbooks import open_site
 
 PROGRAM = "import os, pathlib\npathlib.Path(os.environ['BLIXARD_OUTPUT'], 'made.txt').write_text('kept')\n"
 
@@ -77,3 +82,36 @@ async def test_a_bucket_that_cannot_be_used_is_refused_at_the_start(
     refused = await machine.call("serve", "--no-worker", code=2)
     assert re.search(f"storage.blob_url cannot be used: .*{reason}", refused)
     assert local_blobs(machine) == before != []
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("count", [1, 3])
+async def test_migrate_blobs_and_back(tmp_path, objects, monkeypatch, count):
+    ((setting, *_),) = Section("object-store.md", "Store blobs in S3").blocks
+    name, url = setting.replace("my-bucket", f"blobs/{count}").split("=")
+    for variable in objects.environment.items():
+        monkeypatch.setenv(*variable)
+    async with open_site(tmp_path) as site:
+        hosts = [await site.add() for _ in range(count)]
+        if count == 1:
+            hosts[0].unit["BLIXARD_SERVER__PORT"] = "0"
+            await hosts[0].start()
+        else:
+            await site.create_cluster(hosts)
+        await hosts[0].run_old_job()
+        for host in hosts:
+            host.unit[name] = url
+        await site.restart_and_check()
+
+        await asyncio.gather(*(host.shut_down() for host in hosts))
+        bucket = obstore.store.from_url(url)
+        for host in hosts:
+            (moved,) = host.data_dir.glob("blobs.moved-*")
+            shutil.rmtree(moved)
+            blobs = obstore.store.LocalStore(host.data_dir / "blobs", mkdir=True)
+            for entry in bucket.list().collect():
+                blobs.put(entry["path"], bucket.get(entry["path"]).bytes())
+            del host.unit[name]
+        await asyncio.gather(*(host.start() for host in hosts))
+        await site.restart_and_check()

@@ -1,0 +1,208 @@
+"""The manual's procedures for clusters, with the commands that it prints."""
+
+import asyncio
+import json
+import shutil
+
+import pytest
+
+from blixard import __version__
+from blixard.core.cluster.identity import load_identity
+from tests.support import previous_release
+from tests.support.manual import Section
+from tests.support.processes import ROOT
+from tests.support.runbooks import DATA_DIR, open_site
+from tests.waiting import until_async
+
+pytestmark = pytest.mark.timeout(900)
+
+
+def section(heading):
+    return Section("cluster.md", heading)
+
+
+@pytest.fixture
+async def site(tmp_path):
+    async with open_site(tmp_path, private_network=True) as site:
+        yield site
+
+
+@pytest.fixture
+async def hosts(site):
+    return [await site.add() for _ in range(3)]
+
+
+@pytest.fixture
+async def nodes(site, hosts):
+    await site.create_cluster(hosts)
+    await hosts[0].run_old_job()
+    return hosts
+
+
+async def remove(node, through, options=""):
+    ((command,),) = section("Remove a node").blocks
+    await through.follow([f"{command} {options}"], {"remove 3": f"remove {node.node_id}"})
+
+
+async def replace(site, node, through):
+    await node.kill()
+    new = await site.add_node(through)
+    await remove(node, through)
+    await site.wait_until_healthy()
+    return new
+
+
+def saved_members(host):
+    return [node.id for node in load_identity(host.data_dir).nodes]
+
+
+async def check_client(site):
+    client = await site.add()
+    await site.connect(client)
+    assert await client.run("blixard run -- echo hello") == "hello\n"
+
+
+async def test_replace_node_1(site, nodes):
+    await replace(site, nodes[0], through=nodes[1])
+    await until_async(lambda: saved_members(nodes[2]) == [2, 3, 4])
+    await site.restart_and_check()
+
+
+@pytest.mark.release
+async def test_replace_each_node(site, nodes):
+    one, two, three = nodes
+    four = await replace(site, one, through=two)
+    five = await replace(site, two, through=four)
+
+    # Node 3 has handled none of these changes, and both nodes that it started with are gone.
+    await until_async(lambda: saved_members(three) == [3, 4, 5])
+    await three.kill()
+    shutil.rmtree(three.data_dir / section("Replace a failed node").inline("store"))
+    await three.start()
+    await site.wait_until_healthy()
+
+    await replace(site, three, through=five)
+    with pytest.raises(AssertionError, match="node 3 was removed"):
+        await three.start()
+    await three.kill()
+    await site.restart_and_check()
+
+
+@pytest.mark.release
+async def test_replace_at_same_address(site, nodes):
+    one, two, _ = nodes
+    await one.kill()
+    await remove(one, two, section("Replace a failed node").inline("--leave-two"))
+    await site.add_node(two, instead_of=one)
+    await site.wait_until_healthy()
+    await site.restart_and_check()
+    await check_client(site)
+
+
+@pytest.mark.release
+async def test_grow_and_shrink(site, nodes):
+    for node in nodes[1:]:
+        await site.add_node(through=node)
+    await site.wait_until_healthy()
+    await site.restart_and_check()
+    assert (await nodes[0].status())["tolerates"] == 2
+
+    leader = (await nodes[0].status())["leader"]
+    for node in sorted(site.running, key=lambda node: node.node_id != leader)[:2]:
+        await node.run(section("Remove a node").inline("systemctl"))
+        await remove(node, through=site.running[0])
+        await site.wait_until_healthy()
+    await site.restart_and_check()
+
+
+@pytest.mark.release
+async def test_migrate_from_single_server(site, hosts):
+    first = hosts[0]
+    await first.start()
+    await first.run_old_job()
+    site.access_token = (await first.blixard("token create laptop --role editor")).strip()
+    await first.shut_down()
+    option = section("Migrate from a single server").inline("--from")
+    await site.create_cluster(hosts, option.replace("DIR", "/var/lib/blixard"))
+    await site.restart_and_check()
+    await check_client(site)
+    await first.kill()
+    assert await hosts[1].blixard("logs old") == "key: stressed\n"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("source", ["survivor", "backup"])
+async def test_recover_from_lost_majority(site, nodes, source):
+    recovery = section("Recover from losing the majority")
+    (commands,) = recovery.blocks
+    one, two, three = nodes
+    await three.blixard("artifacts old report --output -")
+    if source == "backup":
+        await three.blixard("backup /srv/survivor")
+        await three.kill()
+        commands = [each for each in commands[2:] if "/logs" not in each]
+    await asyncio.gather(one.kill(), two.kill())
+
+    printed = await three.follow(commands, {"10.0.0.1": three.address})
+    three.unit.update([three.locate(recovery.inline(DATA_DIR)).split("=")])
+    three.node_id = 1
+    await site.complete_cluster([three, await site.add(instead_of=one), await site.add(instead_of=two)], printed)
+    await site.restart_and_check(has_output=source == "survivor")
+    await check_client(site)
+
+
+@pytest.mark.release
+async def test_rotate_key(site, nodes):
+    ((add, restart, rekey, drop),) = Section("secrets.md", "Rotate the key").blocks
+    first, *others = nodes
+    old = (first.data_dir / "secret.key").read_text()
+    await first.run(add)
+    for node in others:
+        shutil.copy(first.data_dir / "secret.key", node.data_dir)
+    for node in nodes:
+        await node.run(restart)
+    await first.run(rekey)
+    for node in nodes:
+        await node.run(drop)
+        assert old not in (node.data_dir / "secret.key").read_text()
+    await site.restart_and_check()
+
+
+@pytest.mark.release
+async def test_rolling_upgrade(site, hosts):
+    client = await site.add()
+    (setup,) = section("Install it").blocks
+    for host in hosts:
+        host.install_previous_release()
+        await host.follow(setup)
+    await site.create_cluster(hosts)
+    await hosts[0].run_old_job()
+    await site.connect(client)
+    shutil.copy(ROOT / "tests/cluster/upgrade_load.py", client.home)
+    rounds = client.home / "rounds"
+    rounds.touch()
+    load = asyncio.create_task(client.attempt(f"{previous_release.python()} upgrade_load.py", timeout=800))
+
+    async def check(upgraded):
+        versions = [node["version"] for node in (await hosts[0].status())["nodes"]]
+        assert versions == [__version__] * upgraded + [previous_release.VERSION] * (3 - upgraded)
+        wanted = len(rounds.read_text().split()) + 4  # the current round, then one through each node
+        await until_async(lambda: load.done() or len(rounds.read_text().split()) >= wanted, progress=rounds.read_text)
+        assert not load.done(), load.result()[2]
+
+    try:
+        await check(upgraded=0)
+        ((*commands, status),) = section("Upgrade one node at a time").blocks
+        for number, host in enumerate(hosts, start=1):
+            await host.follow(commands, {"WHEEL_OR_GIT_URL": ROOT})
+            assert "leader" in await host.run(f"until {status}\ndo sleep 1; done")
+            await check(upgraded=number)
+    finally:
+        (client.home / "stop").touch()
+        code, _, err = await load
+    assert code == 0, err
+    await site.restart_and_check()
+    await client.run(f"blixard wait {' '.join(rounds.read_text().split())}")
+    counts = json.loads(await hosts[0].blixard("status --json"))["stats"]["jobs"]
+    print(counts)
+    assert not counts.get("failed")

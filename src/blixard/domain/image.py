@@ -26,7 +26,13 @@ BUILDING_IMAGE = "building its image"
 """The start of the progress note of a job that waits for its image."""
 PIN_FUNCTION = "blixard.domain.image:ImagePins"
 """A job for this function runs no code. Its worker resolves and builds the image afresh, and returns ``ImagePins``."""
+INDEX_STRATEGIES = ("first-index", "unsafe-first-match", "unsafe-best-match")
+PASSWORD_HINT = (
+    "store an index's password or token with `blixard secret set INDEX_PASSWORD`, and add --build-secret "  # noqa: S105
+    "INDEX_PASSWORD (in Python: secrets)"
+)
 
+_PROJECT_FILE = re.compile(r"(uv\.lock|\.toml)$")
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _VERSION = re.compile(r"\d{1,3}(\.\d{1,3}){0,2}")
 _HASH = re.compile(r"\s+--hash[= ]\s*(\w+:[0-9a-fA-F]+)(?=\s|$)")
@@ -35,6 +41,12 @@ _USER_INFO = re.compile(r"://[^/\s]*@")
 _CREDENTIAL = re.compile(r"\w*?(INDEX|REGISTRY)\w*_(USERNAME|PASSWORD)")
 _ARCHIVES = (".whl", ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 _PORTS = {"http": 80, "https": 443}
+_REQUIREMENT_HINTS = {
+    r"ssh://": "builds have no SSH keys; use git+https://",
+    rf"{_USER_INFO.pattern}|\$": PASSWORD_HINT,
+    r"^[-./~]| --|file:|\.whl$|^[\w+]+://": "put it in a requirements file, and specify that with --requirements",
+    "": "specify a package from an index, such as pandas>=2",
+}
 
 
 class Image(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -43,7 +55,7 @@ class Image(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown_
     packages: Sequence[str] = ()
     """Requirements in the format of PEP 508, such as ``pandas>=2``."""
     lock: str | None = None
-    """The path of a ``uv.lock`` or ``requirements.txt``. In a spec, the digest of a blob with its requirements."""
+    """The path of a dependency file, such as ``pyproject.toml`` or ``uv.lock``. In a spec, the digest of a blob."""
     python: str | None = None
     """A Python version or range, such as ``3.13`` or ``>=3.12``. None selects the worker's Python."""
     base: str | None = None
@@ -60,14 +72,26 @@ class Image(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown_
     """The digest of a snapshot from which persistent sandboxes start."""
     if_missing: bool = False
     """Use the worker's own Python if it meets the requirements, or if the image cannot be built."""
+    requirements: Sequence[str] = ()
+    """The paths of more dependency files. In a spec, their names: ``lock`` then has the files, not a plain list."""
+    extras: Sequence[str] = ()
+    """The project's optional dependencies to install."""
+    groups: Sequence[str] = ()
+    """The project's dependency groups to install, in addition to its default groups."""
+    dev: bool = True
+    """Whether the default groups include ``dev``."""
+    index_strategy: str | None = None
+    """How uv chooses among several indexes. By default, the first index that has a package supplies it."""
 
     def __post_init__(self) -> None:
-        for field in ("packages", "commands", "hosts", "secrets"):
+        for field in ("packages", "commands", "hosts", "secrets", "requirements", "extras", "groups"):
             value = getattr(self, field)
+            if field == "requirements" and isinstance(value, list | tuple):
+                value = [os.fspath(path) for path in value]
             if isinstance(value, str) or not isinstance(value, Sequence) or not all(isinstance(v, str) for v in value):
                 raise TypeError(f"{field} must be a list of strings")
             msgspec.structs.force_setattr(self, field, tuple(value))
-        for field in ("lock", "python", "base", "index"):
+        for field in ("lock", "python", "base", "index", "index_strategy"):
             if isinstance(value := getattr(self, field), os.PathLike):
                 msgspec.structs.force_setattr(self, field, os.path.abspath(value))  # noqa: PTH100 -- keeps symlinks
             elif not isinstance(value, str | None):
@@ -78,11 +102,19 @@ class Image(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown_
         """The path of the lock, if a client has yet to upload it."""
         return None if self.lock is None or _DIGEST.fullmatch(self.lock) else self.lock
 
+    @property
+    def local_files(self) -> tuple[str, ...]:
+        """The paths of all dependency files, if a client has yet to upload them."""
+        if self.lock is None:
+            return tuple(self.requirements)
+        return () if self.lock_path is None else (self.lock, *self.requirements)
+
     def with_absolute_paths(self) -> Image:
-        """Return the image with a local lock and base made independent of the current directory."""
+        """Return the image with its local files and base made independent of the current directory."""
         paths = {"lock": self.lock_path, "base": self.base if (self.base or "").startswith((".", "~")) else None}
-        absolute = {field: os.path.abspath(os.path.expanduser(path)) for field, path in paths.items() if path}  # noqa: PTH100, PTH111 -- keeps symlinks
-        return msgspec.structs.replace(self, **absolute)
+        absolute = {field: _make_absolute(path) for field, path in paths.items() if path}
+        requirements = tuple(map(_make_absolute, self.requirements)) if self.local_files else self.requirements
+        return msgspec.structs.replace(self, **absolute, requirements=requirements)
 
     def blobs(self) -> list[str]:
         """Return the digests of the blobs that the image needs."""
@@ -95,6 +127,10 @@ class Image(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown_
         return Grants(read=base.read, hosts=tuple(dict.fromkeys((*self.hosts, *index, *base.hosts))))
 
 
+def _make_absolute(path: str) -> str:
+    return os.path.abspath(os.path.expanduser(path))  # noqa: PTH100, PTH111 -- keeps symlinks
+
+
 class ImagePins(msgspec.Struct, frozen=True, kw_only=True):
     """What an image resolved to. ``lock`` is the text of its requirements, and ``size`` is in bytes."""
 
@@ -103,6 +139,7 @@ class ImagePins(msgspec.Struct, frozen=True, kw_only=True):
     lock: str | None = None
     packages: dict[str, str] = {}
     size: int = 0
+    notes: list[str] = []
 
     def apply(self, image: Image) -> Image:
         """Return the image that every worker builds with these versions. ``lock`` must be stored as a blob."""
@@ -139,6 +176,7 @@ def check_image(image: Image) -> None:
     if image.base is not None:
         parse_base(image.base)
     _check_commands(image)
+    _check_selection(image)
     if image.index is not None:
         get_index_host(image.index)
     try:
@@ -151,6 +189,25 @@ def check_image(image: Image) -> None:
             "a build cannot use proxied credentials", field="image.hosts", hint="specify the host directly"
         )
     _check_secrets(image)
+
+
+def _check_selection(image: Image) -> None:
+    if image.requirements and image.lock is None:
+        raise InvalidRequest(
+            "the dependency files are not uploaded", field="image.requirements", hint="call client.images.upload()"
+        )
+    if (image.extras or image.groups or not image.dev) and not any(map(_PROJECT_FILE.search, image.requirements)):
+        raise InvalidRequest(
+            "extras and groups can be selected only from a project",
+            field="image.extras",
+            hint="add --requirements pyproject.toml (in Python: lock)",
+        )
+    for name in (*image.extras, *image.groups):
+        if not re.fullmatch(r"\w[\w.-]*", name):
+            raise InvalidRequest(f"{name[:80]!r} is not the name of an extra or group", field="image.extras")
+    if image.index_strategy not in {None, *INDEX_STRATEGIES}:
+        hint = f"use {' or '.join(INDEX_STRATEGIES)}"
+        raise InvalidRequest("the index strategy is unknown", field="image.index_strategy", hint=hint)
 
 
 def _check_commands(image: Image) -> None:
@@ -181,6 +238,8 @@ def _check_secrets(image: Image) -> None:
                     "optionally with a prefix"
                 ),
             )
+        if found[1] == "INDEX" and image.requirements:  # The files may name several indexes.
+            continue
         field, value = ("index", image.index) if found[1] == "INDEX" else ("base", image.base)
         if value is None:
             raise InvalidRequest(f"the secret {name} is unused because the image has no {field}", field="image.secrets")
@@ -195,6 +254,16 @@ def find_credentials(secrets: Mapping[str, str], kind: Literal["INDEX", "REGISTR
     """Return the user name and password for the index or registry from a build's secrets."""
     values = {found.groups(): value for name, value in secrets.items() if (found := _CREDENTIAL.fullmatch(name))}
     return values.get((kind, "USERNAME")), values.get((kind, "PASSWORD"))
+
+
+def group_index_secrets(secrets: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Map the index name in each secret, such as CORP in ``CORP_INDEX_PASSWORD``, to its USERNAME and PASSWORD."""
+    groups: dict[str, dict[str, str]] = {}
+    for name, value in secrets.items():
+        if (found := _CREDENTIAL.fullmatch(name)) and found[1] == "INDEX":
+            index = re.sub(r"^(UV_)?INDEX(_|$)|_INDEX$", "", name.rpartition("_")[0])
+            groups.setdefault(index, {})[found[2]] = value
+    return groups
 
 
 def get_url_host(url: str) -> str:
@@ -217,7 +286,7 @@ def get_index_host(url: str) -> str:
         raise InvalidRequest(
             "the index URL contains a password",
             field="image.index",
-            hint="store it with `blixard secret set INDEX_PASSWORD`, and add INDEX_PASSWORD to the image's secrets",
+            hint=PASSWORD_HINT,
         )
     parse_host(host, field="image.index")
     return host
@@ -278,9 +347,8 @@ def _parse(entries: Iterable[tuple[str, str]], field: str) -> list[RequirementLi
             lines.append(_parse_line(" ".join(entry.split())))
         except ValueError as error:
             shown = _USER_INFO.sub("://***@", entry)[:200]
-            raise InvalidRequest(
-                f"{place}{shown!r} {error}", field=field, hint="specify a package from an index, such as pandas>=2"
-            ) from None
+            hint = next((hint for text, hint in _REQUIREMENT_HINTS.items() if re.search(text, entry)), None)
+            raise InvalidRequest(f"{place}{shown!r} {error}", field=field, hint=hint) from None
     return lines
 
 
@@ -290,6 +358,8 @@ def _parse_line(entry: str) -> RequirementLine:
     from packaging.utils import canonicalize_name
 
     text = _HASH.sub("", entry)
+    if "ssh://" in text:
+        raise ValueError("uses SSH")
     if _USER_INFO.search(text):
         raise ValueError("contains a password or user name")
     if text.startswith("-") or " --" in text:

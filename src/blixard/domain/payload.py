@@ -62,11 +62,20 @@ class ScriptPayload(
 
 
 class CommandPayload(
-    msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="command"
+    msgspec.Struct,
+    JsonView,
+    frozen=True,
+    kw_only=True,
+    forbid_unknown_fields=True,
+    tag_field="kind",
+    tag="command",
+    omit_defaults=True,
 ):
     """A command, run without a shell, with the job's arguments after ``argv``. The exit code determines success."""
 
     argv: tuple[str, ...]
+    bundle: str | None = None
+    """The code of the local projects in the job's image."""
 
 
 class WasmPayload(

@@ -134,7 +134,8 @@ def spec_digest(text: str) -> str:
 
 def get_spec_blobs(spec: JobSpec) -> list[str]:
     """Return the digests of the blobs that the payload and the image need."""
-    return required_blobs(spec.payload) + ([] if spec.image is None else spec.image.blobs())
+    projects = [spec.payload.bundle] if isinstance(spec.payload, CommandPayload) and spec.payload.bundle else []
+    return required_blobs(spec.payload) + projects + ([] if spec.image is None else spec.image.blobs())
 
 
 def get_secret_names(spec: JobSpec) -> tuple[str, ...]:
@@ -311,6 +312,8 @@ def _check_image_supported(spec: JobSpec) -> None:
     """Raise ``InvalidRequest`` if the image is invalid, or if this kind of job cannot have it."""
     image, needs = spec.image, spec.requirements
     if image is None:
+        if isinstance(spec.payload, CommandPayload) and spec.payload.bundle is not None:
+            raise InvalidRequest("a command can have a bundle only with an image", field="payload.bundle")
         return
     check_image(image)
     if spec.runtime is Runtime.WASM:

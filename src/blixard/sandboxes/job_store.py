@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from blixard.domain.event import SandboxEvent
-from blixard.domain.image import MAX_LOCK_BYTES, Image
+from blixard.domain.image import Image
 from blixard.domain.lease import GrantedSecrets
 from blixard.domain.network.host import credential_names
 from blixard.domain.rules.namespaces import SharedGrants, is_default
 from blixard.domain.spec import get_effective_grants
+from blixard.domain.values.dependency_files import MAX_DEPENDENCY_BYTES
 from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, OutcomeUnknown, StoreFull
 from blixard.filesystem import is_full, write_private
 from blixard.protocol.images import NamedImage, PutImageRequest
@@ -127,8 +128,8 @@ class JobStoreAccess:
     async def save_lock(self, digest: str, path: Path) -> None:
         """Copy an image's lock to a file, atomically."""
         blobs = (await self._get_plane()).blobs
-        if (await blobs.stat(digest)).size > MAX_LOCK_BYTES:
-            raise LimitExceeded("the requirements are too large (MAX_LOCK_BYTES)", field="image.lock")
+        if (await blobs.stat(digest)).size > MAX_DEPENDENCY_BYTES:
+            raise LimitExceeded("the requirements are too large (MAX_DEPENDENCY_BYTES)", field="image.lock")
         await asyncio.to_thread(write_private, path, await blobs.get(digest))
 
     async def put_blob(self, namespace: str, content: Path | AsyncIterator[bytes]) -> str:

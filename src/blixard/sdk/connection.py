@@ -112,7 +112,7 @@ class AppConnection:
         self._bundler: Bundler | None = None
         self._uploaded: set[str] = set()
         self._files: dict[tuple[str, int, int], str] = {}
-        self._images: dict[tuple[Image, int | None], Image] = {}
+        self._images: dict[tuple[Image, object], Image] = {}
         self._lock = threading.Lock()
         self._warned: set[str] = set()
 
@@ -166,11 +166,10 @@ class AppConnection:
         return self._files[stamp]
 
     async def upload_image(self, client: AsyncClient, image: Image) -> Image:
-        """Return the validated image with its lock uploaded. The lock is read again only if its mtime changes."""
-        try:
-            stamp = (image, os.stat(image.lock_path).st_mtime_ns if image.lock_path else None)  # noqa: PTH116 -- a single stat of a local file
-        except OSError:  # The upload will report the error.
-            stamp = (image, None)
+        """Return the validated image with its files uploaded. They are read again only if they change."""
+        from blixard.client.dependencies.scan import scan_files
+
+        stamp = (image, scan_files(image).digest if image.local_files else None)
         if (uploaded := self._images.get(stamp)) is None:
             uploaded = await client.images.upload(image)
             if len(self._images) >= MAX_REMEMBERED_UPLOADS:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import inspect
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from blixard.domain.image import Image
 from blixard.domain.payload import (
     ELSEWHERE,
     CommandPayload,
@@ -159,7 +162,11 @@ async def read_current_code(
         earlier = None
     sent = [] if earlier is None else list_files(earlier)
     if function is not None and file is None:
-        bundle = Bundler().bundle_function(function, include=_existing_files(sent, Path.cwd())).bundle
+        bundle = (
+            _create_bundler(Path(inspect.getfile(inspect.unwrap(function))), sent)
+            .bundle_function(function, include=_existing_files(sent, Path.cwd()))
+            .bundle
+        )
         assert bundle is not None  # the original job had a bundle
         return CurrentCode(None, bundle.archive, bundle.digest != old, earlier)
     path = file or find_file(payload)
@@ -170,16 +177,28 @@ async def read_current_code(
 def _bundle(payload: Payload, path: Path, sent: Sequence[str]) -> Bundle:
     """Bundle the file with the previously ``sent`` files that still exist, which imports alone may not reach."""
     if isinstance(payload, ScriptPayload):
-        script = Bundler().bundle_script(path, include=_existing_files(sent, path.resolve().parent))
+        script = _create_bundler(path, sent).bundle_script(path, include=_existing_files(sent, path.resolve().parent))
         _check_name(path, script.path, payload.path)
         return script.bundle
     assert isinstance(payload, FunctionPayload)
     module, _, name = payload.function.partition(":")
     kept = _existing_files(sent, import_root(path.resolve()))
-    code = Bundler().bundle_reference(f"{path}:{name}", include=kept)
+    code = _create_bundler(path, sent).bundle_reference(f"{path}:{name}", include=kept)
     _check_name(path, code.function.partition(":")[0], module)
     assert code.bundle is not None  # an explicit file is never treated as an installed module
     return code.bundle
+
+
+def _create_bundler(file: Path, sent: Sequence[str]) -> Bundler:
+    """Return a bundler that also searches the local projects from which modules were ``sent``."""
+    names = {name.split("/")[1] for name in sent if name.startswith(f"{ELSEWHERE}/")}
+    if names:
+        from blixard.client.dependencies.code import find_import_roots, guess_manifest
+
+        with contextlib.suppress(InvalidRequest):
+            roots = find_import_roots(Image(lock=guess_manifest(file) or str(file)))
+            return Bundler([root for root in roots if any((root / name).exists() for name in names)])
+    return Bundler()
 
 
 def _existing_files(sent: Sequence[str], root: Path) -> Sequence[str]:

@@ -250,7 +250,8 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
         )
         spec = checked = fill_spec(spec, msgspec.structs.asdict(self))
         if spec.image is not None:  # Decorators also run in jobs, which have neither the lock file nor its parser.
-            checked = replace_image(spec, msgspec.structs.replace(spec.image, packages=(), lock=None, python=None))
+            files = {"lock": "0" * 64, "requirements": ["pyproject.toml"]} if spec.image.local_files else {}
+            checked = replace_image(spec, msgspec.structs.replace(spec.image, packages=(), python=None, **files))
         check_spec(checked)
         return spec
 

@@ -83,7 +83,7 @@ def test_relative_base_needs_a_dot(shell, base, file):
     [
         (["build", "Bad"], "'Bad' is not a valid image name"),
         (["build", "x", "--package", "a b"], "'a b' is not a valid Debian package name"),
-        (["build", "x", "--requirements", "nothing.txt"], "nothing.txt cannot be read"),
+        (["build", "x", "--requirements", "nothing.txt"], "nothing.txt: No such file"),
         (["build", "x", "--suite", "sarge"], "sarge"),
         (["build", "x", "--size", "1"], "MiB, not 1"),
         (["prune", "nothing"], "there is no image 'nothing'"),

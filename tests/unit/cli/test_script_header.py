@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from blixard.cli.run.images import parse_header
-from blixard.cli.run.script_header import find_headers
+from blixard.client.dependencies.script_header import find_headers
 from blixard.domain.image import Image
 from blixard.domain.outcome import OutcomeKind
 from blixard.errors import NotFound
@@ -63,7 +63,6 @@ def test_flags_add_to_the_header_and_the_lock_is_uploaded(shell, here):
         ([], NEEDS.format(r'"\u001b[31m"'), "not a valid requirement"),
         ([], NEEDS.format("= "), "Invalid value"),
         ([], NEEDS.format('"./local"'), "local path"),
-        ([], NEEDS.format('"a"]\n# tool.uv.index = [{url = "https://index.example"}'), "tool.uv.index"),
         (["--isolation", "minimal"], NEEDS.format('"msgspec<0.1"'), "standard isolation"),
         (["--isolation", "maximum"], NEEDS.format('"a"'), "virtual machine"),
         (["--image", "science"], NEEDS.format('"a"'), "the image science"),
@@ -104,6 +103,8 @@ def test_older_servers_and_workers_get_the_same_map_without_the_image(shell):
         (["--with", "rich", "--isolation", "minimal"], "requires a sandbox"),
         (["--with", "rich", "--image", "science"], "cannot be combined"),
         (["--with", "-e ."], "contains an option"),
+        (["--extra", "a"], "only from a project"),
+        (["--index-strategy", "best"], "first-index"),
         (["--run", "true"], "require a base"),
         (["--python", "newest"], "not a Python version"),
         (["--requirements", "missing.txt"], "No such file"),
@@ -145,3 +146,17 @@ def test_the_header_is_read_as_pep_723_says(source, dependencies):
     image = parse_header(find_headers(source))
 
     assert (image and image.packages) == dependencies
+
+
+@pytest.mark.parametrize(
+    ("setting", "falls_back"), [('resolution = "lowest"', True), ('index-url = "https://a.example"', False)]
+)
+def test_a_header_with_a_source_never_falls_back(shell, here, setting, falls_back):
+    (here / "hello.py").write_text(f"# /// script\n# dependencies = ['a']\n# tool.uv.{setting}\n# ///\n")
+    assert shell.run("submit", "hello.py").code == 0
+    assert (submitted_image(shell).requirements, submitted_image(shell).if_missing) == (("hello.py",), falls_back)
+
+
+def test_flags_accept_the_syntax_of_uv(shell):
+    shell.run("submit", "--with", "a[x,y]>1,<3,b", "--python", "python3.12", "facts.py")
+    assert submitted_image(shell) == Image(packages=["a[x,y]>1,<3", "b"], python="3.12")

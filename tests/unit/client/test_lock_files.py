@@ -3,11 +3,16 @@
 import hashlib
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from blixard import Image, InvalidRequest
-from blixard.client.lock_files import MAX_INCLUDED_FILES, load_image
+from blixard.client.dependencies import collection
+from blixard.client.dependencies.requirements import MAX_INCLUDED_FILES
+from blixard.client.lock_files import export_image, load_image
 from blixard.domain.image import MAX_PACKAGES, parse_requirements
+from blixard.domain.values.dependency_files import DependencyFiles
+from blixard.execution.images.project_files import write_dependency_files
 from tests.seeds import seeded
 
 PROJECT = '[project]\nname = "shop"\nversion = "1"\nrequires-python = ">=3.11"\ndependencies = ["blixard", "rich"]\n'
@@ -56,18 +61,18 @@ def test_includes_are_inlined_and_the_index_is_moved_to_the_image():
 def test_a_uv_lock_is_exported_without_the_project_and_blixard():
     Path("uv.lock").write_text(UV_LOCK)
 
-    image, lock = load_image(Image(lock=Path("uv.lock")))
+    image, lock = export_image(Image(lock=Path("uv.lock")))
 
     assert lock.decode() == f"rich==2 --hash=sha256:{'a' * 64}\n"
     assert (image.python, image.index) == (">=3.11", "https://index.example/simple")
-    image, _ = load_image(Image(lock="uv.lock", base="python:3.13", index="https://mirror.example"))
+    image, _ = export_image(Image(lock="uv.lock", base="python:3.13", index="https://mirror.example"))
     assert (image.python, image.index) == (None, "https://mirror.example")
 
 
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("requirements.txt", "# comment\n\n-i https://a.example\n-e .\n", "requirements.txt: line 4: '-e .'"),
+        ("requirements.txt", "# comment\n\n-i https://a.example\na=>1\n", "requirements.txt: line 4: 'a=>1'"),
         ("requirements.txt", "--extra-index-url https://a:hunter2@a.example", "line 1"),
         ("requirements.txt", "--index-url https://a:hunter2@a.example", "contains a password"),
         ("requirements.txt", "-i https://a.example\n-i https://b.example", "multiple package indexes"),
@@ -77,8 +82,12 @@ def test_a_uv_lock_is_exported_without_the_project_and_blixard():
         ("requirements.txt", "\udcff", "not UTF-8"),
         ("poetry.lock", "", "not supported"),
         ("uv.lock", "<<<<<<< HEAD", "not valid TOML"),
-        ("uv.lock", "version = 1", "`uv export` failed"),
-        ("uv.lock", UV_LOCK.replace('"blixard"', '"sibling"'), "../blixard"),
+        ("requirements.txt", "-i https://hunter2@a.example", "contains a token"),
+        ("requirements.txt", "-f https://a.example/${hunter2}", "variables"),
+        ("requirements.txt", "--require-hashes\nrich==2", "has no hash"),
+        ("requirements.txt", "--no-such-option", "not an option"),
+        ("pyproject.toml", f'{PROJECT}[[tool.uv.index]]\nurl = "https://hunter2@a.example"', "password"),
+        ("pyproject.toml", "project = 1", "is invalid"),
     ],
     ids=lambda value: ascii(value[:20]),
 )
@@ -105,6 +114,7 @@ def test_any_file_is_rejected_or_gives_a_lock_that_the_worker_accepts():
     words = [
         "-r",
         "-i",
+        *("-c", "-e", "@", "'", "[x]"),
         "--hash=sha256:ab",
         "a.txt",
         "rich",
@@ -117,10 +127,97 @@ def test_any_file_is_rejected_or_gives_a_lock_that_the_worker_accepts():
         "https://a.example",
         ".",
     ]
-    for _ in range(300):
-        Path("a.txt").write_text("".join(chance.choices(words, k=chance.randrange(8))))
+    Path("a.txt").write_text("rich")
+    for name in map("{}.txt".format, range(300)):
+        Path(name).write_text("".join(chance.choices(words, k=chance.randrange(8))))
         try:
-            _, lock = load_image(Image(lock="a.txt"))
+            image, lock = load_image(Image(lock=name))
         except InvalidRequest:
             continue
-        assert len(parse_requirements(lock.decode())) == lock.count(b"\n")
+        if image.requirements:
+            write_dependency_files(msgspec.json.decode(lock, type=DependencyFiles), Path("out"))
+        else:
+            assert len(parse_requirements(lock.decode())) == lock.count(b"\n")
+
+
+def read(name, **fields):
+    image, blob = load_image(Image(lock=name, **fields))
+    return image, msgspec.json.decode(blob, type=DependencyFiles)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "hint"),
+    [
+        ("poetry.lock", "", "poetry export"),
+        ("pyproject.toml", "[tool.poetry.dependencies]\nrich = '*'", "poetry export"),
+        ("pyproject.toml", f"{PROJECT}[[tool.pdm.source]]\nname = 'private'", "pdm export"),
+        ("Pipfile.lock", "", "pipenv requirements"),
+        ("environment.yml", "", "pip list"),
+        ("Dockerfile", "FROM a", "--base"),
+        ("r.txt", "a @ git+ssh://git@a.example/a.git", "git+https"),
+        ("r.txt", "a @ file:///croot/a", "pip list --format=freeze"),
+        ("r.txt", "-e git+https://a.example/a#egg=a", "remove -e"),
+    ],
+)
+def test_hints(name, content, hint):
+    Path(name).write_text(content)
+    with pytest.raises(InvalidRequest) as raised:
+        read(name)
+    assert hint in raised.value.hint
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("name", ["r.lock", "uv.lock"])
+def test_windows_files_give_the_same_image(encoding, name):
+    text = '-i https://a.example --trusted-host a.example\n-r "sub/my base.txt"\n-e ./sub  # hunter2\n'
+    files = {"r.lock": text, "sub/my base.txt": "rich \\\n ==2", "uv.lock": UV_LOCK, ".python-version": "3.12\n"}
+    files |= {"pyproject.toml": PROJECT, "sub/pyproject.toml": PROJECT}
+    Path("sub").mkdir()
+    for each, content in files.items():
+        Path(each).write_text(content)
+    expected = read(name)
+    for each, content in files.items():
+        Path(each).write_text(content.replace("sub/", "sub\\").replace("./sub", ".\\sub"), encoding, newline="\r\n")
+    assert read(name) == expected
+    assert (expected[1].preferred_python, "hunter2" in repr(expected)) == ("3.12", False)
+
+
+def test_hosts_are_requested():
+    Path("r.txt").write_text("--extra-index-url http://a.example\ngit+https://b.example/b#egg=b")
+    Path("uv.lock").write_text(UV_LOCK)
+    assert read("r.txt")[0].hosts == ("a.example:80", "b.example:443")
+    assert read("uv.lock")[0].hosts == ("index.example:443", "other.example:443")
+    assert read("uv.lock", index="https://mirror.example")[0].hosts == ()
+
+
+def test_a_stale_lock_is_used_only_by_name():
+    Path("uv.lock").write_text(UV_LOCK)
+    Path("pyproject.toml").write_text(PROJECT.replace('"rich"', '"rich>2"'))
+    assert read("uv.lock")[1].is_locked
+    with pytest.raises(InvalidRequest, match="out of date"):
+        read("pyproject.toml")
+
+
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "version = 1",
+        UV_LOCK.replace('"blixard"', '"sibling"'),
+        UV_LOCK.replace("https://index.example/simple/", "wheels"),
+    ],
+    ids=["invalid", "path", "flat"],
+)
+def test_no_export_loses_a_source(lock):
+    Path("uv.lock").write_text(lock)
+    assert export_image(Image(lock="uv.lock")) is None
+
+
+def test_a_whole_project_is_limited_and_has_no_hidden_files(monkeypatch):
+    Path("pyproject.toml").write_text('[project]\nname = "a"\ndynamic = ["dependencies"]')
+    for name in ("a.py", ".env"):
+        Path(name).touch()
+    assert list(read("pyproject.toml")[1].contents) == ["a.py"]
+    monkeypatch.setattr(collection, "_MAX_CONTENT_BYTES", 1)
+    Path("a.py").write_text("pass")
+    with pytest.raises(InvalidRequest, match="exceed"):
+        read("pyproject.toml")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import shlex
 import time
 from pathlib import Path
@@ -36,7 +37,13 @@ from blixard.cli.run.target import Target, TargetKind
 from blixard.cli.views.progress import ProgressDisplay, Tally, choose_view, suggest_warm, summarize
 from blixard.client.async_client import AsyncClient
 from blixard.client.maps.stale_results import find_modified_file
-from blixard.client.submission import add_named_image, check_readable, describe_ignored_options
+from blixard.client.submission import (
+    add_named_image,
+    check_readable,
+    choose_identity,
+    describe_ignored_options,
+    encode_former_spec,
+)
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation
@@ -59,6 +66,7 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
     lock: bytes | None
     inputs: MapInputs
     identity: str
+    former_identity: str | None = None
     fresh: bool
     as_json: bool
     concurrency: int | None = None
@@ -201,10 +209,26 @@ def _prepare(
     with open_input_list(list_name, function) as lines:
         parts = inputs.fill(lines, with_files=files, isolation=options.isolation, null_terminated=null_terminated)
         # An image from a script header is already covered by the code, so leave it out of the map's identity.
-        explicit = replace_image(spec, None) if spec.image and spec.image.if_missing else spec
+        explicit = replace_image(spec, None) if spec.image and spec.image.if_missing and not spec.image.lock else spec
+        former = None
+        if options.requirements and not fresh:
+            from blixard.cli.run.images import read_image_flags
+
+            if former := encode_former_spec(spec, read_image_flags(options)):
+                parts, again = itertools.tee(parts)
+                former = batch_identity(DEFAULT_NAMESPACE, former, again)
         identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(explicit), parts)
     assert code is None or isinstance(code, bytes)
-    return MapRequest(spec=spec, code=code, lock=lock, inputs=inputs, identity=identity, fresh=fresh, as_json=as_json)
+    return MapRequest(
+        spec=spec,
+        code=code,
+        lock=lock,
+        inputs=inputs,
+        identity=identity,
+        former_identity=former,
+        fresh=fresh,
+        as_json=as_json,
+    )
 
 
 async def _map(client: AsyncClient, invocation: Invocation, request: MapRequest, template: NewJob) -> int:
@@ -242,6 +266,7 @@ async def _run_map(
         if content is not None:
             await client.put_blob(content)
     identity = await add_named_image(client, request.spec, request.identity)
+    identity = await choose_identity(client, identity, request.former_identity)
     batch = await client.open_batch(
         OpenBatchRequest(name=request.spec.name, identity=identity, total=len(request.inputs), fresh=request.fresh)
     )

@@ -18,7 +18,20 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.rules.options import IMAGE_HEADING, PERMISSIONS_HEADING, PLACEMENT_HEADING, RETRIES_HEADING
 from blixard.domain.unique import UniquePolicy
 
-IMAGE_FLAGS = ("packages", "requirements", "python", "base", "commands", "index", "build_host", "build_secret")
+IMAGE_FLAGS = (
+    "packages",
+    "requirements",
+    "python",
+    "base",
+    "commands",
+    "index",
+    "build_host",
+    "build_secret",
+    "extra",
+    "group",
+    "no_dev",
+    "index_strategy",
+)
 """The options that describe an image."""
 
 
@@ -57,7 +70,11 @@ class CliJobOptions(msgspec.Struct, frozen=True, kw_only=True):
     include: list[str] = []
     typed: bool = False
     packages: list[str] = []
-    requirements: str | None = None
+    requirements: list[str] = []
+    extra: list[str] = []
+    group: list[str] = []
+    no_dev: bool = False
+    index_strategy: str | None = None
     python: str | None = None
     base: str | None = None
     commands: list[str] = []
@@ -67,7 +84,7 @@ class CliJobOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_image_flags(self) -> bool:
-        return any(getattr(self, name) not in (None, []) for name in IMAGE_FLAGS)
+        return any(getattr(self, name) not in (None, [], False) for name in IMAGE_FLAGS)
 
     @property
     def isolation(self) -> Isolation:
@@ -170,8 +187,19 @@ def _declare_image(
         list[str] | None, option("--with", metavar="PACKAGE", help="Install a package: 'pandas>=2'. Repeatable.")
     ] = None,
     requirements: Annotated[
-        str | None, option(metavar="FILE", help="Install the packages of a requirements.txt or uv.lock.")
+        list[str] | None,
+        option(
+            metavar="FILE",
+            help="Install the packages of a pyproject.toml, uv.lock, pylock.toml or requirements.txt. Repeatable.",
+        ),
     ] = None,
+    extra: Annotated[
+        list[str] | None, option(metavar="NAME", help="Also install this extra of the project. Repeatable.")
+    ] = None,
+    group: Annotated[
+        list[str] | None, option(metavar="NAME", help="Also install this dependency group. Repeatable.")
+    ] = None,
+    no_dev: Annotated[bool, option("--no-dev", help="Do not install the dependency group dev.")] = False,
     python: Annotated[str | None, option(metavar="VERSION", help="Python version or range: 3.13, '>=3.12'.")] = None,
     base: Annotated[str | None, option(metavar="REFERENCE", help="Base container image: node:22.")] = None,
     commands: Annotated[
@@ -179,6 +207,10 @@ def _declare_image(
         option("--run", metavar="COMMAND", help="Shell command to run during the image build. Repeatable."),
     ] = None,
     index: Annotated[str | None, option(metavar="URL", help="Package index. Default: the worker's index.")] = None,
+    index_strategy: Annotated[
+        str | None,
+        option(metavar="NAME", help="With several indexes: first-index, unsafe-first-match or unsafe-best-match."),
+    ] = None,
     build_host: Annotated[
         list[str] | None, option(metavar="HOST:PORT", help="Allow the build to reach this host. Repeatable.")
     ] = None,

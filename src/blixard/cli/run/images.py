@@ -14,13 +14,17 @@ import msgspec
 
 from blixard.cli.output import note
 from blixard.cli.own_project import find_local_project, project_install_command
-from blixard.client.lock_files import load_image
+from blixard.client.dependencies.code import find_import_roots, pack_projects
+from blixard.client.dependencies.collection import Collection
+from blixard.client.dependencies.scan import has_nearby_index, is_project_file, scan_files
+from blixard.client.images import has_older_server
+from blixard.client.lock_files import export_image, has_uv_lock, load_image
 from blixard.domain.image import Image, check_image, parse_packages
 from blixard.domain.network.registry import ARCHIVE_SUFFIX
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.placement import IMAGE_LABEL
 from blixard.domain.spec import JobSpec, check_spec, replace_image
-from blixard.errors import Forbidden, ImageNotFound, InvalidRequest, NotFound
+from blixard.errors import Forbidden, ImageNotFound, InvalidRequest, LimitExceeded, NotFound
 
 if TYPE_CHECKING:
     from blixard.cli.invocation import Invocation
@@ -29,9 +33,9 @@ if TYPE_CHECKING:
 
 
 class _Header(msgspec.Struct, rename="kebab"):
+    tool: dict[str, dict[str, object]] = {}
     dependencies: tuple[str, ...] = ()
     requires_python: str | None = None
-    tool: dict[str, dict[str, object]] = {}
 
 
 def read_image_flags(options: CliJobOptions) -> Image | None:
@@ -46,8 +50,13 @@ def read_image_flags(options: CliJobOptions) -> Image | None:
         )
     _check_base(options.base or "")
     return Image(
-        packages=options.packages,
-        lock=options.requirements,
+        packages=[package for value in options.packages for package in _split_packages(value)],
+        lock=next(iter(options.requirements), None),
+        requirements=options.requirements[1:],
+        extras=[name for value in options.extra for name in value.split(",")],
+        groups=options.group,
+        dev=not options.no_dev,
+        index_strategy=options.index_strategy,
         python=options.python,
         base=options.base,
         commands=options.commands,
@@ -70,13 +79,56 @@ def _check_base(base: str) -> None:
         )
 
 
+def _split_packages(value: str) -> list[str]:
+    """Split ``a,b`` as uv does, but not at the commas in extras, version ranges, markers or URLs."""
+    return [value] if re.search("[;@]", value) else re.split(r",\s*(?=[A-Za-z0-9])(?![^\[]*\])", value)
+
+
+def find_project_roots(file: Path, headers: list[str], options: CliJobOptions) -> tuple[Path, ...]:
+    """Return the import roots of the local projects that the flags or the script's header install."""
+    image = _add_script(read_image_flags(options), file, headers)
+    with contextlib.suppress(InvalidRequest):  # apply_image reports it.
+        return find_import_roots(image) if image is not None and image.local_files else ()
+    return ()
+
+
+def bundle_projects(options: CliJobOptions) -> bytes | None:
+    """Return the code of the image's local projects, for a command."""
+    try:
+        return pack_projects(read_image_flags(options) or Image())
+    except (LimitExceeded, OSError) as error:
+        note(f"the command runs without the project's own code: {error}")
+        return None
+
+
+def _add_script(image: Image | None, file: Path, headers: list[str]) -> Image | None:
+    """Add the script to the image's files if uv must read its header, because it is more than a list of packages."""
+    others = () if image is None else image.local_files
+    if len(headers) != 1 or file.suffix != ".py" or any(is_project_file(Path(path)) for path in others):
+        return image
+    try:
+        header = tomllib.loads(headers[0])
+        has_more = header.get("tool", {}).get("uv") or re.search(r"@ *file:", str(header.get("dependencies")))
+    except (ValueError, AttributeError):
+        return image
+    has_packages = header.get("dependencies") or (image is not None and image.packages)
+    has_index = has_packages and not (image and image.index) and has_nearby_index(Collection(file.absolute().parent))
+    if has_packages and (has_more or has_index or Path(f"{file}.lock").exists()):
+        return msgspec.structs.replace(image or Image(), lock=str(file), requirements=others)
+    return image
+
+
 def apply_image(
     spec: JobSpec, file: Path, headers: list[str], options: CliJobOptions, invocation: Invocation
 ) -> tuple[JobSpec, bytes | None]:
     """Return the spec with its image, and the lock to upload. A header that cannot be honored causes one warning."""
-    image, header = read_image_flags(options), None
+    flags, header = read_image_flags(options), None
+    image = _add_script(flags, file, headers)
+    if flags is None and image is not None:
+        return _apply_script(spec, image, file, invocation)
+    scripts = {Path(path.removesuffix(".lock")).resolve() for path in (image.local_files if image else ())}
     try:
-        header = parse_header(headers)
+        header = None if file.resolve() in scripts else parse_header(headers)
         if header is not None and image is None:
             return _apply_header(spec, header, file, invocation), None
     except ValueError as error:
@@ -87,7 +139,8 @@ def apply_image(
     if header is not None:  # As with `uv run --with`, the flags extend the script's inline metadata.
         python = image.python or (None if image.base else header.python)
         image = msgspec.structs.replace(image, packages=(*header.packages, *image.packages), python=python)
-    image, lock = load_image(image)
+    exported = export_image(image) if has_uv_lock(image) and _has_older_server(invocation) else None
+    image, lock = exported or load_image(image)
     spec = replace_image(spec, image)
     check_spec(spec)
     return spec, lock
@@ -98,8 +151,9 @@ def parse_header(headers: list[str]) -> Image | None:
     if len(headers) > 1:
         raise ValueError("the file has more than one script header")
     header = msgspec.convert(tomllib.loads("".join(headers)), _Header)
-    if settings := header.tool.get("uv"):  # Ignoring these settings could resolve a name to the wrong package.
-        raise ValueError(f"tool.uv.{next(iter(settings))} is not supported; use `uv lock --script` and --requirements")
+    # Ignoring these settings could resolve a name to the wrong package.
+    if header.dependencies and (settings := header.tool.get("uv")):
+        raise ValueError(f"tool.uv.{next(iter(settings))} cannot be combined with a project")
     if not header.dependencies and not header.requires_python:
         return None
     image = Image(packages=header.dependencies, python=header.requires_python or None, if_missing=True)
@@ -110,17 +164,45 @@ def parse_header(headers: list[str]) -> Image | None:
     return image
 
 
-def _apply_header(spec: JobSpec, header: Image, file: Path, invocation: Invocation) -> JobSpec:
-    """Return the spec with the header's image. Raises ``ValueError`` if the job must run without it."""
+def _apply_script(spec: JobSpec, image: Image, file: Path, invocation: Invocation) -> tuple[JobSpec, bytes | None]:
+    """Return the spec with the image of a header that uv must read, and the blob to upload."""
+    if reason := _explain_unused(spec):
+        if not invocation.quiet:
+            note(f"{file.name}: ignoring its `# /// script` header: {reason}")
+        return spec, None
+    found = scan_files(image).found
+    # The worker's packages cannot stand in for those from a particular source.
+    has_source = bool(found.files.indexes or found.projects or found.contents or found.hosts - found.index_hosts)
+    if (
+        Path(f"{file}.lock").exists()
+        and _has_older_server(invocation)
+        and (exported := export_image(Image(lock=f"{file}.lock")))
+    ):
+        return replace_image(spec, exported[0]), exported[1]
+    image, blob = load_image(msgspec.structs.replace(image, if_missing=not has_source))
+    return replace_image(spec, image), blob
+
+
+def _has_older_server(invocation: Invocation) -> bool:
+    return invocation.is_served and invocation.call_blocking(has_older_server)
+
+
+def _explain_unused(spec: JobSpec) -> str | None:
+    """Return why a job does not use the image of its script's header, if so."""
     needs = spec.requirements
     if needs.image is not None:
-        raise ValueError(f"the job uses the image {needs.image}")
+        return f"the job uses the image {needs.image}"
     if needs.in_vm:
-        raise ValueError("the job runs in a virtual machine")
-    if needs.isolation is Isolation.MINIMAL:
-        if not invocation.is_remote and _is_installed(header):
-            return spec
-        raise ValueError("packages are installed only with standard isolation")
+        return "the job runs in a virtual machine"
+    return "packages are installed only with standard isolation" if needs.isolation is Isolation.MINIMAL else None
+
+
+def _apply_header(spec: JobSpec, header: Image, file: Path, invocation: Invocation) -> JobSpec:
+    """Return the spec with the header's image. Raises ``ValueError`` if the job must run without it."""
+    if spec.requirements.isolation is Isolation.MINIMAL and not invocation.is_remote and _is_installed(header):
+        return spec
+    if reason := _explain_unused(spec):
+        raise ValueError(reason)
     for package in parse_packages(header.packages):
         # A package index may have an unrelated project with the same name.
         if package.name != "blixard" and (project := find_local_project(package.name, file.parent)):

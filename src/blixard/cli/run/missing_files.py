@@ -76,7 +76,9 @@ def _lock_hint(prepared: PreparedSubmission) -> str | None:
     if spec.image or spec.requirements.image or spec.requirements.in_vm:
         return None
     locks = (
-        folder / name for folder in (Path(prepared.file).parent, Path()) for name in ("uv.lock", "requirements.txt")
+        folder / name
+        for folder in (Path(prepared.file).parent, Path())
+        for name in ("uv.lock", "requirements.txt", "pyproject.toml")
     )
     lock = next(filter(Path.is_file, locks), None)
     if lock is None or spec.requirements.isolation is Isolation.MINIMAL:

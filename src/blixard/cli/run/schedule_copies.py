@@ -16,6 +16,7 @@ from blixard.cli.run.submission import PreparedSubmission, make_payload
 from blixard.cli.run.target import Target, TargetKind
 from blixard.domain.payload import FunctionPayload, Payload, ScriptPayload, WasmPayload
 from blixard.domain.schedule import ScheduleOrigin
+from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError
 from blixard.protocol.schedules import ScheduleView
 
@@ -51,7 +52,7 @@ def _find_changed(view: ScheduleView, origin: ScheduleOrigin) -> str | None:
     """Return the first file that differs from its stored copy, ignoring missing and unreadable files."""
     payload = view.spec.payload
     try:
-        if origin.code is not None and os.access(origin.code, os.R_OK) and _read_payload(payload, origin) != payload:
+        if origin.code is not None and os.access(origin.code, os.R_OK) and _read_payload(view.spec, origin) != payload:
             return origin.code
         for file in view.job.inputs:
             path = Path(origin.inputs.get(file.path, ""))
@@ -71,9 +72,9 @@ def _is_newer(path: Path, read_at: dt.datetime | None) -> bool:
     return read_at is None or path.stat().st_ctime >= read_at.timestamp()
 
 
-def _read_payload(stored: Payload, origin: ScheduleOrigin) -> Payload:
+def _read_payload(spec: JobSpec, origin: ScheduleOrigin) -> Payload:
     """Return the payload that adding the schedule again would store."""
-    kind, member = TargetKind.SCRIPT, None
+    stored, kind, member = spec.payload, TargetKind.SCRIPT, None
     if isinstance(stored, FunctionPayload):
         kind, member = TargetKind.FUNCTION, stored.function.partition(":")[2]
     elif isinstance(stored, WasmPayload):
@@ -81,6 +82,12 @@ def _read_payload(stored: Payload, origin: ScheduleOrigin) -> Payload:
     elif not isinstance(stored, ScriptPayload):
         return stored
     target = Target(kind=kind, file=origin.code or "", member=member)
-    payload = make_payload(target, CliJobOptions(include=list(origin.include)))[0]
+    manifest = None
+    if spec.image is not None and spec.image.requirements and not spec.image.requirements[0].endswith(".py"):
+        from blixard.client.dependencies.code import guess_manifest
+
+        manifest = guess_manifest(Path(target.file))
+    options = CliJobOptions(include=list(origin.include), requirements=[manifest] if manifest else [])
+    payload = make_payload(target, options)[0]
     # The encoding of arguments belongs to the schedule, not to the code.
     return replace(payload, encoding=stored.encoding) if isinstance(stored, FunctionPayload) else payload

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import shlex
 from collections.abc import Iterator
@@ -16,8 +15,8 @@ from blixard.cli.parsing.flags import read_flags
 from blixard.cli.parsing.options import CliJobOptions
 from blixard.cli.parsing.quantities import parse_seconds, parse_time
 from blixard.cli.run.declaration import Declaration, read_declaration, warn_ignored_declaration
-from blixard.cli.run.script_header import find_headers
 from blixard.cli.run.target import Target, TargetKind
+from blixard.client.dependencies.script_header import find_headers
 from blixard.client.grants import find_working_directory, make_absolute, make_grants, split_grant
 from blixard.client.submission import (
     check_start_time,
@@ -78,6 +77,11 @@ def prepare(target: Target, options: CliJobOptions, invocation: Invocation) -> P
     payload = apply_typed_encoding(payload, declaration, options)
     spec = make_spec(payload, options, options.name or target.title, is_remote=invocation.is_remote)
     spec, lock = add_image(spec, target, options, invocation)
+    if isinstance(payload, CommandPayload) and spec.image is not None and spec.image.requirements:
+        from blixard.cli.run.images import bundle_projects
+
+        if (code := bundle_projects(options)) is not None:
+            spec = msgspec.structs.replace(spec, payload=msgspec.structs.replace(payload, bundle=_digest(code)))
     arguments = encode_arguments(_job_arguments(target, payload))
     return PreparedSubmission(
         spec=spec,
@@ -100,8 +104,7 @@ def add_image(
         from blixard.cli.image_records import report_named_image
 
         report_named_image(invocation, spec.requirements.image)
-    is_python = target.kind in {TargetKind.SCRIPT, TargetKind.FUNCTION}
-    headers = find_headers(Path(target.file).read_text("utf-8", "replace")) if is_python else []
+    headers = _read_headers(target)
     if not headers and not options.has_image_flags:
         return spec, None
     from blixard.cli.run.images import apply_image  # Imported lazily: most jobs have no image.
@@ -162,27 +165,37 @@ def make_payload(target: Target, options: CliJobOptions) -> tuple[Payload, bytes
             return CommandPayload(argv=tuple(str(word) for word in target.arguments)), None
 
 
-@functools.cache
-def _create_bundler() -> Bundler:
-    from blixard.execution.bundling.bundler import Bundler  # Imported lazily: only Python jobs need it.
+def _read_headers(target: Target) -> list[str]:
+    is_python = target.kind in {TargetKind.SCRIPT, TargetKind.FUNCTION} and Path(target.file).is_file()
+    return find_headers(read_file(Path(target.file)).decode(errors="replace")) if is_python else []
 
-    return Bundler()
+
+def _get_bundler(target: Target, options: CliJobOptions) -> Bundler:
+    from blixard.execution.bundling.bundler import get_bundler  # Imported lazily: only Python jobs need it.
+
+    if not (headers := _read_headers(target)) and not options.requirements:
+        return get_bundler()
+    from blixard.cli.run.images import find_project_roots
+
+    return get_bundler(find_project_roots(Path(target.file), headers, options))
 
 
 def find_bundle(target: Target, options: CliJobOptions) -> Bundle | None:
     """Return the code bundle of a script or function, if it has one."""
     if target.kind is TargetKind.SCRIPT:
-        return _create_bundler().bundle_script(target.file, include=options.include).bundle
+        return _get_bundler(target, options).bundle_script(target.file, include=options.include).bundle
     if target.kind is not TargetKind.FUNCTION:
         return None
-    return _create_bundler().bundle_reference(f"{target.file}:{target.member}", include=options.include).bundle
+    return (
+        _get_bundler(target, options).bundle_reference(f"{target.file}:{target.member}", include=options.include).bundle
+    )
 
 
 def _bundle(target: Target, options: CliJobOptions) -> tuple[Payload, bytes | None]:
     if target.kind is TargetKind.SCRIPT:
-        script = _create_bundler().bundle_script(target.file, include=options.include)
+        script = _get_bundler(target, options).bundle_script(target.file, include=options.include)
         return ScriptPayload(path=script.path, bundle=script.bundle.digest), script.bundle.archive
-    function = _create_bundler().bundle_reference(f"{target.file}:{target.member}", include=options.include)
+    function = _get_bundler(target, options).bundle_reference(f"{target.file}:{target.member}", include=options.include)
     if function.bundle is None:
         return FunctionPayload(function=function.function), None
     return FunctionPayload(function=function.function, bundle=function.bundle.digest), function.bundle.archive

@@ -72,7 +72,10 @@ def _may_be_same_image(requested: object, actual: object) -> bool:
         return False
     if not isinstance(requested, dict):
         return isinstance(requested, str)
-    return all(field in actual if field == "lock" else actual.get(field) == value for field, value in requested.items())
+    from_files = {"lock", "requirements", *["hosts"] * ("requirements" in actual)}
+    return all(
+        "lock" in actual if field in from_files else actual.get(field) == value for field, value in requested.items()
+    )
 
 
 def _find_weakened(requested: _Restrictions, actual: _Restrictions) -> str | None:

@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from blixard.domain.grants import Grants
+from blixard.domain.image import Image
 from blixard.domain.network.host import PIP
-from blixard.domain.payload import Encoding, FunctionPayload
+from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload
 from blixard.domain.requirements import ANY_VALUE, Isolation, JobRequirements, WorkerType, select_worker_type
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MIB
@@ -22,8 +23,10 @@ LAST_FIELDS: dict[type[msgspec.Struct], str] = {
     JobRequirements: "vm_mode",
     RetryPolicy: "no_retry_on",
     Grants: "places",
+    Image: "if_missing",
+    CommandPayload: "argv",
 }
-"""The last field of each struct in release 0.2. Workers advertise each later field that they support with a label."""
+"""The last field of each struct in release 0.2, or when it was added. Workers advertise later fields with labels."""
 _RELEASE_0_2_LABEL, _TYPED_VALUES = "blixard-0.2", "blixard-typed"
 
 
@@ -166,7 +169,7 @@ def _find_used_newer_fields(part: msgspec.Struct) -> Iterator[str]:
         value = getattr(part, field)
         if field in newer and field in msgspec.to_builtins(part):  # defaults are omitted
             yield field
-        elif isinstance(value, msgspec.Struct):
+        if isinstance(value, msgspec.Struct):
             yield from _find_used_newer_fields(value)
 
 

@@ -98,11 +98,13 @@ def check_downloads(parent: JobSpec, spec: JobSpec, lock: str | None) -> None:
     if image is None:
         return
     lines = parse_packages(package for package in image.packages if package not in own.packages)
-    if lock is not None and image.lock != own.lock:
+    has_new_files = bool(image.requirements) and (image.lock, image.requirements) != (own.lock, own.requirements)
+    if lock is not None and image.lock != own.lock and not has_new_files:
         lines += parse_requirements(lock)
     # A backslash ends the host for uv, but not for urlsplit.
     hosts = [get_url_host(line.url.replace("\\", "/")) for line in lines if line.url]
-    if not hosts:
+    hosts += [PIP] * (has_new_files and image.index is None)
+    if not hosts and not has_new_files:
         return
     wanted = image.grants()
     if PIP not in parent.grants.hosts:  # Otherwise, the build reaches no other host than the workflow does.

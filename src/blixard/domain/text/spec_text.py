@@ -136,6 +136,11 @@ def _describe_image(image: Image | None) -> str:
     if image is None:
         return ""
     parts = [image.base, image.python and f"Python {image.python}", image.lock and f"lock {image.lock[:12]}"]
+    parts += [
+        *image.requirements,
+        *(f"extra {name}" for name in image.extras),
+        *(f"group {name}" for name in image.groups),
+    ]
     parts += [*(f"run {command}" for command in image.commands), *image.packages]
     return ", ".join(filter(None, parts)) + (" (script header)" if image.if_missing else "")
 

@@ -19,7 +19,6 @@ from blixard.domain.image import (
     ImagePins,
     RequirementLine,
     find_credentials,
-    format_requirements,
     parse_packages,
     parse_requirements,
 )
@@ -36,9 +35,11 @@ from blixard.execution.images.base import get_base_stamp, prepare_base
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.images.interpreters import HostPython, worker_python
 from blixard.execution.images.packages import PackageInstaller
+from blixard.execution.images.project_files import read_dependency_files
 from blixard.execution.images.runtime import add_runtime, check_python, runtime_name, runtime_path
 from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import FILES, ROOT, UV, BuiltImage, ImageDirectory, measure_tree, sanitize_tree
+from blixard.execution.images.worker_indexes import describe_worker_indexes
 
 BUILDER_VERSION = 1
 """Part of every key. Increase it when images built by an earlier version no longer work."""
@@ -68,7 +69,7 @@ class JobImageBuilder:
         if request.wheels_only and image.base is not None:  # Its commands and its Python would run on this kernel.
             raise ImageBuildFailed("base images are not supported with maximum isolation")
         content = msgspec.structs.replace(image, python=None, files=None, if_missing=False)
-        index = None if image.index else self._settings.index
+        index = None if image.index else self._settings.index or describe_worker_indexes()
         key = msgspec.json.encode([BUILDER_VERSION, content, python, index, image.base and get_base_stamp(image.base)])
         return ImageTarget(hashlib.sha256(key + b"wheels" * request.wheels_only).hexdigest()[:32], python)
 
@@ -105,7 +106,8 @@ class JobImageBuilder:
             stack.push_async_callback(asyncio.to_thread, remove_tree, str(staging))
             backend = self._create_backend(lock.fd)
             stack.push_async_callback(backend.stop)
-            build = Build(request, self._settings, staging, backend, report)
+            files = await asyncio.to_thread(read_dependency_files, request)
+            build = Build(request, files, self._settings, staging, backend, report)
             work = asyncio.create_task(self._build(build, request, target, resolves=resolves))
             stack.push_async_callback(lambda: asyncio.gather(work, return_exceptions=True))
             stack.callback(work.cancel)
@@ -168,22 +170,23 @@ class JobImageBuilder:
         (build.directory / FILES).chmod(0o755)
         built = BuiltImage(namespace=request.cache_name, key=target.key, image=image)
         if python is None:
-            built, lines = await _assemble_base(build, built, lines, resolves=resolves)
+            built, lock = await _assemble_base(build, built, lines, resolves=resolves)
         else:
             environment = {"PATH": f"{VENV}/bin:{WRAPPERS}:{SYSTEM_PATH}", "VIRTUAL_ENV": VENV}
             built = msgspec.structs.replace(built, executable=f"{VENV}/bin/python", environment=environment)
             installer = PackageInstaller(build, python.executable, MountedImage(interpreter=_prefix_to_mount(python)))
-            built, lines = await _install(installer, built, lines, resolves=resolves)
+            built, lock = await _install(installer, built, lines, resolves=resolves)
             await asyncio.to_thread(sanitize_tree, build.directory / FILES)
         size = await asyncio.to_thread(measure_tree, build.directory / FILES, build.root)
         self._check_size(size)
         built = msgspec.structs.replace(built, size=size)
+        _report_notes(build, built)
         if not resolves:
             return built, None
         pins = ImagePins(
             python=None if python is None else ".".join(built.python.split(".")[:2]),
             base=built.base,
-            lock=format_requirements(lines) or None,
+            lock=lock,
             packages=built.packages,
             size=size,
         )
@@ -197,7 +200,7 @@ class JobImageBuilder:
         assert mounted is not None
         executable = built.executable if python is None else python.executable
         installer = PackageInstaller(build, executable, msgspec.structs.replace(mounted, files=None))
-        if python is None and build.image.index is not None and find_credentials(build.secrets, "INDEX")[1]:
+        if python is None and find_credentials(build.secrets, "INDEX")[1]:
             # uv runs the target interpreter, which would expose the password to .pth files in the base image.
             installer = PackageInstaller(build, worker_python().executable, MountedImage())
         size = await add_runtime(build, installer, built, mounted, is_own_python=python == worker_python())
@@ -206,33 +209,32 @@ class JobImageBuilder:
 
 async def _assemble_base(
     build: Build, built: BuiltImage, lines: list[RequirementLine], *, resolves: bool
-) -> tuple[BuiltImage, list[RequirementLine]]:
+) -> tuple[BuiltImage, str | None]:
     """Prepare the base, and install the packages into its own Python."""
     base = await prepare_base(build, resolves=resolves)
     built = msgspec.structs.replace(
         built, base=base.reference, executable=base.python or "", environment=base.environment
     )
+    lock = None
     if base.python is not None:
         system = MountedImage(root=str(build.root), is_writable=True, environment=base.environment)
         try:
-            built, lines = await _install(PackageInstaller(build, base.python, system), built, lines, resolves=resolves)
+            built, lock = await _install(PackageInstaller(build, base.python, system), built, lines, resolves=resolves)
         except StepFailed:
-            if lines:  # Without requirements, commands can run even if the base image's Python is incomplete.
+            if lines or build.files:  # Otherwise, commands can run even if the base image's Python is incomplete.
                 raise
-    elif lines:
+    elif lines or build.files:
         hint = "use a base such as python:3.13-slim, or install Python with a build command"
         raise ImageBuildFailed("the image has packages, but the base has no python3 on its PATH", hint=hint)
     await asyncio.to_thread(sanitize_tree, build.root)
-    return built, lines
+    return built, lock
 
 
 async def _install(
     installer: PackageInstaller, built: BuiltImage, lines: list[RequirementLine], *, resolves: bool
-) -> tuple[BuiltImage, list[RequirementLine]]:
-    """Install the requirements. Return the image with its Python's details, and the requirements as installed."""
-    if resolves and not all(line.hashes for line in lines):
-        lines = await installer.resolve(lines)
-    found = await installer.install(lines)
+) -> tuple[BuiltImage, str | None]:
+    """Install the requirements. Return the image with its Python's details, and its new lock if it ``resolves``."""
+    found, lock = await installer.install(lines, resolves=resolves)
     built = msgspec.structs.replace(
         built,
         python=found.version,
@@ -240,13 +242,25 @@ async def _install(
         extension_suffix=found.extension_suffix,
         packages=found.packages,
     )
-    return built, lines
+    return built, lock
+
+
+def _report_notes(build: Build, built: BuiltImage) -> None:
+    if (files := build.files) is None or files.pins:
+        return
+    for note in files.notes:
+        build.note(note)
+    wanted = None if build.image.python or build.image.base else files.preferred_python
+    if wanted and not f"{built.python}.".startswith(f"{wanted}."):
+        build.note(
+            f".python-version asks for {wanted}, but this worker uses {built.python}; --python requires a version"
+        )
 
 
 def _read_requirements(request: ImageRequest) -> list[RequirementLine]:
     """Validate the requirements again, because an option in a lock could make uv run a setup.py."""
     lines = parse_packages(request.image.packages)
-    if request.lock is not None:
+    if request.lock is not None and not request.image.requirements:
         with request.lock.open(encoding="utf-8", errors="replace") as file:
             lines += parse_requirements(file.read(MAX_LOCK_BYTES + 1))
     return [line for line in lines if line.name != "blixard"]

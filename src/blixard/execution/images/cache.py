@@ -12,15 +12,16 @@ from pathlib import Path
 import msgspec
 
 from blixard.config.settings import ImageSettings
-from blixard.domain.image import Image, ImagePins
+from blixard.domain.image import Image, ImagePins, python_range
 from blixard.domain.text.quantities import format_duration
 from blixard.errors import CallerError, ImageBuildFailed, ImageUnavailable, is_disk_full
 from blixard.execution.backends.contract import BackendSettings, MountedImage
 from blixard.execution.images.build import ImageTarget, JobImageBuilder
 from blixard.execution.images.contract import ImageRequest, Report
-from blixard.execution.images.interpreters import find_python, is_installed
-from blixard.execution.images.runtime import runtime_name
-from blixard.execution.images.steps import DISK_FULL
+from blixard.execution.images.interpreters import HostPython, find_python, is_installed
+from blixard.execution.images.project_files import read_dependency_files
+from blixard.execution.images.runtime import MIN_PYTHON, runtime_name
+from blixard.execution.images.steps import DISK_FULL, MAX_SHOWN_CHARACTERS
 from blixard.execution.images.store import ImageDirectory, mark_used
 
 FAILURE_SECONDS = 60.0
@@ -33,6 +34,7 @@ TARGET_SECONDS = 10.0
 """How long the cache assumes that the host's Pythons and their packages have not changed."""
 REPORT_INTERVAL = 1.0
 MAX_REMEMBERED = 256
+MAX_NOTES = 50
 logger = logging.getLogger(__name__)
 
 
@@ -118,7 +120,7 @@ class ImageCache:
         if image.if_missing and is_installed(image):
             return None
         runtime_name()  # The first call reads many files, so keep it off the event loop.
-        return self._builder.get_target(request, None if image.base else find_python(image.python))
+        return self._builder.get_target(request, None if image.base else _choose_python(request))
 
     def _open(self, request: ImageRequest, target: ImageTarget) -> MountedImage | None:
         """Pin an image if it is built. The jobs of this process share one lock on it."""
@@ -152,10 +154,11 @@ class ImageCache:
                 report(time.monotonic() - build.started_at, build.activity)
         if (error := build.task.exception()) is not None:
             raise error.with_traceback(None)  # The traceback would otherwise grow with every job.
+        notes = [note[:MAX_SHOWN_CHARACTERS] for note in dict.fromkeys(build.notes)][:MAX_NOTES]
         if request.on_note is not None:
-            for note in dict.fromkeys(build.notes):
+            for note in notes:
                 request.on_note(note)
-        return build.task.result()
+        return (pins := build.task.result()) and msgspec.structs.replace(pins, notes=notes)
 
     def _on_build_done(
         self, name: object, task: asyncio.Task[ImagePins | None], image: Image, *, resolves: bool
@@ -209,3 +212,13 @@ class ImageCache:
                 await asyncio.to_thread(self._directory.prune, self._settings.cache_size)
             except OSError as error:
                 logger.warning("cannot prune the image cache: %s", error)
+
+
+def _choose_python(request: ImageRequest) -> HostPython:
+    """Return the image's Python, or else one that its files prefer or accept. Blocks."""
+    if request.image.python is not None or (files := read_dependency_files(request)) is None:
+        return find_python(request.image.python)
+    if files.preferred_python is not None:
+        with contextlib.suppress(ImageBuildFailed):  # The build reports the substitute.
+            return find_python(f"{python_range(files.preferred_python)},>={MIN_PYTHON},{files.requires_python or ''}")
+    return find_python(files.requires_python or None)

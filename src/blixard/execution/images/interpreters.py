@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.metadata
 import os
 import platform
@@ -67,6 +68,18 @@ def is_installed(image: Image) -> bool:
         return _all_installed(image.packages, "", set())
     except ValueError:  # invalid metadata, or a marker that cannot be evaluated
         return False
+
+
+def find_contradiction(requirements: Iterable[str]) -> str | None:
+    """Describe a requirement for which the worker's own Python has the wrong version or source, if there is one."""
+    for text in requirements:
+        with contextlib.suppress(ValueError, importlib.metadata.PackageNotFoundError):
+            wanted = Requirement(text)
+            version = importlib.metadata.version(wanted.name)
+            applies = wanted.name.lower() != "blixard" and (wanted.marker is None or wanted.marker.evaluate())
+            if applies and (wanted.url or not wanted.specifier.contains(version, prereleases=True)):
+                return f"the script requires {wanted}, and the worker has {wanted.name} {version}"
+    return None
 
 
 def _all_installed(requirements: Iterable[str], extra: str, seen: set[tuple[str, str]]) -> bool:

@@ -3,45 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 from packaging.utils import canonicalize_name
-from uv import find_uv_bin
 
-from blixard.domain.image import RequirementLine, format_requirements, parse_requirements
-from blixard.errors import ImageBuildFailed, ImageUnavailable
+from blixard.domain.image import RequirementLine
+from blixard.domain.payload import ELSEWHERE
+from blixard.errors import ImageBuildFailed
 from blixard.execution.backends.contract import MountedImage
-from blixard.execution.backends.files.workspace import remove_tree
-from blixard.execution.backends.sandbox.plan import IMAGE, VENV
+from blixard.execution.backends.sandbox.plan import CODE, VENV
+from blixard.execution.images.installation import PackageInstallation
 from blixard.execution.images.steps import Build, StepFailed
-from blixard.execution.images.store import FILES, UV
+from blixard.execution.images.store import FILES
+from blixard.execution.images.uv_runner import UvRunner, needs_source_build
 
-_UV_PROGRAM, _REQUIREMENTS = "/run/blixard/uv", "/run/blixard/requirements.txt"
-_UV_ENVIRONMENT = {
-    "UV_CACHE_DIR": f"{IMAGE}/cache",
-    "UV_NO_CONFIG": "1",
-    "UV_PYTHON_DOWNLOADS": "never",
-    "UV_HTTP_RETRIES": "1",  # the job is retried instead
-    "UV_NO_WRAP": "1",
-    "UV_LINK_MODE": "hardlink",
-}
-_NEEDS_SOURCE = re.compile(r"--no-build|no usable wheels|[Bb]uilding (from )?source .*is disabled")
-_UNREACHABLE = re.compile(
-    r"error sending request|HTTP status server error|429 Too Many Requests|network timeout|error decoding response"
-)
-_NOT_ALLOWED = re.compile(
-    r"dns error|tcp connect error|Could not resolve host|Failed to connect to|cannot be reached: .* private"
-)
-"""The sandbox resolves and accepts only allowed hosts, even if they are down. Their private addresses are rejected."""
-_REASON = re.compile(r"\S+ cannot be reached: .*|Failed to (fetch|download).*")
 # This runs in the image's Python, which may be older than any that Blixard supports.
 _COMPILE = r"""
 import compileall, glob, json, os, platform, py_compile, sys, sysconfig
 site = (glob.glob(sys.argv[1] + "/lib/*/site-packages") or [sysconfig.get_path("purelib")])[0]
 options, sources = {"quiet": 2}, []
+if sys.argv[2:]:
+    with open(site + "/_blixard_projects.pth", "x") as file:
+        print(*sys.argv[2:], sep="\n", file=file)
 if sys.flags.no_site:  # not a base: a copy in a VM has other timestamps
     options["invalidation_mode"] = py_compile.PycInvalidationMode.UNCHECKED_HASH
 else:  # bases omit the standard library's bytecode
@@ -81,121 +68,87 @@ class PackageInstaller:
         self._python = python
         self._system = system
         self._has_base = system.root is not None
-        self._private = build.make_directory(build.directory / "uv")
-        # uv runs the base image's interpreter, which must not write to the namespace's cache.
-        self._workspace = self._private if self._has_base else build.make_directory(build.directory.parent / UV)
 
-    async def resolve(self, lines: Sequence[RequirementLine]) -> list[RequirementLine]:
-        """Return the newest versions that satisfy the requirements, with their dependencies and hashes."""
-        self._build.report("resolving packages")
-        compile_ = ["compile", "--python", self._python, "--generate-hashes", "--no-annotate", "--no-header"]
-        output = await self._run_pip("resolving packages", [*compile_, _REQUIREMENTS], lines)
-        return parse_requirements(output.decode(errors="replace"))
+    async def install(self, lines: Sequence[RequirementLine], *, resolves: bool) -> tuple[InstalledPython, str | None]:
+        """Install packages into the base, or into a new environment among the image's files, and compile them.
 
-    async def install(self, lines: Sequence[RequirementLine]) -> InstalledPython:
-        """Install packages into the base, or into a new environment among the image's files, and compile them."""
-        self._build.report(f"installing {len(lines)} package{'s' * (len(lines) != 1)}")
-        target = ["--python", self._python, "--break-system-packages"] if self._has_base else ["--python", VENV]
-        # Hashed requirements are already fully resolved, and resolving them again would reject a project's overrides.
-        options = ["--no-deps"] * all(line.hashes for line in lines)
-        if lines:
-            await self._run_pip("installing packages", ["install", *target, *options, "-r", _REQUIREMENTS], lines)
-        else:
-            await self._create_environment()
-        files = {}
-        if not self._has_base:
-            files = {self._take_environment(): VENV}
+        With ``resolves``, also return a lock with their versions.
+        """
+        uv, lock = await self._install(lines, resolves=resolves)
+        files = {} if self._has_base else {self._take_environment(uv): VENV}
         self._build.report("compiling packages")
         # Disable `site`, so that no .pth file can run and modify the cache through hard links.
         python = [self._python, "-I", *["-S"] * (not self._has_base), "-c", _COMPILE, VENV]
+        if self._build.files is not None and self._build.files.stubs:  # Their code is in each job's bundle.
+            python += [CODE, f"{CODE}/{ELSEWHERE}"]
         output = await self._build.run("compiling packages", python, write=files, image=self._system)
         try:
             found = msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=InstalledPython)
         except msgspec.DecodeError as error:
             raise ImageBuildFailed(f"the image's Python did not describe itself: {error}") from error
         packages = {str(canonicalize_name(name)): version for name, version in sorted(found.packages.items())}
-        return msgspec.structs.replace(found, packages=packages)
+        return msgspec.structs.replace(found, packages=packages), lock
 
     async def install_into(self, directory: Path, requirement: str, version: str) -> None:
         """Install one wheel for a version of Python into a directory, outside the image's own packages."""
         place = "/run/blixard/target"
         install = ["pip", "install", "--no-build", "--link-mode=copy", "--python", self._python, "--target", place]
         install += ["--python-version", ".".join(version.split(".")[:2])]
-        await self._run_uv(f"installing {requirement} for Blixard", [*install, requirement], write={directory: place})
+        uv = UvRunner(self._build, self._python, self._system, is_guarded=True)
+        await uv.run(
+            f"installing {requirement} for Blixard", *install, requirement, is_online=True, write={directory: place}
+        )
 
-    def _take_environment(self) -> Path:
+    def _take_environment(self, uv: UvRunner) -> Path:
         venv = self._build.directory / FILES / "venv"
-        (self._workspace / "venv").rename(venv)
+        uv.environment.rename(venv)
         if venv.is_symlink() or not venv.is_dir():
             raise ImageBuildFailed("the build of a package replaced the image's environment")
         return venv
 
-    async def _create_environment(self) -> None:
-        if not self._has_base:
-            await asyncio.to_thread(remove_tree, str(self._workspace / "venv"))
-            await self._run_uv("creating the environment", ["venv", "--python", self._python, VENV], is_online=False)
+    async def _install(self, lines: Sequence[RequirementLine], *, resolves: bool) -> tuple[UvRunner, str | None]:
+        """Install without running build code, and again with a private cache if a package needs a source build."""
+        build, uv = self._build, UvRunner(self._build, self._python, self._system, is_guarded=True)
+        if not lines and build.files is None:
+            await uv.prepare()
+            return uv, None
 
-    async def _run_pip(self, what: str, arguments: list[str], lines: Sequence[RequirementLine]) -> bytes:
-        """Run ``uv pip`` with wheels only, and again with a private cache if a package must be built from source."""
-        requirements = self._build.directory / "requirements.txt"
-        requirements.write_text(format_requirements(lines))
-        read = {self._build.chown_to_sandbox_user(requirements): _REQUIREMENTS}
-        try:
-            # Reading pip's configuration takes about as long as starting the first sandbox.
-            await asyncio.gather(asyncio.to_thread(self._build.find_hosts), self._create_environment())
-            return await self._run_uv(what, ["pip", *arguments, "--no-build"], read=read)
-        except StepFailed as error:
-            if not _NEEDS_SOURCE.search(error.output):
-                raise
-            if self._build.wheels_only:
-                hint = "maximum isolation installs only wheels, since builds do not run in a VM; publish a wheel"
-                raise ImageBuildFailed(error.message, hint=hint) from error
-            if self._build.index.logins:
-                hint = "a build with an index password installs only wheels, since a setup.py could read the password"
-                raise ImageBuildFailed(error.message, hint=hint) from error
-        self._build.report("building packages from source")
-        # Always use a new directory, since an earlier step may have run a setup.py in the previous one.
-        self._workspace = self._build.make_directory(self._private.with_name(f"uv-{arguments[0]}"))
-        await self._create_environment()
-        return await self._run_uv(what, ["pip", *arguments], read=read)
+        async def prepare() -> bool:
+            await uv.prepare()
+            return await uv.verify_guard()
 
-    async def _run_uv(
-        self,
-        what: str,
-        arguments: list[str],
-        *,
-        read: dict[Path, str] | None = None,
-        write: dict[Path, str] | None = None,
-        is_online: bool = True,
-    ) -> bytes:
-        """Run uv. Its workspace holds both the cache and the environment, because hard links cannot cross mounts."""
-        files, environment = {Path(find_uv_bin()): _UV_PROGRAM, **(read or {})}, _UV_ENVIRONMENT
-        hosts: tuple[str, ...] = ()
-        if is_online:
-            index = await asyncio.to_thread(lambda: self._build.index)
-            if "UV_DEFAULT_INDEX" not in index.environment:
-                raise ImageBuildFailed(
-                    index.problem, hint="check `pip config list`, set images.index, or name an index"
-                )
-            files, environment, hosts = files | index.files, environment | index.environment | index.logins, index.hosts
-        try:
-            return await self._build.run(
-                what,
-                [_UV_PROGRAM, *arguments],
-                read=files,
-                write={self._workspace: IMAGE, **(write or {})},
-                hosts=hosts,
-                environment=environment,
-                image=self._system,
-            )
-        except StepFailed as error:
-            if self._has_base and error.exit_code in {126, 127}:
-                hint = "use a base with glibc, such as python:3.13-slim, or install the packages with a build command"
-                raise ImageBuildFailed("uv cannot run in this base image", hint=hint) from error
-            if _NOT_ALLOWED.search(error.output):
-                hint = "allow the build to reach that host or address with --build-host HOST:PORT (in Python: hosts)"
-                raise ImageBuildFailed(error.message, hint=hint) from error
-            if _UNREACHABLE.search(error.output) and "invalid peer certificate" not in error.output:
-                reason = found[0] if (found := _REASON.search(error.output)) else error.message
-                raise ImageUnavailable(f"the package index is unavailable: {reason}") from error
-            raise
+        # Reading pip's configuration takes about as long as starting the first sandboxes.
+        _, has_guard = await asyncio.gather(asyncio.to_thread(_read_index, build), prepare())
+        hint = _explain_wheels_only(build)
+        # Plain requirements cannot override --no-build. It is not the default, since it may select older versions.
+        options = ["--no-build"] if hint and build.files is None else []
+        if hint and not (has_guard or options):
+            raise ImageBuildFailed("this version of uv cannot be kept from running build code", hint=hint)
+        build.report("installing packages")
+        if hint or (has_guard and not self._has_base):
+            try:
+                return uv, await PackageInstallation(build, uv, lines, options).run(resolves=resolves)
+            except StepFailed as error:
+                if not needs_source_build(error):
+                    raise
+                if hint:
+                    package = re.search(r"Failed to (?:download and )?build (`.*?`)", error.output)
+                    message = f"{package[1]} must be built from source" if package else error.message
+                    raise ImageBuildFailed(message, hint=hint) from error
+            build.report("building packages from source")
+        uv = UvRunner(build, self._python, self._system, is_guarded=False)
+        await uv.prepare()
+        return uv, await PackageInstallation(build, uv, lines, ()).run(resolves=resolves)
+
+
+def _read_index(build: Build) -> None:
+    with contextlib.suppress(ImageBuildFailed):  # The next access raises it again, once no step is running.
+        build.find_hosts()
+
+
+def _explain_wheels_only(build: Build) -> str | None:
+    if build.wheels_only:
+        return "maximum isolation installs only wheels, since builds do not run in a VM; build one with `pip wheel`"
+    if build.index.logins:
+        return "a build with an index password installs only wheels, since a setup.py could read the password"
+    return None

@@ -20,6 +20,7 @@ from blixard.domain.outcome import EXIT_CODE, OutcomeKind
 from blixard.domain.payload import CommandPayload, FunctionPayload
 from blixard.domain.rules.limits import KIB
 from blixard.domain.spec import MAX_OUTPUT_BYTES, JobSpec
+from blixard.domain.values.dependency_files import DependencyFiles
 from blixard.errors import ImageBuildFailed, ImageUnavailable
 from blixard.execution.backends.contract import Execution, ExecutionBackend, MountedImage, OutputStream
 from blixard.execution.backends.masking import Masker
@@ -57,6 +58,7 @@ class Build:
     def __init__(
         self,
         request: ImageRequest,
+        files: DependencyFiles | None,
         settings: ImageSettings,
         directory: Path,
         backend: ExecutionBackend,
@@ -64,6 +66,7 @@ class Build:
     ) -> None:
         self.namespace = request.namespace
         self.image = request.image
+        self.files = files
         self.secrets = request.secrets
         self.wheels_only = request.wheels_only
         self.note = request.on_note or (lambda _: None)
@@ -78,7 +81,7 @@ class Build:
     @functools.cached_property
     def index(self) -> BuildIndex:
         """The package index. The first access blocks."""
-        return find_index(self.image, self.settings.index, self.secrets)
+        return find_index(self.image, self.settings.index, self.secrets, self.files)
 
     def find_hosts(self) -> tuple[str, ...]:
         """Return the hosts that the build may reach. Blocks."""

@@ -48,7 +48,7 @@ class JobImages:
                 return Outcome(kind=OutcomeKind.COMPLETED, exit_code=0, result=msgspec.Raw(msgspec.json.encode(pins)))
             held.image = await self.provider.pin(request, partial(_report, held))
         except (ImageBuildFailed, ImageUnavailable, OSError) as error:
-            if request.image.if_missing:
+            if request.image.if_missing and not await asyncio.to_thread(_contradicts_header, request):
                 self._warn(held, str(error))
             elif not isinstance(error, ImageUnavailable):
                 raise
@@ -96,6 +96,14 @@ def get_guest_image(image: Image) -> Image:
             hint=f"use Python {python}, or standard isolation",
         )
     return msgspec.structs.replace(image, python=python)
+
+
+def _contradicts_header(request: ImageRequest) -> bool:
+    from blixard.execution.images.interpreters import find_contradiction
+    from blixard.execution.images.project_files import read_dependency_files
+
+    files = read_dependency_files(request)
+    return find_contradiction(request.image.packages if files is None else files.expected) is not None
 
 
 def _is_pinning(held: HeldAttempt) -> bool:

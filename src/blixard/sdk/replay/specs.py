@@ -13,8 +13,10 @@ import msgspec
 from blixard.client.grants import split_grant
 from blixard.domain.image import Image
 from blixard.domain.job_io.workflow_call import ChildCalls, WorkflowState
+from blixard.domain.network.host import PIP
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.requirements import Isolation
+from blixard.domain.rules.limits import MAX_JOB_CALL_BYTES
 from blixard.domain.rules.workflow_children import check_supported, excess_permission_error
 from blixard.errors import InvalidRequest
 from blixard.job.children import import_path
@@ -56,16 +58,18 @@ class ChildSpecs:
 
     def _load_image(self, template: CallTemplate, image: Image) -> tuple[Image, str | None]:
         """Return the image and its requirements. The job has a lock file only if it was granted or included."""
-        if image.lock_path is None:  # The server validates the image.
+        if not image.local_files:  # The server validates the image.
             return image, None
-        if not Path(image.lock_path).exists():
-            relative = os.path.relpath(image.lock_path)
-            self._check_included(template, [relative])
-            image = msgspec.structs.replace(image, lock=str(Path(self._root or "", relative)))
+        first, *others = (self._find_file(template, path) for path in image.local_files)
+        image, grants = msgspec.structs.replace(image, lock=first, requirements=others), self._workflow.grants
         try:
-            from blixard.client.lock_files import load_image
+            from blixard.client.lock_files import export_image, load_image
 
-            image, lock = load_image(image)
+            loaded, lock = load_image(image)
+            # A plain list is smaller, and needs no access to the worker's index.
+            has_access = grants.network or set(grants.hosts) >= {PIP, *loaded.hosts}
+            prefers_list = not has_access or len(lock or b"") > MAX_JOB_CALL_BYTES // 2
+            image, lock = (export_image(image) if prefers_list else None) or (loaded, lock)
         except ModuleNotFoundError as error:  # The workflow itself runs in an image or a VM.
             raise InvalidRequest(
                 f"this workflow cannot read the lock file of {template.name}: {error}",
@@ -73,6 +77,13 @@ class ChildSpecs:
                 hint="store the image with `blixard image build NAME --requirements FILE`, and set image='NAME'",
             ) from None
         return image, None if lock is None else lock.decode()
+
+    def _find_file(self, template: CallTemplate, path: str) -> str:
+        if Path(path).exists():
+            return path
+        relative = os.path.relpath(path)
+        self._check_included(template, [relative])
+        return str(Path(self._root or "", relative))
 
     def _inherit_isolation(self, options: JobOptions) -> JobOptions:
         """Give a child that chooses no isolation that of its workflow, if the default would be weaker."""

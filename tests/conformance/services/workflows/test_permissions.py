@@ -148,6 +148,15 @@ async def test_a_childs_url_requirement_needs_the_workflows_own_access(rig, tmp_
     assert await rig.result(body, allow_net=["a.org:443"]) == [True] * 5
 
 
+async def test_a_childs_dependency_files_need_access_to_the_index(rig, tmp_path):
+    (tmp_path / "requirements.txt").write_text("--only-binary :all:\nrich")
+
+    def body():
+        return error_in(echo.options(image=blixard.Image(lock="requirements.txt")).call(1).submit) is None
+
+    assert [await rig.result(body), await rig.result(body, allow_net=["pip"])] == [False, True]
+
+
 async def test_children_inherit_only_the_image_of_a_script_header(rig):
     images = [blixard.Image(packages=("rich",), if_missing=if_missing) for if_missing in (True, False)]
     for image in images:

@@ -84,7 +84,7 @@ def _format_row(record: ImageRecord) -> tuple[str, ...]:
 
 
 @group.command(
-    help="Build a named image, which jobs select with --image. With --with, --python, --base, --index or a uv.lock, a "
+    help="Build a named image, which jobs select with --image. With --with, --python, --base, --index or a project, a "
     "worker builds it for sandboxes and pins its versions. Otherwise, this is the same as `blixard vm image build`.",
     epilog=examples(
         "image build science --python 3.13 --requirements requirements.txt",
@@ -104,10 +104,11 @@ def build(
     *,
     options: CliJobOptions,
 ) -> int:
-    from blixard.client.lock_files import is_uv_lock
+    from blixard.client.dependencies.scan import is_project_file
 
     invocation, requirements = ctx.obj, options.requirements
-    if msgspec.structs.replace(options, requirements=None).has_image_flags or is_uv_lock(Path(requirements or "")):
+    has_project = any(is_project_file(path) or path.is_dir() for path in map(Path, requirements))
+    if has_project or msgspec.structs.replace(options, requirements=[]).has_image_flags:
         if package or size or mirror or suite != DEFAULT_SUITE:
             raise InvalidRequest(
                 "--package, --suite, --size and --mirror apply only to VM images",
@@ -115,8 +116,7 @@ def build(
                 hint="for system packages in a sandbox, use --base and --run",
             )
         return _build_named(invocation, name, options, as_json=as_json)
-    files = [requirements] if requirements else None
-    build_vm_image(ctx, name, package, files, suite, size, mirror, refresh, as_json)
+    build_vm_image(ctx, name, package, requirements, suite, size, mirror, refresh, as_json)
     if requirements and not package and not invocation.quiet:
         note("to build an image for sandboxes instead, add --python 3")
     return 0
@@ -142,6 +142,7 @@ def build_vm_image(
 ) -> int:
     from blixard.cli.image_records import list_named, warn_about_shadowing
     from blixard.cli.views.build_view import show_build
+    from blixard.client.dependencies.collection import read_text
     from blixard.execution.vm.image.builder import ImageBuilder
     from blixard.execution.vm.image.spec import ImageSpec
 
@@ -150,7 +151,7 @@ def build_vm_image(
         name=name,
         suite=suite,
         packages=tuple(package or ()),
-        requirements="\n".join(map(_read_requirements, requirements or ())),
+        requirements="\n".join(read_text(Path(path)) for path in requirements or ()),
         size_mb=size,
         mirror=mirror,
         as_of=dt.datetime.now(dt.UTC).date().isoformat() if refresh else _last_refresh_date(invocation, name),
@@ -205,14 +206,6 @@ def _check_programs(store: ImageStore, spec: ImageSpec) -> None:
     if missing:
         names = ", ".join(f"{finding.name} ({finding.purpose})" for finding in missing)
         raise NotSupportedHere(f"an image cannot be built without {names}", hint=describe_missing(missing))
-
-
-def _read_requirements(path: str) -> str:
-    try:
-        return Path(path).read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "the file is not UTF-8 text"
-        raise InvalidRequest(f"{path} cannot be read: {reason}", field="requirements") from error
 
 
 @group.command(

@@ -66,7 +66,9 @@ def plan_job(execution: Execution, settings: BackendSettings) -> JobPlan:
             task = encode_python_task(execution, None if bundle is None else CODE)
             call = build_executor_call(0, execution, places_inputs=False)
             packet = encode(CallBatch(execution.ref.namespace, task, (call,)))
-        case CommandPayload(argv=command):
+        case CommandPayload(argv=command, bundle=bundle):
+            if bundle is not None:
+                sources.append(FileSource("code", _get_blob_path(execution, bundle)))
             argv = (*command, *command_args(execution))
             report_path = TELL
         case other:

@@ -38,7 +38,7 @@ files = [f"https://{PyPI.file_storage_domain}"] if any(url.startswith(PyPI.url) 
 links = [link for link in options.find_links if link.startswith(("http:", "https:"))]
 certificate = os.path.realpath(options.cert) if options.cert and os.path.isfile(options.cert) else ""
 print(json.dumps({"urls": urls, "links": links, "files": files, "trusted": options.trusted_hosts,
-    "certificate": certificate}))
+    "certificate": certificate, "pypi": PyPI.url, "pypi_files": f"https://{PyPI.file_storage_domain}"}))
 """
 SECONDS = 60.0
 PORTS = {"http": 80, "https": 443}
@@ -48,7 +48,7 @@ class PipConfig(msgspec.Struct, frozen=True):
     """A pip configuration.
 
     ``files`` lists additional hosts that serve packages, and ``trusted`` those whose certificates pip does not verify.
-    ``certificate`` is a CA bundle that replaces pip's own.
+    ``certificate`` is a CA bundle that replaces pip's own. ``pypi`` and ``pypi_files`` are PyPI's URLs.
     """
 
     urls: tuple[str, ...]
@@ -56,6 +56,8 @@ class PipConfig(msgspec.Struct, frozen=True):
     files: tuple[str, ...]
     trusted: tuple[str, ...]
     certificate: str = ""
+    pypi: str = ""
+    pypi_files: str = ""
 
     def hosts(self) -> tuple[str, ...]:
         found = (urlsplit(url) for url in (*self.urls, *self.links, *self.files))

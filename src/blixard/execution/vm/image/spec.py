@@ -82,7 +82,7 @@ def check_spec(spec: ImageSpec) -> ImageSpec:
             raise InvalidRequest(
                 f"image requirements cannot refer to local files: {line!r}",
                 field="requirements",
-                hint="use PyPI package names or wheel URLs, so that the image can be built on any host",
+                hint="use package names or wheel URLs; for sandboxes, use `blixard image build --python 3`",
             )
     if spec.mirror and not _MIRROR.fullmatch(spec.mirror):
         raise InvalidRequest(

@@ -1,0 +1,260 @@
+"""Collects the selected dependency files, with the locks and settings that uv would find next to them."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+import tomllib
+from pathlib import Path
+
+import msgspec
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
+
+from blixard.client.dependencies.collection import Collection, file_error, read_text
+from blixard.client.dependencies.projects import MANIFEST, add_package, add_table, find_workspace, get_settings
+from blixard.client.dependencies.requirements import RequirementsScanner
+from blixard.client.dependencies.script_header import find_headers
+from blixard.domain.image import Image, RequirementLine, get_url_host
+from blixard.domain.values.dependency_files import CONFIG_FILES, Table, list_indexes
+from blixard.errors import InvalidRequest
+
+MAX_CACHED_SCANS = 8
+_POETRY = "run `poetry export -o requirements.txt`, which needs poetry-plugin-export"
+_CONVERTERS = {
+    r"poetry\.lock": _POETRY,
+    r"pdm\.lock": "run `pdm export -o requirements.txt`",
+    r"Pipfile(\.lock)?": "run `pipenv requirements --hash > requirements.txt`",
+    r"setup\.(py|cfg)": "specify a requirements.txt with the line `-e .`",
+    r".*\.ya?ml|pixi\.(toml|lock)": "run `pip list --format=freeze > requirements.txt` in the environment",
+    r"(.*\.)?(Docker|Container)file(\..*)?": "run `docker build -t app . && docker save -o app.tar app`, and use "
+    "--base ./app.tar",
+    r"(?!pyproject\.toml$|pylock\.).*\.toml": "specify a pyproject.toml, uv.lock, pylock.toml or requirements file",
+}
+
+
+class DependencyScan(msgspec.Struct, frozen=True):
+    """``plain`` has the requirements if they and ``index`` are all that the files contain."""
+
+    found: Collection
+    blob: bytes
+    digest: str
+    plain: list[RequirementLine] | None
+    index: str | None
+
+
+_scans: dict[tuple[str, ...], DependencyScan] = {}
+
+
+def scan_files(image: Image) -> DependencyScan:
+    """Read an image's local files. The result is cached until they change. Raises ``InvalidRequest``."""
+    names = image.with_absolute_paths().local_files
+    key = (str(Path.cwd()), image.index or "", *names)
+    if (scan := _scans.get(key)) is None or not scan.found.is_current():
+        paths = [path / MANIFEST if path.is_dir() else path for path in map(Path, dict.fromkeys(names))]
+        try:
+            scan = _scan(paths, image.index)
+        except InvalidRequest:
+            raise
+        except (OSError, ValueError, TypeError, AttributeError, LookupError, RuntimeError) as error:
+            # Only uv knows the schema of these files, so a value may have any type.
+            reason = f"this file, or one that it refers to, is invalid: {error}"
+            raise file_error(paths[0], reason, "check it with uv") from error
+        if len(_scans) >= MAX_CACHED_SCANS:
+            _scans.clear()
+        _scans[key] = scan
+    return scan
+
+
+def is_project_file(path: Path) -> bool:
+    """Return whether a file describes a project or script, unlike a requirements file."""
+    return path.name == "uv.lock" or path.name.endswith((".toml", ".py", ".py.lock"))
+
+
+def _scan(paths: list[Path], index: str | None) -> DependencyScan:
+    for path in paths:
+        for pattern, hint in _CONVERTERS.items():
+            if re.fullmatch(pattern, path.name):
+                raise file_error(path, "the format is not supported", hint)
+    projects = list(filter(is_project_file, paths))
+    if len(projects) > 1:
+        raise file_error(projects[1], f"it cannot be combined with {projects[0].name}", "specify only one of them")
+    found = Collection((projects or paths)[0].parent)
+    files, scanner = found.files, RequirementsScanner(found)
+    settings = _add_project(found, projects[0]) if projects else {}
+    files.requirements = [scanner.add(path) for path in paths if path not in projects]
+    files.is_hashed = not scanner.unhashed
+    if scanner.requires_hashes and scanner.unhashed:
+        hint = "run `uv pip compile --generate-hashes`"
+        raise file_error(scanner.unhashed[0], "--require-hashes is set, but a requirement has no hash", hint)
+    defaults = {each.url for each in scanner.indexes if each.default}
+    if index is None and len(defaults) > 1:
+        raise file_error(paths[0], "-i names multiple package indexes", "use --extra-index-url for all but one")
+    configured = list_indexes(settings)
+    # An index that is specified for plain requirements must not lose packages to one in a nearby file.
+    if projects or scanner.plain is None or (not (index or defaults) and has_nearby_index(found)):
+        configured += list_indexes(_add_configuration(found, settings))
+    files.indexes = [*(each for each in scanner.indexes if not (index and each.default)), *configured, *files.indexes]
+    files.preferred_python = _find_preferred_python(found)
+    is_plain = not projects and all(each.explicit for each in configured)
+    blob = found.pack()
+    return DependencyScan(
+        found,
+        blob,
+        hashlib.sha256(blob).hexdigest(),
+        scanner.plain if is_plain else None,
+        min((url for url in defaults if "://" in url), default=None),
+    )
+
+
+def _add_project(found: Collection, path: Path) -> Table:
+    """Add a project, script or ``pylock.toml``. Return the settings in a script's header."""
+    found.exists(path)
+    if path.suffix != ".py":
+        read_text(path)  # Reports a missing file.
+    if path.name.endswith((".py", ".py.lock")):
+        return _add_script(found, path)
+    if path.name.startswith("pylock."):
+        found.project, lock = path, found.read_toml(path)
+        found.files.requires_python = lock.get("requires-python")
+        add_table(found, path, lock)
+        found.hosts |= {get_url_host(package.get("index", "")) for package in lock.get("packages", ())} - {""}
+        return {}
+    root = find_workspace(found, path.parent)
+    current = next((each for each in (Path.cwd(), *Path.cwd().parents) if (each / MANIFEST).is_file()), root)
+    if path.name == "uv.lock" and find_workspace(found, current) == root:
+        found.directory = current
+    found.project = found.directory / MANIFEST
+    manifest, found.files.is_locked = found.read_toml(found.project), found.exists(root / "uv.lock")
+    project = manifest.get("project", {})
+    if not found.files.is_locked:
+        _check_manifest(found, path, manifest)
+    add_package(found, found.directory)
+    found.files.requires_python = project.get("requires-python")
+    if found.files.is_locked:
+        lock = _add_lock(found, root / "uv.lock")
+        if path.name == MANIFEST:
+            lists = (
+                *project.get("optional-dependencies", {}).values(),
+                *manifest.get("dependency-groups", {}).values(),
+            )
+            declared = [each for group in (project.get("dependencies", ()), *lists) for each in group]
+            _check_current(root / "uv.lock", lock, declared, "run `uv lock`")
+    return {}
+
+
+def _check_manifest(found: Collection, path: Path, manifest: Table) -> None:
+    """Refuse a manifest whose dependencies or private indexes are in tables that uv ignores."""
+    tools, project = manifest.get("tool", {}), manifest.get("project", {})
+    poetry, settings = tools.get("poetry", {}), get_settings(manifest)
+    is_declared = "dependencies" in project or "dependencies" in project.get("dynamic", ())
+    if (poetry.get("dependencies") and not is_declared) or (poetry.get("source") and not settings):
+        raise file_error(path, "uv does not read the dependencies and sources in [tool.poetry]", _POETRY)
+    if tools.get("pdm", {}).get("source") and not settings:
+        raise file_error(path, "uv does not read the sources in [tool.pdm]", _CONVERTERS[r"pdm\.lock"])
+    if not (project or "workspace" in settings or "dependency-groups" in manifest):
+        raise file_error(path, "it has no [project] table", _POETRY if poetry else _CONVERTERS[r"setup\.(py|cfg)"])
+    for name in ("poetry.lock", "pdm.lock"):
+        if found.exists(path.with_name(name)):
+            found.files.notes.append(f"uv ignores {name}; to use its versions, {_CONVERTERS[re.escape(name)]}")
+
+
+def _add_script(found: Collection, path: Path) -> Table:
+    script = found.project = path.with_name(path.name.removesuffix(".lock"))
+    lock_path, files = script.with_name(f"{script.name}.lock"), found.files
+    headers = find_headers(script.read_text("utf-8", "replace") if found.exists(script) else read_text(script))
+    if len(headers) != 1:
+        raise file_error(script, "it must have one `# /// script` header", "add packages with `uv add --script`")
+    header, files.is_locked = tomllib.loads(headers[0]), found.exists(lock_path)
+    # The worker supplies Blixard.
+    declared = [each for each in header.get("dependencies", ()) if not re.match(r"(?i)blixard(?![\w.-])", each)]
+    add_table(found, script, header | {"dependencies": declared, "tool": {"uv": get_settings(header)}})
+    files.requires_python, files.expected = header.get("requires-python"), list(found.tables[script]["dependencies"])
+    if files.is_locked:
+        lock = _add_lock(found, lock_path)
+        files.expected += [
+            f"{each['name']}=={each['version']}" for each in lock.get("package", ()) if "version" in each
+        ]
+        if path == script:
+            _check_current(lock_path, lock, declared, f"run `uv lock --script {script.name}`")
+    return get_settings(found.tables[script])
+
+
+def _add_lock(found: Collection, path: Path) -> Table:
+    """Add a lock of uv. Its hosts replace those of the manifests, which may name indexes that it does not use."""
+    add_table(found, path, found.read_toml(path))
+    lock, files = found.tables[path], found.files
+    files.requires_python = lock.get("requires-python")
+    packages = lock.get("package", ())
+    files.registries = sorted({each["source"].get("registry", "").rstrip("/") for each in packages} - {""})
+    urls = list(files.registries)
+    if len(urls) > 1:  # Otherwise, a namespace needs only the index's host, as PyPI implies the host of its files.
+        urls += [file.get("url", "") for each in packages for file in (*each.get("wheels", ()), each.get("sdist", {}))]
+    direct = {get_url_host(each["source"].get(key, "")) for each in packages for key in ("git", "url")}
+    found.index_hosts = set(map(get_url_host, urls)) - direct
+    found.hosts = (found.index_hosts | direct) - {""}
+    return lock
+
+
+def _check_current(path: Path, lock: Table, declared: list[object], hint: str) -> None:
+    """Refuse a lock that does not satisfy its project, since ``uv run`` would update it."""
+    manifest = lock.get("manifest", {})
+    exempt = {each.get("name") for each in manifest.get("overrides", ())} | set(map(str, manifest.get("excludes", ())))
+    for text in declared:
+        with contextlib.suppress(InvalidRequirement):  # An included group, or a form that only uv accepts.
+            wanted = Requirement(str(text))
+            name = canonicalize_name(wanted.name)
+            if (
+                name not in exempt
+                and wanted.marker is None
+                and not any(
+                    "registry" not in each["source"] or wanted.specifier.contains(each["version"], prereleases=True)
+                    for each in lock.get("package", ())
+                    if each["name"] == name
+                )
+            ):
+                raise file_error(path, f"the lock is out of date: it does not have {name}{wanted.specifier}", hint)
+
+
+def _find_configuration(found: Collection) -> tuple[Path, Table]:
+    """Return the nearest file with settings for uv, and those settings, which may be empty."""
+    start = find_workspace(found, found.directory)
+    for path in (directory / name for directory in (start, *start.parents) for name in CONFIG_FILES):
+        table = found.read_nearby_toml(path)
+        if settings := table if path.name == "uv.toml" else get_settings(table):
+            return path, {key: value for key, value in settings.items() if key not in {"workspace", "sources"}}
+    return start / "uv.toml", {}
+
+
+def has_nearby_index(found: Collection) -> bool:
+    """Return whether uv's settings for a directory name an index that it searches for every package."""
+    return not all(index.explicit for index in list_indexes(_find_configuration(found)[1]))
+
+
+def _add_configuration(found: Collection, header: Table) -> Table:
+    """Add the settings that apply to the selected files, and return them."""
+    path, settings = _find_configuration(found)
+    found.files.trusted_hosts += [host for each in (header, settings) for host in each.get("allow-insecure-host", ())]
+    if not settings:
+        return {}
+    if path not in found.tables:
+        add_table(found, path, settings if path.name == "uv.toml" else {"tool": {"uv": settings}})
+    settings = found.tables[path] if path.name == "uv.toml" else found.tables[path]["tool"]["uv"]
+    if found.project is not None:  # `uv run` ignores this table.
+        settings.pop("pip", None)
+    # The worker gives a stub a [tool.uv] table, which would end uv's search before it reaches this file.
+    start = find_workspace(found, found.directory)
+    if path.parent != start and (stub := found.tables.get(start / MANIFEST)) is not None:
+        if "find-links" in settings or not all(get_url_host(index.url) for index in list_indexes(settings)):
+            raise file_error(path, "its local indexes cannot be used from a subdirectory", f"declare them in {start}")
+        stub["tool"]["uv"] = {key: settings[key] for key in settings.keys() - {"workspace", "sources", "package"}}
+    return settings
+
+
+def _find_preferred_python(found: Collection) -> str | None:
+    for directory in (found.directory, find_workspace(found, found.directory)):
+        if found.exists(path := directory / ".python-version"):
+            version = re.search(r"^(?:c?python[-@]?)?(\d\.\d+(\.\d+)?)", read_text(path), re.MULTILINE)
+            return version[1] if version else None
+    return None

@@ -1,0 +1,271 @@
+"""A job gets the versions that uv installs, from the same sources. Every module knows the index that served it."""
+
+import contextlib
+import functools
+import hashlib
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import threading
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from uv import find_uv_bin
+
+from blixard.execution.images.store import ImageDirectory
+from tests.counterparts.index_rig import make_sdist, make_wheel
+from tests.waiting import PATIENCE
+
+JOB = """
+import importlib.metadata, json
+found = importlib.metadata.distributions()
+print(json.dumps({each.name: [each.version, getattr(__import__(each.name), "ORIGIN", "")] for each in found}))
+"""
+BACKEND = '[build-system]\nrequires = ["uv_build"]\nbuild-backend = "uv_build"\n'
+PRIVATE = '[[tool.uv.index]]\nname = "corp"\nurl = "<private>"\n'
+EXPLICIT = f'{PRIVATE}explicit = true\n[tool.uv.sources]\ncorp = {{ index = "corp" }}\n'
+FLAT = '[[tool.uv.index]]\nurl = "./wheels"\nformat = "flat"\n'
+OPTIONAL = 'optional-dependencies.more = ["corp"]\n[dependency-groups]\ndev = ["old"]\ndocs = ["beta"]\n'
+WHEEL = "<private>/corp/corp-3.0-py3-none-any.whl"
+PYTHON = os.path.realpath(sys.executable)
+
+
+def project(*dependencies, more="", name="shop"):
+    start = f'[project]\nname = "{name}"\nversion = "1.0"\nrequires-python = ">=3.11"\n'
+    return f"{start}dependencies = {json.dumps(dependencies)}\n{more}"
+
+
+def package(directory, name, *dependencies, more=""):
+    return {
+        f"{directory}/pyproject.toml": project(*dependencies, name=name, more=more + BACKEND),
+        f"{directory}/src/{name}/__init__.py": "ORIGIN = 'source'\ndef main(): print(ORIGIN)\n",
+    }
+
+
+def script(*dependencies, more=""):
+    header = f"# /// script\ndependencies = {json.dumps(dependencies)}\n{more}///".replace("\n", "\n# ")
+    return {"job.py": header + JOB}
+
+
+def publish(directory, origin, name, version, *requires):
+    directory.mkdir(parents=True, exist_ok=True)
+    return make_wheel(directory, name, version, {f"{name}.py": f"ORIGIN = {origin!r}"}, requires=requires)
+
+
+class Handler(SimpleHTTPRequestHandler):
+    def log_message(self, *_): ...
+
+
+@pytest.fixture(scope="module")
+def values(tmp_path_factory):
+    """What replaces each ``<name>`` in a test's files and commands."""
+    root, found = tmp_path_factory.mktemp("indexes"), {}
+    for entry in ("alpha 1.0", "alpha 2.0", "beta 1.0 alpha", "old 1.0 alpha<2", "corp 1.0", "source 0.9"):
+        name, *rest = entry.split()
+        found[name] = hashlib.sha256(publish(root / "public" / name, "public", name, *rest).read_bytes()).hexdigest()
+    make_sdist(root / "public/source", "source")
+    publish(root / "private/corp", "private", "corp", "3.0")
+    publish(root / "private/alpha", "private", "alpha", "1.0")
+    shutil.copytree(root / "public", root / "mirror")
+    with contextlib.ExitStack() as stack:
+        for name in ("public", "private", "mirror"):
+            server = stack.enter_context(
+                ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=root / name))
+            )
+            threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+            stack.callback(server.shutdown)
+            found[name] = f"http://127.0.0.1:{server.server_port}"
+        yield found
+
+
+class Place:
+    """A project's directory, on a host whose configuration of uv names the public index."""
+
+    def __init__(self, root, values):
+        self.directory, self.data = root / "my project", root / "data"
+        self.values = values | {"here": self.directory.as_uri()}
+        self.environment = {
+            **{
+                name: value for name, value in os.environ.items() if not name.startswith(("UV_", "PIP_", "VIRTUAL_ENV"))
+            },
+            "XDG_CONFIG_HOME": str(root / "config"),
+            "UV_CACHE_DIR": str(root / "cache"),
+            "UV_PYTHON": PYTHON,
+        }
+        publish(self.directory / "wheels", "local", "corp", "1.0")
+        # Blixard bundles the modules that a job imports by name.
+        imports = "def unused(): import shop, tool\n"
+        self.write({"job.py": JOB + imports, "../config/uv/uv.toml": 'index-url = "<public>"'})
+
+    def fill(self, text):
+        for name, value in self.values.items():
+            text = text.replace(f"<{name}>", value)
+        return text
+
+    def write(self, files):
+        for name, text in files.items():
+            (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.directory / name).write_text(self.fill(text))
+
+    def run(self, command, *, fails=False):
+        program, *words = shlex.split(self.fill(command))
+        start = {"uv": [find_uv_bin()], "blixard": [sys.executable, "-m", "blixard", "--data-dir", self.data]}
+        done = subprocess.run(
+            [*start.get(program, [program]), *words],
+            cwd=self.directory,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE,
+            check=False,
+        )
+        assert bool(done.returncode) == fails, done.stdout + done.stderr
+        return done
+
+    def installed(self, command):
+        return json.loads(self.run(f"{command} job.py").stdout)
+
+    def install_with_uv(self, flags):
+        """Return what uv installs for Blixard's flags."""
+        if ".txt" not in flags and "pylock" not in flags:
+            others = flags.split(" ", 2)[2:] if flags.startswith("--requirements") else [flags]
+            return self.installed(f"uv run --isolated {''.join(others)}")
+        self.run("uv venv ../venv")
+        self.run(f"uv pip install --python ../venv {flags.replace('--with ', '')}")
+        return self.installed("../venv/bin/python")
+
+
+@pytest.fixture
+def place(tmp_path, values):
+    return Place(tmp_path, values)
+
+
+def case(name, files, flags, *commands, always=False):
+    files = {"r.txt" if flags.startswith(TEXT) else "pyproject.toml": files} if isinstance(files, str) else files
+    return pytest.param(files, flags, commands, id=name, marks=() if always else pytest.mark.release)
+
+
+TEXT, PROJECT, LOCK = "--requirements r.txt", "--requirements pyproject.toml", "--requirements uv.lock"
+OLDER = "uv lock --upgrade-package alpha==1.0"
+TOOL = package("../tool", "tool", "old")
+WORKSPACE = {
+    "../pyproject.toml": '[tool.uv.workspace]\nmembers = ["my*", "tool", "other"]\n',
+    **package(".", "shop", "tool", more="[tool.uv.sources]\ntool = { workspace = true }\n"),
+    **package("../other", "other", "corp"),
+    **TOOL,
+}
+PATH_SOURCE = '[tool.uv.sources]\ntool = { path = "../tool" }\n'
+EDITABLE = {"r.txt": "-e .[more]\n", **package(".", "shop", "tool", more=OPTIONAL + PATH_SOURCE), **TOOL}
+CASES = [
+    case("two-indexes", project("corp", "beta", more=EXPLICIT), PROJECT, always=True),
+    case("two-locked", project("corp", "beta", more=EXPLICIT), LOCK, OLDER),
+    case("flat", project("corp", "alpha", more=FLAT), LOCK, OLDER, always=True),
+    case("absolute", project("corp @ <here>/wheels/corp-1.0-py3-none-any.whl"), PROJECT, "uv lock"),
+    case("index-url", project("corp", more='[tool.uv]\nindex-url = "<private>"'), PROJECT),
+    case("parent", {"../uv.toml": '[[index]]\nurl = "<private>"', **package(".", "shop", "corp")}, PROJECT),
+    case(
+        "exclude",
+        project("beta", f"corp @ {WHEEL}", more='[tool.uv]\nexclude-dependencies = ["alpha"]'),
+        LOCK,
+        "uv lock",
+    ),
+    case(
+        "override",
+        project("old", more='[tool.uv]\noverride-dependencies = ["alpha==2.0"]'),
+        f"{LOCK} --with beta",
+        "uv lock",
+    ),
+    case("groups", project(more=OPTIONAL), f"{PROJECT} --extra more --group docs --no-dev"),
+    case("member", WORKSPACE, "--requirements ../uv.lock", "uv lock", always=True),
+    case("workspace", WORKSPACE, PROJECT),
+    case("path", {"pyproject.toml": project("tool", more=PATH_SOURCE), **TOOL}, LOCK, "uv lock"),
+    case("mirror", project("beta"), f"{LOCK} --index <mirror>", "uv lock"),
+    case(
+        "pylock", project("corp", "alpha", more=FLAT), "--requirements pylock.toml", OLDER, "uv export -o pylock.toml"
+    ),
+    case("source", package(".", "shop", "source"), PROJECT),
+    case("newer-source", {}, "--with source,alpha"),
+    case("editable", EDITABLE, TEXT, always=True),
+    case("two-files", {"r.txt": "alpha==1.0", "b.txt": "beta"}, f"{TEXT} --requirements b.txt"),
+    case("constraint", {"r.txt": "-c sub/c.txt\n--only-binary :all:\nbeta\nsource", "sub/c.txt": "alpha<2"}, TEXT),
+    case("extra-index", "--extra-index-url <private>\n--prefer-binary\ncorp\nbeta", TEXT),
+    case("best-match", "--extra-index-url <private>\ncorp\nbeta", f"{TEXT} --index-strategy unsafe-best-match"),
+    case("links", "--no-index\n-f wheels\ncorp", TEXT),
+    case("url", WHEEL, f"{TEXT} --with alpha"),
+    case("local-wheel", "wheels/corp-1.0-py3-none-any.whl ; os_name == 'posix'", TEXT),
+    case("hashes", "--require-hashes\nalpha==2.0 --hash=sha256:<alpha>", TEXT),
+    case("nearby", {"r.txt": "corp", "uv.toml": '[[index]]\nurl = "<private>"'}, TEXT),
+    case("header", script("corp", "alpha", more=EXPLICIT), "", always=True),
+    case("header-with", script("alpha", more=FLAT), "--with corp"),
+    case("header-lock", script("alpha"), "", f"{OLDER} --script job.py"),
+    case("script-lock", script("alpha"), "--requirements job.py.lock", f"{OLDER} --script job.py"),
+    case(
+        "worker", {"../config/uv/uv.toml": 'index-url = "<public>"\n[[index]]\nurl = "<private>"'}, "--with corp,beta"
+    ),
+]
+
+
+@pytest.mark.parametrize(("files", "flags", "commands"), CASES)
+def test_same_as_uv(place, files, flags, commands):
+    place.write(files)
+    for command in commands:
+        place.run(command)
+    assert place.installed(f"blixard run {flags}") == place.install_with_uv(flags) != {}
+
+
+@pytest.mark.parametrize(
+    ("files", "flags", "commands"),
+    [
+        case("requirements", EDITABLE, TEXT),
+        case("project", package(".", "shop", "corp", "alpha", more=FLAT), f"{PROJECT} --with beta", always=True),
+    ],
+)
+def test_named_image_rebuilds_from_pins(place, files, flags, commands):
+    place.write(files)
+    place.environment["PYTHONPATH"] = "src:../tool/src"
+    place.run(f"blixard image build named --python 3 {flags}")
+    assert ImageDirectory(place.data / "images").prune()
+    expected = place.install_with_uv(flags)
+    place.environment["UV_INDEX"] = place.values["private"]  # It would supply other versions.
+    assert place.installed("blixard run --image named") == expected
+
+
+def test_editing_code_does_not_rebuild(place):
+    place.write(package(".", "shop", more='scripts.shop = "shop:main"\n[tool.uv]\nrequired-version = "==0.9.5"\n'))
+    place.write({".python-version": "3.99\n"})
+    first = place.run(f"blixard run {PROJECT} -- shop")
+    assert (first.stdout, ".python-version asks for 3.99" in first.stderr) == ("source\n", True)
+    place.write({"src/shop/__init__.py": "def main(): print('edited')"})
+    assert place.run(f"blixard run {PROJECT} -- shop").stdout == "edited\n"
+    assert len(ImageDirectory(place.data / "images").list()) == 1
+
+
+def test_corrected_pip_conf_rebuilds(place):
+    place.write(
+        {
+            "../config/uv/uv.toml": "",
+            "../config/pip/pip.conf": "[global]\nindex-url = <private>\nextra-index-url = <public>",
+        }
+    )
+    assert place.fill("packages from <public>: corp") in place.run("blixard run --with corp -- true").stderr
+    place.write({"../config/pip/pip.conf": "[global]\nindex-url = <private>"})
+    assert place.installed("blixard run --with corp") == {"corp": ["3.0", "private"]}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("files", "flags", "fails", "message"),
+    [
+        ({"r.txt": "beta==1.0 --hash=sha256:<beta>", "job.py": ""}, TEXT, False, "requires `alpha`"),
+        ({"r.txt": "--extra-index-url <private>\nalpha==2.0"}, TEXT, True, "index_strategy"),
+        ({"pyproject.toml": project()}, f"{PROJECT} --extra typo", True, "`typo` is not defined"),
+        (script("rich==1.0", more='tool.uv.resolution = "lowest"\n'), "", True, "No solution"),
+    ],
+)
+def test_problems_are_reported(place, files, flags, fails, message):
+    place.write(files)
+    assert message in place.run(f"blixard run {flags} job.py", fails=fails).stderr

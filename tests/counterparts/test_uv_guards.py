@@ -1,0 +1,116 @@
+"""Dependency files cannot run build code next to passwords or the shared cache, and bases keep their packages."""
+
+import contextlib
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from blixard.client.lock_files import load_image
+from blixard.config.settings import ImageSettings
+from blixard.domain.image import Image
+from blixard.errors import ImageBuildFailed
+from blixard.execution.backends.contract import BackendSettings
+from blixard.execution.images import uv_runner
+from blixard.execution.images.cache import ImageCache
+from blixard.execution.images.contract import ImageRequest
+from tests.counterparts.base_rig import debian_base
+from tests.counterparts.index_rig import PASSWORD, USER, make_sdist, make_wheel, pypiserver
+
+PROJECT = '[project]\nname = "shop"\nversion = "1"\nrequires-python = ">=3.11"\ndependencies = ["{}"]\n'
+SECRETS = {"CORP_INDEX_USERNAME": USER, "CORP_INDEX_PASSWORD": PASSWORD}
+
+
+@pytest.fixture(scope="module")
+def indexes(tmp_path_factory):
+    public, private = map(tmp_path_factory.mktemp, ("public", "private"))
+    for version in ("1.0", "2.0"):
+        make_wheel(public, "alpha", version)
+    make_wheel(public, "beta", "1.0", requires=["alpha"])
+    make_wheel(public, "corp", "1.0")
+    make_sdist(public, "source")
+    make_wheel(public, "source", "1.0")
+    make_wheel(private, "corp", "3.0", {"corp.pth": "import os; os._exit(9)\n"})
+    with pypiserver(public) as first, pypiserver(private, is_private=True) as second:
+        yield first, second
+
+
+@pytest.fixture
+def build(tmp_path, indexes, monkeypatch):
+    """Return a function that builds an image from files, of which it selects the first, and returns its pins."""
+    monkeypatch.chdir(tmp_path)
+    Path("scratch").mkdir()
+
+    def load(files, image):
+        for name, text in files.items():
+            Path(name).write_text(text)
+        image, blob = load_image(msgspec.structs.replace(image or Image(), lock=next(iter(files), None)))
+        Path("blob").write_bytes(blob or b"")
+        return image
+
+    async def build(files, image=None, **options):
+        request = ImageRequest(namespace="default", image=load(files, image), lock=tmp_path / "blob", **options)
+        images = ImageCache(
+            tmp_path / "images", ImageSettings(index=indexes[0]), BackendSettings(scratch=tmp_path / "scratch")
+        )
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(images.close)
+            return await images.resolve(request, lambda *_: None)
+
+    return build
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"r.txt": "--no-binary source\nsource", "uv.toml": "no-cache = true\nno-build-isolation = true"},
+        pytest.param({"r.txt": "-e .", "setup.py": ""}, marks=pytest.mark.release),
+        pytest.param(
+            {"pyproject.toml": PROJECT.format("source") + '[tool.uv]\nno-binary-package = ["source"]\nno-cache = true'},
+            marks=pytest.mark.release,
+        ),
+    ],
+)
+async def test_files_cannot_force_a_source_build(build, files):
+    with pytest.raises(ImageBuildFailed) as raised:
+        await build(files, wheels_only=True)
+    assert "only wheels" in raised.value.hint, raised.value
+
+
+async def test_a_failed_guard_is_detected(build, monkeypatch):
+    monkeypatch.setattr(uv_runner, "_BUILDS", "cache/renamed")
+    with pytest.raises(ImageBuildFailed, match="this version of uv"):
+        await build({"pyproject.toml": PROJECT.format("alpha")}, wheels_only=True)
+
+
+async def test_a_secret_serves_its_index_and_no_pth_file_runs(build, indexes):
+    declared = f'[tool.uv]\nindex = [{{name = "corp", url = "{indexes[1]}"}}, {{url = "{indexes[0]}"}}]\n'
+    image = Image(packages=["corp"], secrets=list(SECRETS))
+    pins = await build({"pyproject.toml": PROJECT.format("corp") + declared}, image, secrets=SECRETS)
+    assert pins.packages == {"corp": "3.0"}
+    assert PASSWORD not in repr(pins)
+
+
+async def test_a_base_keeps_its_packages(build, indexes):
+    site = "$(python3 -c 'import sysconfig; print(sysconfig.get_path(\"purelib\"))')"
+    wheel = f"{indexes[0].removesuffix('simple')}packages/alpha-1.0-py3-none-any.whl"
+    download = f'python3 -c \'import urllib.request as u; u.urlretrieve("{wheel}", "/a.whl")\''
+    image = Image(
+        base=debian_base(), commands=[f"{download} && python3 -m zipfile -e /a.whl {site}"], packages=["beta"]
+    )
+    pins = await build({}, image)
+    assert (pins.packages["alpha"], pins.lock.count("\n"), pins.lock[:9]) == ("1.0", 1, "beta==1.0")
+
+
+@pytest.mark.release
+async def test_a_base_constrains_packages(build, monkeypatch):
+    from blixard.execution.images import build as builder
+
+    async def prepare(*arguments, original=builder.prepare_base, **options):
+        base = await original(*arguments, **options)
+        return msgspec.structs.replace(base, environment=base.environment | {"PIP_CONSTRAINT": "/c.txt"})
+
+    monkeypatch.setattr(builder, "prepare_base", prepare)
+    image = Image(base=debian_base(), commands=["echo 'alpha<2' >/c.txt"], packages=["alpha"])
+    pins = await build({"pyproject.toml": PROJECT.format("corp") + "[tool.uv]\npackage = true"}, image)
+    assert pins.packages.items() >= {"alpha": "1.0", "corp": "1.0", "shop": "1"}.items()

@@ -11,12 +11,15 @@ import subprocess
 import sys
 import threading
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 from uv import find_uv_bin
 
 from blixard.execution.images.store import ImageDirectory
 from tests.counterparts.index_rig import make_sdist, make_wheel
+from tests.integration.serve_rig import running
+from tests.support import previous_release
 from tests.waiting import PATIENCE
 
 JOB = """
@@ -30,6 +33,7 @@ EXPLICIT = f'{PRIVATE}explicit = true\n[tool.uv.sources]\ncorp = {{ index = "cor
 FLAT = '[[tool.uv.index]]\nurl = "./wheels"\nformat = "flat"\n'
 OPTIONAL = 'optional-dependencies.more = ["corp"]\n[dependency-groups]\ndev = ["old"]\ndocs = ["beta"]\n'
 WHEEL = "<private>/corp/corp-3.0-py3-none-any.whl"
+GIT = "git+<private>/tool/.git"
 PYTHON = os.path.realpath(sys.executable)
 
 
@@ -56,7 +60,21 @@ def publish(directory, origin, name, version, *requires):
 
 
 class Handler(SimpleHTTPRequestHandler):
+    """Publishes hashes, except for the private index."""
+
     def log_message(self, *_): ...
+
+    def list_directory(self, path):
+        if Path(self.directory).name == "private":
+            return super().list_directory(path)
+        self.send_response(200)
+        self.send_header("Content-Type", "text/html")
+        self.end_headers()
+        for file in Path(path).iterdir():
+            self.wfile.write(
+                f'<a href="{file.name}#sha256={hashlib.sha256(file.read_bytes()).hexdigest()}"></a>'.encode()
+            )
+        return None
 
 
 @pytest.fixture(scope="module")
@@ -69,6 +87,17 @@ def values(tmp_path_factory):
     make_sdist(root / "public/source", "source")
     publish(root / "private/corp", "private", "corp", "3.0")
     publish(root / "private/alpha", "private", "alpha", "1.0")
+    (repository := root / "private/tool").mkdir()
+    for name, text in package(repository, "tool").items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+    for words in (
+        "init",
+        "add .",
+        "-c user.name=test -c user.email=test@example.org commit -m first",
+        "update-server-info",
+    ):
+        subprocess.run(["git", *words.split()], cwd=repository, check=True, capture_output=True)
     shutil.copytree(root / "public", root / "mirror")
     with contextlib.ExitStack() as stack:
         for name in ("public", "private", "mirror"):
@@ -113,6 +142,7 @@ class Place:
     def run(self, command, *, fails=False):
         program, *words = shlex.split(self.fill(command))
         start = {"uv": [find_uv_bin()], "blixard": [sys.executable, "-m", "blixard", "--data-dir", self.data]}
+        start["previous"] = [previous_release.blixard(), "--data-dir", self.data] if program == "previous" else []
         done = subprocess.run(
             [*start.get(program, [program]), *words],
             cwd=self.directory,
@@ -169,7 +199,7 @@ CASES = [
     case("parent", {"../uv.toml": '[[index]]\nurl = "<private>"', **package(".", "shop", "corp")}, PROJECT),
     case(
         "exclude",
-        project("beta", f"corp @ {WHEEL}", more='[tool.uv]\nexclude-dependencies = ["alpha"]'),
+        project("beta", f"tool @ {GIT}", more='[tool.uv]\nexclude-dependencies = ["alpha"]'),
         LOCK,
         "uv lock",
     ),
@@ -195,6 +225,7 @@ CASES = [
     case("extra-index", "--extra-index-url <private>\n--prefer-binary\ncorp\nbeta", TEXT),
     case("best-match", "--extra-index-url <private>\ncorp\nbeta", f"{TEXT} --index-strategy unsafe-best-match"),
     case("links", "--no-index\n-f wheels\ncorp", TEXT),
+    case("egg", f"{GIT}#egg=tool", TEXT),
     case("url", WHEEL, f"{TEXT} --with alpha"),
     case("local-wheel", "wheels/corp-1.0-py3-none-any.whl ; os_name == 'posix'", TEXT),
     case("hashes", "--require-hashes\nalpha==2.0 --hash=sha256:<alpha>", TEXT),
@@ -269,3 +300,36 @@ def test_corrected_pip_conf_rebuilds(place):
 def test_problems_are_reported(place, files, flags, fails, message):
     place.write(files)
     assert message in place.run(f"blixard run {flags} job.py", fails=fails).stderr
+
+
+@pytest.mark.release
+def test_a_lock_alone_and_a_sandbox(place):
+    place.write(package(".", "shop", "alpha"))
+    place.run(OLDER)
+    (place.directory / "pyproject.toml").unlink()
+    assert place.installed(f"blixard run {LOCK}") == {"alpha": ["1.0", "public"]}
+    place.environment["BLIXARD_SANDBOX__LINGER"] = "0"
+    code = "import blixard\nwith blixard.Sandbox.create(image=blixard.Image(lock='uv.lock')) as box:\n"
+    place.write({"box.py": code + "    print(box.run_code('import alpha; print(alpha.ORIGIN)').stdout)"})
+    place.environment["BLIXARD_DATA_DIR"] = str(place.data)
+    assert place.run(f"{sys.executable} box.py").stdout.strip() == "public"
+
+
+def test_a_map_of_the_previous_release_resumes(place):
+    code = "import os\ndef draw(_): return os.urandom(8).hex()"
+    place.write({"pyproject.toml": project("alpha"), "jobs.py": code, "list": "a\n"})
+    place.run("uv lock")
+    first, second = (place.run(f"{each} map {LOCK} jobs.py:draw list").stdout for each in ("previous", "blixard"))
+    assert first == second
+
+
+@pytest.mark.release
+def test_the_previous_server_gets_a_plain_lock(place):
+    place.write({"pyproject.toml": project("alpha")})
+    place.run(OLDER)
+    place.data.mkdir()
+    with running(place.data, worker=True, others={"vm": {"skip": True}}, python=previous_release.python()) as server:
+        assert place.installed(f"blixard run {LOCK}") == {"alpha": ["1.0", "public"]}
+        assert "upgrade" in place.run(f"blixard run {PROJECT} job.py", fails=True).stderr
+        server.process.terminate()
+        server.end()

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import msgspec
 
-from tests.support.processes import started
 from tests.waiting import PATIENCE
 
 IDLE_WORKER = (sys.executable, "-c", "import sys, signal; signal.signal(15, lambda *a: sys.exit(0)); sys.stdin.read()")
@@ -67,6 +66,8 @@ def running(
     """Start a server and wait until it listens; kill it at the end if it still runs. Only root can choose a ``uid``."""
     _, *arguments = command(data_dir, server, worker=worker, others=others, program=program)
     as_user = [] if uid is None else ["-m", "tests.integration.ordinary_user", str(uid)]
+    from tests.support.processes import started  # The server runs this module, and its Python may lack psutil.
+
     with started([python, *as_user, *arguments], env={**os.environ, "PYTHONUNBUFFERED": "1"}) as (process, line):
         said = json.loads(line)
         yield Running(process, said["url"], Path(said["socket"]))

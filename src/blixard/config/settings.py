@@ -339,8 +339,8 @@ class ImageSettings(Section):
         Text("URL", secret=True),
         default="",
         description=(
-            "Default package index for images. The URL may contain a password. Defaults to UV_DEFAULT_INDEX or pip's "
-            "index."
+            "Default package index for images. The URL may contain a password. Defaults to the indexes that are "
+            "configured for uv, and then for pip."
         ),
     )
     cache_size: int = setting(

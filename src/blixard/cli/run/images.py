@@ -16,6 +16,7 @@ from blixard.cli.output import note
 from blixard.cli.own_project import find_local_project, project_install_command
 from blixard.client.dependencies.code import find_import_roots, pack_projects
 from blixard.client.dependencies.collection import Collection
+from blixard.client.dependencies.projects import get_settings
 from blixard.client.dependencies.scan import has_nearby_index, is_project_file, scan_files
 from blixard.client.images import has_older_server
 from blixard.client.lock_files import export_image, has_uv_lock, load_image
@@ -108,12 +109,22 @@ def _add_script(image: Image | None, file: Path, headers: list[str]) -> Image | 
         return image
     try:
         header = tomllib.loads(headers[0])
-        has_more = header.get("tool", {}).get("uv") or re.search(r"@ *file:", str(header.get("dependencies")))
-    except (ValueError, AttributeError):
+        settings, names = (
+            get_settings(header),
+            [re.split(r"[^\w.-]", each)[0] for each in header.get("dependencies", ())],
+        )
+    except (ValueError, TypeError, AttributeError):
         return image
-    has_packages = header.get("dependencies") or (image is not None and image.packages)
+    has_path = re.search(r"@ *file:", str(header.get("dependencies")))
+    has_lock = Path(f"{file}.lock").exists()
+    # A package index may have an unrelated project with the same name.
+    if not (has_path or has_lock or "sources" in settings) and any(
+        find_local_project(name, file.parent) for name in names if name != "blixard"
+    ):
+        return image
+    has_packages = names or (image is not None and image.packages)
     has_index = has_packages and not (image and image.index) and has_nearby_index(Collection(file.absolute().parent))
-    if has_packages and (has_more or has_index or Path(f"{file}.lock").exists()):
+    if has_packages and (settings or has_path or has_lock or has_index):
         return msgspec.structs.replace(image or Image(), lock=str(file), requirements=others)
     return image
 

@@ -61,7 +61,7 @@ def add_table(found: Collection, path: Path, table: Table) -> None:
     found.tables[path] = table = _visit(found, path, "", table)
     # Any manifest may tie packages to its indexes. Only those of the selected configuration are searched.
     for index in list_indexes(table if path.name == "uv.toml" else get_settings(table)):
-        found.files.indexes.append(PackageIndex(index.url, index.name, explicit=True))
+        found.files.indexes.append(PackageIndex(index.url, index.name, explicit=True, format=index.format))
 
 
 def _visit(found: Collection, file: Path, key: str, value: Any) -> Any:

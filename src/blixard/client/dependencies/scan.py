@@ -17,7 +17,7 @@ from blixard.client.dependencies.projects import MANIFEST, add_package, add_tabl
 from blixard.client.dependencies.requirements import RequirementsScanner
 from blixard.client.dependencies.script_header import find_headers
 from blixard.domain.image import Image, RequirementLine, get_url_host
-from blixard.domain.values.dependency_files import CONFIG_FILES, Table, list_indexes
+from blixard.domain.values.dependency_files import CONFIG_FILES, NO_HASH, Table, list_indexes
 from blixard.errors import InvalidRequest
 
 MAX_CACHED_SCANS = 8
@@ -96,6 +96,7 @@ def _scan(paths: list[Path], index: str | None) -> DependencyScan:
     if projects or scanner.plain is None or (not (index or defaults) and has_nearby_index(found)):
         configured += list_indexes(_add_configuration(found, settings))
     files.indexes = [*(each for each in scanner.indexes if not (index and each.default)), *configured, *files.indexes]
+    _mark_missing_hashes(found)
     files.preferred_python = _find_preferred_python(found)
     is_plain = not projects and all(each.explicit for each in configured)
     blob = found.pack()
@@ -197,6 +198,18 @@ def _add_lock(found: Collection, path: Path) -> Table:
     return lock
 
 
+def _mark_missing_hashes(found: Collection) -> None:
+    """Mark the locked files that the worker requests by version, from an index that publishes no hashes."""
+    flat = [index.url for index in found.files.indexes if index.format == "flat"]
+    flat += [url for table in found.tables.values() for url in (get_settings(table) or table).get("find-links", ())]
+    simple = set(filter(get_url_host, found.files.registries)) - {url.rstrip("/") for url in flat}
+    for path, table in found.tables.items():
+        for package in table.get("package", ()) if path.suffix == ".lock" else ():
+            if package["source"].get("registry", "").rstrip("/") in simple:
+                for file in (*package.get("wheels", ()), package.get("sdist", {})):
+                    file.setdefault("hash", f"sha256:{NO_HASH}")
+
+
 def _check_current(path: Path, lock: Table, declared: list[object], hint: str) -> None:
     """Refuse a lock that does not satisfy its project, since ``uv run`` would update it."""
     manifest = lock.get("manifest", {})
@@ -229,7 +242,10 @@ def _find_configuration(found: Collection) -> tuple[Path, Table]:
 
 def has_nearby_index(found: Collection) -> bool:
     """Return whether uv's settings for a directory name an index that it searches for every package."""
-    return not all(index.explicit for index in list_indexes(_find_configuration(found)[1]))
+    try:
+        return not all(index.explicit for index in list_indexes(_find_configuration(found)[1]))
+    except (ValueError, TypeError, AttributeError):  # A scan reports it.
+        return True
 
 
 def _add_configuration(found: Collection, header: Table) -> Table:

@@ -13,6 +13,8 @@ MAX_DEPENDENCY_FILES = 10_000
 PROJECT = "/run/blixard/project"
 """Where uv finds the files. Exports contain this path, so it must not change."""
 CONFIG_FILES = ("uv.toml", "pyproject.toml")
+NO_HASH = "0" * 64
+"""Marks a locked file without a hash. To compute one, ``uv export`` would download the wheels of every platform."""
 Table = dict[str, Any]
 """Parsed TOML, whose schema only uv knows."""
 

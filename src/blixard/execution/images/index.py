@@ -112,11 +112,16 @@ def find_index(
 
 
 def _list_named(image: Image, files: DependencyFiles) -> list[PackageIndex]:
-    """Return the indexes of the image and its files. A lock's only index is the default, unless they declare it."""
+    """Return the indexes of the image and its files. A lock's only index also serves additional packages."""
     named = [*([PackageIndex(image.index, default=True)] if image.index else []), *files.indexes]
     match files.registries:
-        case [only] if get_url_host(only) and only not in {_normalize(each.url) for each in named}:
-            named.append(PackageIndex(only, default=True))
+        case [only] if get_url_host(only) and image.index is None:
+            declared = [each for each in named if _normalize(each.url) == only]
+            if all(each.explicit for each in declared):
+                is_default = not declared and not any(each.default for each in named)
+                named.append(
+                    PackageIndex(only, default=is_default, format=declared[0].format if declared else "simple")
+                )
     return named
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from blixard.domain.image import MAX_PACKAGES, RequirementLine, format_requirements, get_url_host, parse_requirements
-from blixard.domain.values.dependency_files import PROJECT, DependencyFiles, Table
+from blixard.domain.values.dependency_files import NO_HASH, PROJECT, DependencyFiles, Table
 from blixard.errors import ImageBuildFailed
 from blixard.execution.images.project_files import format_toml
 from blixard.execution.images.steps import Build, StepFailed
@@ -30,6 +30,7 @@ class PackageInstallation:
         self._build, self._uv, self._lines = build, uv, lines
         self._files = files = build.files or DependencyFiles(is_hashed=True)
         self._directory = posixpath.normpath(f"{PROJECT}/{files.directory}")
+        self._is_pylock = bool(re.search(r"(^|/)pylock\.([^/]*\.)?toml$", files.project or ""))
         image = build.image
         self._options = [
             *options,
@@ -66,12 +67,11 @@ class PackageInstallation:
         files = self._files
         if files.pins or files.project is None:
             return _check_lock(files.pins or _EMPTY_LOCK, self._directory)
-        name = posixpath.basename(files.project)
-        if name.startswith("pylock.") and name.endswith(".toml"):
+        if self._is_pylock:
             lock = _check_lock(files.tables.get(files.project, {}), self._directory)
             return lock | {"packages": [each for each in lock["packages"] if each["name"] != "blixard"]}
         options = [*self._selection, *["--no-dev"] * (not self._build.image.dev), *["--frozen"] * files.is_locked]
-        options += [f"--script={PROJECT}/{files.project}"] * name.endswith(".py")
+        options += [f"--script={PROJECT}/{files.project}"] * files.project.endswith(".py")
         options += ["--no-emit-workspace"] * (files.project not in files.tables)
         options += ["--format=pylock.toml", "--no-emit-package=blixard", *self._uv.python]
         return _check_lock(await self._run("resolving packages", "export", *options), self._directory)
@@ -79,14 +79,17 @@ class PackageInstallation:
     async def _install_lock(self, lock: Table) -> None:
         packages = await self._install_stubs(lock)
         mirror = strip_login(self._build.image.index or "").rstrip("/")
-        # Locked URLs ignore index settings.
-        if mirror and (self._files.is_locked or "pylock." in (self._files.project or "")):
-            remote = [each for each in packages if "version" in each and _get_origin(each) not in {"", mirror}]
-            packages = [each for each in packages if each not in remote]
-            await self._install_from_mirror(remote)
-        if packages:
-            await self._install(*self._write_lock(lock, packages))
-            self._origins |= {each["name"]: each["index"] for each in packages if "index" in each}
+        is_locked = self._files.is_locked or self._is_pylock
+        by_index: dict[str, list[Table]] = {}
+        for package in packages:
+            origin = _get_origin(package)
+            index = mirror if mirror and origin and is_locked else origin
+            # A locked URL ignores index settings, and requires a hash.
+            by_index.setdefault(index if index != origin or not _list_hashes(package) else "", []).append(package)
+            if "index" in package:
+                self._origins[package["name"]] = index or package["index"]
+        for index, group in by_index.items():
+            await (self._install_versions(group, index) if index else self._install(*self._write_lock(lock, group)))
 
     async def _install_stubs(self, lock: Table) -> list[Table]:
         """Install the metadata of local projects, which runs no code, and return the other packages."""
@@ -98,24 +101,22 @@ class PackageInstallation:
             await self._uv.run("installing local projects", *self._install_command, *options)
         return [each for each in lock["packages"] if each not in stubs]
 
-    async def _install_from_mirror(self, packages: list[Table]) -> None:
+    async def _install_versions(self, packages: list[Table], index: str) -> None:
+        """Install locked packages by their versions, from exactly one index."""
         lines = []
         for package in packages:
-            files = (*package.get("wheels", ()), package.get("sdist", {}))
-            hashes = [f"--hash={kind}:{value}" for file in files for kind, value in file.get("hashes", {}).items()]
-            if not hashes and len(self._files.registries) != 1:
+            hashes = _list_hashes(package)
+            if not hashes and index != _get_origin(package) and len(self._files.registries) != 1:
                 raise ImageBuildFailed(
                     f"the lock has no hash for {package['name']}, so another index could supply a different package",
                     hint="remove --index",
                 )
             marker = [f"; {package['marker']}"] if "marker" in package else []
             lines.append(" ".join([f"{package['name']}=={package['version']}", *marker, *hashes]))
-        if lines:
-            # Only the worker's entries for passwords apply here: the files' other indexes would be searched first.
-            logins = [each for each in self._build.index.settings["index"] if each.get("explicit")]
-            settings = self._uv.write("mirror.toml", format_toml(self._build.index.settings | {"index": logins}))
-            requirements = self._uv.write("locked.txt", "\n".join(lines))
-            await self._install("--config-file", settings, "--no-deps", "-r", requirements)
+        settings = self._build.index.settings
+        indexes = [{"url": index, "default": True}, *(each for each in settings["index"] if each.get("explicit"))]
+        config = self._uv.write("index.toml", format_toml(settings | {"index": indexes, "find-links": []}))
+        await self._install("--config-file", config, "--no-deps", "-r", self._uv.write("locked.txt", "\n".join(lines)))
 
     async def _install_sources(self, locked: dict[str, str]) -> None:
         """Install the requirements files and packages, without changing the ``locked`` versions."""
@@ -164,7 +165,7 @@ class PackageInstallation:
     def _write_lock(self, lock: Table, packages: list[Table]) -> list[str]:
         """Return the arguments that install some of a lock's packages."""
         path = self._uv.write("pylock.toml", format_toml(lock | {"packages": packages}))
-        return ["-r", path, *(self._selection if "pylock." in (self._files.project or "") else ())]
+        return ["-r", path, *(self._selection if self._is_pylock else ())]
 
     async def _compile_lock(self, excluded: Iterable[str], *options: str) -> Table:
         return _check_lock(await self._compile(excluded, "--format=pylock.toml", *options), self._directory)
@@ -212,4 +213,11 @@ def _get_origin(package: Table) -> str:
     """Return the URL of a locked package's remote index or file, or an empty string if it is not from such an index."""
     file = next(iter(package.get("wheels", ())), package.get("sdist", {}))
     url = str(package.get("index") or file.get("url", ""))
-    return url.rstrip("/") if get_url_host(url) else ""
+    return url.rstrip("/") if get_url_host(url) and "version" in package else ""
+
+
+def _list_hashes(package: Table) -> list[str]:
+    """Return the hash options of a locked package, unless one of its files has none."""
+    files = (*package.get("wheels", ()), package.get("sdist", {}))
+    hashes = [f"--hash={kind}:{value}" for file in files for kind, value in file.get("hashes", {}).items()]
+    return [] if f"--hash=sha256:{NO_HASH}" in hashes else hashes

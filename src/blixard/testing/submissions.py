@@ -17,6 +17,7 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.domain.values.signatures import get_signature
 from blixard.execution.backends.executor.calls import find_function
+from blixard.execution.worker.bound_results import BoundArguments
 from blixard.job.keywords import accept_keywords
 from blixard.sdk.function import JobFunction
 from blixard.sdk.options import JobOptions
@@ -102,6 +103,8 @@ class Submissions:
     def note_claimed(self, job_id: str, spec: JobSpec, arguments: bytes) -> None:
         """Record a job that is about to run, if another job submitted it."""
         if job_id not in self._ids and isinstance(spec.payload, FunctionPayload):
+            if arguments.startswith(b"{"):  # Record placeholders for other jobs' results, as a submission does.
+                arguments = bytes(msgspec.json.decode(arguments, type=BoundArguments).arguments)
             self.note(spec, spec.payload, NewJob(id=job_id), job_id, arguments)
 
     def _summary(self) -> str:

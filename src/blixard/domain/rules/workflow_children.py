@@ -18,16 +18,21 @@ from blixard.domain.spec import JobSpec, get_effective_grants, get_secret_names
 from blixard.errors import Forbidden, InvalidRequest
 
 _UNAVAILABLE = {
-    "input": "pass the data as an argument, bundle it with include, or grant it with allow_read",
+    "input": "use input=[handle] for the files that another child wrote to out/; for others, use include or allow_read",
     "unique_key": "a workflow submits each call only once; set unique_key on the workflow itself",
-    "encoding": "pickles can differ between attempts; use encoding='typed'",
+    "encoding": "set encoding='pickle' on the workflow, or pass the handle to a child that has this encoding",
     "stdin": "pass the data as an argument",
     "max_in_flight": "omit this option; use limits=[...] to limit concurrency",
     "timeout": "set timeout or total_timeout on the child, or total_timeout on the workflow",
     "stream": "return the values as the child's result",
 }
 
-_DESCRIPTIONS = {"encoding": "encoding='pickle'", "timeout": "waiting with a timeout", "stream": "stream()"}
+_DESCRIPTIONS = {
+    "input": "uploading input files",
+    "encoding": "reading a pickled result without encoding='pickle'",
+    "timeout": "waiting with a timeout",
+    "stream": "stream()",
+}
 
 
 def unsupported_feature_error(field: str) -> InvalidRequest:
@@ -43,18 +48,19 @@ def excess_permission_error(child: str, wanted: str, option: str) -> Forbidden:
     )
 
 
-def check_supported(encoding: Encoding, *, has_inputs: bool, is_unique: bool) -> None:
+def check_supported(*, has_inputs: bool, is_unique: bool) -> None:
     """Raise ``InvalidRequest`` for an option that no child of a workflow can have."""
     if has_inputs:
         raise unsupported_feature_error("input")
     if is_unique:
         raise unsupported_feature_error("unique_key")
-    if encoding is Encoding.PICKLE:
-        raise unsupported_feature_error("encoding")
 
 
 def resolve_child_spec(parent: JobSpec, priority: int, spec: JobSpec, jobs: Sequence[NewJob]) -> JobSpec:
-    """Return the children's spec with the parent's code and share. Raises ``Forbidden`` or ``InvalidRequest``."""
+    """Return the children's spec with the parent's code, share and environment.
+
+    Raises ``Forbidden`` or ``InvalidRequest``.
+    """
     bundle = next(iter(required_blobs(parent.payload)), None)
     if not isinstance(spec.payload, FunctionPayload) or spec.payload.bundle not in {None, bundle}:
         raise Forbidden("a workflow can submit only functions from its own code")
@@ -65,7 +71,15 @@ def resolve_child_spec(parent: JobSpec, priority: int, spec: JobSpec, jobs: Sequ
     if spec.stdin:
         raise unsupported_feature_error("stdin")
     has_inputs, is_unique = any(job.inputs for job in jobs), any(job.unique for job in jobs)
-    check_supported(spec.payload.encoding, has_inputs=has_inputs, is_unique=is_unique)
+    check_supported(has_inputs=has_inputs, is_unique=is_unique)
+    if spec.payload.encoding is not Encoding.PICKLE and any(
+        item.encoding is Encoding.PICKLE for job in jobs for item in job.results
+    ):
+        raise InvalidRequest(
+            f"{spec.name} cannot receive a pickled result, because loading it can run code from the job that wrote it",
+            field="encoding",
+            hint="set encoding='pickle' on both functions",
+        )
     highest = max((job.priority for job in jobs), default=0)
     if highest > max(priority, 0):
         raise excess_permission_error(spec.name, f"priority {highest}", f"priority={highest}")
@@ -75,7 +89,8 @@ def resolve_child_spec(parent: JobSpec, priority: int, spec: JobSpec, jobs: Sequ
     # An image declared in a script header is part of the code, which the child shares.
     has_header = parent.image is not None and parent.image.if_missing and spec.requirements.image is None
     image = spec.image or (parent.image if has_header else None)
-    return msgspec.structs.replace(spec, payload=payload, share=parent.share, image=image)
+    environment = parent.environment | spec.environment
+    return msgspec.structs.replace(spec, payload=payload, share=parent.share, image=image, environment=environment)
 
 
 def check_lock(parent: JobSpec, spec: JobSpec, lock: str | None) -> None:

@@ -35,7 +35,7 @@ class ChildSpecs:
     def get_function_name(self, template: CallTemplate) -> str:
         """Return the ``module:qualname`` of a child. Raises ``InvalidRequest`` if it cannot be a child."""
         options = template.options
-        check_supported(options.encoding, has_inputs=bool(options.files), is_unique=options.unique_key is not None)
+        check_supported(has_inputs=bool(options.files), is_unique=options.unique_key is not None)
         file = getattr(sys.modules["__main__"], "__file__", None)
         return import_path(template.function, main=None if file is None else Path(file).stem)
 

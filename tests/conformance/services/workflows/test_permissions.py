@@ -15,7 +15,7 @@ from blixard.domain.job import NewJob
 from blixard.domain.job_io.workflow_call import ChildCalls, ChildRoute, ChildSubmission, MapPage, WorkflowCall
 from blixard.domain.job_limits import Share
 from blixard.domain.outcome import Outcome, OutcomeKind
-from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, WasmPayload
+from blixard.domain.payload import CommandPayload, FunctionPayload, WasmPayload
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules.limits import MAX_WORKFLOW_CHILDREN, MAX_WORKFLOW_DEPTH
 from blixard.domain.spec import JobSpec
@@ -209,7 +209,7 @@ async def test_what_a_workflow_cannot_do_is_refused_with_field_and_hint(rig, tmp
         refused = [
             ("input", lambda: echo.options(input={"a": b""}).submit(1)),
             ("unique_key", lambda: echo.options(unique_key="a").submit(1)),
-            ("encoding", lambda: echo.options(encoding="pickle").submit(1)),
+            ("encoding", lambda: echo.submit(echo.options(encoding="pickle").handle(child.id))),
             ("max_in_flight", lambda: echo.map([1], max_in_flight=1)),
             ("timeout", lambda: child.result(timeout=1)),
             ("timeout", lambda: echo.map([1], timeout=1)),
@@ -326,7 +326,6 @@ async def test_forged_submissions_are_refused(plane, worker):
     for changes in (
         {"payload": CommandPayload(argv=("true",))},
         {"payload": FunctionPayload(function="jobs:child", bundle=digest)},
-        {"payload": FunctionPayload(function="jobs:child", encoding=Encoding.PICKLE)},
         {"requirements": JobRequirements(isolation=Isolation.MINIMAL)},
         {"grants": Grants(here="/home")},
         {"stdin": True},

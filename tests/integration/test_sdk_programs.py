@@ -531,3 +531,53 @@ def test_killed_amid_a_map_it_loses_nothing_and_runs_nothing_twice(place: Place)
     finally:
         app.close()
     assert len(list(marks.iterdir())) == 3000
+
+
+DIFFERING = """
+import functools, os, pathlib, time, blixard
+app = blixard.App("shop")
+TARGET, DATABASE = "production", os.getenv("DATABASE")
+STATE = pathlib.Path(__file__).parent / "state"
+
+def price(net):
+    return net
+
+gross = app.job(functools.wraps(price)(lambda net: 2 * price(net)))
+
+@app.job
+def deploy(_):
+    return {"staging": DATABASE}[TARGET]
+
+@app.job(isolation="minimal", allow_read=[STATE])
+def attempt(seconds):
+    time.sleep(seconds)
+    return blixard.current_job().attempt
+
+if __name__ == "__main__":
+    TARGET = "staging"
+    print(gross.submit(5).result(), len(list(STATE.glob("*"))), set(attempt.map([0] * 200 + [2, 2] + [0] * 20)))
+    with blixard.Executor(app) as pool:
+        for result in (deploy.submit(1).result, deploy.map([1]).__next__, pool.submit(deploy, 1).result):
+            try:
+                result()
+            except KeyError as error:
+                print("the global TARGET" in error.hint)
+"""
+
+
+def test_jobs_match_direct_calls_or_say_why_not(place):
+    place.environment |= {"DATABASE": "staging", "BLIXARD_WORKER__SLOTS": "2"}
+    place.write("state/a", "")
+    out, err = place.start("python", str(place.write("shop.py", DIFFERING))).communicate(timeout=PATIENCE)
+    assert out.split() == ["10", "1", "{1}", "True", "True", "True"], err
+    assert [line.split()[3] for line in err.splitlines()] == ["DATABASE", "TARGET"], err
+
+
+@pytest.mark.parametrize(
+    "command", ["schedule add daily --every 1d", "trigger add closed --from github --on issues.closed"]
+)
+def test_stored_calls_are_checked_against_the_signature(place, command):
+    place.write("d.py", "def run(event, day): pass")
+    process = place.start("blixard", *command.split(), "d.py:run")
+    assert "will fail: missing a required argument" in process.communicate(timeout=PATIENCE)[1]
+    assert process.returncode == 0

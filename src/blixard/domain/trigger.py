@@ -20,6 +20,7 @@ PING = "ping"
 Arguments = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
 _FOREIGN_SYNTAX = re.compile(r"[!~<>^*$\s]$|^\$?\.|(^|\.)\*\.|\[[\d*]*\]")
 """Matches syntax from other filter languages in a field path, as in ``ref!=x``, ``.ref`` or ``commits[0].id``."""
+_ACTION_FIELDS = {DeliverySource.GITHUB: "action", DeliverySource.GITLAB: "object_attributes.action"}
 _arguments_decoder = msgspec.json.Decoder(Arguments)
 
 
@@ -49,11 +50,18 @@ class Trigger(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     events: tuple[str, ...] = ()
     where: dict[str, tuple[str, ...]] = {}
 
+    @property
+    def filters_actions(self) -> bool:
+        """Whether an entry of ``events`` includes an action, as in GitHub's ``issues.closed``."""
+        return self.source in _ACTION_FIELDS and any("." in entry for entry in self.events)
+
     def say_unwanted(self, kind: str, payload: object) -> str:
         """Return the reason why the event is filtered out, or an empty string if it should start a job."""
         patterns = [*self.events, *(part.strip() for entry in self.events for part in entry.split(",") if part.strip())]
-        if patterns and not any(_matches(kind, pattern) for pattern in patterns):
-            return f"the event type is {kind or 'unknown'}"
+        action = find_text(payload, _ACTION_FIELDS[self.source]) if self.filters_actions else None
+        full = f"{kind}.{action[:100]}" if action else kind
+        if patterns and not any(_matches(full if "." in pattern else kind, pattern) for pattern in patterns):
+            return f"the event type is {full or 'unknown'}"
         if self.source is DeliverySource.GITHUB and kind == PING and PING not in patterns:
             return "the message is a ping event"
         for field, allowed in self.where.items():
@@ -72,9 +80,9 @@ class Trigger(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         ]
         if self.source is DeliverySource.GITHUB:
             warnings += [
-                f"GitHub has no event type {entry!r}; types look like pull_request, and the action is a separate field"
+                f"GitHub has no event type {entry!r}; types look like pull_request or pull_request.opened"
                 for entry in self.events
-                if not re.fullmatch(r"[a-z0-9_*]+( *, *[a-z0-9_*]*)*", entry)
+                if not re.fullmatch(r"[a-z0-9_*]+(\.[a-z0-9_*]+)?( *, *([a-z0-9_*]+(\.[a-z0-9_*]+)?)?)*", entry)
             ]
         return warnings
 

@@ -14,6 +14,7 @@ from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import MAX_NAME_LENGTH
 from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest
+from blixard.job.naming import describe_misnamed, find_name
 
 SUBMIT = "submit"
 
@@ -53,8 +54,14 @@ class ChildRequests:
         is_typed = getattr(function, "__blixard_encoding__", None) == Encoding.TYPED
         write = _write_typed if is_typed else _write_plain
         name = numbered_key(next(self._numbers)) if key is None else f"key {key}"
+        path, plain = import_path(function), getattr(function, "__blixard_function__", function)
+        # A decorator around a job function copies its attributes, but the worker runs only the job function.
+        is_wrapped = plain is not function and plain is not getattr(function, "__wrapped__", plain)
+        if (is_wrapped or find_name(plain) is None) and (path, "") not in self._reported:
+            self._reported.add((path, ""))
+            sys.stderr.write(f"{MESSAGE_PREFIX}{describe_misnamed(plain)}\n")
         return ChildRequest(
-            function=import_path(function),
+            function=path,
             arguments=msgspec.Raw(write(function, args, kwargs)),
             key=name,
             encoding=Encoding.TYPED if is_typed else Encoding.JSON,
@@ -96,6 +103,8 @@ def import_path(function: Callable[..., object], main: str | None = None) -> str
             field="function",
             hint="define it at the top level of the job's file or of a module next to it",
         )
+    if module != "__main__" or main is not None:
+        module, name = find_name(plain) or (module, name)
     if module == "__main__" and main is not None:
         return f"{main}:{name}"
     if module == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import inspect
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
@@ -63,7 +64,8 @@ class App:
     ``server`` is a URL, or several URLs of one cluster. It and ``token`` default to the configuration
     (``BLIXARD_SERVER``, ``BLIXARD_TOKEN``). Without a server, the app runs in embedded mode and stores jobs in
     ``data_dir``, which defaults to the configured data directory. Alternatively, pass an existing ``client``.
-    ``encoding`` is the default encoding of the app's jobs.
+    ``encoding`` is the default encoding of the app's jobs. ``patience`` is how many seconds a call keeps retrying while
+    the server is unreachable, and overrides the setting ``server.patience``.
     """
 
     def __init__(
@@ -75,11 +77,16 @@ class App:
         data_dir: str | os.PathLike[str] | None = None,
         client: Client | None = None,
         encoding: str = Encoding.JSON,
+        patience: float | dt.timedelta | None = None,
     ) -> None:
         if not name or not name.isprintable():
             raise InvalidRequest("the app name must be a non-empty string of printable characters", field="name")
         self.name = name
-        self.connection = AppConnection(name, make_overrides(server, token, data_dir), client)
+        if patience is not None and client is not None:
+            raise InvalidRequest("patience cannot be combined with client", field="patience", hint="omit one of them")
+        seconds = patience.total_seconds() if isinstance(patience, dt.timedelta) else patience
+        overrides = make_overrides(server, token, data_dir) | {"server.patience": seconds}
+        self.connection = AppConnection(name, overrides, client)
         self.options = JobOptions().changed({"encoding": encoding})
         """Default options of the app's jobs."""
         self.scheduled: list[JobFunction[..., Any]] = []  # Return types vary.

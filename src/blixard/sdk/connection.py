@@ -115,6 +115,24 @@ class AppConnection:
         self._images: dict[tuple[Image, object], Image] = {}
         self._lock = threading.Lock()
         self._warned: set[str] = set()
+        self._searched: set[object] = set()
+        self.is_in_process = False
+        """Whether jobs share this process's modules, as in ``blixard.testing``."""
+
+    @property
+    def names_store(self) -> bool:
+        """Whether the app's code names a server or data directory, which its jobs can then use too."""
+        return bool(self._overrides.get("server.url") or self._overrides.get("storage.data_dir"))
+
+    def warn_unbundled(self, bundle: Bundle, spec: JobSpec) -> None:
+        """Warn if the job searches for files that it cannot see."""
+        key = spec.payload, spec.requirements.isolation, spec.grants.seen()
+        if key not in self._searched and len(self._searched) < MAX_WARNINGS:
+            from blixard.execution.bundling.listings import describe_unbundled_file
+
+            self._searched.add(key)
+            if warning := describe_unbundled_file(bundle, spec):
+                self.warn_once(warning)
 
     def warn_once(self, message: str) -> None:
         """Log a warning unless it was logged before. ``warnings.warn`` would break programs run with ``-W error``."""
@@ -143,11 +161,9 @@ class AppConnection:
         return self._bundler
 
     async def upload(self, client: AsyncClient, bundle: Bundle) -> None:
-        """Upload a code bundle unless it is already uploaded, and warn about anything that it omits."""
+        """Upload a code bundle unless it is already uploaded."""
         if bundle.digest not in self._uploaded:
             await client.put_blob(bundle.archive)
-            if bundle.unsent is not None:
-                logger.warning("%s", bundle.unsent)
             if len(self._uploaded) >= MAX_REMEMBERED_UPLOADS:
                 self._uploaded.clear()
             self._uploaded.add(bundle.digest)
@@ -193,16 +209,16 @@ class AppConnection:
         self._images.clear()
 
     @contextmanager
-    def using(self, client: Client) -> Iterator[None]:
+    def using(self, client: Client, *, is_in_process: bool = False) -> Iterator[None]:
         """Temporarily use another client, with an empty upload cache. The caller must close that client."""
         with self._lock:
-            before = (self._client, self._uploaded, self._files)
-            self._client, self._uploaded, self._files = client, set(), {}
+            before = (self.is_in_process, self._client, self._uploaded, self._files)
+            self.is_in_process, self._client, self._uploaded, self._files = is_in_process, client, set(), {}
         try:
             yield
         finally:
             with self._lock:
-                self._client, self._uploaded, self._files = before
+                self.is_in_process, self._client, self._uploaded, self._files = before
 
     def close(self) -> None:
         """Close the client if it is open. Idempotent."""

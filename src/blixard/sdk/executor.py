@@ -8,7 +8,6 @@ import contextlib
 import functools
 import inspect
 import os
-import sys
 import threading
 import weakref
 from collections import deque
@@ -31,6 +30,7 @@ from blixard.errors import (
     JobNotFound,
     StoreUnavailable,
 )
+from blixard.job.naming import find_name
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.awaiting.deadline import Deadline
 from blixard.sdk.awaiting.waiting import CompletionWatcher
@@ -39,6 +39,7 @@ from blixard.sdk.handle import JobHandle
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.options import SCHEDULE_IGNORED, OptionArguments
 from blixard.sdk.results import error_from_result
+from blixard.sdk.submitting.differences import add_globals_hint, describe_map_inputs
 from blixard.sdk.submitting.import_guard import check_not_importing
 from blixard.sdk.template import JobTemplate
 
@@ -54,10 +55,16 @@ DEFAULT_NAME = "executor"
 class JobFuture(concurrent.futures.Future[R]):
     """A ``concurrent.futures.Future`` for one job. Use ``job_id`` to look the job up after this process has exited."""
 
-    def __init__(self, handle: JobHandle[R], decode: Callable[[bytes | None], object]) -> None:
+    def __init__(
+        self,
+        handle: JobHandle[R],
+        decode: Callable[[bytes | None], object],
+        function: Callable[..., object] | None = None,
+    ) -> None:
         super().__init__()
         self.handle = handle
         self._decode = decode
+        self._function = function
         self._job_result: JobResult | None = None
         self._state_lock = threading.RLock()
 
@@ -95,6 +102,7 @@ class JobFuture(concurrent.futures.Future[R]):
         """Complete the future with the finished job's result or error."""
         self._job_result = result
         error = error_from_result(result)
+        add_globals_hint(error, self._function)
         if isinstance(error, JobCancelled):
             self.end_cancelled()
         elif error is not None:
@@ -216,6 +224,8 @@ class Executor(concurrent.futures.Executor):
         deadline = Deadline(timeout)
         function, bound_args, bound_kwargs = unwrap(_undecorate(fn), (), {})
         template = self._get_template(fn, function, in_chunks=chunksize > 1)
+        for warning in describe_map_inputs(iterables):
+            template.warn(warning)
         calls = ((*bound_args, *call) for call in zip(*iterables, strict=False))
         arguments = _iter_arguments(template, calls, bound_kwargs, chunksize)
         first = arguments if buffersize is None else islice(arguments, buffersize)
@@ -330,7 +340,7 @@ class _Collector:
         ids = await template.submit(client, arguments)
         encoding, function = template.options.encoding, template.function
         handles = [JobHandle[Any](self._client, job_id, encoding, function) for job_id in ids]
-        futures = [JobFuture(handle, template.decode) for handle in handles]
+        futures = [JobFuture(handle, template.decode, template.function) for handle in handles]
         with self._lock:
             self._futures.update(zip(ids, futures, strict=True))
         self._watcher.add(ids)
@@ -492,12 +502,7 @@ def _check_importable(function: Callable[..., object]) -> None:
     module, path = getattr(function, "__module__", None), getattr(function, "__qualname__", None)
     if not isinstance(module, str) or not isinstance(path, str) or "<" in path:
         return
-    found: object = sys.modules.get(module)
-    for part in path.split("."):
-        found = getattr(found, part, None)
-    found = getattr(found, "__blixard_function__", found)
-    # Compare by equality, since each lookup of a class method creates a new object.
-    if found != function:
+    if find_name(function) is None:
         raise InvalidRequest(
             f"{module}:{path} refers to a different object, so a worker cannot import this function",
             field="function",

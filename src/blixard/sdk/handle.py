@@ -16,11 +16,13 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.payload import Encoding
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.json_text import require_json
+from blixard.errors import JobFailed
 from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.parent import Parent
 from blixard.sdk.results import fetch_result, inline_result
+from blixard.sdk.submitting.differences import add_globals_hint
 from blixard.sdk.values import decode_result, get_types
 
 if TYPE_CHECKING:
@@ -102,13 +104,13 @@ class JobHandle(Parent, Generic[R_co]):
         cancelling the job.
         """
         if self._result is not None and self._result.result_blob is None:
-            return self._decode_result(self._result, inline_result(self._result))
+            return self._decode_cached(self._result)
         return self._decode_result(*self.client.ask(lambda client: self._fetch(client, timeout), waits=True))
 
     async def result_async(self, timeout: float | None = None) -> R_co:  # noqa: ASYNC109 - named as in asyncio
         """Asynchronous version of ``result``."""
         if self._result is not None and self._result.result_blob is None:
-            return self._decode_result(self._result, inline_result(self._result))
+            return self._decode_cached(self._result)
         return self._decode_result(*await self.client.call_async(lambda client: self._fetch(client, timeout)))
 
     async def _fetch(
@@ -117,7 +119,18 @@ class JobHandle(Parent, Generic[R_co]):
         timeout: float | None,  # noqa: ASYNC109 - named as in asyncio
     ) -> tuple[JobResult, bytes | None]:
         end = self._result or await client.result(self.id, timeout=timeout)
-        return end, await fetch_result(client, end)
+        try:
+            return end, await fetch_result(client, end)
+        except JobFailed as error:
+            add_globals_hint(error, self._function)
+            raise
+
+    def _decode_cached(self, end: JobResult) -> R_co:
+        try:
+            return self._decode_result(end, inline_result(end))
+        except JobFailed as error:
+            add_globals_hint(error, self._function)
+            raise
 
     def _decode_result(self, end: JobResult, data: bytes | None) -> R_co:
         warn_discarded_files(end)

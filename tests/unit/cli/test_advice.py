@@ -268,3 +268,29 @@ def test_advice_that_fails_costs_no_answer(shell: Shell, monkeypatch: pytest.Mon
     assert said.code == 0
     # what a job said is last, on one line, and cannot change the terminal
     assert said.out.split("\t")[2:] == ["failed", "job_1", "a", "on w", "E: no way(0\n"]
+
+
+def test_searches_in_the_main_block_or_a_grant_are_fine(shell, here):
+    (state := here / "state").mkdir()
+    (state / "a").touch()
+    main = "def main(): (Path(__file__).parent / 'state').glob('*')\nif __name__ == '__main__': main(); os.listdir()\n"
+    (here / "look.py").write_text(f"def f(): Path({str(state)!r}).glob('*')\n{main}")
+    assert "searches for" not in shell.run("submit", "--allow-read", str(state), "look.py:f").err
+    assert f"--allow-read {state}" in shell.run("submit", "look.py:f").err
+    assert "--include state" in shell.run("submit", "--allow-read", str(state), "look.py:main").err
+
+
+@pytest.mark.parametrize(
+    ("definition", "problem"),
+    [
+        ("@app.job\ndef f(a, b)", "'b'"),
+        ("def f(*args, day)", "'day'"),
+        ("def f(**named)", "too many"),
+        ("def f(a, /, b=None, *, c=0)", ""),
+        ("@inject\ndef f(a, b)", ""),
+    ],
+)
+def test_arguments_are_checked_against_the_signature(shell, here, definition, problem):
+    (here / "d.py").write_text(f"{definition}: pass\n")
+    said = shell.run("submit", "d.py:f", "1").err
+    assert ("will fail" in said, problem in said) == (bool(problem), True)

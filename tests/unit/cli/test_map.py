@@ -520,3 +520,20 @@ def test_a_list_that_is_csv_gets_a_note(mapping, here, name, text, is_csv):
 @pytest.mark.parametrize(("claimed", "shown"), [(0, 1), (3, 0)])
 def test_running_jobs_are_counted_only_if_every_start_has_been_reported(claimed, shown):
     assert count_running({JobState.CLAIMED: claimed, JobState.IN_PROGRESS: 1}) == shown
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "kind"),
+    [
+        ("items.json", '[\n{"a":1},\n{"a":2}\n]\n', "a JSON document"),
+        ("list", '[{"a":1},\n{"a":2}]\n', "a JSON document"),
+        ("list", '["a", "b"]\n', "a JSON document"),
+        ("items.yaml", "- a\n- b\n", "YAML"),
+        ("items.json", "[1]\n[2]\n", ""),
+        ("list", "[INFO] started\n[2026-01-01] done\n", ""),
+    ],
+)
+def test_a_structured_list_gets_a_note(mapping, here, name, text, kind):
+    (here / name).write_text(text)
+    said = mapping.run("map", "facts.py:measure", name)
+    assert (said.code, f"looks like {kind}" in said.err) == (0, bool(kind))

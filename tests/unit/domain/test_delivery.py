@@ -223,6 +223,16 @@ def test_filters_that_are_probably_mistakes_get_a_warning():
     def count(**filters):
         return len(Trigger(source=GITHUB, spec=make_spec(), **filters).find_warnings())
 
-    assert count(events=("push, release", "pull_request*"), where={"ref": ("refs/tags/v1.*",)}) == 0
-    assert count(events=("pull_request.opened", "Push", "push release")) == 3
+    assert count(events=("push, issues.closed", "pull_request*"), where={"ref": ("refs/tags/v1.*",)}) == 0
+    assert count(events=("pull_request:opened", "Push", "push release")) == 3
     assert count(where={"action": ("opened,closed", "=opened", "a|b")}) == 3
+
+
+def test_an_event_type_may_name_its_action():
+    trigger = Trigger(source=GITHUB, spec=make_spec(), events=("release, issues.closed",))
+    assert not trigger.say_unwanted("issues", {"action": "closed"})
+    assert not trigger.say_unwanted("release", {"action": "created"})
+    assert trigger.say_unwanted("issues", {"action": "opened"}) == "the event type is issues.opened"
+    assert trigger.say_unwanted("pull_request", {"action": "closed"})
+    trigger = Trigger(source=DeliverySource.GITLAB, spec=make_spec(), events=("merge_request.merge",))
+    assert not trigger.say_unwanted("merge_request", {"object_attributes": {"action": "merge"}})

@@ -19,7 +19,7 @@ from blixard.cli.invocation import Invocation
 from blixard.cli.output import note
 from blixard.cli.parsing.grammar import CommandGroup, Context, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
-from blixard.cli.run.declaration import warn_ignored_declaration
+from blixard.cli.run.declaration import warn_ignored_declaration, warn_wrong_arguments
 from blixard.cli.run.map_inputs import MapInputs, open_input_list, pipe_example
 from blixard.cli.run.mapping import MapRun
 from blixard.cli.run.searches import warn_hidden_files
@@ -131,13 +131,8 @@ def map(  # noqa: A001 - the command's name
         if not len(inputs):
             note(f"{list_name} is empty: nothing to do")
             return 0
-        is_csv = list_name.lower().endswith((".csv", ".tsv")) or inputs.looks_like_csv()
-        if is_csv and not (null_terminated or invocation.quiet):
-            note(
-                "the list looks like CSV, which is not parsed: each line is one input, including the header and each "
-                "line of a multi-line cell; skip the header with `tail -n +2 LIST`, and parse cells with "
-                "Python's csv module"
-            )
+        if not (null_terminated or invocation.quiet) and (warning := inputs.describe_format(list_name)):
+            note(warning)
         if inputs.empty and not files and not invocation.quiet:
             count = plural(len(inputs.empty), "empty line")
             note(
@@ -197,6 +192,7 @@ def _prepare(
     payload = apply_typed_encoding(payload, declaration, options)
     if not invocation.quiet:
         warn_ignored_declaration(declaration, options)
+        warn_wrong_arguments(target, "each job", "a line of the list")
     spec = make_spec(payload, options, options.name or target.title, is_remote=invocation.is_remote)
     spec, lock = add_image(spec, target, options, invocation)
     if not invocation.quiet and not files:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import re
 import shlex
 from collections.abc import Sequence
@@ -40,6 +41,41 @@ def read_declaration(file: str, function: str) -> Declaration:
         options=tuple(option for _, call in job_decorators(found) for option in _get_keyword_arguments(call)),
         is_typed=any(_is_typed(app, call, body) for app, call in job_decorators(found)),
     )
+
+
+def _read_signature(file: str, name: str) -> inspect.Signature | None:
+    """Return a function's signature, or None if an assignment or a decorator may change it."""
+    body = ast.parse(Path(file).read_bytes()).body
+    function = find_function(body, name)
+    if function is None or assigned_values(body, name):
+        return None
+    if len(function.decorator_list) > len(list(job_decorators(function))):
+        return None
+    args, kind = function.args, inspect.Parameter
+    positional = [*args.posonlyargs, *args.args]
+    defaults = [None] * (len(positional) - len(args.defaults)) + args.defaults
+    parameters = [
+        *((arg, kind.POSITIONAL_OR_KEYWORD, default) for arg, default in zip(positional, defaults, strict=True)),
+        (args.vararg, kind.VAR_POSITIONAL, None),
+        *((arg, kind.KEYWORD_ONLY, default) for arg, default in zip(args.kwonlyargs, args.kw_defaults, strict=True)),
+    ]
+    try:
+        return inspect.Signature(
+            [kind(arg.arg, how, default=default or kind.empty) for arg, how, default in parameters if arg]
+        )
+    except ValueError:  # Duplicate parameters are rejected only when the file is compiled.
+        return None
+
+
+def warn_wrong_arguments(target: Target, subject: str, first: str = "") -> None:
+    """Warn if the function cannot be called with its arguments. ``first`` describes one that Blixard adds."""
+    signature = _read_signature(target.file, target.member or "") if target.kind is TargetKind.FUNCTION else None
+    try:
+        if signature is not None:
+            signature.bind(*range(len(target.arguments) + bool(first)))
+    except TypeError as error:
+        hint = f"the function's first argument is {first}" if first else "its arguments follow FILE.py:FUNCTION"
+        note(f"{subject} will fail: {error}; {hint}")
 
 
 def _is_generator(function: FunctionNode) -> bool:

@@ -6,6 +6,7 @@ import array
 import codecs
 import csv
 import hashlib
+import json
 import os
 import re
 import shlex
@@ -24,7 +25,8 @@ from blixard.domain.values.converters import WORD
 from blixard.errors import InvalidRequest, LimitExceeded
 
 READ_BLOCK = 1 * MIB
-CSV_SAMPLE_LINES = 20
+SAMPLE_LINES = 20
+_FORMATS = {".yaml": "YAML", ".yml": "YAML", ".toml": "TOML", ".xml": "XML", ".html": "HTML"}
 _CSV_HEADING = re.compile(r'"?[^\W\d][\w .-]*"?(?:([,;\t])"?[^\W\d][\w .-]*"?)+')
 
 
@@ -93,9 +95,28 @@ class MapInputs:
             yield record
         self._spool.flush()
 
-    def looks_like_csv(self) -> bool:
+    def describe_format(self, name: str) -> str | None:
+        """Return a note if the list is a structured document, whose lines are probably not the intended inputs."""
+        lines = [self[index].line for index in range(min(len(self), SAMPLE_LINES))]
+        filled = [line.strip() for line in lines if line.strip()]
+        suffix = Path(name).suffix.lower()
+        if filled and _is_json_document(filled):
+            return (
+                "the list looks like a JSON document, which is not parsed: each line is one input, including brackets "
+                "and commas; for one item per line: jq -cr '.[]' LIST | blixard map … -"
+            )
+        if suffix in {".csv", ".tsv"} or self._looks_like_csv(lines):
+            return (
+                "the list looks like CSV, which is not parsed: each line is one input, including the header and each "
+                "line of a multi-line cell; skip the header with `tail -n +2 LIST`, and parse cells with "
+                "Python's csv module"
+            )
+        if kind := _FORMATS.get(suffix) or (filled and filled[0].startswith("<?xml") and "XML"):
+            return f"the list looks like {kind}, which is not parsed: each line is one input; extract the items first"
+        return None
+
+    def _looks_like_csv(self, lines: list[str]) -> bool:
         """Return whether the list starts with a multi-column header, followed by rows of the same width."""
-        lines = [self[index].line for index in range(min(len(self), CSV_SAMPLE_LINES))]
         if len(lines) < 2 or not (heading := _CSV_HEADING.fullmatch(lines[0])):
             return False
         try:
@@ -107,6 +128,18 @@ class MapInputs:
 
     def close(self) -> None:
         self._spool.close()
+
+
+def _is_json_document(lines: list[str]) -> bool:
+    """Return whether the lines are a single array, or start a value that spans lines. JSON Lines is neither."""
+    if not lines[0].startswith(("[", "{")):
+        return False
+    try:
+        return isinstance(json.loads(lines[0]), list) and len(lines) == 1
+    except json.JSONDecodeError as error:
+        return error.pos == len(lines[0]) and len(lines) > 1
+    except (ValueError, RecursionError):
+        return False
 
 
 def _read_lines(lines: BinaryIO) -> Iterator[bytes]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import glob
 import os
 import re
@@ -27,8 +26,11 @@ def warn_hidden_files(target: Target, spec: JobSpec, bundle: Bundle | None, inpu
     """Warn if the code searches for files that the job lacks, either next to the code or in the current directory."""
     if target.kind not in {TargetKind.SCRIPT, TargetKind.FUNCTION}:
         return
-    if bundle is not None and bundle.unsent is not None:
-        note(bundle.unsent)
+    if bundle is not None and bundle.searching:
+        from blixard.execution.bundling.listings import describe_unbundled_file
+
+        if warning := describe_unbundled_file(bundle, spec):
+            note(warning)
     if spec.grants.here is not None or inputs:
         return
     own = Path(target.file).resolve()
@@ -36,7 +38,7 @@ def warn_hidden_files(target: Target, spec: JobSpec, bundle: Bundle | None, inpu
     for file in dict.fromkeys(
         [own, *filter(Path.is_file, modules)]
     ):  # Modules from elsewhere are not under the bundle's root.
-        if found := _find_hidden(file, own):
+        if found := _find_hidden(file, own, spec):
             pattern, example = found
             grant = (
                 ""
@@ -50,14 +52,14 @@ def warn_hidden_files(target: Target, spec: JobSpec, bundle: Bundle | None, inpu
             return
 
 
-def _find_hidden(file: Path, own: Path) -> tuple[str, str] | None:
+def _find_hidden(file: Path, own: Path, spec: JobSpec) -> tuple[str, str] | None:
     """Return the first search pattern in ``file`` that matches here, with an example other than the script ``own``."""
     source = file.read_bytes()
     if not _SEARCHES.search(source) or len(source) > MAX_SOURCE_BYTES:
         return None
-    from blixard.execution.bundling.listings import find_patterns, limit_depth  # Imported lazily: rarely needed.
+    from blixard.execution.bundling.listings import find_patterns, limit_depth, parse_job_code
 
-    patterns = find_patterns(ast.parse(source), file)
+    patterns = find_patterns(parse_job_code(file, spec), file)
     for pattern in sorted(filterfalse(os.path.isabs, patterns), key=lambda pattern: pattern.endswith("*")):
         for example in (name for each in limit_depth(pattern) for name in glob.iglob(each)):  # noqa: PTH207 -- it is a pattern
             if example != own.name:

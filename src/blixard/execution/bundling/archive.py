@@ -27,15 +27,15 @@ MAX_LISTED_FILES = 5
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     """Code to be sent to workers.
 
-    ``digest`` is the SHA-256 of ``archive``. ``files`` are sorted and relative to ``root``. ``unsent`` is a warning
-    about nearby files that the code searches for but that were not bundled.
+    ``digest`` is the SHA-256 of ``archive``. ``files`` are sorted and relative to ``root``. ``searching`` are the
+    modules that list files under ``root``.
     """
 
     archive: bytes
     digest: str
     root: Path
     files: tuple[str, ...]
-    unsent: str | None = None
+    searching: tuple[Path, ...] = ()
 
 
 def pack(contents: Mapping[str, bytes]) -> bytes:

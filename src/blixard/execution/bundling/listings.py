@@ -5,10 +5,16 @@ from __future__ import annotations
 import ast
 import os
 import shlex
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
+from blixard.domain.payload import FunctionPayload
+from blixard.domain.requirements import Isolation
+from blixard.domain.rules.decorators import FunctionNode
+from blixard.domain.spec import JobSpec
 from blixard.execution.bundling.added_paths import assigned_names, evaluate_path
+from blixard.execution.bundling.archive import Bundle
+from blixard.job.naming import is_main_guard
 
 
 def find_patterns(tree: ast.Module, file: Path) -> Iterator[str]:
@@ -43,25 +49,59 @@ def limit_depth(pattern: str) -> tuple[str, ...]:
     return (pattern.replace("**/", ""), pattern.replace("**/", "*/")) if "**" in pattern else (pattern,)
 
 
-def describe_unbundled_file(listed: Iterable[tuple[Path, str]], root: Path, sent: Collection[Path]) -> str | None:
-    """Return a warning about the first file under ``root`` that the code searches for but that is not bundled.
+def parse_job_code(file: Path, spec: JobSpec) -> ast.Module:
+    """Parse a module. For a function job, omit the main block and the functions that only this block uses."""
+    tree = ast.parse(file.read_bytes())
+    guards = [node for node in tree.body if isinstance(node, ast.If) and is_main_guard(node.test)]
+    if not guards or not isinstance(spec.payload, FunctionPayload):
+        return tree
+    module, _, entry = spec.payload.function.partition(":")
+    kept = [
+        each for node in tree.body for each in (node.orelse if isinstance(node, ast.If) and node in guards else [node])
+    ]
+    if module.rpartition(".")[2] == file.stem:  # Any function of another module may be called from outside.
+        functions = {node.name: node for node in kept if isinstance(node, FunctionNode)}
+        unused = _find_used(guards, functions) - {functions.get(entry)}
+        unused -= _find_used([node for node in kept if node not in unused], functions)
+        kept = [node for node in kept if node not in unused]
+    return ast.Module(kept, [])
 
-    ``listed`` holds pairs of a source file and a pattern that it uses.
-    """
-    for file, pattern in listed:
-        if not Path(pattern).is_relative_to(root):
-            continue
-        wanted = str(Path(pattern).relative_to(root))
-        found = (
-            path for each in limit_depth(wanted) for path in root.glob(each) if path.is_file() and path not in sent
-        )
-        for path in found:
-            name = path.relative_to(root)
-            if not any(part.startswith(".") or part == "__pycache__" for part in name.parts):
-                item = str(name if name.parent == Path() else name.parent)
-                return (
-                    f"{file.name} searches for {shlex.quote(wanted)} next to the code, such as {name}, but a job "
-                    f"gets only imported modules and included files: --include {shlex.quote(item)} (in Python: "
-                    f"include=[{item!r}])"
-                )
+
+def _find_used(start: Iterable[ast.stmt], functions: Mapping[str, ast.stmt]) -> set[ast.stmt]:
+    found = list(start)
+    for node in found:  # The loop appends to this list.
+        names = {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
+        found += [functions[name] for name in names & functions.keys() if functions[name] not in found]
+    return set(found)
+
+
+def describe_unbundled_file(bundle: Bundle, spec: JobSpec) -> str | None:
+    """Return a warning about the first file under the bundle's root that the job searches for but cannot see."""
+    for file in bundle.searching:
+        # A prefix marks the paths that derive from ``__file__``. They lead into the job's copy, whatever is granted.
+        for marked in find_patterns(parse_job_code(file, spec), Path(f"{os.devnull}{file}")):
+            pattern = marked.removeprefix(os.devnull)
+            if not Path(pattern).is_relative_to(bundle.root):
+                continue
+            wanted = str(Path(pattern).relative_to(bundle.root))
+            for name in _find_matches(bundle.root, wanted):
+                item = name if name.parent == Path() else name.parent
+                start = f"{file.name} searches for {shlex.quote(wanted)} next to the code, such as {name}, but a job"
+                if pattern == marked and not _is_visible(bundle.root / name, spec):
+                    path = str(bundle.root / item)
+                    return f"{start} needs a grant: --allow-read {shlex.quote(path)} (in Python: allow_read=[{path!r}])"
+                if pattern != marked and name.as_posix() not in bundle.files:
+                    return (
+                        f"{start} gets only imported modules and included files: --include {shlex.quote(str(item))} "
+                        f"(in Python: include=[{str(item)!r}])"
+                    )
     return None
+
+
+def _find_matches(root: Path, pattern: str) -> Iterator[Path]:
+    names = (path.relative_to(root) for each in limit_depth(pattern) for path in root.glob(each) if path.is_file())
+    return (name for name in names if not any(part.startswith(".") or part == "__pycache__" for part in name.parts))
+
+
+def _is_visible(path: Path, spec: JobSpec) -> bool:
+    return spec.requirements.isolation is Isolation.MINIMAL or any(map(path.is_relative_to, spec.grants.seen()))

@@ -35,12 +35,6 @@ import cloudpickle  # type: ignore[import-untyped]  # the library has no types
 '''
 
 
-def is_interactive(module: str) -> bool:
-    """Return whether a module is an interactive session, that is, a ``__main__`` without a file."""
-    file = getattr(sys.modules.get(module), "__file__", None)
-    return module == "__main__" and (file is None or file.startswith("<"))
-
-
 def pack_interactive(function: Callable[..., object], name: str) -> dict[str, bytes]:
     """Return the files, by path, of a bundle whose ``INTERACTIVE_MODULE`` contains the function.
 

@@ -13,6 +13,7 @@ from blixard.sdk.awaiting.deadline import Deadline
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.mapping import CompletionOrder, FinishedCall, InputOrder, MapSource, check_timeout
 from blixard.sdk.results import error_from_result
+from blixard.sdk.submitting.differences import add_globals_hint
 from blixard.sdk.submitting.import_guard import check_not_importing
 
 if TYPE_CHECKING:
@@ -70,6 +71,7 @@ class ValueReader(Generic[R]):
                     fetch = partial(_fetch, result=item.result)
                     value = client.call(fetch) if item.result.result_blob else _get_inline_result(item.result)
                     source.record_yield()
+                    add_globals_hint(value, self._template.function)
                     if isinstance(value, BlixardError) and not self._return_exceptions:
                         raise _add_note(value, client.call(source.describe_unfinished))
                     yield self._decode_value(item, value)
@@ -91,6 +93,7 @@ class ValueReader(Generic[R]):
                         await client.call_async(fetch) if item.result.result_blob else _get_inline_result(item.result)
                     )
                     source.record_yield()
+                    add_globals_hint(value, self._template.function)
                     if isinstance(value, BlixardError) and not self._return_exceptions:
                         raise _add_note(value, await client.call_async(source.describe_unfinished))
                     yield self._decode_value(item, value)

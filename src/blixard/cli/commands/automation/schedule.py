@@ -16,6 +16,7 @@ from blixard.cli.parsing.completion import complete_schedules
 from blixard.cli.parsing.grammar import TAIL, CommandGroup, Context, Json, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
 from blixard.cli.parsing.quantities import parse_age_or_time, parse_seconds
+from blixard.cli.run.declaration import warn_wrong_arguments
 from blixard.cli.run.schedule_copies import describe_changed_files, find_origin
 from blixard.cli.run.submission import prepare, upload, warn_ignored_options
 from blixard.cli.run.target import parse_target
@@ -99,6 +100,7 @@ def add(
     _check(schedule)
     if not invocation.quiet:
         warn_ignored_options(prepared, options)
+        warn_wrong_arguments(target, "each run of this schedule")
     origin = find_origin(target, options, prepared, read_at)
 
     async def run_with_client(client: AsyncClient) -> ScheduleView:

@@ -14,6 +14,7 @@ from blixard.cli.output import format_time, note, print_json, print_line, print_
 from blixard.cli.parsing.completion import complete_triggers
 from blixard.cli.parsing.grammar import TAIL, CommandGroup, Context, Json, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
+from blixard.cli.run.declaration import warn_wrong_arguments
 from blixard.cli.run.submission import prepare, upload, warn_ignored_options
 from blixard.cli.run.target import parse_target
 from blixard.cli.views.job_view import format_fields
@@ -85,11 +86,13 @@ def add(
             field="--from",
             hint=f"choose from {', '.join(DeliverySource)}",
         )
-    prepared = prepare(parse_target(words or [], ctx.meta.get(TAIL)), options, invocation)
+    target = parse_target(words or [], ctx.meta.get(TAIL))
+    prepared = prepare(target, options, invocation)
     trigger = Trigger(source=source, spec=prepared.spec, events=tuple(on or ()), where=_parse_conditions(where or []))
     check_trigger(trigger)
     if not invocation.quiet:
         warn_ignored_options(prepared, options)
+        warn_wrong_arguments(target, "each run of this trigger", "the event")
     for warning in () if invocation.quiet else trigger.find_warnings():
         note(warning)
     supplied = _read_secret(invocation, trigger_name, signing_secret)

@@ -208,7 +208,7 @@ def _decode_arguments(arguments: bytes, encoding: str, types: CallTypes | None) 
         if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
             raise TypeError("expected a list and an object, such as [[1, 2], {}]")  # noqa: TRY301 -- shares the message
         if types is not None:
-            return types.read_arguments(args, kwargs, results)
+            return types.read_arguments(list(args), kwargs, results)
         for (top, *path), wrote, value in results:
             set_at_path((args, kwargs)[top], path, None if value is None else read_value(wrote, value))
     except (ValueError, TypeError, LookupError, msgspec.DecodeError) as error:

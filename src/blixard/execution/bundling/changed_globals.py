@@ -1,0 +1,279 @@
+"""Finds globals that a function reads and that will have another value in a job, which imports the module again.
+
+The module cannot be imported a second time to compare, because imports have side effects. A global is reported if it
+no longer equals its literal, if only the submitting program sets it, or if it derives from the command line or from a
+variable that the job lacks. Globals that the function itself writes, such as caches, are not reported.
+"""
+
+from __future__ import annotations
+
+import ast
+import collections
+import functools
+import inspect
+import itertools
+import logging
+import os
+import sys
+from collections.abc import Callable, Container, Iterable, Iterator
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import NamedTuple
+
+from blixard.execution.bundling.bundler import is_installed
+from blixard.execution.bundling.module_source import Dotted, ModuleSource, Usage
+
+MAX_MODULES = 50
+"""Limit on the modules parsed for one function, which bounds the delay of its first submission."""
+_MISSING = object()
+_MUTATORS = frozenset(
+    {
+        "append",
+        "extend",
+        "insert",
+        "add",
+        "update",
+        "setdefault",
+        "pop",
+        "remove",
+        "discard",
+        "clear",
+        "sort",
+        "reverse",
+    }
+)
+_CONTAINERS = (dict, list, set, collections.deque)
+_COMMAND_LINE = frozenset({"argv", "parse_args", "parse_known_args", "docopt"})
+_ENVIRONMENT = frozenset({"environ", "getenv"})
+_SET_FOR_JOBS = frozenset({"PATH", "HOME", "TMPDIR", "LANG", "_"})
+
+
+class _Global(NamedTuple):
+    module: str
+    name: str
+
+    @property
+    def value(self) -> object:
+        return getattr(sys.modules.get(self.module), "__dict__", {}).get(self.name, _MISSING)
+
+
+class GlobalsCheck:
+    """Analyzes a function once, so that each submission only has to compare a few values."""
+
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._program = program = _Program(function.__module__)
+        start = list(program.find_bodies(function))
+        job = program.follow(start)
+        self._attributes = {name for usage in job for name in usage.identifiers}
+        written = program.find_writes(job)
+        main = program.follow(program.main, calls_only=True)
+        self._set_by_program = program.find_writes(main, self._attributes)
+        passed = program.find_reads(usage for usage in main if usage not in job)
+        self._unchanged: dict[_Global, object] = {}
+        """The globals to watch, each with an object that is known to be the job's value."""
+        for found in program.find_reads(job) - written:
+            literal = program.get_literal(found)
+            is_constant = literal is not _MISSING and not isinstance(literal, _CONTAINERS)
+            # The main block may fill a container by passing it to a function.
+            is_filled = literal is not _MISSING and found in passed
+            if is_constant or is_filled or found in self._set_by_program:
+                self._unchanged[found] = _MISSING
+        self._inputs = {
+            (found.name, source)
+            for found in program.find_reads(program.follow(start, other_jobs=False)) - written
+            for source in self._find_inputs(found)
+        }
+        self._changed: set[str] = set()
+
+    def describe(self, variables: Container[str]) -> list[str]:
+        """Return one warning per global. ``variables`` are the names in the job's environment."""
+        for found, known in list(self._unchanged.items()):
+            if (value := found.value) is not known:
+                self._compare(found, value)
+        reasons = dict.fromkeys(self._changed, "was set after the import, but a job imports the module again")
+        for name, source in sorted(self._inputs):
+            if not source:
+                reasons[name] = "comes from the command line, which a job does not get"
+            elif source not in variables:
+                reasons[name] = f"comes from ${source}, which a job gets only through env={{…}} or secrets=[…]"
+        return [f"the global {name} {reason}; pass it as an argument" for name, reason in sorted(reasons.items())]
+
+    def _compare(self, found: _Global, value: object) -> None:
+        literal = self._program.get_literal(found)
+        if type(value) is type(literal) and value == literal:
+            if not isinstance(value, _CONTAINERS):
+                self._unchanged[found] = value
+            return
+        self._unchanged.pop(found, None)
+        if found in self._set_by_program if literal is _MISSING else self._is_literal_in_job(found):
+            self._changed.add(found.name)
+
+    def _is_literal_in_job(self, found: _Global) -> bool:
+        """Return whether imports leave the literal alone. A registry, for example, is filled again in the job."""
+        program = self._program
+        writers = sum(found in program.find_writes([usage]) for usage in program.on_import)
+        if isinstance(found.value, _CONTAINERS) and found not in self._set_by_program:
+            writers += found in program.find_reads(program.on_import)
+        is_certain = program.is_complete or found in self._set_by_program
+        return found in program.find_writes(program.main) or (writers <= 1 and is_certain)
+
+    def _find_inputs(self, start: _Global) -> Iterator[str]:
+        """Yield the environment variables from which the import computed a global, and "" for the command line."""
+        program, waiting = self._program, [start]
+        for found in waiting:  # The loop appends to this list.
+            for statement in program.find_assignments(found, self._attributes if found is start else None):
+                code = program.follow([statement], calls_only=True)
+                waiting += [each for each in program.find_reads(code) if each not in waiting]
+                if len(sys.argv) > 1 and any(usage.identifiers & _COMMAND_LINE for usage in code):
+                    yield ""
+                if any(usage.identifiers & _ENVIRONMENT for usage in code):
+                    yield from self._find_variables(code)
+
+    def _find_variables(self, code: list[Usage]) -> Iterator[str]:
+        for name in {text for usage in code for text in usage.strings} & os.environ.keys() - _SET_FOR_JOBS:
+            is_same = name.startswith("BLIXARD_") or any(
+                (name, os.environ[name]) in usage.defaults
+                or (name in usage.strings and any("environ" in written for written in usage.writes))
+                for usage in (*code, *self._program.on_import)
+            )
+            if not is_same:
+                yield name
+
+
+class _Program:
+    """The user's loaded modules. Names in their source are resolved through their current values."""
+
+    def __init__(self, entry: str) -> None:
+        self._entry = entry
+        self._sources: dict[str, ModuleSource] = {}
+        self._assignments: dict[str, dict[_Global, list[Usage]]] = {}
+        self.is_complete = True
+        self._load(entry)
+        main = self._load("__main__")
+        self.main = [] if main is None else [*main.in_main, *(() if entry == "__main__" else main.on_import)]
+        """The top-level code that does not run in the job."""
+
+    @functools.cached_property
+    def on_import(self) -> list[Usage]:
+        """The code that may run while the job imports its modules."""
+        names = [self._entry]
+        for name in names:  # The loop appends to this list.
+            source = self._load(name)
+            for imported in () if source is None else source.imported:
+                parents = itertools.accumulate(imported.split("."), "{}.{}".format)
+                names += [each for each in parents if each in sys.modules and each not in names]
+        sources = filter(None, map(self._load, names))
+        return self.follow([usage for source in sources for usage in source.on_import], calls_only=True)
+
+    def _load(self, name: str) -> ModuleSource | None:
+        if name not in self._sources:
+            module = sys.modules.get(name)
+            if type(module) is not ModuleType or not _is_user_file(name, vars(module).get("__file__")):
+                return None
+            if len(self._sources) >= MAX_MODULES:
+                self.is_complete = False
+                return None
+            self._sources[name] = _parse(module)
+        return self._sources[name]
+
+    def _resolve(self, module: str, name: Dotted) -> tuple[_Global, Dotted] | None:
+        """Follow imports to the global that a name refers to, and return it with the remaining attributes."""
+        found, rest = _Global(module, name[0]), name[1:]
+        for _ in range(MAX_MODULES):  # Imports can form a cycle.
+            if (source := self._load(found.module)) is None:
+                return None
+            value, origin = found.value, source.origins.get(found.name, "")
+            parent, _, member = origin.rpartition(".")
+            target = sys.modules.get(origin) if value is _MISSING else value
+            if type(target) is ModuleType:
+                if not rest:
+                    return None
+                found, rest = _Global(target.__name__, rest[0]), rest[1:]
+            elif parent and (value is _MISSING or value is _Global(parent, member).value):
+                found = _Global(parent, member)
+            else:
+                return found, rest
+        return None
+
+    def _resolve_all(self, usage: Usage, names: Iterable[Dotted]) -> Iterator[tuple[_Global, Dotted]]:
+        return filter(None, (self._resolve(usage.module, name) for name in sorted(names)))
+
+    def get_literal(self, found: _Global) -> object:
+        return self._sources[found.module].literals.get(found.name, _MISSING)
+
+    def find_bodies(self, value: object) -> Iterator[Usage]:
+        """Yield the user's code that runs when a function, class or instance is used, including its wrappers."""
+        for _ in range(MAX_MODULES):  # ``__wrapped__`` can form a cycle.
+            if type(value) is FunctionType:
+                names = [(value.__globals__.get("__name__", ""), value.__code__.co_qualname)]
+            else:
+                cls = value if issubclass(type(value), type) and isinstance(value, type) else type(value)
+                names = [(base.__module__, base.__qualname__) for base in cls.__mro__]
+            for module, name in names:
+                if (source := self._load(module)) is not None:
+                    yield source.get_body(name.partition(".")[0])
+            if (value := inspect.getattr_static(value, "__wrapped__", None)) is None:
+                return
+
+    def follow(self, start: Iterable[Usage], *, calls_only: bool = False, other_jobs: bool = True) -> list[Usage]:
+        """Return ``start`` and all code that it refers to. Jobs that it submits have their own environment."""
+        code = list(start)
+        seen = set(code)
+        for usage in code:  # The loop appends to this list.
+            for found, rest in self._resolve_all(usage, usage.calls if calls_only else usage.reads):
+                # An attribute of a function, such as ``f.submit`` or ``group.command``, does not call it.
+                is_function = hasattr(type(found.value), "__blixard_options__") or type(found.value) is FunctionType
+                if rest and is_function and (calls_only or not other_jobs):
+                    continue
+                source = self._sources[found.module]
+                bodies = [*self.find_bodies(found.value), *([] if rest else [source.get_body(found.name)])]
+                code += [body for body in dict.fromkeys(bodies) if body not in seen]
+                seen.update(bodies)
+        return code
+
+    def find_reads(self, code: Iterable[Usage]) -> set[_Global]:
+        """Return the globals that the code reads, except for loggers and apps, which do not affect results."""
+        read = {found for usage in code for found, _ in self._resolve_all(usage, usage.reads)}
+        return {
+            found
+            for found in read
+            if not issubclass(kind := type(found.value), logging.Logger) and not kind.__module__.startswith("blixard.")
+        }
+
+    def find_writes(self, code: Iterable[Usage], attributes: Container[str] | None = None) -> set[_Global]:
+        """Return the globals that the code rebinds or mutates. Of their attributes, only ``attributes`` count."""
+        written: set[_Global] = set()
+        for usage in code:
+            for found, rest in self._resolve_all(usage, usage.writes):
+                if not rest or attributes is None or rest[0] in attributes:
+                    written.add(found)
+            for found, rest in self._resolve_all(usage, (name for name in usage.calls if name[-1] in _MUTATORS)):
+                if rest and issubclass(type(found.value), _CONTAINERS):
+                    written.add(found)
+        return written
+
+    def find_assignments(self, found: _Global, attributes: Container[str] | None) -> list[Usage]:
+        """Return the statements with which a module sets up its global on import."""
+        if found.module not in self._assignments:
+            index = self._assignments[found.module] = {}
+            for usage in self._sources[found.module].on_import:
+                for written in self.find_writes(self.follow([usage], calls_only=True)):
+                    index.setdefault(written, []).append(usage)
+        candidates = self._assignments[found.module].get(found, [])
+        return [
+            usage
+            for usage in candidates
+            if found in self.find_writes(self.follow([usage], calls_only=True), attributes)
+        ]
+
+
+def _is_user_file(module: str, file: str | None) -> bool:
+    top = module.partition(".")[0]
+    if top == "blixard" or top in sys.stdlib_module_names or not file or "/site-packages/" in file:
+        return False
+    return file.endswith(".py") and Path(file).is_file() and not is_installed(Path(file).resolve())
+
+
+@functools.lru_cache(2 * MAX_MODULES)
+def _parse(module: ModuleType) -> ModuleSource:
+    return ModuleSource(module.__name__, module.__package__, ast.parse(Path(str(module.__file__)).read_bytes()))

@@ -1,0 +1,101 @@
+"""The check reports a global exactly if a fresh import, as in a job, gives another result."""
+
+import importlib
+import sys
+import textwrap
+import types
+
+import pytest
+
+from blixard.execution.bundling.changed_globals import GlobalsCheck
+
+READ = "\ndef f(): return X"
+SETTER = "X = 1\ndef configure():\n    global X\n    X = 2"
+CONFIG = "import os\nDB = os.getenv('SHOP_DB')\nTABLE = {}\n" + SETTER
+CASES = [
+    ("X = 'production'" + READ, "X = 'staging'", "X"),
+    ("X = 'production'" + READ, "X = 'production'", ""),
+    ("X = str(1)" + READ, "X = '2'", "X"),
+    (READ, "for X in [1]: pass", "X"),
+    (SETTER + READ, "configure()", "X"),
+    (SETTER + READ, "pass", ""),
+    (SETTER + "\nconfigure()" + READ, "pass", ""),
+    ("X = {'n': 1}" + READ, "X['n'] = 2", "X"),
+    ("X = []\ndef main(): X.append(1)" + READ, "main()", "X"),
+    ("X = []\ndef fill(items): items.append(1)" + READ, "fill(X)", "X"),
+    ("X = []\ndef fill(items): items.append(1)\nfill(X)" + READ, "len(X)", ""),
+    ("X = 1\ndef f(X=3): return [X for X in [X]]", "X = 2", ""),
+    ("X = 1\nclass A:\n    def get(self): return X\na = A()\ndef f(): return a.get()", "X = 2", "X"),
+    ("X = 1\ndef add(g): return functools.wraps(g)(lambda: g() + X)\n@add\ndef f(): return 0", "X = 2", "X"),
+    ("class C:\n    a = b = 1\ndef f(): return C.a", "C.a = 2", "C"),
+    ("class C:\n    a = b = 1\ndef f(): return C.a", "C.b = 2", ""),
+    ("X = None\ndef f():\n    global X\n    X = X or 5\n    return X", "f()", ""),
+    ("X = {}\ndef f(): return X.setdefault(1, 2)", "f()", ""),
+    ("X = []\ndef register(g): X.append(1)\n@register\ndef a(): pass" + READ, "pass", ""),
+    ("import shop_config\ndef f(): return shop_config.X", "shop_config.configure()", "X"),
+    ("import shop_config\nfrom shop_config import X" + READ, "shop_config.X = 2", ""),
+    ("from shop_config import X" + READ, "X = 2", "X"),
+    (
+        "def f():\n    from shop_config import TABLE\n    return TABLE",
+        "import shop_config as c; c.TABLE[1] = 2",
+        "TABLE",
+    ),
+    ("X = sys.argv[1] if sys.argv[1:] else 0" + READ, "pass", "X"),
+    ("X = 0\nif '--fast' in sys.argv:\n    X = 1" + READ, "pass", "X"),
+    ("Y = sys.argv[1:]\nX = 1" + READ, "pass", ""),
+    ("Y = os.environ.get('SHOP_DB', '')\nX = Y.upper()" + READ, "pass", "X"),
+    ("def env(name): return os.getenv(name)\nX = env('SHOP_DB')" + READ, "pass", "X"),
+    ("X = 1\ndef load():\n    global X\n    X = os.getenv('SHOP_DB')\nload()" + READ, "pass", "X"),
+    ("from shop_config import DB\ndef f(): return DB", "pass", "DB"),
+    ("class C:\n    a = os.getenv('SHOP_DB')\n    b = 1\ndef f(): return C.a", "pass", "C"),
+    ("class C:\n    a = os.getenv('SHOP_DB')\n    b = 1\ndef f(): return C.b", "pass", ""),
+    ("class C:\n    a: str = os.getenv('SHOP_DB')\nc = C()\ndef f(): return c.a", "pass", "c"),
+    ("X = os.getenv('SHOP_DB', 'staging'), os.getenv('SHOP_UNSET'), os.environ['SHOP_PASSED']" + READ, "pass", ""),
+    ("os.environ['SHOP_DB'] = 'own'\nX = os.environ['SHOP_DB']" + READ, "pass", ""),
+]
+
+
+@pytest.fixture
+def run_main(tmp_path, monkeypatch):
+    (tmp_path / "shop_config.py").write_text(CONFIG)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["shop_main.py", "--fast"])
+    monkeypatch.setenv("SHOP_DB", "staging")
+    monkeypatch.setenv("SHOP_PASSED", "1")
+
+    def run(source):
+        main = types.ModuleType("__main__")
+        main.__file__ = str(tmp_path / "shop_main.py")
+        (tmp_path / "shop_main.py").write_text(source)
+        monkeypatch.setitem(sys.modules, "__main__", main)
+        exec(compile(source, main.__file__, "exec"), vars(main))
+        return main
+
+    yield run
+    for name in ("shop_main", "shop_config"):
+        sys.modules.pop(name, None)
+
+
+@pytest.mark.parametrize(("module", "block", "name"), CASES)
+def test_against_a_fresh_import(run_main, monkeypatch, module, block, name):
+    main = run_main(
+        f"import functools, os, sys\n{module}\nif __name__ == '__main__':\n{textwrap.indent(block, '    ')}"
+    )
+    reported = [warning.split()[2] for warning in GlobalsCheck(main.f).describe({"SHOP_PASSED"})]
+    direct = main.f()
+    sys.modules.pop("shop_config", None)
+    monkeypatch.setattr(sys, "argv", [""])
+    monkeypatch.delenv("SHOP_DB")
+    try:
+        differs = importlib.import_module("shop_main").f() != direct
+    except NameError:
+        differs = True
+    assert (reported, differs) == (name.split(), bool(name))
+
+
+def test_a_change_between_submissions(run_main):
+    main = run_main("X = 1" + READ)
+    check = GlobalsCheck(main.f)
+    assert not check.describe(())
+    main.X = 2
+    assert check.describe(())

@@ -1,0 +1,104 @@
+"""A job computes what the direct call would, or the submission says why not."""
+
+import asyncio
+import datetime as dt
+import functools
+import itertools
+
+import pytest
+
+import blixard
+from blixard.errors import ConfigError, InvalidRequest
+from blixard.testing import fake_job, inline
+
+app = blixard.App("shop")
+
+
+def with_tax(function):
+    return functools.wraps(function)(lambda net: 2 * function(net))
+
+
+def price(net):
+    return net
+
+
+gross = app.job(with_tax(price))
+twice = app.job(with_tax(gross))
+
+
+@app.job
+def echo(*args, **kwargs):
+    return [args, kwargs]
+
+
+def nested():
+    return gross.submit(5).result()
+
+
+def test_wrappers_run_in_the_job(caplog):
+    with inline(app):
+        assert [gross.submit(5).result(), *twice.map([5])] == [gross(5), twice(5)] == [10, 20]
+        assert app.job(workflow=True)(nested).submit().result() == 10
+    with fake_job() as job:
+        job.context.submit(gross, 5)
+    assert job.children == [(f"{__name__}:gross", [[5], {}])]
+    assert not caplog.messages
+
+
+def test_a_wrapper_without_a_name_warns_once(caplog, capsys):
+    with inline(app):
+        for _ in range(2):
+            app.job(with_tax(price)).submit(5)
+    assert caplog.text.count("a wrapper may be skipped") == 1
+    with fake_job() as job:
+        for function in (price, price, gross):
+            job.context.submit(with_tax(function), 5)
+    assert capsys.readouterr().err.count("a wrapper may be skipped") == 2
+
+
+@pytest.mark.parametrize(
+    ("inputs", "resume", "hint"),
+    [
+        (([1, 2, 3], {"width": 9}), False, "itertools.repeat"),
+        (([1, 2], itertools.repeat(9), range(10**30), "ab"), False, None),
+        ((set("abc"),), True, "sorted"),
+        ((set("abc"),), False, None),
+        (({1, 2},), True, None),
+    ],
+)
+def test_map_inputs(caplog, inputs, resume, hint):
+    with inline(other := blixard.App("maps")):
+        other.job(echo.__wrapped__).submit_batch(*inputs, resume=resume)
+    assert hint in caplog.text if hint else not caplog.messages
+
+
+def test_every_keyword_is_forwarded():
+    named = {"self": 1, "function": 2, "child_key": 3}
+    with inline(app) as jobs:
+        assert echo.submit(**named).result()[1] == echo(**named)[1] == named
+        assert asyncio.run(echo.submit_async(**named)).result()[1] == named
+        jobs.assert_submitted(echo, **named)
+    with fake_job() as job:
+        job.context.submit(echo, **named)
+        job.context.child("key", echo, **named)
+        asyncio.run(job.context.submit_async(echo, **named))
+        job.context.child(function=echo, child_key="other", x=1)
+        asyncio.run(job.context.submit_async(function=echo, x=1))
+    assert [kwargs for _, (_, kwargs) in job.children] == [named] * 3 + [{"x": 1}] * 2
+
+
+def test_inline_warns_about_a_nested_submit(caplog):
+    with inline(app):
+        app.job(env={"BLIXARD_SERVER": "http://localhost"})(nested).submit().result()
+        assert not caplog.messages
+        assert app.job(nested).submit().result() == 10
+    assert caplog.text.count("shop.nested submits or reads other jobs") == 1
+
+
+def test_patience(monkeypatch):
+    monkeypatch.setattr("blixard.client.blocking.Client", lambda factory: factory.args[0].server.patience)
+    assert [blixard.App("a", patience=value).client for value in (0, dt.timedelta(seconds=5), None)] == [0, 5, 60]
+    with pytest.raises(ConfigError, match="patience"):
+        _ = blixard.App("a", patience=-1).client
+    with pytest.raises(InvalidRequest, match="patience"):
+        blixard.App("a", patience=1, client=object())

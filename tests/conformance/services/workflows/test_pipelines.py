@@ -13,8 +13,9 @@ import blixard
 from blixard import chain, group
 from blixard.errors import ChildFailed, InvalidRequest, JobCancelled, JobFailed
 from blixard.sdk.submitting.plain_pickle import pickle_plain
+from blixard.testing import inline
 from tests.conformance.services.worker import NAMESPACE
-from tests.conformance.services.workflows.jobs import append, bodies, calls, echo, flow
+from tests.conformance.services.workflows.jobs import app, append, bodies, calls, echo, flow, next_day
 
 task = flow.options(workflow=False)
 pickled = task.options(encoding="pickle")
@@ -134,6 +135,18 @@ async def test_artifacts_become_input_files(rig):
         return task.options(input=[one, many]).submit("list", one), task.options(input={"in": one}).map(["list"])
 
     assert await rig.result(body) == [{f"{name}.csv": f"{name}.csv" for name in "abc"}, [{"in/a.csv": "a.csv"}]]
+
+
+def test_handles_work_under_inline_and_in_a_rerun(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    bodies.update(write=write, list=list_files, days=lambda: next_day.submit(next_day.submit(dt.date(2030, 1, 1))))
+    with inline(app):
+        assert flow.submit("days").result() == "2030-01-03"
+        for name in ("a.csv", "b.csv"):
+            reader = task.options(input=[task.submit("write", name)])
+            assert list(reader.map(["list"], resume=True)) == [{name: name}]
+        copy = app.client.rerun(reader.submit(echo.submit("list")).id)
+        assert app.handle(copy).result() == {"b.csv": "b.csv"}
 
 
 async def test_invalid_input_files_fail_the_run(rig, monkeypatch):

@@ -37,6 +37,7 @@ from blixard.core.storage.repositories.dependencies import ParentLease, PlacedJo
 from blixard.core.storage.repositories.jobs import JobInsert, encode_inputs
 from blixard.core.storage.repositories.placement import StoredSpec
 from blixard.core.storage.repositories.teams.quotas import is_quota_violation
+from blixard.domain.dependency import Dependency, ResultArgument
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import NewJob
 from blixard.domain.payload import FunctionPayload
@@ -558,12 +559,18 @@ class SubmissionService:
         job = await self._jobs.find_by_id(namespace, check_id(job_id))
         if job is None:
             raise JobNotFound(job_id)
+        identity = (await self._jobs.get_identities(namespace, [job.id])).get(job.id)
+        if identity is None:
+            raise JobNotFound(job_id)
+        results = msgspec.json.decode(identity.results or "[]", type=tuple[ResultArgument, ...])
         copy = NewJob(
             id=new_id,
             arguments=job.arguments,
             arguments_blob=job.arguments_blob,
             inputs=job.inputs,
             priority=job.priority,
+            after=tuple(Dependency(job=source) for source in dict.fromkeys(item.job for item in results)),
+            results=results,
         )
         request = SubmitRequest(spec=job.spec, jobs=[copy])
         reply = await self.submit(namespace, request, submitter=submitter, actor=actor)

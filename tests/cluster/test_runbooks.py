@@ -205,4 +205,4 @@ async def test_rolling_upgrade(site, hosts):
     await client.run(f"blixard wait {' '.join(rounds.read_text().split())}")
     counts = json.loads(await hosts[0].blixard("status --json"))["stats"]["jobs"]
     print(counts)
-    assert not counts.get("failed")
+    assert counts["failed"] == 0

@@ -44,6 +44,7 @@ def run_round(number):
 
 if __name__ == "__main__":
     servers = os.environ["BLIXARD_SERVER"].split(",")
+    app.schedule("tick", total, 10, args=[[1]], overlap="skip")
     suspended = total.submit([1, 2], wait=True).id
     for number in itertools.takewhile(lambda _: not Path("stop").exists(), itertools.count()):
         app.close()

@@ -64,7 +64,7 @@ class Host(Daemon):
 
     def install_previous_release(self) -> None:
         """Replace the installation with a copy of the previous release, which pip may upgrade."""
-        shutil.rmtree(self.venv) if not self.venv.is_symlink() else self.venv.unlink()
+        self.venv.unlink() if self.venv.is_symlink() else shutil.rmtree(self.venv)
         shutil.copytree(previous_release.venv(), self.venv, symlinks=True)
         for script in (self.venv / "bin/blixard", self.venv / "bin/pip"):
             script.write_text(script.read_text().replace(str(previous_release.venv()), str(self.venv)))
@@ -92,7 +92,7 @@ class Host(Daemon):
         return output
 
     async def run(self, command: str) -> str:
-        match command.split():
+        match command.partition("  #")[0].split():
             case ["systemctl", verb, "blixard"]:
                 await {"start": self.start, "stop": self.shut_down, "restart": self.restart}[verb]()
             case ["export", assignment]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -22,6 +23,9 @@ NEVER = 1 << 53
 """The due time of a suspended job that only a signal or its children can resume."""
 MAX_SLEEP_SECONDS = 10 * 365 * 24 * 3600.0
 assert MAX_SLEEP_SECONDS > MAX_TIMEOUT_SECONDS
+RECORDS_PER_PAGE = 200
+Digest = Annotated[str, msgspec.Meta(max_length=32)]
+"""Identifies the arguments of a step."""
 
 
 class StepKind(enum.StrEnum):
@@ -37,13 +41,37 @@ class FindStep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str
 
 
-class StepDone(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class StepDone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job's report that a step completed. ``started_at`` is in microseconds since the epoch."""
 
     position: WireInt
     name: str
     started_at: WireInt
     value: msgspec.Raw
+    digest: Digest | None = None
+
+
+class StepFailed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A job's report that a step raised. Only that job can interpret ``error``.
+
+    ``text`` is the readable content of ``error``, in which the worker looks for secrets. It is not stored.
+    """
+
+    position: WireInt
+    name: str
+    digest: Digest
+    error: str
+    text: str
+
+
+class StepRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A step, sleep or wait of an earlier attempt. The state ``retried`` means that it failed before a retry."""
+
+    position: int
+    kind: StepKind
+    name: str
+    digest: str | None
+    state: Literal["new", "stored", "failed", "retried"] = "new"
 
 
 class Pause(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

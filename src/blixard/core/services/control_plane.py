@@ -275,7 +275,7 @@ class ControlPlane:
     def bulk(self) -> BulkService:
         from blixard.core.services.jobs.bulk import BulkService
 
-        return BulkService(self._core.repositories.jobs, self.queries, self.clock)
+        return BulkService(self._core.repositories, self.queries, self.clock)
 
     @cached_property
     def new_code(self) -> NewCodeService:

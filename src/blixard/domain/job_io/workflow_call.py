@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import enum
 import hashlib
+from typing import Annotated
 
 import msgspec
 
 from blixard.domain.grants import Grants
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation, VmMode
-from blixard.domain.rules.limits import KIB, MAX_JOB_CALL_BYTES, WireInt
+from blixard.domain.rules.limits import KIB, MAX_JOB_CALL_BYTES, MIB, WireInt
 from blixard.domain.spec import JobSpec
 
 PAGE_BYTES = MAX_JOB_CALL_BYTES - KIB
@@ -20,7 +21,12 @@ BLOB_PAGE_BYTES = PAGE_BYTES // 4 * 3
 KNOWN_PER_PAGE = 2_500
 FAILED_PER_PAGE = 100
 MAX_AWAITED = 5_000
-"""Ids that fit in one ``SUSPEND`` call."""
+"""Ids that fit in one call."""
+MAX_JOURNAL_ENTRIES = 50_000
+MAX_JOURNAL_BYTES = 256 * MIB
+MAX_POLL_SECONDS = 0.5
+"""How long a workflow may keep an otherwise unused slot, in case its children end soon."""
+ChildIds = Annotated[list[str], msgspec.Meta(max_length=MAX_AWAITED)]
 
 
 class WorkflowCall(enum.StrEnum):
@@ -35,11 +41,82 @@ class WorkflowCall(enum.StrEnum):
     READ = "workflow_read"
     """The id of a child and an offset; a page of its result, if that is a blob."""
     SUSPEND = "workflow_suspend"
-    """Ids of children and maps, or none for all unfinished children; whether there is anything to wait for."""
+    """``Suspension``, or only its ids; whether there is anything to wait for."""
+    POLL = "workflow_poll"
+    """``ChildPoll``; ``ChildEnds``."""
+    JOURNAL = "workflow_journal"
+    """A position; ``JournalPage``."""
+    RECORD = "workflow_record"
+    """The length of the journal and a list of ``JournalEntry`` to append; nothing."""
+    KEEP = "workflow_keep"
+    """Ids of children and maps that a retry must not run again; nothing."""
     FAILURES = "workflow_failures"
     """An offset; a list of ``FailedChild``."""
     REQUEST = "workflow_request"
     """``ChildRoute``; that route's response."""
+
+
+class EntryKind(enum.StrEnum):
+    """The types of journal entries. The store appends ``RETRY`` and ``NEW_CODE``, and the job appends the others."""
+
+    COMMAND = "command"
+    OBSERVATION = "observation"
+    TIMER = "timer"
+    """The deadline of a timer."""
+    DISCARDED = "discarded"
+    """The output files that a suspension discarded."""
+    UPGRADE = "upgrade"
+    """The run was started by release 0.3, without a journal."""
+    END = "end"
+    """The failures that ended the run."""
+    NEW_CODE = "new_code"
+    """The following retry has new code."""
+    RETRY = "retry"
+
+
+class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
+    kind: EntryKind
+    key: Annotated[str, msgspec.Meta(max_length=255)]
+    value: msgspec.Raw
+
+
+class JournalPage(msgspec.Struct, frozen=True):
+    """Consecutive entries, the length of the whole journal, and the server's time."""
+
+    entries: list[JournalEntry]
+    length: int
+    now: int
+
+
+class Suspension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What resumes a workflow: the end of all or any of ``ids``, one of the sleeps and waits ``steps``, or a time.
+
+    If it names nothing, the workflow waits for all its unfinished children.
+    """
+
+    ids: ChildIds = []
+    is_any: bool = False
+    steps: list[WireInt] = []
+    wake_at: WireInt | None = None
+
+
+class ChildPoll(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """With ``seconds``, the reply is delayed until one of the children has ended or a job needs the slot."""
+
+    ids: ChildIds
+    seconds: Annotated[float, msgspec.Meta(ge=0, le=MAX_POLL_SECONDS)] = 0.0
+
+
+class ChildEnd(msgspec.Struct, frozen=True, array_like=True):
+    at: int
+    is_completed: bool
+
+
+class ChildEnds(msgspec.Struct, frozen=True):
+    """The end of each polled child or map, or None if it is unfinished, and the server's time."""
+
+    ends: list[ChildEnd | None]
+    now: int
 
 
 class KnownChild(msgspec.Struct, frozen=True, array_like=True):

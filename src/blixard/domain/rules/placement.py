@@ -42,7 +42,9 @@ def _feature_label(field: str) -> str:
 
 IMAGE_LABEL = _feature_label("image")
 _WHEELS_ONLY = _feature_label("wheels-only")
+_JOURNAL_LABEL = "blixard-workflow-journal"
 FEATURES: Mapping[str, str] = {
+    _JOURNAL_LABEL: "workflows from release 0.4",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
     _WHEELS_ONLY: "building images safely for maximum isolation",
     _TYPED_VALUES: "encoding='typed'",
@@ -157,6 +159,8 @@ def _required_features(spec: JobSpec) -> dict[str, str]:
         labels.append(_RELEASE_0_2_LABEL)
     if isinstance(spec.payload, FunctionPayload) and spec.payload.encoding is Encoding.TYPED:
         labels.append(_TYPED_VALUES)
+    if spec.workflow:
+        labels.append(_JOURNAL_LABEL)
     if spec.image is not None and spec.requirements.isolation is Isolation.MAXIMUM:
         labels.append(_WHEELS_ONLY)
     return dict.fromkeys(labels, "yes")

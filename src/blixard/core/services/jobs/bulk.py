@@ -8,7 +8,7 @@ import msgspec
 
 from blixard.core.services.jobs.job_queries import JobQueryService
 from blixard.core.services.views import job_view
-from blixard.core.storage.repositories.jobs import JobRepository
+from blixard.core.storage.repositories.all import Repositories
 from blixard.domain.clock import Clock
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.domain.state_machine import REOPENABLE, UNFINISHED, JobState
@@ -27,8 +27,9 @@ DEFAULT_STATES = {BulkAction.RETRY: (JobState.FAILED,), BulkAction.CANCEL: UNFIN
 
 
 class BulkService:
-    def __init__(self, jobs: JobRepository, queries: JobQueryService, clock: Clock) -> None:
-        self._jobs = jobs
+    def __init__(self, stored: Repositories, queries: JobQueryService, clock: Clock) -> None:
+        self._jobs = stored.jobs
+        self._workflows = stored.workflows
         self._queries = queries
         self._clock = clock
 
@@ -40,6 +41,10 @@ class BulkService:
         """
         where = _validated_filter(request)
         ids, cursor = await self._queries.list_id_page(namespace, where, limit=MAX_BATCH_JOBS, cursor=request.cursor)
+        if request.action is BulkAction.RETRY and ids and not (where.parent or where.batch):
+            # Only its workflow knows whether a child's failure was handled.
+            children = await self._workflows.find_in_workflows(namespace, ids)
+            ids = [job_id for job_id in ids if job_id not in children]
         selected = await self._jobs.filter_states(namespace, ids, request.error_type) if ids else {}
         samples = await self._jobs.find_many(namespace, list(selected)[:MAX_SAMPLES]) if selected else []
         views = [job_view(job) for job in samples]

@@ -96,6 +96,8 @@ class NewCodeService:
                 statement, params = self._specs.build_spec_write(namespace, changed, classes[spec_id], now)
                 digests[spec_id] = str(params["digest"])
                 writes.append((statement, params))
+        if code:
+            writes.append(self._workflows.announce_new_code(namespace, job_id))
         reopened = 0
         for part in _chunk_levels([job.id for job in level] for level in levels):
             reopened += await self._jobs.retry_levels(namespace, part, now, specs=digests, preceding=writes)

@@ -12,10 +12,12 @@ from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.rules.limits import MAX_INLINE_RESULT_BYTES, MAX_SIGNALS
 from blixard.domain.step import (
+    RECORDS_PER_PAGE,
     FindStep,
     Pause,
     StepAnswer,
     StepDone,
+    StepFailed,
     StepKind,
     check_pause,
     check_signal_value,
@@ -25,6 +27,7 @@ from blixard.domain.step import (
 )
 from blixard.errors import InvalidTransition, JobNotFound, LeaseLost, LimitExceeded, StepChanged
 from blixard.protocol.jobs import SignalReply, SignalRequest
+from blixard.protocol.route import Position
 
 
 class StepService:
@@ -36,7 +39,15 @@ class StepService:
 
     def handlers(self) -> dict[str, CallHandler]:
         """Return the job call handlers for steps, sleeps and waits."""
-        return {"step": self._find, "step_done": self._complete, "sleep": self._sleep, "wait": self._wait}
+        return {
+            "step": self._find,
+            "step_done": self._complete,
+            "step_failed": self._fail,
+            "step_error": self._find_error,
+            "step_records": self._list_records,
+            "sleep": self._sleep,
+            "wait": self._wait,
+        }
 
     async def signal(self, namespace: str, job_id: str, request: SignalRequest) -> SignalReply:
         """Durably store a signal. The job receives it immediately if it is waiting, or else when it next waits for it.
@@ -99,9 +110,24 @@ class StepService:
             ended_at=now,
             value=None if is_large else bytes(report.value).decode(),
             blob=await self._blobs.put(bytes(report.value)) if is_large else None,
+            digest=report.digest,
         )
         await self._add(call, step)
         return b"null"
+
+    async def _fail(self, call: LeasedCall) -> bytes:
+        report = decode_payload(call.payload, StepFailed)
+        check_step(report.position, report.name)
+        if not await self._steps.add_error(call.session, call.ref, report):
+            raise _lease_lost_error(call)
+        return b"null"
+
+    async def _find_error(self, call: LeasedCall) -> bytes:
+        return msgspec.json.encode(await self._steps.find_error(call.ref, decode_payload(call.payload, Position)))
+
+    async def _list_records(self, call: LeasedCall) -> bytes:
+        first = decode_payload(call.payload, Position)
+        return msgspec.json.encode(await self._steps.list_records(call.ref, first, RECORDS_PER_PAGE))
 
     async def _sleep(self, call: LeasedCall) -> bytes:
         request = decode_payload(call.payload, Pause)
@@ -140,7 +166,7 @@ class StepService:
             return step
         stored = await self._steps.find(call.ref, step.position)
         if stored is None:
-            raise LeaseLost(f"attempt {call.ref.attempt} of job {call.ref.job_id!r} is not held by this worker")
+            raise _lease_lost_error(call)
         _check_step_matches(stored, step.kind, step.name)
         return stored
 
@@ -148,6 +174,10 @@ class StepService:
         if step.blob is not None:
             return msgspec.Raw(await self._blobs.get(step.blob))
         return msgspec.Raw((step.value or "null").encode())
+
+
+def _lease_lost_error(call: LeasedCall) -> LeaseLost:
+    return LeaseLost(f"attempt {call.ref.attempt} of job {call.ref.job_id!r} is not held by this worker")
 
 
 def _check_step_matches(stored: StoredStep, kind: StepKind, name: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar  # Annotations can be arbitrary objects.
 
@@ -23,12 +24,19 @@ from blixard.domain.job_io.workflow_call import (
     EMPTY_MAP,
     FAILED_PER_PAGE,
     KNOWN_PER_PAGE,
-    MAX_AWAITED,
+    MAX_JOURNAL_BYTES,
+    MAX_JOURNAL_ENTRIES,
     PAGE_BYTES,
     ChildCalls,
+    ChildEnds,
+    ChildIds,
+    ChildPoll,
     ChildRoute,
     ChildSubmission,
+    JournalEntry,
+    JournalPage,
     MapPage,
+    Suspension,
     WorkflowCall,
     WorkflowState,
     child_id,
@@ -45,6 +53,7 @@ from blixard.domain.rules.limits import (
 )
 from blixard.domain.rules.workflow_children import check_downloads, check_lock, resolve_child_spec
 from blixard.domain.spec import JobSpec
+from blixard.domain.step import NEVER
 from blixard.errors import BlobNotFound, ConstraintFailed, Forbidden, InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol import routes
 from blixard.protocol.jobs import SignalRequest, SubmitRequest
@@ -56,6 +65,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 FIRST_RESULTS = 8
 """Results in the first read for a reply. Each further read doubles, since a few large results can fill the reply."""
+CLAIM_SECONDS = 0.1
+"""A due job that is not claimed within this time may need a resource that a polling workflow holds."""
 
 
 class _Workflow(msgspec.Struct, frozen=True):
@@ -98,7 +109,11 @@ class WorkflowService:
             WorkflowCall.SUBMIT: self._make_handler(self._submit, ChildSubmission),
             WorkflowCall.RESULTS: self._make_handler(self._get_results, _id_list_type(MAX_BATCH_JOBS)),
             WorkflowCall.READ: self._make_handler(self._read, tuple[str, Position]),
-            WorkflowCall.SUSPEND: self._make_handler(self._suspend, _id_list_type(MAX_AWAITED)),
+            WorkflowCall.SUSPEND: self._make_handler(self._suspend, Suspension | ChildIds),
+            WorkflowCall.POLL: self._make_handler(self._poll, ChildPoll),
+            WorkflowCall.JOURNAL: self._make_handler(self._read_journal, Position),
+            WorkflowCall.RECORD: self._make_handler(self._record, tuple[Position, list[JournalEntry]]),
+            WorkflowCall.KEEP: self._make_handler(self._keep, ChildIds),
             WorkflowCall.FAILURES: self._make_handler(self._list_failures, Position),
             WorkflowCall.REQUEST: self._make_handler(self._handle_request, ChildRoute),
         }
@@ -289,8 +304,51 @@ class WorkflowService:
         part = range(offset, min(offset + BLOB_PAGE_BYTES, (await self._core.blobs.stat(digest)).size))
         return b"".join([piece async for piece in self._core.blobs.read(digest, part)]) if part else b""
 
-    async def _suspend(self, workflow: _Workflow, ids: list[str]) -> bool:
-        namespace = workflow.stored.namespace
+    async def _read_journal(self, workflow: _Workflow, position: int) -> JournalPage:
+        length, _ = await self._stored.workflows.measure_journal(workflow.stored)
+        entries = await self._stored.workflows.list_journal(workflow.stored, position, PAGE_BYTES) if length else []
+        return JournalPage(entries, length, self._core.clock.now())
+
+    async def _record(self, workflow: _Workflow, request: tuple[int, list[JournalEntry]]) -> None:
+        position, entries = request
+        length, size = await self._stored.workflows.measure_journal(workflow.stored)
+        if position + len(entries) <= length:  # The reply to the same call was lost.
+            return
+        if position != length:
+            raise InvalidRequest(f"the journal has {length} entries, not {position}", field="position")
+        _, *totals = itertools.accumulate((len(msgspec.json.encode(entry)) + 1 for entry in entries), initial=size)
+        if length + len(entries) > MAX_JOURNAL_ENTRIES or totals[-1] > MAX_JOURNAL_BYTES:
+            raise LimitExceeded(
+                f"a workflow's journal is limited to {MAX_JOURNAL_ENTRIES} calls, results and timers "
+                f"(MAX_JOURNAL_ENTRIES) and {MAX_JOURNAL_BYTES} bytes (MAX_JOURNAL_BYTES)",
+                hint="use map(), or split the work among children that are workflows themselves",
+            )
+        with _translate_lease_errors(workflow):
+            await self._stored.workflows.append_journal(
+                workflow.stored, workflow.lease, position, zip(entries, totals, strict=True)
+            )
+
+    async def _keep(self, workflow: _Workflow, ids: list[str]) -> None:
+        with _translate_lease_errors(workflow):
+            await self._stored.workflows.keep(workflow.stored, workflow.lease, ids)
+
+    async def _poll(self, workflow: _Workflow, poll: ChildPoll) -> ChildEnds:
+        await self._check_ownership(workflow, poll.ids)
+        clock = self._core.clock
+        deadline = clock.monotonic() + (0 if workflow.spec.heartbeat_timeout else poll.seconds)
+        while True:
+            generation, now = self._core.changes.generation, clock.now()
+            ends = await self._stored.workflows.find_ends(workflow.stored.namespace, poll.ids)
+            remaining, since = deadline - clock.monotonic(), now - int(CLAIM_SECONDS * 1e6)
+            if ends or remaining <= 0 or await self._stored.workflows.is_slot_needed(workflow.lease.session, since):
+                return ChildEnds([ends.get(job_id) for job_id in poll.ids], now)
+            await self._core.changes.wait_for_change(generation, min(remaining, CLAIM_SECONDS))
+
+    async def _suspend(self, workflow: _Workflow, request: Suspension | list[str]) -> bool:
+        until = request if isinstance(request, Suspension) else Suspension(request)
+        if until.wake_at is not None and not 0 < until.wake_at <= NEVER:
+            raise InvalidRequest("the timer is out of range", field="wake_at")
+        namespace, ids = workflow.stored.namespace, until.ids
         await self._check_ownership(workflow, ids)
         for wanted in filter(is_batch_id, ids):
             batch, last = (
@@ -301,7 +359,7 @@ class WorkflowService:
                 raise InvalidRequest(f"map {wanted} was only partially submitted and cannot finish", field="ids")
         with _translate_lease_errors(workflow):
             waits = await self._stored.workflows.replace_waits(
-                workflow.stored, workflow.lease, ids, self._core.clock.now()
+                workflow.stored, workflow.lease, until, self._core.clock.now()
             )
         if waits and workflow.lease.attempt >= MAX_ATTEMPTS:  # The workflow could never be claimed again.
             raise LimitExceeded(

@@ -8,7 +8,7 @@ from blixard.core.storage.database import Params, Row
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_optional_text, as_text
 from blixard.core.storage.statements import Repository
 from blixard.domain.lease import AttemptRef
-from blixard.domain.step import StepKind
+from blixard.domain.step import StepFailed, StepKind, StepRecord
 
 
 class StoredStep(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,6 +27,7 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True):
     signal: int | None = None
     value: str | None = None
     blob: str | None = None
+    digest: str | None = None
 
 
 def _step_from_row(row: Row) -> StoredStep:
@@ -57,6 +58,7 @@ class StepRepository(Repository):
             "wake_at": step.wake_at,
             "value": step.value,
             "blob": step.blob,
+            "digest": step.digest,
         }
         return bool(await self._database.write(self._sql["add_step"], params))
 
@@ -70,6 +72,20 @@ class StepRepository(Repository):
         params: Params = {"namespace": ref.namespace, "id": ref.job_id, "position": position}
         rows = await self._database.read(self._sql["find_step"], params)
         return _step_from_row(rows[0]) if rows else None
+
+    async def add_error(self, session: str, ref: AttemptRef, step: StepFailed) -> bool:
+        """Store a step's error. Return False if the session does not hold the attempt."""
+        params: Params = {"position": step.position, "name": step.name, "digest": step.digest, "error": step.error}
+        return bool(await self._database.write(self._sql["add_step_error"], {**_lease_params(session, ref), **params}))
+
+    async def find_error(self, ref: AttemptRef, position: int) -> str | None:
+        params: Params = {"namespace": ref.namespace, "id": ref.job_id, "position": position}
+        rows = await self._database.read(self._sql["find_step_error"], params)
+        return as_text(rows[0][0]) if rows else None
+
+    async def list_records(self, ref: AttemptRef, position: int, limit: int) -> list[StepRecord]:
+        params: Params = {"namespace": ref.namespace, "id": ref.job_id, "position": position, "limit": limit}
+        return msgspec.convert(await self._database.read(self._sql["list_step_records"], params), list[StepRecord])
 
     async def list_for_job(self, namespace: str, job_id: str) -> list[StoredStep]:
         """Return all steps in order, without their values."""

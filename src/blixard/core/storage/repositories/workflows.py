@@ -1,8 +1,8 @@
-"""The children and waits of workflows."""
+"""The children, waits and journals of workflows."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -10,7 +10,7 @@ from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.repositories.dependencies import ParentLease
 from blixard.core.storage.repositories.rows import as_int, as_text, encode
 from blixard.core.storage.statements import Repository
-from blixard.domain.job_io.workflow_call import FailedChild, KnownChild
+from blixard.domain.job_io.workflow_call import ChildEnd, EntryKind, FailedChild, JournalEntry, KnownChild, Suspension
 from blixard.domain.state_machine import JobState
 
 
@@ -68,22 +68,71 @@ class WorkflowRepository(Repository):
     def unmark(self, workflow: StoredWorkflow, ids: Sequence[str]) -> tuple[Statement, Params]:
         return self._sql["unmark_children"], _params(workflow, ids)
 
-    async def replace_waits(self, workflow: StoredWorkflow, lease: ParentLease, ids: Sequence[str], now: int) -> bool:
-        """Make the attempt wait for these children and maps, or for all unfinished children if ``ids`` is empty.
+    async def keep(self, workflow: StoredWorkflow, lease: ParentLease, ids: Sequence[str]) -> None:
+        """Exempt children and maps from a retry. Raises ``ConstraintFailed`` like ``require_lease``."""
+        write = self._sql["keep_children"], {"workflow": workflow.seq, "ids": encode(ids)}
+        await self._database.transaction([self.require_lease(workflow, lease), write])
 
-        Return whether any wait was stored. Raises ``ConstraintFailed`` like ``require_lease``.
+    async def replace_waits(self, workflow: StoredWorkflow, lease: ParentLease, until: Suspension, now: int) -> bool:
+        """Store what resumes the attempt, and return whether there is anything.
+
+        Raises ``ConstraintFailed`` like ``require_lease``.
         """
-        waits: Params = {**_params(workflow, ids), "attempt": lease.attempt, "is_final": not ids, "now": now}
+        own: Params = {"workflow": workflow.seq}
+        attempt: Params = {**own, "attempt": lease.attempt}
+        children: Params = {"namespace": workflow.namespace, "ids": encode(until.ids)}
+        is_final = not (until.ids or until.steps or until.wake_at)
+        waits: Params = {**attempt, **children, "is_final": is_final, "is_any": until.is_any, "now": now}
+        timer: Params = {**attempt, "now": now, "wake_at": until.wake_at}
         changed = await self._database.transaction(
             [
                 self.require_lease(workflow, lease),
-                (self._sql["delete_waits"], {"workflow": workflow.seq}),
-                (self._sql["add_awaited_batches"], {"namespace": workflow.namespace, "ids": waits["ids"]}),
+                (self._sql["delete_waits"], own),
+                (self._sql["delete_timer"], own),
+                *([(self._sql["add_timer"], timer)] if until.wake_at else []),
+                (self._sql["await_steps"], {**attempt, "steps": encode(until.steps)}),
+                (self._sql["add_awaited_batches"], children),
                 (self._sql["add_waits"], waits),
-                (self._sql["flag_awaited_jobs"], {"workflow": workflow.seq}),
+                (self._sql["flag_awaited_jobs"], own),
             ]
         )
-        return changed[-2] > 0
+        return not is_final or changed[-2] > 0
+
+    async def find_ends(self, namespace: str, ids: Sequence[str]) -> dict[str, ChildEnd]:
+        """Return those of the jobs and maps that have ended."""
+        rows = await self._database.read(self._sql["find_child_ends"], {"namespace": namespace, "ids": encode(ids)})
+        return {as_text(row[0]): ChildEnd(as_int(row[1]), bool(row[2])) for row in rows}
+
+    async def is_slot_needed(self, session: str, since: int) -> bool:
+        """Return whether a job is waiting for a slot of the session, or has been due since before ``since``."""
+        rows = await self._database.read(self._sql["is_slot_needed"], {"session": session, "since": since})
+        return not rows or rows[0][0] != 0
+
+    async def find_in_workflows(self, namespace: str, ids: Sequence[str]) -> set[str]:
+        """Return those of the jobs that are children of any workflow."""
+        params: Params = {"namespace": namespace, "ids": encode(ids)}
+        return {as_text(row[0]) for row in await self._database.read(self._sql["find_jobs_in_workflows"], params)}
+
+    async def measure_journal(self, workflow: StoredWorkflow) -> tuple[int, int]:
+        """Return the number of entries and bytes in the journal."""
+        rows = await self._database.read(self._sql["measure_journal"], {"workflow": workflow.seq})
+        return (as_int(rows[0][0]), as_int(rows[0][1])) if rows else (0, 0)
+
+    async def list_journal(self, workflow: StoredWorkflow, position: int, size: int) -> list[JournalEntry]:
+        params: Params = {"workflow": workflow.seq, "position": position, "bytes": size}
+        rows = await self._database.read(self._sql["list_journal"], params)
+        return [JournalEntry(EntryKind(as_text(r[0])), as_text(r[1]), msgspec.Raw(as_text(r[2]))) for r in rows]
+
+    async def append_journal(
+        self, workflow: StoredWorkflow, lease: ParentLease, position: int, entries: Iterable[tuple[JournalEntry, int]]
+    ) -> None:
+        """Store entries, each with the journal's size up to it. Raises ``ConstraintFailed`` like ``require_lease``."""
+        rows = [(entry.kind, entry.key, total, bytes(entry.value).decode()) for entry, total in entries]
+        params: Params = {"workflow": workflow.seq, "position": position, "entries": encode(rows)}
+        await self._database.transaction([self.require_lease(workflow, lease), (self._sql["append_journal"], params)])
+
+    def announce_new_code(self, namespace: str, job_id: str) -> tuple[Statement, Params]:
+        return self._sql["append_new_code"], {"namespace": namespace, "id": job_id}
 
 
 def _params(workflow: StoredWorkflow, ids: Sequence[str]) -> Params:

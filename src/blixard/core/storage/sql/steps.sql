@@ -1,7 +1,7 @@
 -- name: add_step
 -- Store a step or wait of an attempt at one position, if the session holds it. An existing one stays and is not returned.
-INSERT INTO steps (job, position, kind, name, attempt, started_at, ended_at, wake_at, value, blob)
-SELECT jobs.seq, :position, :kind, :name, jobs.attempt, :started_at, :ended_at, :wake_at, :value, :blob
+INSERT INTO steps (job, position, kind, name, attempt, started_at, ended_at, wake_at, value, blob, digest)
+SELECT jobs.seq, :position, :kind, :name, jobs.attempt, :started_at, :ended_at, :wake_at, :value, :blob, :digest
 FROM jobs
 WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
     AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
@@ -44,7 +44,7 @@ SELECT 1 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq WHERE jobs.namespac
 -- name: list_steps
 -- All durable steps of a job, in order.
 SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, s.blob
-FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq
+FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position >= 0
 WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.position;
 
 -- name: list_open_steps
@@ -52,6 +52,31 @@ WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.position;
 SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, NULL
 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.ended_at IS NULL
 WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.position;
+
+-- name: add_step_error
+-- Store or replace the error of a step, if the session holds the attempt.
+INSERT OR REPLACE INTO step_errors (job, position, name, digest, error)
+SELECT jobs.seq, :position, :name, :digest, :error FROM jobs
+WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
+    AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
+    AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
+RETURNING position;
+
+-- name: find_step_error
+-- The error of a job's step at one position.
+SELECT e.error FROM jobs CROSS JOIN step_errors AS e ON e.job = jobs.seq AND e.position = :position
+WHERE jobs.namespace = :namespace AND jobs.id = :id;
+
+-- name: list_step_records
+-- A page of a job's stored and failed steps, from a position on.
+SELECT s.position, s.kind, s.name, s.digest, 'stored'
+FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position >= :position
+WHERE jobs.namespace = :namespace AND jobs.id = :id
+UNION ALL
+SELECT e.position, 'step', e.name, e.digest, iif(e.is_retried, 'retried', 'failed')
+FROM jobs CROSS JOIN step_errors AS e ON e.job = jobs.seq AND e.position >= :position
+WHERE jobs.namespace = :namespace AND jobs.id = :id AND NOT EXISTS (SELECT 1 FROM steps WHERE job = e.job AND position = e.position)
+ORDER BY 1 LIMIT :limit;
 
 -- name: add_signal
 -- Store a signal to a job that has not ended, as long as it has fewer than :most. One of the same key is the same signal.

@@ -73,8 +73,8 @@ ON CONFLICT DO NOTHING;
 -- name: add_waits
 -- Make an attempt wait for the jobs and batches :ids, or with :is_final for all its unfinished children. A wait for
 -- something that has already ended is stored as settled.
-INSERT INTO dependencies (parent, child, condition, parent_state, settled_at, attempt)
-SELECT seq, :workflow, 'ended', state, iif(state IS NULL, NULL, :now), :attempt FROM (
+INSERT INTO dependencies (parent, child, condition, parent_state, settled_at, attempt, is_sufficient)
+SELECT seq, :workflow, 'ended', state, iif(state IS NULL, NULL, :now), :attempt, :is_any FROM (
     SELECT j.seq, iif(j.finished_at IS NULL, NULL, j.state) AS state
     FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
     UNION
@@ -91,3 +91,81 @@ ORDER BY seq;
 UPDATE jobs SET has_dependents = 1
 WHERE seq IN (SELECT parent FROM dependencies WHERE child = :workflow AND attempt IS NOT NULL AND parent_state IS NULL)
     AND has_dependents = 0;
+
+-- name: delete_timer
+-- Delete the timer of a workflow's previous suspension.
+DELETE FROM steps WHERE job = :workflow AND position = -1;
+
+-- name: add_timer
+-- Make an attempt wait until a time.
+INSERT INTO steps (job, position, kind, name, attempt, started_at, wake_at, awaited_by)
+VALUES (:workflow, -1, 'sleep', 'timer', :attempt, :now, :wake_at, :attempt);
+
+-- name: await_steps
+-- Make an attempt wait for some of its sleeps and waits for signals.
+UPDATE steps SET awaited_by = :attempt WHERE job = :workflow AND position IN (SELECT value FROM json_each(:steps));
+
+-- name: keep_children
+-- Exempt these children and maps from a retry.
+UPDATE children SET runs_again = 0 WHERE parent = :workflow AND runs_again AND (
+    SELECT j.id IN (SELECT value FROM json_each(:ids)) OR j.batch IN (SELECT value FROM json_each(:ids))
+    FROM jobs AS j WHERE j.seq = children.child
+);
+
+-- name: find_child_ends
+-- Those of the given jobs and maps that have ended: id, time, and whether it completed.
+SELECT j.id, j.finished_at, j.state = 'completed'
+FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
+WHERE j.finished_at IS NOT NULL
+UNION ALL
+SELECT e.batch, (
+    SELECT coalesce(max(+finished_at), 0) FROM jobs WHERE namespace = :namespace AND id >= e.batch || '.' AND id < e.batch || '/'
+), e.state = 'completed'
+FROM json_each(:ids) AS wanted CROSS JOIN batch_ends AS e ON e.namespace = :namespace AND e.batch = wanted.value
+WHERE e.state IS NOT NULL;
+
+-- name: is_slot_needed
+-- Whether the session is stopping or holds more jobs than slots, or a due job finds it full or has waited since :since.
+-- local
+SELECT state <> 'online' OR free < 0 OR EXISTS (
+    SELECT 1 FROM (SELECT updated_at FROM jobs INDEXED BY jobs_ready WHERE is_ready = 1 LIMIT 16) WHERE free = 0 OR updated_at < :since
+)
+FROM (
+    SELECT state, coalesce(offer ->> '$.slots', 1) - (
+        SELECT count(*) FROM jobs INDEXED BY jobs_leased WHERE session = :session AND jobs.state IN ('claimed', 'in_progress')
+    ) AS free
+    FROM sessions WHERE id = :session
+);
+
+-- name: find_jobs_in_workflows
+-- Those of the given jobs that a workflow submitted.
+SELECT j.id FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
+CROSS JOIN jobs AS p ON p.seq = j.parent CROSS JOIN specs AS s ON s.id = p.spec_id
+WHERE s.body ->> '$.workflow';
+
+-- name: measure_journal
+-- The number of entries and bytes in a workflow's journal. No row if it is empty.
+-- quick
+SELECT position + 1, total FROM journal WHERE job = :workflow ORDER BY position DESC LIMIT 1;
+
+-- name: list_journal
+-- The entries from a position on that fit in :bytes, but at least one. No entry is shorter than 8 bytes.
+SELECT kind, key, value FROM journal
+WHERE job = :workflow AND position >= :position AND position <= :position + :bytes / 8 AND (
+    position = :position OR total <= :bytes + coalesce((SELECT total FROM journal WHERE job = :workflow AND position = :position - 1), 0)
+)
+ORDER BY position;
+
+-- name: append_journal
+-- Store entries [[kind, key, total, value], …] from a position on. A repeated call changes nothing.
+INSERT INTO journal (job, position, kind, key, total, value)
+SELECT :workflow, :position + e.key, e.value ->> 0, e.value ->> 1, e.value ->> 2, e.value ->> 3 FROM json_each(:entries) AS e
+WHERE true ORDER BY e.key
+ON CONFLICT DO NOTHING;
+
+-- name: append_new_code
+-- Record in an ended workflow's journal that its next retry has new code, even if the code's digest is the same.
+INSERT INTO journal (job, position, kind, key, total, value)
+SELECT job, position + 1, 'new_code', '', total + 32, 'null' FROM journal
+WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id AND finished_at IS NOT NULL)
+ORDER BY position DESC LIMIT 1;

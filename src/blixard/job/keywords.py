@@ -22,4 +22,10 @@ def accept_keywords(method: F) -> F:
     async def call_async(*args: Any, **kwargs: Any) -> Any:
         return await call(*args, **kwargs)
 
-    return cast("F", functools.wraps(method)(call_async if inspect.iscoroutinefunction(method) else call))
+    wrapper = functools.wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
+    signature = inspect.signature(method)
+    parameters = [
+        each.replace(kind=max(each.kind, each.POSITIONAL_OR_KEYWORD)) for each in signature.parameters.values()
+    ]
+    vars(wrapper)["__signature__"] = signature.replace(parameters=parameters)
+    return cast("F", wrapper)

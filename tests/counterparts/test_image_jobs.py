@@ -123,6 +123,13 @@ def test_a_private_index_gets_its_password_and_nothing_else_does(site, user_site
         assert not [path for path in files if PASSWORD.encode() in path.read_bytes()]
 
 
+def test_a_project_installs_with_the_workers_password(user_site, tmp_path):
+    project = '[project]\nname = "shop"\nversion = "7"\ndependencies = ["app"]\n[tool.uv]\npackage = true'
+    (tmp_path / "pyproject.toml").write_text(project)
+    image = user_site.client.images.upload(Image(lock=tmp_path))
+    assert user_site.evaluate(image, "[version(), load('importlib.metadata').version('shop')]") == ["2.0", "7"]
+
+
 def test_a_lock_installs_what_uv_sync_does(site, index, tmp_path):
     project = '[project]\nname = "p"\nversion = "1"\nrequires-python = ">=3.11"\ndependencies = ["app"]\n'
     (tmp_path / "pyproject.toml").write_text(project)

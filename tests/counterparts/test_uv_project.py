@@ -129,7 +129,7 @@ def test_a_header_is_honored_or_causes_one_warning(project):
     (project.directory / "more.py").write_text(REPORT.format("greeting<2") + "import rich\n")
     assert "add its package to the job's image: --with rich" in project.blixard("run", "more.py", code=1)[1]
     _, err = project.blixard("run", "unknown.py", code=1)
-    assert (err.count("warning"), "no-such-package" in err, "or install it for" in err) == (1, True, True)
+    assert (err.count("warning"), "no-such-package" in err, "or install it for" in err) == (1, True, True), err
 
 
 def test_a_name_pins_its_versions_until_it_is_rebuilt(project):

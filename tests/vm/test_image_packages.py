@@ -9,8 +9,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from blixard.client.lock_files import load_image
 from blixard.config.settings import ImageSettings
 from blixard.domain.image import Image
+from blixard.domain.payload import CommandPayload
 from blixard.errors import ImageBuildFailed
 from blixard.execution.images.cache import ImageCache
 from blixard.execution.images.contract import ImageRequest
@@ -50,6 +52,22 @@ async def test_a_function_and_its_commands_find_the_packages(service, index):  #
         assert json.loads(bytes(outcome.result)) == ["99.0", "99.0\n", 1, executes]
     outcome, _ = await service.run(service.function(JOB))
     assert "greeting" in outcome.error.message
+
+
+@pytest.mark.release
+async def test_a_console_script_finds_the_projects_code(service, index, tmp_path):  # noqa: F811 -- the fixture
+    project = '[project]\nname = "shop"\nversion = "1"\nscripts.shop = "jobs:job"\n[tool.uv]\npackage = true'
+    (tmp_path / "pyproject.toml").write_text(project)
+    image, blob = load_image(get_guest_image(Image(lock=tmp_path / "pyproject.toml", index=index)))
+    (tmp_path / "blob").write_bytes(blob)
+    request = ImageRequest(namespace="default", image=image, lock=tmp_path / "blob", wheels_only=True)
+    cache = ImageCache(service.root / "images", ImageSettings(), service.settings)
+    mounted = await cache.pin(request, lambda *_: None)
+    call = service.function("def job(): return 7")
+    spec = msgspec.structs.replace(call.spec, payload=CommandPayload(argv=("shop",), bundle=call.spec.payload.bundle))
+    outcome, _ = await service.run(msgspec.structs.replace(call, spec=spec, arguments=b"[]", image=mounted))
+    cache.unpin(mounted)
+    assert outcome.exit_code == 7
 
 
 def test_another_python_is_refused():

@@ -28,7 +28,7 @@ PIN_FUNCTION = "blixard.domain.image:ImagePins"
 """A job for this function runs no code. Its worker resolves and builds the image afresh, and returns ``ImagePins``."""
 INDEX_STRATEGIES = ("first-index", "unsafe-first-match", "unsafe-best-match")
 PASSWORD_HINT = (
-    "store an index's password or token with `blixard secret set INDEX_PASSWORD`, and add --build-secret "  # noqa: S105
+    "store an index's password or token with `blixard secret set INDEX_PASSWORD`, and add --build-secret "  # noqa: S105 -- a hint
     "INDEX_PASSWORD (in Python: secrets)"
 )
 

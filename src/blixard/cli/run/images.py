@@ -183,7 +183,10 @@ def _apply_script(spec: JobSpec, image: Image, file: Path, invocation: Invocatio
         return spec, None
     found = scan_files(image).found
     # The worker's packages cannot stand in for those from a particular source.
-    has_source = bool(found.files.indexes or found.projects or found.contents or found.hosts - found.index_hosts)
+    header = found.tables[found.directory / file.name]
+    has_source = "@" in str(header["dependencies"]) or any(
+        re.search("index|links|sources", name) for name in get_settings(header)
+    )
     if (
         Path(f"{file}.lock").exists()
         and _has_older_server(invocation)

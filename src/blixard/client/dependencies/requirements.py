@@ -56,9 +56,9 @@ class RequirementsScanner:
         own: list[RequirementLine] = []
         for number, entry in split_requirements(text):
             lines += [""] * (number - 1 - len(lines))  # uv's errors then have the original line number.
+            if "${" in entry.replace("${PROJECT_ROOT}", ""):
+                raise file_error(path, f"line {number}: environment variables are not expanded", PASSWORD_HINT)
             try:
-                if "${" in entry.replace("${PROJECT_ROOT}", ""):
-                    raise InvalidRequest("environment variables are not expanded", hint=PASSWORD_HINT)  # noqa: TRY301
                 if entry.startswith("-") and not entry.startswith(("-e", "--editable")):
                     for option, value in _split_options(entry):
                         lines.append(self._add_option(path, option, value, is_constraint=is_constraint))

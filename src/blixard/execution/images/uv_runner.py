@@ -44,6 +44,7 @@ _UNREACHABLE = re.compile(
     r"error sending request|HTTP status server error|429 Too Many Requests|network timeout|error decoding response"
 )
 _REASON = re.compile(r"\S+ cannot be reached: .*|Failed to (fetch|download).*")
+_NOISE = re.compile(r"^(Using C?Python|warning: No `requires-python`) .*\n", re.MULTILINE)
 _HINTS = {
     r"git\+ssh:": "builds have no SSH keys; use git+https://",
     # The sandbox resolves and accepts only allowed hosts, even if they are down. It rejects their private addresses.
@@ -175,8 +176,9 @@ class UvRunner:
                 image=self.system,
             )
         except StepFailed as error:
-            self._explain(error)
-            raise
+            failure = StepFailed(what, _NOISE.sub("", error.output), error.exit_code)
+            self._explain(failure)
+            raise failure from None
         return output.decode(errors="replace")
 
     def _explain(self, error: StepFailed) -> None:

@@ -497,3 +497,13 @@ def test_a_typed_function_leaves_a_large_package_that_is_being_developed_to_the_
     assert bundle is not None
     assert "beside.py" in bundle.files
     assert not any(name.startswith(ELSEWHERE) for name in bundle.files)
+
+
+def test_a_projects_data_is_included_next_to_its_modules(tmp_path: Path) -> None:
+    _write(tmp_path, {"jobs/job.py": "import own_shop", "src/own_shop/__init__.py": "", "src/own_shop/a.txt": ""})
+    code = Bundler([tmp_path / "src"]).bundle_script(tmp_path / "jobs/job.py", include=["../src/own_shop/a.txt"])
+    assert [name.split("/", 1)[-1] for name in code.bundle.files] == [
+        "own_shop/__init__.py",
+        "own_shop/a.txt",
+        "job.py",
+    ]

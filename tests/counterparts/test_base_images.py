@@ -1,5 +1,6 @@
 """Base images from Debian's docker-registry, compared with umoci, and jobs in them as root and as an ordinary user."""
 
+import importlib.util
 import os
 import shutil
 import stat
@@ -244,6 +245,36 @@ def test_apt_and_packages_install_and_python_jobs_run_in_the_base(site, registry
     with Sandbox.create(image=image, client=site.client) as box:
         assert box.commands.run("greet").stdout == "hello from greeter\n"
         assert box.run_code("import greeting, sys; print(greeting.VERSION, sys.version[:4])").stdout == "1.0 3.13\n"
+
+
+@pytest.fixture(scope="module")
+def with_pip(shared):
+    """Debian with pip and an entry point, and with a file in /bundle."""
+    layout = shutil.copytree(debian_base(), shared / "with-pip")
+    pip = Path(importlib.util.find_spec("pip").origin).parent
+    for source, target in ((pip, "/usr/lib/python3/dist-packages/pip"), (__file__, "/bundle/file")):
+        subprocess.run(["umoci", "insert", "--rootless", "--image", layout, source, target], check=True)
+    subprocess.run(["umoci", "config", "--image", layout, "--config.entrypoint", "/start"], check=True)
+    variable = ("--config.env", "PYTHONUSERBASE=/opt/user")
+    subprocess.run(["umoci", "config", "--image", layout, "--tag", "moved", *variable], check=True)
+    subprocess.run(["chmod", "-R", "a+rX", layout], check=True)
+    make_wheel(shared / "packages", "greeting", "0.5")
+    return layout
+
+
+@pytest.mark.parametrize("tag", [pytest.param("latest", marks=pytest.mark.release), "moved"])
+def test_pip_user_site_and_notes(site, with_pip, tag):
+    install = "python3 -m pip install --break-system-packages"
+    commands = (
+        f"{install} greeting==1.0 && {install} --user greeting==0.5 && mkdir -p ~/.cache && touch ~/.cache/model",
+        "python3 -m pip config --global set global.index-url own && python3 -m pip config list | grep -w own",
+    )
+    image = Image(base=f"{with_pip}:{tag}", commands=commands)
+    output = output_of(site, image, "python3 -c 'import greeting; print(greeting.VERSION)'")
+    assert output.endswith("0.5\n")
+    assert all(text in output for text in ("entry point '/start'", "files in /bundle", "/root/.cache/model"))
+    expression = "[version(), [each.version for each in load('importlib.metadata').distributions(name='greeting')]]"
+    assert site.evaluate(image, expression) == ["0.5", ["0.5"]]
 
 
 def test_a_build_command_reaches_nothing_of_the_host(site, layered, shared):

@@ -6,18 +6,20 @@ import asyncio
 import contextlib
 import functools
 import os
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
 
-from blixard.domain.image import find_credentials
+from blixard.domain.image import find_credentials, get_url_host
 from blixard.domain.network.host import parse_host
 from blixard.domain.network.offline import has_network_error
 from blixard.domain.network.registry import LocalImage, RegistryImage, parse_base
 from blixard.domain.payload import FunctionPayload
-from blixard.errors import ImageBuildFailed
+from blixard.errors import ImageBuildFailed, InvalidRequest
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.backends.environment import SYSTEM_PATH
+from blixard.execution.backends.network.package_index import read_pip_config
 from blixard.execution.backends.sandbox.plan import GENERATED
 from blixard.execution.images.docker_logins import find_docker_login
 from blixard.execution.images.layout import INDEX, ImageConfig, find_cpu_level
@@ -26,6 +28,7 @@ from blixard.execution.images.store import LAYERS, ImageDirectory
 from blixard.execution.images.unpack import BaseFindings
 
 _SOURCE, _ROOT = f"{GENERATED}/source", f"{GENERATED}/root"
+_CONFIG = f"{GENERATED}/defaults"
 _UNPACK = FunctionPayload(function="blixard.execution.images.unpack:unpack_base")
 _ADAPT = FunctionPayload(function="blixard.execution.images.unpack:adapt_base")
 _INSPECT = FunctionPayload(function="blixard.execution.images.unpack:inspect_base")
@@ -52,8 +55,11 @@ if site.ENABLE_USER_SITE and os.path.isdir(user) and user != system:
             if not os.listdir(os.path.dirname(path)):
                 os.removedirs(os.path.dirname(path))
     os.makedirs(system, exist_ok=True)
+    linked = [name for name in os.listdir(user) if not name.endswith(("-info", ".pth"))]
     move(user, system)
-    os.symlink(system, user)
+    os.mkdir(user)
+    for name in linked:  # Variables such as LD_LIBRARY_PATH may refer to the old paths.
+        os.symlink(os.path.join(system, name), os.path.join(user, name))
 """
 
 
@@ -98,9 +104,7 @@ async def prepare_base(build: Build, *, resolves: bool) -> BaseImage:
     )
     config = msgspec.json.decode(result, type=ImageConfig)
     if config.entry_point:
-        build.report(
-            f"jobs do not run the base's entry point {config.entry_point[:200]!r}, or get the variables it sets"
-        )
+        build.note(f"jobs do not run the base's entry point {config.entry_point[:200]!r}, or get the variables it sets")
     variables = {"PATH": SYSTEM_PATH, **config.environment}
     environment = {name: value for name, value in variables.items() if name not in _OWN_VARIABLES}
     await _run_commands(build, environment)
@@ -116,13 +120,13 @@ async def _check_files(build: Build, base: BaseImage) -> None:
     result = await build.run("inspecting the base", _INSPECT, arguments=arguments, read={build.root: _ROOT})
     findings = msgspec.json.decode(result, type=BaseFindings)
     for note in findings.notes:
-        build.report(note)
+        build.note(note)
     if findings.has_user_site and base.python is not None:
         image = MountedImage(root=str(build.root), is_writable=True, environment=base.environment)
         try:
             await build.run("moving them", (base.python, "-c", _MERGE_USER_SITE), image=image)
         except StepFailed as error:
-            build.report(f"jobs may not find the packages in the base's user site, because {error.message}")
+            build.note(f"jobs may not find the packages in the base's user site, because {error.message}")
 
 
 def _find_known_digest(namespace: Path, source: RegistryImage) -> str | None:
@@ -147,21 +151,43 @@ async def _pull(build: Build, source: RegistryImage, known_digest: str | None, l
     if known_digest is not None and known_digest != source.version:
         with contextlib.suppress(MissingFromRegistry):
             return await fetch(msgspec.structs.replace(source, version=known_digest), layout)
-        build.report(f"the registry has deleted the version of {build.image.base} that this worker's other images use")
+        build.note(f"the registry has deleted the version of {build.image.base} that this worker's other images use")
     return await fetch(source, layout)
+
+
+def _write_pip_config(build: Build) -> Path:
+    """Describe the build's indexes to pip. Variables would override a private index that the base configures."""
+    variables = build.index.command_environment
+    options = {name.removeprefix("PIP_").lower().replace("_", "-"): value for name, value in variables.items()}
+    if build.image.index is None and build.image.lock is None and _includes_pypi(build.image.hosts):
+        options.pop("index-url", None)  # The image asks for pip's default index.
+    path = build.directory / "pip.conf"
+    path.write_text("[global]\n" + "".join(f"{name} = {value}\n" for name, value in options.items()))
+    return build.chown_to_sandbox_user(path)
 
 
 async def _run_commands(build: Build, environment: dict[str, str]) -> None:
     commands = build.image.commands
-    hosts = await asyncio.to_thread(build.find_hosts) if commands else ()
+    if not commands:
+        return
+    hosts = await asyncio.to_thread(build.find_hosts)
+    read = {**build.index.files, _write_pip_config(build): f"{_CONFIG}/pip/pip.conf"}
+    environment = environment | {"XDG_CONFIG_DIRS": f"{_CONFIG}:{environment.get('XDG_CONFIG_DIRS', '/etc/xdg')}"}
     image = MountedImage(root=str(build.root), is_writable=True, environment=environment)
     for number, command in enumerate(commands, 1):
         what = f"command {number} of {len(commands)} ({' '.join(command.split())[:60]})"
         build.report(f"running {what}")
         try:
-            await build.run(what, ("/bin/sh", "-c", f"cd /; {command}"), hosts=hosts, image=image)
+            await build.run(what, ("/bin/sh", "-c", f"cd /; {command}"), read=read, hosts=hosts, image=image)
         except StepFailed as error:
             if not has_network_error(error.output):
                 raise
             hint = "allow each required host, for example --build-host deb.debian.org:80 (in Python: hosts)"
             raise ImageBuildFailed(error.message, hint=hint) from error
+
+
+def _includes_pypi(hosts: Collection[str]) -> bool:
+    try:
+        return bool(hosts) and get_url_host(read_pip_config().pypi) in hosts
+    except InvalidRequest:  # The worker has no working pip.
+        return False

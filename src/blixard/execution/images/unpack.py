@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from blixard.errors import ImageBuildFailed
 from blixard.execution.backends.environment import SYSTEM_PATH
 from blixard.execution.backends.sandbox.base_root import BUILD_VARIABLES, LINKED_FILES
 from blixard.execution.backends.sandbox.layout import JOB_GROUP, JOB_USER
@@ -67,7 +68,7 @@ def inspect_base(root: str, user_base: str | None) -> BaseFindings:
     def list_entries(path: str) -> list[str]:
         try:
             return sorted(entry.name for entry in Path(tree.resolve(path)).iterdir() if entry.name.isprintable())
-        except OSError:
+        except (OSError, ImageBuildFailed):  # missing, or a symlink loop
             return []
 
     notes = [

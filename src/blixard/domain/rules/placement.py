@@ -43,7 +43,9 @@ def _feature_label(field: str) -> str:
 IMAGE_LABEL = _feature_label("image")
 _WHEELS_ONLY = _feature_label("wheels-only")
 _JOURNAL_LABEL = "blixard-workflow-journal"
+_TICKS, _TICK_VARIABLE = _feature_label("scheduled-for"), "BLIXARD_SCHEDULED_FOR"
 FEATURES: Mapping[str, str] = {
+    _TICKS: _TICK_VARIABLE,
     _JOURNAL_LABEL: "workflows from release 0.4",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
     _WHEELS_ONLY: "building images safely for maximum isolation",
@@ -159,6 +161,8 @@ def _required_features(spec: JobSpec) -> dict[str, str]:
         labels.append(_RELEASE_0_2_LABEL)
     if isinstance(spec.payload, FunctionPayload) and spec.payload.encoding is Encoding.TYPED:
         labels.append(_TYPED_VALUES)
+    if isinstance(spec.payload, CommandPayload) and any(_TICK_VARIABLE in word for word in spec.payload.argv):
+        labels.append(_TICKS)  # On an older worker, a shell would silently expand it to nothing.
     if spec.workflow:
         labels.append(_JOURNAL_LABEL)
     if spec.image is not None and spec.requirements.isolation is Isolation.MAXIMUM:

@@ -1,0 +1,201 @@
+"""The previous release's client, worker and server, each together with this release."""
+
+import contextlib
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.compat.run_programs import HERE, users_environment
+from tests.ports import hold_ports
+from tests.release import cells
+from tests.support import previous_release
+from tests.support.processes import ProcessTree, answers
+from tests.waiting import PATIENCE, until
+
+pytestmark = pytest.mark.timeout(300)
+
+WORKFLOW = """
+import os, sys
+from pathlib import Path
+import blixard
+
+app = blixard.App("mixed")
+
+@app.job
+def double(number):
+    return 2 * number
+
+@app.job
+def write():
+    Path(os.environ["BLIXARD_OUTPUT"], "note").write_text("passed")
+
+@app.job
+def read():
+    return Path("note").read_text()
+
+@app.job(workflow=True)
+def flow(options):
+    return double.options(**options).submit(21).result()
+
+if __name__ == "__main__":
+    print(eval(sys.argv[1]).id)
+"""
+PROJECT = """
+[project]
+name = "shop"
+version = "1"
+optional-dependencies = {fast = []}
+"""
+
+
+class Site:
+    """A directory with a server. Methods take the release to run, which is ``old`` or ``new``."""
+
+    def __init__(self, home, port, processes):
+        self.home, self.port, self._processes = home, port, processes
+        self.url, self.e2b_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{port + 1}"
+        (home / "flows.py").write_text(WORKFLOW)
+        (home / "project").mkdir()
+        (home / "project/pyproject.toml").write_text(PROJECT)
+
+    def _options(self, release, *, local=False):
+        python = previous_release.python() if release == "old" else Path(sys.executable)
+        environment = users_environment(self.home)
+        environment["PATH"] = f"{python.parent}:{environment['PATH']}"
+        environment.pop("PYTHONPATH", None)
+        if not local:
+            environment |= {"BLIXARD_SERVER__URL": self.url, "BLIXARD_STORAGE__DATA_DIR": str(self.home / release)}
+        return {"cwd": self.home, "env": environment}
+
+    def serve(self, release):
+        command = ["blixard", "serve", "--no-worker", "--port", str(self.port), "--e2b", str(self.port + 1)]
+        server = self._processes.start(command, **self._options(release, local=True))
+        until(lambda: server.poll() is not None or answers(self.port + 1), "the server listens")
+        assert (self.get("health/live")["version"] == previous_release.VERSION) == (release == "old")
+
+    def work(self, release):
+        before = len(self.get("workers"))
+        self._processes.start(["blixard", "worker", "--slots", "4"], **self._options(release))
+        until(lambda: len(self.get("workers")) > before, "the worker has registered")
+
+    def run(self, release, *command, fails=False, local=False):
+        """Return the command's output, or its error output if it is expected to fail."""
+        options = self._options(release, local=local)
+        done = subprocess.run(command, input="", capture_output=True, text=True, check=False, **options)
+        assert bool(done.returncode) == fails, done.stdout + done.stderr
+        return (done.stderr if fails else done.stdout).strip()
+
+    def get(self, path):
+        return httpx.get(f"{self.url}/api/v1/{path}", trust_env=False, timeout=PATIENCE).raise_for_status().json()
+
+
+@pytest.fixture
+def site():
+    with (
+        tempfile.TemporaryDirectory(prefix="mixed-") as home,
+        hold_ports() as port,
+        contextlib.closing(ProcessTree()) as processes,
+    ):
+        Path(home).chmod(0o755)  # A root worker runs jobs as another user.
+        yield Site(Path(home), port, processes)
+
+
+PROGRAMS = {
+    "basic": ["submit_and_map.py"],
+    "more": [
+        "sandboxes.py",
+        "inside_a_job.py",
+        "secrets_and_artifacts.py",
+        "typed_and_warm.py",
+        "executor.py",
+        "workflows.py",
+    ],
+}
+
+
+@pytest.mark.parametrize("programs", cells(PROGRAMS, ci=["basic"]))
+@pytest.mark.parametrize(
+    ("server", "worker", "client"),
+    [
+        ("new", "old", "old"),
+        ("old", "old", "new"),
+        pytest.param("new", "new", "old", marks=pytest.mark.release),
+        pytest.param("old", "new", "new", marks=pytest.mark.release),
+    ],
+)
+def test_released_programs_work(site, server, worker, client, programs):
+    site.serve(server)
+    site.work(worker)
+    for name in PROGRAMS[programs]:
+        if name == "workflows.py" and (server, worker) == ("new", "old"):
+            site.work("new")  # Workflows wait for it.
+        assert site.run(client, "python", HERE / "programs" / name).endswith("ok")
+
+
+def test_new_features_wait_for_a_new_worker(site):
+    site.serve("new")
+    site.work("old")
+    submit = ("new", "blixard", "submit")
+    print_tick = ("--", "sh", "-c", 'echo "$BLIXARD_SCHEDULED_FOR"')
+    site.run("new", "blixard", "schedule", "add", "yearly", "--cron", "0 0 1 1 *", *print_tick)
+    site.run("new", "blixard", "schedule", "backfill", "yearly", "--since", "2020-12-31", "--until", "2021-01-02")
+    tick = site.get("jobs")["jobs"][0]["id"]
+    flow = site.run("new", "python", "flows.py", "flow.submit({'cleanup': True})")
+    image = site.run(*submit, "--requirements", "project/pyproject.toml", "--extra", "fast", "--", "true")
+    ordinary = site.run("new", "python", "flows.py", "read.options(input=[write.submit()]).submit()")
+    site.run("new", "blixard", "wait", ordinary)
+    assert site.get(f"jobs/{ordinary}")["result"] == "passed"
+    for job in (tick, flow, image):
+        assert not site.get(f"jobs/{job}")["attempts"]
+        assert "Blixard version" in str(site.get(f"jobs/{job}/why"))
+    site.work("new")
+    site.run("old", "blixard", "wait", tick, flow, image)
+    assert site.get(f"jobs/{flow}")["result"] == 42
+    assert site.run("old", "blixard", "logs", tick) == "2021-01-01T00:00:00Z"
+    for listing in ("jobs", "events", "status", "workers"):
+        site.run("old", "blixard", listing)
+    assert "unknown field `requirements`" in site.run("old", "blixard", "job", image, fails=True)
+
+
+def test_an_old_server_refuses_new_features(site):
+    site.serve("old")
+    for command in (
+        "blixard token create agents --e2b",
+        "blixard trigger add opened --from github --on issues.opened -- true",
+        "blixard sandbox extend report --drop-revoked",
+        "blixard submit --requirements project/pyproject.toml --extra fast -- true",
+        "blixard submit --with rich --index-strategy unsafe-best-match -- true",
+    ):
+        assert "hint: upgrade" in site.run("new", *command.split(), fails=True)
+    assert site.get("jobs")["jobs"] == site.get("tokens") == []
+    artifacts = "double.options(input=[double.submit(1)]).submit(2)"
+    assert "upgrade the server" in site.run("new", "python", "flows.py", artifacts, fails=True)
+    site.work("old")
+    flow = site.run("new", "python", "flows.py", "flow.submit({'cleanup': True})")
+    site.run("new", "blixard", "wait", flow, fails=True)
+    assert "cleanup" in site.get(f"jobs/{flow}")["error"]["message"]
+
+
+def test_old_e2b_keys_work_and_doctor_reports_them(site):
+    def create(release, name, **options):
+        return json.loads(site.run(release, "blixard", "token", "create", name, "--e2b", "--json", **options))
+
+    def reported():
+        checks = json.loads(site.run("new", "blixard", "doctor", "--json", local=True))
+        return {name for check in checks for name in re.findall(r"(\w+) \(token_", check["found"])}
+
+    stored = create("old", "stored", local=True)
+    assert reported() == {"stored"}
+    revoked = create("old", "revoked", local=True)  # This works only if doctor has not migrated the store.
+    site.serve("new")
+    for made in (stored, revoked, create("old", "late"), create("new", "confined")):
+        headers = {"X-API-Key": made["secret"]}
+        httpx.get(f"{site.e2b_url}/v2/sandboxes", headers=headers, trust_env=False, timeout=PATIENCE).raise_for_status()
+    site.run("old", "blixard", "token", "revoke", revoked["token"]["id"])
+    assert reported() == {"stored", "late"}

@@ -94,3 +94,9 @@ def test_a_mistake_is_one_error_with_exit_code_2(shell_with_images: Shell, words
     assert (said.code, said.out) == (2, "")
     assert said.err.startswith("error: ")
     assert told in said.err
+
+
+def test_unused_python_version_is_reported(shell):
+    Path("r.txt").write_text("six\n")
+    Path(".python-version").write_text("# comment\n3.99\n")
+    assert "add --python 3.99" in shell.run("submit", "--requirements", "r.txt", "--", "true").err

@@ -8,10 +8,12 @@ import pytest
 
 from blixard import Image, InvalidRequest
 from blixard.client.dependencies import collection
+from blixard.client.dependencies.code import find_import_roots, pack_projects
 from blixard.client.dependencies.requirements import MAX_INCLUDED_FILES
 from blixard.client.lock_files import export_image, load_image
 from blixard.domain.image import MAX_PACKAGES, parse_requirements
 from blixard.domain.values.dependency_files import DependencyFiles
+from blixard.execution.bundling.bundler import Bundler
 from blixard.execution.images.project_files import write_dependency_files
 from tests.seeds import seeded
 
@@ -221,3 +223,22 @@ def test_a_whole_project_is_limited_and_has_no_hidden_files(monkeypatch):
     Path("a.py").write_text("pass")
     with pytest.raises(InvalidRequest, match="exceed"):
         read("pyproject.toml")
+
+
+def test_setup_py_selects_its_project():
+    Path("my #1").mkdir()
+    for name in ("setup.py", "setup.cfg"):
+        Path("my #1", name).write_text("[invalid as a requirement]")
+    assert b"setup.cfg" in load_image(Image(lock="my #1/setup.py"))[1]
+
+
+def test_namespace_package_in_two_projects():
+    for name in ("one", "two"):
+        Path(name, "acme").mkdir(parents=True)
+        Path(name, "acme", f"{name}.py").touch()
+        Path(name, "pyproject.toml").write_text(PROJECT.replace("shop", f"acme-{name}"))
+    Path("r.txt").write_text("-e ./one\n-e ./two\n")
+    Path("job.py").write_text("import acme.one\nfrom acme import two\n")
+    bundle = Bundler(find_import_roots(Image(lock="r.txt"))).bundle_script("job.py").bundle
+    assert {Path(name).name for name in bundle.files} == {"job.py", "one.py", "two.py"}
+    assert pack_projects(Image(lock="r.txt")) is not None

@@ -150,11 +150,21 @@ def apply_image(
     if header is not None:  # As with `uv run --with`, the flags extend the script's inline metadata.
         python = image.python or (None if image.base else header.python)
         image = msgspec.structs.replace(image, packages=(*header.packages, *image.packages), python=python)
+    if image.local_files and not (image.python or image.base or spec.requirements.in_vm or invocation.quiet):
+        _note_python_version(image, is_remote=invocation.is_remote)
     exported = export_image(image) if has_uv_lock(image) and _has_older_server(invocation) else None
     image, lock = exported or load_image(image)
     spec = replace_image(spec, image)
     check_spec(spec)
     return spec, lock
+
+
+def _note_python_version(image: Image, *, is_remote: bool) -> None:
+    """Report an unused ``.python-version``. Plain requirements omit it, so that their maps and older servers work."""
+    scan = scan_files(image)
+    wanted = scan.found.files.preferred_python
+    if wanted and scan.plain is not None and (is_remote or not _is_installed(Image(python=wanted))):
+        note(f"a plain requirements file uses the worker's Python; to follow .python-version, add --python {wanted}")
 
 
 def parse_header(headers: list[str]) -> Image | None:

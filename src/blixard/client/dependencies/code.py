@@ -29,6 +29,7 @@ def pack_projects(image: Image) -> bytes | None:
         project = found.tables[directory / MANIFEST]["project"]
         names = {re.split(r"[.:]", target)[0] for target in project.get("scripts", {}).values()}
         names.add(re.sub(r"[-.]", "_", project["name"]).lower())
+        names.add(re.split(r"[-_.]", project["name"].lower())[0])  # acme-tools may be in the namespace package acme.
         for root in reversed(_list_roots(directory)) if project["name"] != "blixard" else ():
             for path in list_sources(root):
                 top = path.relative_to(root).parts[0]

@@ -15,6 +15,7 @@ from blixard.domain.values.dependency_files import PackageIndex
 from blixard.errors import InvalidRequest
 
 MAX_INCLUDED_FILES = 100
+SETUP_FILES = ("setup.py", "setup.cfg")
 _LONG_NAMES = {"-r": "--requirement", "-c": "--constraint", "-i": "--index-url", "-f": "--find-links"}
 _WITH_VALUE = {*_LONG_NAMES.values(), "--extra-index-url", "--trusted-host", "--no-binary", "--only-binary"}
 _IGNORED = {
@@ -47,6 +48,8 @@ class RequirementsScanner:
         """Add a file and those that it refers to, and return the name of its copy. Raises ``InvalidRequest``."""
         self._found.exists(path)
         text, key = read_text(path, MAX_LOCK_BYTES), (os.path.realpath(path), is_constraint)
+        if path.name in SETUP_FILES:  # Only building the project reveals its requirements.
+            text = path.absolute().parent.as_uri()
         if key in self._names:
             return self._names[key]
         if len(self._names) == MAX_INCLUDED_FILES:

@@ -14,7 +14,7 @@ from packaging.utils import canonicalize_name
 
 from blixard.client.dependencies.collection import Collection, file_error, read_text
 from blixard.client.dependencies.projects import MANIFEST, add_package, add_table, find_workspace, get_settings
-from blixard.client.dependencies.requirements import RequirementsScanner
+from blixard.client.dependencies.requirements import SETUP_FILES, RequirementsScanner
 from blixard.client.dependencies.script_header import find_headers
 from blixard.domain.image import Image, RequirementLine, get_url_host
 from blixard.domain.values.dependency_files import CONFIG_FILES, NO_HASH, Table, list_indexes
@@ -26,7 +26,6 @@ _CONVERTERS = {
     r"poetry\.lock": _POETRY,
     r"pdm\.lock": "run `pdm export -o requirements.txt`",
     r"Pipfile(\.lock)?": "run `pipenv requirements --hash > requirements.txt`",
-    r"setup\.(py|cfg)": "specify a requirements.txt with the line `-e .`",
     r".*\.ya?ml|pixi\.(toml|lock)": "run `pip list --format=freeze > requirements.txt` in the environment",
     r"(.*\.)?(Docker|Container)file(\..*)?": "run `docker build -t app . && docker save -o app.tar app`, and use "
     "--base ./app.tar",
@@ -69,7 +68,7 @@ def scan_files(image: Image) -> DependencyScan:
 
 def is_project_file(path: Path) -> bool:
     """Return whether a file describes a project or script, unlike a requirements file."""
-    return path.name == "uv.lock" or path.name.endswith((".toml", ".py", ".py.lock"))
+    return path.name in {"uv.lock", *SETUP_FILES} or path.name.endswith((".toml", ".py", ".py.lock"))
 
 
 def _scan(paths: list[Path], index: str | None) -> DependencyScan:
@@ -77,7 +76,7 @@ def _scan(paths: list[Path], index: str | None) -> DependencyScan:
         for pattern, hint in _CONVERTERS.items():
             if re.fullmatch(pattern, path.name):
                 raise file_error(path, "the format is not supported", hint)
-    projects = list(filter(is_project_file, paths))
+    projects = [path for path in paths if is_project_file(path) and path.name not in SETUP_FILES]
     if len(projects) > 1:
         raise file_error(projects[1], f"it cannot be combined with {projects[0].name}", "specify only one of them")
     found = Collection((projects or paths)[0].parent)
@@ -155,7 +154,7 @@ def _check_manifest(found: Collection, path: Path, manifest: Table) -> None:
     if tools.get("pdm", {}).get("source") and not settings:
         raise file_error(path, "uv does not read the sources in [tool.pdm]", _CONVERTERS[r"pdm\.lock"])
     if not (project or "workspace" in settings or "dependency-groups" in manifest):
-        raise file_error(path, "it has no [project] table", _POETRY if poetry else _CONVERTERS[r"setup\.(py|cfg)"])
+        raise file_error(path, "it has no [project] table", _POETRY if poetry else "specify its setup.py or setup.cfg")
     for name in ("poetry.lock", "pdm.lock"):
         if found.exists(path.with_name(name)):
             found.files.notes.append(f"uv ignores {name}; to use its versions, {_CONVERTERS[re.escape(name)]}")

@@ -39,7 +39,7 @@ def find_files(
     root: Path,
     entry: Path,
     missed: set[Path] | None = None,
-    find_root: Callable[[str], Path | None] = lambda _: None,
+    find_roots: Callable[[str], list[Path]] = lambda _: [],
     listed: list[tuple[Path, str]] | None = None,
 ) -> list[Found]:
     """Return ``entry`` and all files that it transitively imports, sorted, without executing any of them.
@@ -48,13 +48,13 @@ def find_files(
     functions, as do ``import_module`` and ``__import__`` calls with a literal name. If a file computes or enumerates
     module names, all modules of its own package and of the packages it imports are included.
 
-    ``find_root`` returns the import root of a module outside ``root``, or None if the worker's environment provides it.
+    ``find_roots`` returns the import roots of a module outside ``root``: none if the worker's environment provides it.
     ``missed`` collects the paths where missing modules would be found if they were created, and ``listed`` collects the
     glob patterns that the files use.
 
     Raises ``InvalidRequest`` if ``entry`` is not valid Python or a symlink points outside ``root``.
     """
-    search = _Search(root, set() if missed is None else missed, find_root)
+    search = _Search(root, set() if missed is None else missed, find_roots)
     search.add(entry, root)
     for directory in entry.parents:
         if directory == root:
@@ -78,10 +78,10 @@ def find_files(
 
 
 class _Search:
-    def __init__(self, root: Path, missed: set[Path], find_root: Callable[[str], Path | None]) -> None:
+    def __init__(self, root: Path, missed: set[Path], find_roots: Callable[[str], list[Path]]) -> None:
         self.root = root
         self.missed = missed
-        self.find_root = functools.cache(find_root)
+        self.find_roots = functools.cache(find_roots)
         self.added: list[Path] = []
         """Directories that the found files add to ``sys.path``."""
         self.found: set[Found] = set()
@@ -108,9 +108,11 @@ class _Search:
 
     def follow(self, importer: Path, importer_root: Path, item: Import) -> list[Found]:
         """Add the files that an import refers to. Return the package directories involved, with their roots."""
-        root = importer_root if item.level else self._import_root(item.module.partition(".")[0])
-        base = None if root is None else _resolve_import_base(root, importer, item.level)
-        if root is None or base is None:
+        roots = [importer_root] if item.level else self._import_roots(item.module.partition(".")[0])
+        return [found for root in roots for found in self._follow_in(root, importer, item)]
+
+    def _follow_in(self, root: Path, importer: Path, item: Import) -> list[Found]:
+        if (base := _resolve_import_base(root, importer, item.level)) is None:
             return []
         module = self._walk(base, item.module.split(".") if item.module else [], root)
         if module is None:
@@ -121,14 +123,16 @@ class _Search:
         packages = [module, *(self._walk(module, [name], root) for name in names)]
         return [(package, root) for package in packages if package not in {None, root}]
 
-    def _import_root(self, name: str) -> Path | None:
-        """Return the import root of a top-level module, or None for Blixard itself."""
+    def _import_roots(self, name: str) -> list[Path]:
+        """Return the import root of a top-level module, or all roots of a namespace package. Blixard has none."""
         if name == _OWN_PACKAGE:
-            return None
+            return []
         if name in sys.stdlib_module_names:
-            return self.root
-        holders = (root for root in (self.root, *self.added) if _has_module(root, name))
-        return next(holders, None) or self.find_root(name) or self.root
+            return [self.root]
+        if holder := next((root for root in (self.root, *self.added) if _has_module(root, name)), None):
+            return [holder]
+        others = self.find_roots(name)
+        return [root for root in others if _has_module(root, name)][:1] or others or [self.root]
 
     def _record_miss(self, directory: Path, name: str) -> None:
         if not name.isidentifier() or name in sys.stdlib_module_names:

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from blixard.execution.backends.zygote.sandbox_pool import MAX_PREPARED
 from tests.integration.ordinary_user import CHECKOUT
 from tests.support.host import words_for_user
 from tests.support.sandbox_backend import backend, evaluate, place
@@ -93,12 +92,12 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("user", ["root", "ordinary"])
 def test_prepared_sandboxes_are_the_same_as_the_first(user: str) -> None:
-    program = ("-c", RUN, LOOK, str(MAX_PREPARED + 2))
+    program = ("-c", RUN, LOOK, "5")
     words = [sys.executable, *program] if user == "root" else words_for_user(*program)
     done = subprocess.run(words, capture_output=True, cwd=CHECKOUT, timeout=110, check=False)
     assert done.returncode == 0, done.stderr.decode()[-3000:]
     first, *later = json.loads(done.stdout).values()
-    assert later == [first] * (MAX_PREPARED + 1)
+    assert later == [first] * 4
 
 
 async def test_a_job_sees_no_mount_points_or_hosts_of_earlier_jobs(backend, place):
@@ -106,7 +105,7 @@ async def test_a_job_sees_no_mount_points_or_hosts_of_earlier_jobs(backend, plac
     plain = await evaluate(backend, place, look)
     for name in ("first", "second"):
         (place / name).mkdir()
-        for _ in range(MAX_PREPARED):
+        for _ in range(3):
             assert await evaluate(backend, place, look, read=(str(place / name),)) == [[name], plain[1]]
     for name, other in (("first", "second"), ("second", "first")):
         _, hosts = await evaluate(backend, place, look, hosts=(f"{name}.invalid:443",))
@@ -118,7 +117,7 @@ async def test_a_job_sees_no_mount_points_or_hosts_of_earlier_jobs(backend, plac
 async def test_a_prepared_sandbox_sees_a_grant_that_was_replaced(backend, place):
     granted = place / "granted"
     pids = set()
-    for number in range(MAX_PREPARED + 2):
+    for number in range(5):
         granted.mkdir()
         (granted / str(number)).touch()
         pid, names = await evaluate(backend, place, f"os.getpid(), os.listdir('{granted}')", read=(str(granted),))

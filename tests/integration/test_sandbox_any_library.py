@@ -292,9 +292,9 @@ gate, opener = os.pipe()
 server.load_confined = lambda *_, **__: os.read(gate, 1) and os.kill(os.getpid(), signal.SIGSEGV)
 backend, line = create_socket_pair()
 zygote = server.Zygote(line, None)
-crashing = Outside((), None, False, ("crashing",))
+crashing = Outside((), ("crashing",))
 assert zygote._forward(crashing, b"a request", ())
-assert not zygote._forward(Outside((), None, False, ("other",)), b"a request", ()), "two load at once"
+assert not zygote._forward(Outside((), ("other",)), b"a request", ()), "two load at once"
 os.write(opener, b"x")
 os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
 zygote._on_readable(*zygote._branches.values())

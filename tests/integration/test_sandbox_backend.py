@@ -30,7 +30,8 @@ from blixard.execution.backends.sandbox.cgroups import find_hierarchies
 from blixard.execution.backends.sandbox.memory_watch import DEADLOCK_CHECK_SECONDS, POLL_INTERVAL
 from blixard.execution.backends.sandbox.plan import CODE
 from blixard.execution.backends.sandbox.root import DEVICES, PRIVATE
-from blixard.execution.backends.zygote.sandbox_pool import MAX_PREPARED
+from blixard.execution.backends.sandbox.seccomp import host_architecture
+from blixard.execution.backends.sandbox.syscalls import NUMBERS
 from tests.conformance.backends.harness import DEADLINE, Recorder, wait_until
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.own_network import own_network
@@ -337,6 +338,111 @@ async def test_a_job_finds_nothing_of_an_earlier_one_in_its_memory(backend: Sand
     assert found[2] == found[0] > 0, "beside what the search itself makes of the word"
 
 
+@pytest.mark.parametrize("kind", ["output", "stray", "placeholder"])
+async def test_a_job_inherits_no_file_names(backend, place, kind):
+    (place / "memory.py").write_text(MEMORY)
+    (here := place / "here").mkdir()
+    search = execution_of(FunctionPayload(function="memory:search", bundle="code"), {"code": place})
+    search = msgspec.structs.replace(search, arguments=b'[["secret"],{}]')
+    name = "secret-of-the-first"
+    if kind == "placeholder":
+        first = in_directory(here, place, name, f"test -s {name}")
+    else:
+        first = function(place, f"open('{'out/' if kind == 'output' else ''}{name}', 'w').write('x')")
+    # The first job's data is the closest to the template's fork, so that job runs both before and between searches.
+    expected = (await run(backend, search))[0].result
+    (old,) = supervisors_of(backend)
+    old.kill()
+    await wait_until(lambda: not supervisors_of(backend), "the exit of the supervisor")
+    supervisors = set()
+    for number in range(2):
+        outcome, _ = await run(backend, msgspec.structs.replace(first, output=str(place / f"output-{number}")))
+        assert outcome.kind is OutcomeKind.COMPLETED, outcome
+        supervisors.update(supervisors_of(backend))
+        assert 0 < int(bytes((await run(backend, search))[0].result)) <= int(bytes(expected))
+    assert len(supervisors) == 1
+    assert (place / "output-0" / name).exists() == (kind == "output")
+
+
+def in_directory(here, place, name, script):
+    """Return a command that runs in ``here`` with an input, for which it needs a placeholder."""
+    (place / "input").write_text("x")
+    grants = Grants(write=(str(here),), here=str(here))
+    inputs = (InputFile(path=name, digest="0" * 64),)
+    made = execution_of(
+        CommandPayload(argv=("sh", "-c", script)), {"0" * 64: place / "input"}, 1, inputs, grants=grants
+    )
+    return msgspec.structs.replace(made, arguments=b"[]")
+
+
+def template_of(supervisor):
+    (template,) = set(supervisor.children()) - set(inside(supervisor))
+    return template
+
+
+async def test_killing_the_template_loses_only_its_job(backend, place):
+    (here := place / "here").mkdir()
+    await run(backend, in_directory(here, place, "data", "true"))
+    observer = Recorder()
+    job = in_directory(here, place, "data", "setsid sleep 600 & echo here; wait")
+    running = asyncio.create_task(backend.execute(job, observer))
+    await observer.wait(lambda: observer.stdout == "here\n")
+    (supervisor,) = supervisors_of(backend)
+    await wait_until(lambda: sum(len(each.children()) for each in supervisor.children()) == 2, "the next sandbox")
+    processes = supervisor.children(recursive=True)
+    assert (here / "data").exists()
+    template_of(supervisor).kill()
+    async with asyncio.timeout(DEADLINE):
+        assert (await running).kind is OutcomeKind.LOST
+    assert not any(process.is_running() for process in processes)
+    assert not list(here.iterdir())
+    assert (await run(backend, function(place, "return 1")))[0].kind is OutcomeKind.COMPLETED
+
+
+async def test_killing_an_idle_template_loses_nothing(backend, place):
+    await run(backend, function(place, "return 1"))
+    (supervisor,) = supervisors_of(backend)
+    processes = supervisor.children(recursive=True)
+    template_of(supervisor).kill()
+    await wait_until(lambda: not any(process.is_running() for process in processes), "the end of the next sandbox")
+    assert (await run(backend, function(place, "return 1")))[0].kind is OutcomeKind.COMPLETED
+
+
+def open_files_of(process):
+    return [os.path.realpath(path).rpartition("/")[2] for path in Path(f"/proc/{process.pid}/fd").iterdir()]
+
+
+async def test_a_waiting_process_holds_only_its_own_socket(backend, place):
+    await run(backend, function(place, "return 1"))
+    template = template_of(*supervisors_of(backend))
+    (waiting,) = template.children()
+    await wait_until(lambda: waiting.num_fds() == 1, "a process that waits for its job")
+    (own,) = open_files_of(waiting)
+    assert own.startswith("socket:")
+    assert own not in open_files_of(template)
+    assert sorted(name.partition(":")[0] for name in open_files_of(template)) == ["null", "null", "null", "socket"]
+
+
+async def test_a_supervisor_leaks_no_descriptors(backend, place):
+    (here := place / "here").mkdir()
+    counts = []
+    for _ in range(5):
+        await run(backend, in_directory(here, place, "data", "true"))
+        for _ in range(2):
+            await run_command(backend, "true")
+        (supervisor,) = supervisors_of(backend)
+        await wait_until(lambda idle=supervisor: idle.status() == psutil.STATUS_SLEEPING, "an idle supervisor")
+        counts.append(supervisor.num_fds())
+    assert min(counts[3:]) <= counts[0]
+
+
+async def test_a_job_with_a_sibling_process_finishes(backend, place):
+    clone, clone_parent = NUMBERS[host_architecture()]["clone"], 0x8000
+    body = f"import ctypes, os; assert (ctypes.PyDLL(None).syscall({clone}, {clone_parent}, 0, 0, 0, 0) or os._exit(0)) > 0"
+    for code in (body, "return 1"):
+        assert (await run(backend, function(place, code)))[0].kind is OutcomeKind.COMPLETED
+
+
 async def test_no_job_knows_the_key_to_the_processes_of_another(backend: SandboxBackend, place: Path) -> None:
     body = "import multiprocessing; return multiprocessing.current_process().authkey.hex()"
     outcomes = [(await run(backend, function(place, body)))[0] for _ in range(2)]
@@ -347,18 +453,15 @@ async def test_no_job_knows_the_key_to_the_processes_of_another(backend: Sandbox
 async def test_the_next_sandboxes_lie_ready_and_their_loss_costs_nothing(backend: SandboxBackend, place: Path) -> None:
     await run(backend, function(place, LOOK_AROUND))
     (supervisor,) = supervisors_of(backend)
-    await wait_until(lambda: len(inside(supervisor)) == 2 * MAX_PREPARED, "first processes and those of the next jobs")
+    await wait_until(lambda: len(inside(supervisor)) == 2, "the init and the process of the next job")
     if find_hierarchies():
         own = f"/blixard-{os.getpid()}-"
         await wait_until(
-            lambda: (
-                sum(own in Path(f"/proc/{ready.pid}/cgroup").read_text() for ready in inside(supervisor))
-                == MAX_PREPARED
-            ),
+            lambda: sum(own in Path(f"/proc/{ready.pid}/cgroup").read_text() for ready in inside(supervisor)) == 1,
             "processes that are in their cgroups before there is a job",
         )
     ready = {process.pid for process in inside(supervisor)}
-    for process in sorted(inside(supervisor), key=lambda process: process.memory_info().rss)[-MAX_PREPARED:]:
+    for process in sorted(inside(supervisor), key=lambda process: process.memory_info().rss)[-1:]:
         process.kill()
     outcome, _ = await run(backend, function(place, LOOK_AROUND, number=2))
     assert outcome.kind is OutcomeKind.COMPLETED, outcome
@@ -366,12 +469,12 @@ async def test_the_next_sandboxes_lie_ready_and_their_loss_costs_nothing(backend
 
 
 def inside(supervisor: psutil.Process) -> list[psutil.Process]:
-    """Return the children of a supervisor that are in sandboxes, which have numbers of their own there."""
+    """Return the descendants of a supervisor that are in sandboxes, which have numbers of their own there."""
 
     def numbers(process: psutil.Process) -> Path:
         return Path(f"/proc/{process.pid}/ns/pid").readlink()
 
-    return [process for process in supervisor.children() if numbers(process) != numbers(supervisor)]
+    return [process for process in supervisor.children(recursive=True) if numbers(process) != numbers(supervisor)]
 
 
 async def test_jobs_with_and_without_grants_can_follow_each_other(

@@ -148,7 +148,7 @@ from blixard.execution.backends.zygote.server import Zygote
 
 backend, line = create_socket_pair()
 zygote = Zygote(line, None)
-outside = Outside((), None, False, ("no_such_library",))
+outside = Outside((), ("no_such_library",))
 assert zygote._forward(outside, b"a request", ())
 (branch,) = zygote._branches.values()
 os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)

@@ -41,8 +41,8 @@ asyncio.run(main())
 """
 
 
-def count_calls(*options: str, functions: int = 1) -> tuple[str, Counter[str]]:
-    """Run functions and a command at each isolation; return what was said and how often each traced call was made."""
+def trace_calls(*options: str, functions: int = 1) -> tuple[str, list[str]]:
+    """Run functions and a command at each isolation; return what was said and the traced calls."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as place:  # a sandbox has a /tmp for itself
         trace, scratch = Path(place, "trace"), Path(place, "scratch")
         scratch.mkdir()
@@ -62,7 +62,24 @@ def count_calls(*options: str, functions: int = 1) -> tuple[str, Counter[str]]:
         lines = [
             line for line in trace.read_text().splitlines() if "CLONE_THREAD" not in line
         ]  # how many there are is chance
-        return said, Counter(re.findall(r"^\d+ +(\w+)\(", "\n".join(lines), re.MULTILINE))
+        return said, lines
+
+
+def count_calls(*options: str, functions: int = 1) -> tuple[str, Counter[str]]:
+    said, lines = trace_calls(*options, functions=functions)
+    return said, Counter(re.findall(r"^\d+ +(\w+)\(", "\n".join(lines), re.MULTILINE))
+
+
+def test_a_supervisor_reads_nothing_in_a_job_s_root():
+    said, lines = trace_calls("-e", "trace=%file,setns,sendmsg", functions=2)
+    assert said.count("completed None") == 6, said
+    supervisor = next(line.split()[0] for line in lines if "pid_for_children" in line)
+    own = "\n".join(line for line in lines if line.split()[0] == supervisor)
+    visits = re.findall(r"pivot_root\(.*?chroot\(", own, re.DOTALL)
+    assert len(visits) == 3
+    for visit in visits:
+        assert set(re.findall(r'"(.*?)"', visit)) == {".", "/", "/work"}
+        assert "sendmsg" not in visit, "the job must start only after the supervisor has left"
 
 
 def test_closing_descriptors_costs_no_call_for_each_possible_number() -> None:
@@ -79,7 +96,7 @@ def test_a_sandboxed_function_costs_two_forks_and_few_mounts() -> None:
     would cost half as much again.
     """
     options = ("-e", "trace=clone,clone3,fork,vfork,execve,execveat,mount,open_tree,unshare")
-    # Sandboxes are prepared two at a time, and the first ones before there is a job.
+    # One sandbox is prepared in advance, so compare two runs.
     few, many = (count_calls(*options, functions=functions)[1] for functions in (3, 7))
     more = {name: (many[name] - few[name]) / 4 for name in many}
     assert more["clone"] + more.get("clone3", 0) + more.get("fork", 0) + more.get("vfork", 0) == 2, more

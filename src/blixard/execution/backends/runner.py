@@ -30,7 +30,6 @@ from blixard.execution.backends.executor.messages import (
     decode_calls,
     decode_result,
 )
-from blixard.execution.backends.files.output_files import find_stray_files
 from blixard.execution.backends.leftover_processes import FINISH_SECONDS
 from blixard.execution.backends.packets import (
     InvalidPacket,
@@ -556,8 +555,7 @@ class Runner:
         elif isinstance(message, Listening):
             self._owner.on_listening(self, [socket.socket(fileno=descriptor) for descriptor in descriptors])
         elif isinstance(message, Forgotten):
-            self.stray_files += message.names or find_stray_files(descriptors[0])
-            close_all(descriptors)
+            self.stray_files += message.names
         elif isinstance(message, Unfinished):
             self.unfinished = message.line
         else:

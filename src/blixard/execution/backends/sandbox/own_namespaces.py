@@ -1,7 +1,4 @@
-"""The namespaces of a sandbox supervisor, which enters new ones for each job, forks the job there, and returns.
-
-This way each job needs only one fork of the Python process, with no second one for the sandbox's init.
-"""
+"""The namespaces of a sandbox supervisor, which enters new ones for each job, builds the sandbox, and returns."""
 
 from __future__ import annotations
 
@@ -88,7 +85,7 @@ def _start(program: int, life: int) -> int:
 
 
 class OwnNamespaces:
-    """The current namespaces, which this process re-enters after each fork. Jobs get no file descriptor for them.
+    """The current namespaces, which this process re-enters for each job. Jobs get no file descriptor for them.
 
     With ``network``, jobs share this process's network. ``life`` is the read end of a pipe: each sandbox's init exits
     when the write end is closed. By default this process holds the only write end.

@@ -89,14 +89,7 @@ class ZygoteClient:
         outside = None
         if launch.cgroups is not None:
             outside = Outside(
-                launch.cgroups,
-                launch.output,
-                launch.listens,
-                launch.libraries,
-                launch.shared_root,
-                launch.network,
-                launch.awaits_libraries,
-                launch.layout,
+                launch.cgroups, launch.libraries, launch.shared_root, launch.network, launch.awaits_libraries
             )
         request = SpawnRequest(tuple(descriptors), outside, bool(launch.placeholders))
         send_packet(self._control, encode(request), tuple(descriptors.values()))

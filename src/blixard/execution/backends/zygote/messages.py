@@ -28,9 +28,7 @@ class Role(enum.StrEnum):
     STDOUT = "stdout"
     STDERR = "stderr"
     OUTPUT = "output"
-    """A socket over which a sandbox sends its working directory. Internal to the supervisor, like ``FAILURE``."""
-    FAILURE = "failure"
-    """A pipe on which a process reports why its job cannot start."""
+    """A socket over which a sandbox sends its working directory. Internal to the supervisor."""
 
 
 class InputPlacement(msgspec.Struct, frozen=True, array_like=True):
@@ -105,12 +103,14 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the sandbox has listening sockets to send to the worker."""
     cgroups: tuple[str, ...] | None = None
     """The sandbox's cgroups, if a reusable sandbox supervisor runs it. If None, the runner gets its own supervisor."""
+    reuses_supervisor: bool = True
+    """False for persistent sandboxes: there can be many, and each idle supervisor keeps four processes."""
     libraries: tuple[str, ...] = ()
     """Libraries to preload before the job's process is forked. Requires a sandbox supervisor."""
     awaits_libraries: bool = True
     """Whether to wait for the preload. If False, jobs import the libraries themselves until it is done."""
-    shared_root: bytes | None = None
-    """The MessagePack-encoded ``SharedRoot`` on which the plan's root is based."""
+    shared_root: bytes = b""
+    """The worker's MessagePack-encoded ``SharedRoot``, on which a plan with a layout is based."""
     layout: bytes | None = None
     """See ``SandboxPlan.layout``."""
     network: bool = False
@@ -124,20 +124,17 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Outside(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a request that a sandbox supervisor reads: cgroups, libraries, and what the sandbox sends out.
+    """The part of a request that the zygote reads to choose or start a sandbox supervisor.
 
     It contains none of the job's data.
     """
 
     cgroups: tuple[str, ...]
-    output: str | None
-    listens: bool
     libraries: tuple[str, ...] = ()
-    shared_root: bytes | None = None
+    shared_root: bytes = b""
     network: bool = False
     """Whether the job is granted the host's network."""
     awaits_libraries: bool = True
-    layout: bytes | None = None
 
 
 class SpawnRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -149,7 +146,7 @@ class SpawnRequest(msgspec.Struct, frozen=True, array_like=True):
     roles: tuple[Role, ...]
     outside: Outside | None = None
     has_placeholders: bool = False
-    """Whether the launch has placeholders. Its supervisor must then read the launch, so it is not reused."""
+    """Whether the launch has placeholders, which its supervisor needs time to remove at shutdown."""
 
 
 class Starting(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -172,13 +169,9 @@ class Exited(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Forgotten(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Supervisor to worker, before ``Exited``: stray files outside the output directory, which will be deleted.
+    """Supervisor to worker, before ``Exited``: stray files outside the output directory, which will be deleted."""
 
-    If ``names`` is empty, the worker lists the attached directory itself, because a reusable supervisor must not read
-    the names.
-    """
-
-    names: tuple[str, ...] = ()
+    names: tuple[str, ...]
 
 
 class Unfinished(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -84,8 +84,6 @@ def main() -> int:
 
     options = json.loads(sys.argv[1])
     settings = Settings.model_validate(options["settings"])
-    # Otherwise structlog writes to standard output. Nobody reads more than its first line, so the server would stop
-    # when the pipe is full.
     configure_logging("warning", "json")
     idle = LocalWorker(build_program_config(settings), grace_seconds=5, command=IDLE_WORKER)
     server = Server(settings, worker=None if options["worker"] else idle)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import io
 import json
 import logging
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import structlog
 
 from blixard.config.schema import all_keys
 from blixard.config.settings import Settings
@@ -20,7 +20,7 @@ from blixard.execution.backends.contract import BackendSettings, ExecutionBacken
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
 from blixard.execution.worker.worker import WasmWorker, Worker
 from blixard.infrastructure import ProductionInfrastructureFactory
-from blixard.telemetry import Logger, configure_logging, defer_logging_setup
+from blixard.telemetry import Logger, configure_logging, current_request, defer_logging_setup
 from blixard.testing.fake_backend import FakeBackend
 
 TESTED_ELSEWHERE = {
@@ -240,7 +240,6 @@ def logging_as_before() -> Iterator[None]:
     root = logging.getLogger()
     level, handlers = root.level, list(root.handlers)
     yield
-    structlog.reset_defaults()
     root.setLevel(level)
     root.handlers[:] = handlers
 
@@ -250,7 +249,7 @@ def test_messages_have_the_level_and_format_of_the_settings(monkeypatch: pytest.
     said = io.StringIO()
     monkeypatch.setattr("sys.stderr", said)
     configure_logging("warning", "json")
-    for logger in (structlog.get_logger("ours"), logging.getLogger("theirs")):
+    for logger in (Logger("ours"), logging.getLogger("theirs")):
         logger.info("not told")
         logger.warning("told")
     lines = [json.loads(line) for line in said.getvalue().splitlines()]
@@ -286,8 +285,23 @@ def test_messages_on_a_terminal_have_colors_unless_somebody_minds(
     monkeypatch.setattr("sys.stderr", said)
     monkeypatch.setenv("NO_COLOR", refused)
     configure_logging("info", "auto")
-    structlog.get_logger("ours").info("told")
+    Logger("ours").info("told")
     assert ("\033[" in said.getvalue()) is not bool(refused)
+
+
+@pytest.mark.usefixtures("logging_as_before")
+def test_log_formats(monkeypatch):
+    monkeypatch.setattr("sys.stderr", said := io.StringIO())
+    token = current_request.set("r1")
+    for style in ("json", "text"):
+        configure_logging("info", style)
+        Logger("ours").error("100% lost", why="a b", count=2, exc_info=ValueError("bad"))
+    current_request.reset(token)
+    assert re.sub(r"\d{4}-\d\d-\d\dT[\d:]{8}\.\d{6}Z", "TIME", said.getvalue()) == (
+        '{"why": "a b", "count": 2, "event": "100% lost", "request_id": "r1", "level": "error", "timestamp": "TIME", '
+        '"exception": "ValueError: bad"}\n'
+        "TIME [error    ] 100% lost                      count=2 request_id=r1 why='a b'\nValueError: bad\n"
+    )
 
 
 def test_the_vm_manager_is_told_everything(factory: Recording, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,6 +20,7 @@ from blixard.domain.payload import Runtime
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MIB
 from blixard.domain.spec import JobSpec
+from blixard.errors import BlixardError
 from blixard.execution.backends.sandbox.plan import ImagePython
 from blixard.execution.backends.slots import Slots
 
@@ -201,6 +202,17 @@ class PrewarmableBackend(ExecutionBackend, Protocol):
         """Make ``start`` also prepare, in the background, what the first job needs."""
 
 
+@runtime_checkable
+class LazyBackend(ExecutionBackend, Protocol):
+    """A backend that may postpone most of its start until its first job."""
+
+    on_start_failure: Callable[[BlixardError], None] | None
+    """If set, it is called when the postponed start fails, and the waiting attempts are released instead of failing."""
+
+    def warm_up(self) -> None:
+        """Begin the postponed start in the background, unless a job has done so."""
+
+
 class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Settings shared by all backends.
 
@@ -219,7 +231,7 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     private_paths: tuple[str, ...] = ()
     """Blixard's own data and credentials, which stay hidden even if a parent directory is granted."""
     waits_for_jobs: bool = False
-    """Start the zygote lazily, with the first job. A single command's worker needs at most one backend."""
+    """Start the zygote lazily, with the first job or ``LazyBackend.warm_up``."""
     uses_proxy: bool = False
     """Connect to allowed hosts through the worker's HTTP proxy, if it has one."""
     preloaded: tuple[str, ...] = ()

@@ -11,7 +11,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from structlog.testing import capture_logs
 
 from blixard.core.cluster.identity import ClusterIdentity
 from blixard.core.cluster.start_checks import check_start
@@ -116,10 +115,12 @@ async def test_a_copy_of_a_node_that_runs_is_no_second_one(other: Other, tmp_pat
         await check_start(msgspec.structs.replace(identity, nodes=(first, own, third)), tmp_path, VERSION, NOW)
 
 
-async def test_clocks_far_apart_are_told_and_hinder_nothing(other: Other, tmp_path: Path) -> None:
+async def test_clocks_far_apart_are_told_and_hinder_nothing(
+    caplog: pytest.LogCaptureFixture, other: Other, tmp_path: Path
+) -> None:
     other.greet(now=NOW + dt.timedelta(days=1))
-    with capture_logs() as logs:
-        await check_start(other.identity, tmp_path, VERSION, NOW)
+    await check_start(other.identity, tmp_path, VERSION, NOW)
+    logs = [record.msg.fields for record in caplog.records]
     assert [(entry["node"], entry["seconds"]) for entry in logs] == [(1, 86400.0)]
 
 

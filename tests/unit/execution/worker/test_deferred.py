@@ -144,3 +144,16 @@ async def test_what_keeps_it_from_starting_is_told_to_the_job(made: list[Slow], 
     assert outcome.error.hint
     assert re.search(words, outcome.error.message)
     await backend.stop()
+
+
+async def test_a_failed_warm_up_is_reported_and_releases_jobs(made):
+    backend, errors = defer(made, error=PermissionError("no access")), []
+    backend.on_start_failure = errors.append
+    await backend.start()
+    backend.warm_up()
+    (running,) = await begin(backend, made, 1)
+    made[0].may_start.set()
+    await backend.stop()
+    assert (await running).kind is OutcomeKind.RELEASED
+    assert made[0].expects == 0, "that would build an image"
+    assert ["no access" in error.message for error in errors] == [True]

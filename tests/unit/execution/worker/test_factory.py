@@ -16,6 +16,7 @@ from blixard.core.services.clock import ColocatedClock
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import WorkerType
 from blixard.domain.state_machine import JobState
+from blixard.errors import NotSupportedHere
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
 from blixard.execution.worker.worker import ProcessWorker, WasmWorker, Worker
 from blixard.infrastructure import InfrastructureFactory, ProductionInfrastructureFactory
@@ -79,3 +80,31 @@ def test_time_without_an_answer_counts_beside_a_control_plane_too(monkeypatch: p
         monkeypatch.setattr(time, "monotonic", lambda second=second: monotonic + second)
         clock.boottime()
     assert clock.boottime() - before == pytest.approx(10, abs=0.5)
+
+
+@pytest.mark.parametrize("has_job", [True, False])
+async def test_a_backend_that_cannot_start_stops_the_worker(tmp_path, monkeypatch, has_job):
+    def fail(*_):
+        raise PermissionError("no interpreter")
+
+    monkeypatch.setattr("blixard.execution.backends.zygote.client.launch_zygote", fail)
+    factory = ProductionInfrastructureFactory(Settings.model_validate({"storage": {"data_dir": str(tmp_path)}}))
+    plane, home = factory.create_control_plane(), factory.create_home(is_local=False)
+    await plane.open()
+    client = AsyncClient(LocalLink(plane, "default"))
+    worker = factory.create_worker(LocalGateway(plane, "default"), home, worker_types=(WorkerType.PROCESS,))
+    worker.require_backends(due := asyncio.Future())
+    run = asyncio.create_task(worker.run())
+    try:
+        async with asyncio.timeout(PATIENCE):
+            await worker.ready.wait()
+            if has_job:
+                await client.submit(command_spec())
+            else:
+                due.set_result(None)
+            with pytest.raises(NotSupportedHere, match="could not start: no interpreter"):
+                await run
+        assert [job.state for job in (await client.jobs()).jobs] == [JobState.PENDING] * has_job
+    finally:
+        home.remove()
+        await plane.close()

@@ -62,6 +62,14 @@ def take_prestarted_zygote() -> StartedZygote | None:
     return _EARLY.pop() if _EARLY else None
 
 
+def discard_prestarted_zygote() -> None:
+    """Kill the early-started zygote if no backend has taken it."""
+    if (zygote := take_prestarted_zygote()) is not None:
+        zygote.process.kill()
+        zygote.process.wait()
+        zygote.control.close()
+
+
 def launch_zygote(preloaded: Sequence[str] = ()) -> StartedZygote:
     """Start a zygote in a new interpreter, with the extra ``preloaded`` modules. Raises ``OSError``."""
     # -I ignores PYTHONPATH and similar variables.

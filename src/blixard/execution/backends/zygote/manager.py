@@ -39,6 +39,7 @@ class ZygoteManager:
         self._starting: asyncio.Task[None] | None = None
         self._is_stopping = False
         self.expects_job = False
+        self.was_ready = False
 
     async def start(self) -> None:
         """Start the zygote. With ``waits_for_jobs``, start it only if a job is expected, and do not wait for it."""
@@ -46,6 +47,11 @@ class ZygoteManager:
         if not self._settings.waits_for_jobs:
             await self._ensure_started()
         elif self.expects_job:
+            self._start_soon()
+
+    def warm_up(self) -> None:
+        """Start the zygote in the background, unless it is running."""
+        if self._main is None and not self._is_stopping:
             self._start_soon()
 
     def get_or_start(self, launch: Launch) -> ZygoteClient | None:
@@ -97,10 +103,11 @@ class ZygoteManager:
             self._for_commands = zygote
         else:
             self._main = zygote
+        self.was_ready = True
         self._on_ready()
 
     def _new_zygote(self) -> ZygoteClient:
-        early = take_prestarted_zygote() if self.expects_job else None
+        early = None if self._settings.preloaded else take_prestarted_zygote()
         return ZygoteClient(early, self._settings, makes_sandboxes=self._makes_sandboxes, on_end=self._handle_loss)
 
     def _handle_loss(self, zygote: ZygoteClient) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-import structlog
-
 from blixard.errors import OutcomeUnknown
 from blixard.server.api.auth.caller import Caller
 from blixard.server.api.fast_path import SubmissionFastPath
@@ -15,6 +13,7 @@ from blixard.server.api.operation import Exchange, common_headers, error_respons
 from blixard.server.api.peers import PREFIX as PEER_PREFIX
 from blixard.server.api.peers import PeerApi
 from blixard.server.api.waits import WaitingCalls
+from blixard.telemetry import current_request
 
 
 class ServerMiddleware:
@@ -44,7 +43,7 @@ class ServerMiddleware:
         caller = state.get("caller") or Caller()
         exchange = Exchange(request_id, self._trusted, self.waits, caller, state.get("connection"))
         scope["state"] = {"exchange": exchange}
-        structlog.contextvars.bind_contextvars(request_id=request_id)
+        current_request.set(request_id)
         added = common_headers(request_id)
 
         peers = self._peers

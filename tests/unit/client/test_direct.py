@@ -19,6 +19,7 @@ import pytest
 
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client, _Portal
+from blixard.client.calls import Eager
 from blixard.client.embedded import EmbeddedClient
 from blixard.client.http import HttpClient
 from blixard.client.links.direct import DirectCalls
@@ -30,6 +31,7 @@ from blixard.domain.payload import CommandPayload
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError, InvalidRequest
 from blixard.protocol.jobs import SubmitReply
+from blixard.protocol.transport.plain_http import DirectConnection
 from tests.counterpart import counterpart
 
 SPEC = JobSpec(name="greet", payload=CommandPayload(argv=("true",)))
@@ -74,7 +76,7 @@ def test_a_usual_submission_is_two_system_calls_and_no_task(monkeypatch: pytest.
     ):
         client.submit(SPEC)  # connects
         with monkeypatch.context() as patch:
-            patch.setattr(DirectCalls, "run", None)
+            patch.setattr(asyncio.BaseEventLoop, "create_task", None)
             assert [client.submit(SPEC) for _ in range(3)] == ["job_1"] * 3  # the server's word, as for a unique key
         client.close()
     assert (server.connections, len(server.requests)) == (1, 4)
@@ -119,6 +121,38 @@ def test_a_submission_without_an_answer_is_repeated_with_the_same_id() -> None:
         client.close()
     assert server.connections == 2
     assert server.requests[1] == server.requests[2]
+
+
+def test_a_busy_server_is_asked_again():
+    problem = b'{"type":"about:blank","title":"Busy","status":503,"detail":"busy","code":"store_unavailable"}'
+    head = b"HTTP/1.1 503 Busy\r\nBlixard-Protocol: 1\r\nRetry-After: 1\r\nContent-Length: %d\r\n\r\n" % len(problem)
+    with (
+        counterpart(head + problem, CREATED) as (server, url),
+        Client(lambda: HttpClient(ServerAddress(url=url))) as client,
+    ):
+        assert client.submit(SPEC) == "job_1"
+    assert server.requests[0] == server.requests[1]
+
+
+def test_an_upload_may_start_without_a_loop(tmp_path):
+    (tmp_path / "file").write_bytes(b"content")
+    present = b"HTTP/1.1 204 No Content\r\nBlixard-Protocol: 1\r\n\r\n"
+    with counterpart(present) as (server, url), Client(lambda: HttpClient(ServerAddress(url=url))) as client:
+        digest = client.ask(Eager(lambda client: client.put_blob(tmp_path / "file")))
+    assert digest.encode() in server.requests[0]
+
+
+def test_ctrl_c_before_the_response_discards_the_connection(monkeypatch):
+    with (
+        counterpart(None, CREATED) as (server, url),
+        Client(lambda: HttpClient(ServerAddress(url=url))) as client,
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(DirectConnection, "receive", _interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                client.submit(SPEC)
+        assert client.submit(SPEC) == "job_1"
+    assert server.connections == 2
 
 
 def test_submissions_to_a_directory_are_a_commit_each_and_no_change_of_thread(

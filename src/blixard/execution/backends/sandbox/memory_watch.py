@@ -81,10 +81,16 @@ def is_deadlocked(processes: Iterable[str]) -> bool:
         return all(
             _is_thread_blocked(f"/proc/{process}", thread)
             for process in processes
+            if not _awaits_job(f"/proc/{process}")
             for thread in os.listdir(f"/proc/{process}/task")
         )
     except (OSError, NotSupportedHere):  # a process has exited or cannot be inspected
         return False
+
+
+def _awaits_job(process: str) -> bool:
+    """Return whether this is the process of the next sandbox, which shares the cgroup and holds only a socket."""
+    return not os.path.lexists(f"{process}/fd/0") and len(os.listdir(f"{process}/fd")) == 1
 
 
 def _is_thread_blocked(process: str, thread: str) -> bool:

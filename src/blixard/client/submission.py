@@ -244,7 +244,10 @@ def describe_ignored_options(batch: BatchView, template: NewJob) -> str | None:
 
 
 async def submit_within_quota(
-    jobs: Sequence[J], send: Callable[[int, Sequence[J]], Awaitable[object]], on_quota: Callable[[QuotaExceeded], None]
+    jobs: Sequence[J],
+    send: Callable[[int, Sequence[J]], Awaitable[object]],
+    on_quota: Callable[[QuotaExceeded], None],
+    sleep: Callable[[float], Awaitable[None]] | None = None,
 ) -> None:
     """Submit jobs by calling ``send(offset, jobs)``, waiting whenever a quota is exhausted.
 
@@ -261,7 +264,7 @@ async def submit_within_quota(
             if count > 0:
                 continue
             on_quota(error)
-            await asyncio.sleep(error.retry_after or QUOTA_RETRY_SECONDS)
+            await (sleep or asyncio.sleep)(error.retry_after or QUOTA_RETRY_SECONDS)
         else:
             first += count
         count = len(jobs) - first

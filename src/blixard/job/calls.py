@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol  # Payloads are arbitrary JSON.
+import sys
+from collections.abc import Coroutine
+from typing import Any, Protocol, TypeVar, cast  # Payloads are arbitrary JSON.
 
 import msgspec
 
 from blixard.domain.job_io.job_call import JobReply
+from blixard.domain.job_io.log import MESSAGE_PREFIX
 from blixard.domain.rules.limits import MAX_JOB_CALL_BYTES
 from blixard.domain.values.json_text import encode_json
-from blixard.errors import LimitExceeded
+from blixard.errors import InvalidRequest, LimitExceeded
+
+R = TypeVar("R")
 
 
 class WorkerChannel(Protocol):
@@ -36,6 +41,8 @@ class JobCallSender:
 
     def __init__(self, channel: WorkerChannel) -> None:
         self._channel = channel
+        self.is_blocking = False
+        """Whether ``ask_async`` blocks too, so that the timing of replies cannot reorder a workflow's tasks."""
 
     def tell(self, kind: str, payload: object) -> None:
         """Send a one-way message."""
@@ -51,7 +58,24 @@ class JobCallSender:
 
     async def ask_async(self, kind: str, payload: object) -> Any:
         """Asynchronous version of ``ask``."""
+        if self.is_blocking:
+            return self.ask(kind, payload)
         return _decode_reply(await self._channel.ask_async(kind, encode_call_payload(payload)))
+
+
+def run_blocking(work: Coroutine[None, None, R]) -> R:
+    """Run a coroutine that blocks instead of yielding, so that one implementation serves both kinds of callers."""
+    try:
+        work.send(None)
+    except StopIteration as done:
+        return cast("R", done.value)
+    work.close()
+    raise InvalidRequest("a blocking call cannot use asyncio here", hint="use the call's asynchronous version")
+
+
+def warn(message: str) -> None:
+    """Write a warning to the job's log."""
+    sys.stderr.write(f"{MESSAGE_PREFIX}{message}\n")
 
 
 def encode_call_payload(payload: object) -> bytes:

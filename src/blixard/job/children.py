@@ -14,6 +14,7 @@ from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import MAX_NAME_LENGTH
 from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest
+from blixard.job.calls import warn
 from blixard.job.naming import describe_misnamed, find_name
 
 SUBMIT = "submit"
@@ -41,7 +42,7 @@ class ChildRequests:
         self._checked[name] = options
         if new := [option for option in ignored if (name, option) not in self._reported]:
             self._reported.update((name, option) for option in new)
-            sys.stderr.write(f"{MESSAGE_PREFIX}ignored options of {name}: {', '.join(new)} ({CHILD_INHERITS})\n")
+            warn(f"ignored options of {name}: {', '.join(new)} ({CHILD_INHERITS})")
 
     def request(
         self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object], key: str | None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import math
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast  # Payloads are arbitrary JSON.
+from typing import Any, ParamSpec, TypeVar, cast  # Payloads are arbitrary JSON.
 
 import msgspec
 
@@ -13,12 +13,9 @@ from blixard.domain.job_io.job_call import CHILD_OPTIONS, CallKind, ProgressRepo
 from blixard.domain.rules.limits import MAX_NOTE_LENGTH, MAX_TIMEOUT_SECONDS
 from blixard.errors import InvalidRequest, JobCancelled
 from blixard.job.calls import JobCallSender, WorkerChannel
-from blixard.job.children import SUBMIT, ChildRequests, assume_ignored
+from blixard.job.children import ChildRequests, assume_ignored
 from blixard.job.keywords import accept_keywords
 from blixard.job.steps import Steps
-
-if TYPE_CHECKING:
-    from blixard.job.replay import Replay
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -46,7 +43,7 @@ class JobContext:
         self._info = facts
         self._channel = line
         self._calls = JobCallSender(line)
-        self._steps = Steps(self._calls)
+        self._steps = Steps(self._calls, facts.id)
         self._children = ChildRequests()
         self._deadline = None if facts.timeout is None else facts.started_at + int(facts.timeout * 1e6)
 
@@ -134,13 +131,13 @@ class JobContext:
         ``Conflict`` if this job was cancelled.
         """
         self._check_child_options(function)
-        return self._record_child(self.ask(SUBMIT, self._children.request(function, args, kwargs, None)))
+        return self._steps.submit(self._children.request(function, args, kwargs, None))
 
     @accept_keywords
     def child(self, child_key: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Like ``submit``, but identify the child by ``child_key``, which refers to the same child in every attempt."""
         self._check_child_options(function)
-        return self._record_child(self.ask(SUBMIT, self._children.request(function, args, kwargs, child_key)))
+        return self._steps.submit(self._children.request(function, args, kwargs, child_key))
 
     @accept_keywords
     async def submit_async(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> str:
@@ -153,12 +150,7 @@ class JobContext:
             except InvalidRequest as error:
                 ignored = assume_ignored(options, error)
             self._children.report_ignored(function, options, ignored)
-        return self._record_child(await self.ask_async(SUBMIT, request))
-
-    def _record_child(self, job_id: str) -> str:
-        if self._steps.replay is not None:
-            self._steps.replay.asked.add(job_id)
-        return job_id
+        return await self._steps.submit_async(request)
 
     def _check_child_options(self, function: Callable[..., object]) -> None:
         if options := self._children.unchecked_options(function):
@@ -168,19 +160,23 @@ class JobContext:
                 ignored = assume_ignored(options, error)
             self._children.report_ignored(function, options, ignored)
 
-    def step(self, name: str, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    @accept_keywords
+    def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run ``function`` as a durable step and return its result. Later attempts replay the stored result.
 
-        The result is stored as JSON before this method returns, so a tuple comes back as a list. Exceptions are not
-        stored. Steps are identified by call order, so every attempt must run the same steps in the same order. If the
-        job crashes after the function returns but before its result is stored, the next attempt calls it again.
+        The result is stored as JSON before this method returns, so a tuple comes back as a list. An exception is stored
+        too, and raised again until the job is retried. A step is identified by its name and plain arguments, or else by
+        its position. If the job crashes before the outcome is stored, the next attempt calls the function again.
 
         Raises ``StepChanged`` if the steps differ from an earlier attempt, ``InvalidRequest`` for an invalid name or
         result, and ``LimitExceeded`` if the result is too large or there are too many steps.
         """
         return cast("R", self._steps.step(name, function, args, kwargs))
 
-    async def step_async(self, name: str, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+    @accept_keywords
+    async def step_async(
+        self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         """Like ``step``, but for a coroutine function."""
         return cast("R", await self._steps.step_async(name, function, args, kwargs))
 
@@ -219,12 +215,18 @@ class JobContext:
         self._deadline = deadline if isinstance(deadline, int) else None
 
 
-def begin_replay(job: JobContext) -> Replay:
-    """Make a job a workflow, and return the state of its attempt."""
-    from blixard.job.replay import Replay  # Imported lazily: only workflows need it.
+def replace_steps(job: JobContext, steps: Steps) -> None:
+    """Route a workflow's durable calls through its journal."""
+    job._steps = steps  # noqa: SLF001 -- not part of the class's public interface
 
-    replay = job._steps.replay = Replay(job._calls)  # noqa: SLF001 -- not part of the class's public interface
-    return replay
+
+def get_calls(job: JobContext) -> JobCallSender:
+    return job._calls  # noqa: SLF001 -- as above
+
+
+def continue_attempt(job: JobContext, later: JobContext) -> None:
+    """Make the context of a workflow that was paused in memory describe a later attempt."""
+    job._info, job._deadline = later._info, later._deadline  # noqa: SLF001 -- as above
 
 
 def _is_number(value: object) -> bool:

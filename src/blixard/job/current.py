@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from contextvars import ContextVar
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from blixard.errors import InvalidRequest
 from blixard.job.context import JobContext
@@ -14,6 +14,9 @@ class JobHost(Protocol):
     """Runs jobs in this process, one at a time."""
 
     def current(self) -> JobContext | None: ...
+
+    def exit(self, error: BaseException) -> NoReturn:
+        """End the job as if it had raised ``error``, from any thread, without running any more of its code."""
 
 
 class _ProcessState:
@@ -33,6 +36,12 @@ def set_job_host(host: JobHost) -> None:
     """Register ``host`` as the provider of ``current_job()`` in this process."""
     _PROCESS.host = host
     _PROCESS.pid = os.getpid()
+
+
+def exit_job(error: BaseException) -> NoReturn:
+    """See ``JobHost.exit``."""
+    assert _PROCESS.host is not None
+    _PROCESS.host.exit(error)
 
 
 def current_job() -> JobContext:

@@ -9,6 +9,7 @@ from blixard.domain.payload import Encoding
 from blixard.protocol.jobs import BatchView
 from blixard.sdk.awaiting.lazy_map import iter_results, iter_results_async
 from blixard.sdk.awaiting.value_reader import ValueReader
+from blixard.sdk.connection import current_workflow
 from blixard.sdk.mapping import StoredBatch
 from blixard.sdk.parent import Parent
 from blixard.sdk.template import JobTemplate
@@ -48,7 +49,8 @@ class Batch(Parent, Generic[R]):
 
     def hold_place(self) -> object:
         """Return a list with a placeholder for each result."""
-        return [None] * self.progress().total
+        workflow = current_workflow()
+        return [None] * (self.progress().total if workflow is None else workflow.count_jobs(self.id))
 
     def __repr__(self) -> str:
         return f"<batch {self.id}>"

@@ -9,7 +9,7 @@ from blixard.errors import BlixardError, InvalidRequest, JobError, WaitTimedOut,
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.awaiting.deadline import Deadline
 from blixard.sdk.awaiting.waiting import CompletionWatcher
-from blixard.sdk.connection import current_workflow
+from blixard.sdk.connection import ActiveWorkflow, current_workflow
 from blixard.sdk.handle import JobHandle
 from blixard.sdk.mapping import check_timeout
 
@@ -43,6 +43,7 @@ def gather(
             results[handle] = handle.result()
         except (JobError, WorkerLost) as error:
             if not return_exceptions:
+                _raise_together(handle, handles)
                 raise
             results[handle] = error
     return [results[handle] for handle in handles]
@@ -72,9 +73,15 @@ async def gather_async(
             results[handle] = await handle.result_async()
         except (JobError, WorkerLost) as error:
             if not return_exceptions:
+                _raise_together(handle, handles)
                 raise
             results[handle] = error
     return [results[handle] for handle in handles]
+
+
+def _raise_together(failed: JobHandle[R], handles: Sequence[JobHandle[R]]) -> None:
+    if (workflow := current_workflow()) is not None:
+        workflow.raise_together(failed.id, list(dict.fromkeys(handle.id for handle in handles)))
 
 
 def as_completed(handles: Iterable[JobHandle[R]], *, timeout: float | None = None) -> Iterator[JobHandle[R]]:
@@ -120,12 +127,15 @@ class _PendingHandles(Generic[R]):
     async def poll(self, client: AsyncClient, deadline: Deadline) -> None:
         """Record the jobs that have already finished. Raises ``WaitTimedOut`` if the server misses the deadline."""
         assert self.watcher is not None
-        if (workflow := current_workflow()) is not None:
-            await workflow.wait_for_all(list(self._handles))
         try:
             await deadline.wait_for(self.watcher.poll(client))
         except TimeoutError:
             raise self._timeout_error() from None
+
+    async def wait_in_workflow(self, workflow: ActiveWorkflow) -> list[JobHandle[R]]:
+        """Wait for all jobs, and return their handles in input order."""
+        await workflow.wait_for_all(list(self._handles))
+        return [handle for handles in self._handles.values() for handle in handles]
 
     def _timeout_error(self) -> WaitTimedOut:
         return WaitTimedOut(f"{len(self)} jobs did not finish within {self._timeout:g} s; they keep running")
@@ -144,6 +154,9 @@ def _iter_completed(waiting: _PendingHandles[R]) -> Iterator[JobHandle[R]]:
     client, watcher = waiting.client, waiting.watcher
     if client is None or watcher is None:
         return
+    if (workflow := current_workflow()) is not None:
+        yield from client.call(lambda _: waiting.wait_in_workflow(workflow))
+        return
     deadline = waiting.begin()
     client.call(lambda async_client: waiting.poll(async_client, deadline))
     watching = client.start(watcher.watch)
@@ -157,6 +170,10 @@ def _iter_completed(waiting: _PendingHandles[R]) -> Iterator[JobHandle[R]]:
 async def _iter_completed_async(waiting: _PendingHandles[R]) -> AsyncIterator[JobHandle[R]]:
     client, watcher = waiting.client, waiting.watcher
     if client is None or watcher is None:
+        return
+    if (workflow := current_workflow()) is not None:
+        for handle in await waiting.wait_in_workflow(workflow):
+            yield handle
         return
     deadline = waiting.begin()
     await client.call_async(lambda async_client: waiting.poll(async_client, deadline))

@@ -47,7 +47,7 @@ class CallTemplate(Protocol):
 
 
 class ActiveWorkflow(Protocol):
-    """What the SDK does differently inside a workflow (see ``replay/``). Coroutines run on the loop of ``client``."""
+    """What the SDK does differently inside a workflow (see ``replay/``). Coroutines must run through ``client``."""
 
     unused: dict[object, str]
     """The maps and pipelines that the code has created but not submitted, with their descriptions."""
@@ -57,6 +57,15 @@ class ActiveWorkflow(Protocol):
     @property
     def client(self) -> Client:
         """The client of every app."""
+
+    def identify(self, encoding: Encoding, arguments: object, data: bytes) -> bytes:
+        """Return ``data``, the encoded ``arguments``, in a form that identifies a child whatever its sets' order."""
+
+    def count_jobs(self, batch_id: str) -> int:
+        """Return the size of a map, without polling it."""
+
+    def raise_together(self, job_id: str, ids: Sequence[str]) -> None:
+        """Record that the error of ``job_id`` is raised on behalf of these children or maps."""
 
     def plan(self, template: CallTemplate, call: BoundCall) -> str:
         """Return the id of the child for a call, without storing it."""

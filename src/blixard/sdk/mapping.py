@@ -25,7 +25,7 @@ from blixard.client.submission import (
 )
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.job import NewJob
-from blixard.domain.rules.batch import batch_identity
+from blixard.domain.rules.batch import batch_identity, batch_job_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.domain.spec import encode_spec
 from blixard.errors import BlixardError, BlobNotFound, InvalidRequest, WaitTimedOut
@@ -112,6 +112,9 @@ class StoredBatch:
         return
 
     async def describe_unfinished(self, client: AsyncClient) -> str:
+        if (workflow := current_workflow()) is not None:  # The map has ended, and its last page was the failure.
+            workflow.raise_together(batch_job_id(self.batch_id, self._position - 1), [self.batch_id])
+            return ""
         try:
             async with asyncio.timeout(COUNT_SECONDS):
                 counts = (await client.batch(self.batch_id)).counts
@@ -127,6 +130,11 @@ class StoredBatch:
 
     async def next_page(self, client: AsyncClient, inputs: list[bytes], deadline: Deadline) -> list[FinishedCall]:
         del inputs
+        if current_workflow() is not None:
+            page = await client.batch_results(self.batch_id, after=self._position, limit=MAX_BATCH_JOBS)
+            self._position = page.position
+            self._suggest_warm(page.results)
+            return [FinishedCall(index_in_batch(result), result) for result in page.results]
         if self._remaining is None:
             self._remaining = set(range((await _await_with_deadline(client.batch(self.batch_id), deadline)).total))
         while self._remaining:
@@ -259,7 +267,6 @@ class WorkflowMap(StoredBatch):
         self.total = len(arguments)
         self._workflow = workflow
         self._arguments = arguments
-        self._remaining = set(range(len(arguments)))
 
     async def begin(self, client: AsyncClient) -> None:
         del client

@@ -27,8 +27,9 @@ from blixard.execution.backends.environment import identity_variables
 from blixard.execution.backends.executor.calls import CallOutcome, FunctionCaller
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.worker.job_calls import encode_problem
-from blixard.job.context import JobInfo
+from blixard.job.context import JobInfo, continue_attempt
 from blixard.testing.inline_worker import InlineCall, InlineResult, InlineWorker
+from blixard.testing.inline_workflows import WorkflowThread
 from blixard.testing.job_double import FakeJob, use_job
 
 R = TypeVar("R")
@@ -89,8 +90,52 @@ class InlineJob(FakeJob):
     def answer_further(self, kind: str, payload: bytes) -> object:
         return msgspec.Raw(self._forward(kind, payload))
 
+    def continue_as(self, later: InlineJob) -> None:
+        """Make a paused workflow's calls on behalf of a later attempt."""
+        self._forward, self.progress = later._forward, later.progress
+        continue_attempt(self.context, later.context)
 
-def run_call(call: InlineCall, variables: JobVariables, worker: InlineWorker, loop: LoopRunner) -> InlineResult:
+
+class PausedWorkflows:
+    """The threads and directories of the workflows that continue in their next attempt."""
+
+    def __init__(self, *, replay: bool) -> None:
+        self._replay = replay
+        self._threads: dict[str, tuple[WorkflowThread, InlineJob]] = {}
+        self._directories: dict[str, tempfile.TemporaryDirectory[str]] = {}
+
+    @contextlib.contextmanager
+    def open_directory(self, job_id: str) -> Iterator[Path]:
+        """Yield a job's directory, and delete it afterwards unless the job is paused."""
+        if job_id not in self._directories:
+            self._directories[job_id] = tempfile.TemporaryDirectory(prefix=DIRECTORY_PREFIX)
+        try:
+            yield Path(self._directories[job_id].name)
+        finally:
+            if job_id not in self._threads:
+                self._directories.pop(job_id).cleanup()
+
+    def run(self, call: InlineCall, payload: FunctionPayload, job: InlineJob) -> CallOutcome:
+        while True:
+            paused = self._threads.pop(call.ref.job_id, None)
+            thread, first = paused or (WorkflowThread(partial(_run, call, payload, job), replay=self._replay), job)
+            first.continue_as(job)
+            outcome = thread.run(runs_steps=not _is_in_loop())
+            if thread.is_paused:
+                self._threads[call.ref.job_id] = thread, first
+            if outcome is not None:
+                return outcome
+
+    def close(self) -> None:
+        while self._threads:
+            job_id, (thread, _) = self._threads.popitem()
+            thread.close()
+            self._directories.pop(job_id).cleanup()
+
+
+def run_call(
+    call: InlineCall, variables: JobVariables, worker: InlineWorker, loop: LoopRunner, paused: PausedWorkflows
+) -> InlineResult:
     """Run the function and return its outcome, serializing values as a worker does. Other payload types fail."""
     payload = call.spec.payload
     if not isinstance(payload, FunctionPayload):
@@ -98,9 +143,9 @@ def run_call(call: InlineCall, variables: JobVariables, worker: InlineWorker, lo
         error = AttemptError(type="NotInline", message=message, retryable=False)
         return InlineResult(call=call, exit_code=1, result=None, error=error)
     job = InlineJob(_job_info(call), lambda kind, payload: loop(worker.handle_call(call, kind, payload)))
-    with _job_environment(call, variables) as output:
+    with paused.open_directory(call.ref.job_id) as directory, _job_environment(call, variables, directory) as output:
         with contextlib.nullcontext() if call.inputs else _expose_output(output):
-            outcome = _run_outside_loop(call, payload, job)
+            outcome = (paused.run if call.spec.workflow else _run_outside_loop)(call, payload, job)
         problem = loop(worker.store_artifacts(call, output)) if any(output.iterdir()) else None
     return InlineResult(
         call=call,
@@ -155,12 +200,11 @@ def _run(call: InlineCall, payload: FunctionPayload, job: InlineJob) -> CallOutc
 
 
 @contextlib.contextmanager
-def _job_environment(call: InlineCall, variables: JobVariables) -> Iterator[Path]:
+def _job_environment(call: InlineCall, variables: JobVariables, directory: Path) -> Iterator[Path]:
     """Set the job's environment variables, create its input files, and yield its output directory."""
-    with tempfile.TemporaryDirectory(prefix=DIRECTORY_PREFIX) as name, contextlib.ExitStack() as stack:
-        directory = Path(name)
+    with contextlib.ExitStack() as stack:
         output = directory / OUTPUT
-        output.mkdir()
+        output.mkdir(exist_ok=True)
         for relative_path, content in call.inputs.items():
             target = directory / relative_path
             target.parent.mkdir(parents=True, exist_ok=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import itertools
+import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -14,7 +15,7 @@ from blixard.core.services.control_plane import ControlPlane
 from blixard.core.services.views import to_datetime
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.job_io.job_call import ProgressReport
-from blixard.domain.job_io.workflow_call import ChildSubmission, WorkflowCall
+from blixard.domain.job_io.workflow_call import ChildSubmission, Suspension, WorkflowCall
 from blixard.domain.lease import AttemptProgress, AttemptRef, ClaimedJob, FinishedAttempt, SyncReply, SyncRequest
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.requirements import Isolation, WorkerType
@@ -88,6 +89,9 @@ class InlineWorker:
         self._calls = itertools.count(1)
         self._listening: set[str] = set()
         """Jobs waiting for a signal. The clock is not advanced for them, since the test may still send it."""
+        self._racing: set[str] = set()
+        """Workflows waiting for children or a timer. Meanwhile, the time that jobs really take advances the clock."""
+        self._claimed_at = 0.0
         self.waiters = InlineWaiters()
 
     async def next_call(self, call_result: InlineResult | None) -> InlineCall | None:
@@ -97,6 +101,8 @@ class InlineWorker:
         a caller is waiting.
         """
         if call_result is not None:
+            if self._racing - {call_result.call.ref.job_id}:
+                self._clock.advance(time.monotonic() - self._claimed_at)
             await self._report(call_result)
         await self._plane.maintenance.run_once()
         return await self._claim() or (await self._claim() if await self._advance_clock() else None)
@@ -107,6 +113,12 @@ class InlineWorker:
         reply = bytes((await self._gateway.call(call.session, request)).payload)
         if kind == StepKind.WAIT and not msgspec.json.decode(reply, type=StepAnswer).is_over:
             self._listening.add(call.ref.job_id)
+        if (
+            kind == WorkflowCall.SUSPEND
+            and (until := msgspec.json.decode(payload, type=Suspension)).ids
+            and until.wake_at
+        ):
+            self._racing.add(call.ref.job_id)
         if kind == WorkflowCall.SUBMIT:
             for children in msgspec.json.decode(payload, type=ChildSubmission).calls:
                 self.expect(children.spec.requirements.labels)
@@ -126,6 +138,8 @@ class InlineWorker:
                 reply = await self._sync(session, want=1)
             for claimed in reply.claimed:
                 self._listening.discard(claimed.ref.job_id)
+                self._racing.discard(claimed.ref.job_id)
+                self._claimed_at = time.monotonic()
                 return await self._complete(session, claimed, reply)
         return None
 
@@ -222,10 +236,17 @@ class InlineWorker:
         page = await self._plane.queries.jobs(
             DEFAULT_NAMESPACE, JobFilter(states=(JobState.PENDING,)), limit=MAX_LIST_JOBS
         )
-        due = [job.run_at for job in page.jobs if job.id not in self._listening and (job.attempt or self.waiters.count)]
-        if not due or min(due) >= to_datetime(NEVER):  # A workflow waiting for its children is never due.
+        self._racing &= {job.id for job in page.jobs}
+        due = {
+            job.id: job.run_at
+            for job in page.jobs
+            # A workflow that waits only for its children is never due.
+            if job.id not in self._listening and (job.attempt or self.waiters.count) and job.run_at < to_datetime(NEVER)
+        }
+        # A child may be waiting for the test, so its workflow's timer expires only if the test waits too.
+        if not (due if self.waiters.count else due.keys() - self._racing):
             return False
-        remaining = (min(due) - EPOCH) // dt.timedelta(microseconds=1) - self._clock.now()
+        remaining = (min(due.values()) - EPOCH) // dt.timedelta(microseconds=1) - self._clock.now()
         self._clock.advance(max(0, remaining + 1) / 1e6)
         await self._plane.maintenance.run_once()
         return True

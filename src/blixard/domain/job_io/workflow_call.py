@@ -11,7 +11,7 @@ import msgspec
 from blixard.domain.grants import Grants
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation, VmMode
-from blixard.domain.rules.limits import KIB, MAX_JOB_CALL_BYTES, MIB, WireInt
+from blixard.domain.rules.limits import KIB, MAX_JOB_CALL_BYTES, WireInt
 from blixard.domain.spec import JobSpec
 
 PAGE_BYTES = MAX_JOB_CALL_BYTES - KIB
@@ -22,8 +22,6 @@ KNOWN_PER_PAGE = 2_500
 FAILED_PER_PAGE = 100
 MAX_AWAITED = 5_000
 """Ids that fit in one call."""
-MAX_JOURNAL_ENTRIES = 50_000
-MAX_JOURNAL_BYTES = 256 * MIB
 MAX_POLL_SECONDS = 0.5
 """How long a workflow may keep an otherwise unused slot, in case its children end soon."""
 ChildIds = Annotated[list[str], msgspec.Meta(max_length=MAX_AWAITED)]

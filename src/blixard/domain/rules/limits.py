@@ -52,6 +52,9 @@ MAX_WORKFLOW_CHILDREN = 10_000
 """Children per workflow, finished or not, including the jobs of its maps."""
 MAX_WORKFLOW_DEPTH = 16
 """Nesting depth of workflows."""
+MAX_JOURNAL_ENTRIES = 50_000
+"""Commands and observations of a workflow. Every attempt reads all of them."""
+MAX_JOURNAL_BYTES = 256 * MIB
 MAX_EDGES = 20_000
 """Dependencies per request."""
 MAX_LIST_JOBS = 1_000

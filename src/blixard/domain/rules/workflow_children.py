@@ -23,7 +23,7 @@ _UNAVAILABLE = {
     "encoding": "set encoding='pickle' on the workflow, or pass the handle to a child that has this encoding",
     "stdin": "pass the data as an argument",
     "max_in_flight": "omit this option; use limits=[...] to limit concurrency",
-    "timeout": "set timeout or total_timeout on the child, or total_timeout on the workflow",
+    "timeout": "use asyncio.wait_for(handle.result_async(), seconds), or set total_timeout on the child",
     "stream": "return the values as the child's result",
 }
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from blixard.execution.backends.attempt import Attempt
-from blixard.execution.backends.executor.messages import CALL_LIMIT_REACHED
+from blixard.execution.backends.executor.messages import CALL_LIMIT_REACHED, WORKFLOW_EXITED
 from blixard.execution.backends.runner import Runner
 
 _MAX_REASON_LENGTH = 300
@@ -25,7 +25,7 @@ def retire_outdated(executors: Sequence[Runner]) -> None:
 
 def explain_retirement(attempt: Attempt, reason: str) -> bool:
     """Report why the job's warm process is exiting, unless that is routine. Return whether it was reported."""
-    if not attempt.execution.spec.warm or attempt.ending is not None or reason == CALL_LIMIT_REACHED:
+    if not attempt.execution.spec.warm or attempt.ending is not None or reason in {CALL_LIMIT_REACHED, WORKFLOW_EXITED}:
         return False
     reason = "".join(filter(str.isprintable, reason[:_MAX_REASON_LENGTH]))  # the job's process is untrusted
     message = f"warm process is exiting, so the next job will import its modules again: {reason} (reported only once)"

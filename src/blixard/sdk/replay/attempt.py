@@ -1,72 +1,118 @@
-"""One attempt of a workflow: what earlier attempts submitted, the results of children, and suspension."""
+"""One attempt of a workflow: its job calls, what it knows about its children, and its exit."""
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import itertools
-from collections.abc import Sequence
-from typing import NoReturn, TypeVar
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextvars import ContextVar
+from typing import NoReturn, Protocol, TypeVar
 
 import msgspec
 
-from blixard.domain.job_io.workflow_call import KNOWN_PER_PAGE, KnownChild, WorkflowCall, WorkflowState
-from blixard.domain.rules.batch import batch_job_id, is_batch_id, parent_batch_id
+from blixard.domain.job_io.workflow_call import (
+    KNOWN_PER_PAGE,
+    MAX_AWAITED,
+    ChildEnd,
+    ChildEnds,
+    ChildPoll,
+    JournalPage,
+    KnownChild,
+    WorkflowCall,
+    WorkflowState,
+)
+from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.domain.state_machine import JobState
-from blixard.errors import InvalidRequest, StepChanged
-from blixard.job.replay import IN_STEP, Replay
+from blixard.errors import BlixardError, InvalidRequest
+from blixard.job.context import JobContext, get_calls
+from blixard.job.current import exit_job
 from blixard.job.steps import JobSuspended
 from blixard.protocol.jobs import JobResult
 
 T = TypeVar("T")
-IDLE_SECONDS = 0.05
-"""How long the other tasks and threads of a workflow must be idle before a wait suspends it."""
-DIVERGED_IDLE_SECONDS = 3.0
-"""The same while the attempt appears to have diverged, since a slow task may still repeat the missing call."""
+
+
+class InlineHost(Protocol):
+    """Replaces the exit of the process under ``testing.inline``."""
+
+    def pause(self, *, in_step: bool) -> bool:
+        """Report a suspension. Return True in the next attempt, or False if this thread is abandoned."""
+
+    def abandon(self, error: BaseException | None) -> None:
+        """End the attempt as if it had raised ``error``, or with None, start it again in another thread."""
+
+    def run_step(self, function: Callable[[], T]) -> T:
+        """Call the function in the test's thread."""
+
+
+INLINE_HOST: ContextVar[InlineHost | None] = ContextVar("blixard inline workflow host", default=None)
+IN_STEP: ContextVar[bool] = ContextVar("blixard within a workflow's step", default=False)
 
 
 class Attempt:
-    """Job calls block the client's loop, so they are made one at a time however many tasks the workflow has."""
+    """Job calls block, so they are made one at a time however many tasks the workflow has."""
 
-    def __init__(self, replay: Replay) -> None:
-        self.replay = replay
-        self.is_concurrent = False
+    def __init__(self, job: JobContext) -> None:
+        self.job = job
+        self.calls = get_calls(job)
+        self.calls.is_blocking = True
+        self.host = INLINE_HOST.get()
+        self.thread = threading.current_thread()
+        self.lock = threading.Condition()
+        """Protects the journal and the waits. Reentrant, and never held while the workflow's code runs."""
+        self.is_in_code = False
         self.is_over = False
-        self.changed: StepChanged | None = None
-        """The divergence from an earlier attempt, which fails the workflow even if its code catches the error."""
-        self.first_new: str | None = None
-        """The first call that no earlier attempt made."""
-        self.waits_for: list[str] = []
-        self._activity = 0
-        self._parked: list[Sequence[str]] = []
+        self._is_abandoned = False
+        self._clock_offset = 0
+        self.asked: set[str] = set()
+        """The children and maps that this attempt has submitted or found."""
+        self.sizes: dict[str, int] = {}
+        """The number of jobs in each of those maps."""
+        self.ends: dict[str, ChildEnd] = {}
         self._results: dict[str, JobResult] = {}
+        self._load_children()
+        self._unread: dict[str, None] = {}
+        self.read_ahead(self.known)
+        self._unpolled = list(self.known)
+
+    def _load_children(self) -> None:
         self.known: dict[str, KnownChild] = {}
         while True:
             self.workflow = self.call(WorkflowCall.BEGIN, len(self.known), WorkflowState)
             self.known |= {child.id: child for child in self.workflow.children}
             if len(self.workflow.children) < KNOWN_PER_PAGE:
                 break
-        self._awaited = {child.id for child in self.known.values() if child.was_awaited}
-        self._unread = {job_id: None for job_id in self.known if not is_batch_id(job_id)}
+
+    def keep(self, ids: Sequence[str]) -> None:
+        """Exempt children and maps from the latest retry."""
+        if ids and any(child.runs_again for child in self.known.values()):
+            for first in range(0, len(ids), MAX_AWAITED):
+                self.ask(WorkflowCall.KEEP, ids[first : first + MAX_AWAITED])
+            self._load_children()
 
     def ask(self, kind: WorkflowCall, payload: object) -> bytes:
-        self.check_running()
-        try:
-            return self.replay.calls.ask_json(kind, msgspec.json.encode(payload))
-        finally:
-            self._activity += 1
+        with self.lock:
+            self.check_running()
+            try:
+                return self.calls.ask_json(kind, msgspec.json.encode(payload))
+            except InvalidRequest as error:
+                if error.field != "kind":
+                    raise
+                raise InvalidRequest(
+                    "the server is too old to run workflows on this worker", hint="upgrade servers before workers"
+                ) from None
 
     def call(self, kind: WorkflowCall, payload: object, reply: type[T]) -> T:
         return msgspec.json.decode(self.ask(kind, payload), type=reply)
 
     def check_running(self) -> None:
-        self._activity += 1
+        if self._is_abandoned:
+            self._halt()
         if self.is_over:
             raise InvalidRequest("the workflow's attempt has ended", hint="do not keep handles in global variables")
-        if self.replay.is_suspended:
-            raise JobSuspended
-        if self.changed is not None:
-            raise self.changed
 
     def check_replayable(self) -> None:
         """Raise unless the workflow may submit or wait here."""
@@ -78,59 +124,95 @@ class Attempt:
                 hint="move the call out of the step; child jobs are already durable",
             )
 
-    def find_missing(self) -> str | None:
-        """Return a job that the workflow last waited for but has not asked for again, if that shows a divergence.
+    def now(self) -> int:
+        """Estimate the server's time, in microseconds."""
+        return time.monotonic_ns() // 1000 + self._clock_offset
 
-        Concurrent code may reach its calls in any order, so it has diverged only if it repeats none of them.
-        """
-        missing = self._awaited - self.replay.asked
-        if not missing or (self.is_concurrent and missing != self._awaited):
-            return None
-        first = next(job_id for job_id in self.known if job_id in missing)
-        return batch_job_id(first, 0) if is_batch_id(first) else first
+    def set_time(self, now: int) -> None:
+        self._clock_offset = max(self._clock_offset, now - time.monotonic_ns() // 1000)
+
+    def poll(self, ids: Iterable[str], seconds: float = 0.0) -> None:
+        """Update ``ends`` for these children and maps. See ``ChildPoll``."""
+        if wanted := [job_id for job_id in ids if job_id not in self.ends]:
+            # A replay will probably wait for its other recent children next.
+            wanted, self._unpolled = list(dict.fromkeys(wanted + self._unpolled[-MAX_BATCH_JOBS:])), []
+        for first in range(0, len(wanted), MAX_AWAITED):
+            page = wanted[first : first + MAX_AWAITED]
+            reply = self.call(WorkflowCall.POLL, ChildPoll(page, seconds), ChildEnds)
+            self.ends |= {job_id: end for job_id, end in zip(page, reply.ends, strict=True) if end is not None}
+            self.set_time(reply.now)
 
     def read(self, ids: Sequence[str]) -> list[JobResult]:
         """Return the current state and result of as many of the first children as fit in one reply."""
         return self.call(WorkflowCall.RESULTS, ids[:MAX_BATCH_JOBS], list[JobResult])
 
-    async def wait_for_all(self, ids: Sequence[str]) -> list[JobResult]:
-        """Return the results of these children, or suspend the workflow until all of them have ended."""
-        self.check_replayable()
-        self.replay.asked.update(parent_batch_id(job_id) or job_id for job_id in ids)
-        wanted = dict.fromkeys(ids)
-        while rest := [job_id for job_id in wanted if job_id not in self._results]:
-            # A replay will probably need the results of the children that follow as well.
-            ahead = [job_id for job_id in itertools.islice(self._unread, MAX_BATCH_JOBS) if job_id not in wanted]
-            page = self.read(rest + ahead)
-            for result in page:
-                self._unread.pop(result.id, None)
-                # A failed child that the replay has not reached yet may be reopened.
-                if result.state is JobState.COMPLETED or (result.state.is_terminal and result.id in wanted):
-                    self._results[result.id] = result
-            if any(result.id in wanted and not result.state.is_terminal for result in page):
-                await self.suspend([job_id for job_id in rest if job_id not in self._results])
-        return [self._results[job_id] for job_id in wanted]
+    def read_ahead(self, ids: Iterable[str]) -> None:
+        """Fetch these children's results together with the next one that is needed."""
+        with self.lock:
+            self._unread |= {job_id: None for job_id in ids if not is_batch_id(job_id) and job_id not in self._results}
 
-    async def suspend(self, ids: Sequence[str]) -> NoReturn:
-        """Suspend the workflow until these children or maps have ended, once its other tasks have also come to rest."""
-        self._parked.append(ids)
-        try:
-            seen = -1
-            while (
-                self.is_concurrent
-                and not self.replay.is_suspended
-                and (seen != self._activity or self.replay.running_steps)
-            ):
-                seen, idle = self._activity, 0.0
-                while seen == self._activity and idle < self._idle_seconds():
-                    await asyncio.sleep(IDLE_SECONDS)
-                    idle += IDLE_SECONDS
-            if not self.replay.is_suspended:
-                self.replay.is_suspended = True
-                self.waits_for = list(dict.fromkeys(itertools.chain(*self._parked)))
-        finally:
-            self._parked.remove(ids)
+    def get_result(self, job_id: str, following: Iterable[str] | None = None) -> JobResult | None:
+        """Return a child's result if it has ended. ``following`` overrides what is read ahead."""
+        with self.lock:
+            if job_id not in self._results:
+                ahead = itertools.islice(self._unread if following is None else following, MAX_BATCH_JOBS)
+                for result in self.read(list(dict.fromkeys([job_id, *ahead]))):
+                    self._unread.pop(result.id, None)
+                    if result.state.is_terminal:
+                        self._results[result.id] = result
+            return self._results.get(job_id)
+
+    def take_completed(self, ids: Iterable[str]) -> Iterator[JobResult]:
+        """Yield and evict the cached results of the first children, as long as they have completed."""
+        for job_id in ids:
+            if (result := self._results.get(job_id)) is None or result.state is not JobState.COMPLETED:
+                return
+            yield self._results.pop(job_id, result)
+
+    def evict_failures(self) -> None:
+        """Drop what is cached about the children that can be reopened."""
+        with self.lock:
+            self.ends = {job_id: end for job_id, end in self.ends.items() if end.is_completed}
+            self._results = {key: each for key, each in self._results.items() if each.state is JobState.COMPLETED}
+
+    @contextlib.contextmanager
+    def exit_on_error(self) -> Iterator[None]:
+        """Hold the lock, and hide the block's errors from the code, because a replay would not raise them."""
+        with self.lock:
+            self.check_running()
+            try:
+                yield
+            except BlixardError as error:
+                self.exit(error)
+
+    def suspend(self, journal_length: int, *, in_step: bool) -> None:
+        """End the attempt without unwinding the code. Returns only under ``inline``, in the next attempt."""
+        if self.host is None:
+            exit_job(JobSuspended())
+        if not self.host.pause(in_step=in_step):
+            self._halt()
+        page = self.call(WorkflowCall.JOURNAL, journal_length, JournalPage)
+        if page.entries:  # The workflow was retried.
+            self.host.abandon(None)
+            self._halt()
+        self._clock_offset = 0
+        self.set_time(page.now)
+        self.evict_failures()
+
+    def exit(self, error: BaseException) -> NoReturn:
+        """End the attempt with an error that the code cannot catch."""
+        with self.lock:
+            if not self.is_in_code:
+                raise error
+            if self.host is None:
+                exit_job(error)
+            self.host.abandon(error)
+            self._halt()
+
+    def _halt(self) -> NoReturn:
+        """Block an abandoned workflow's thread. Its other threads unwind, or they would keep Python from exiting."""
+        with self.lock:
+            self._is_abandoned = True
+            while self.is_in_code and threading.current_thread() is self.thread:
+                self.lock.wait()
         raise JobSuspended
-
-    def _idle_seconds(self) -> float:
-        return DIVERGED_IDLE_SECONDS if self.first_new is not None and self.find_missing() else IDLE_SECONDS

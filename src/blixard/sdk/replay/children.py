@@ -2,123 +2,194 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 import msgspec
 
 from blixard.client.submission import submit_within_quota
-from blixard.domain.dependency import Dependency
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.job_call import ChildRequest
 from blixard.domain.job_io.workflow_call import (
     EMPTY_MAP,
     PAGE_BYTES,
     ChildCalls,
     ChildSubmission,
+    EntryKind,
     MapPage,
     WorkflowCall,
     child_id,
     map_identity,
 )
+from blixard.domain.payload import Encoding, FunctionPayload
 from blixard.domain.rules.batch import batch_id, batch_identity, batch_job_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_JOB_CALL_BYTES
 from blixard.domain.text.spec_text import describe_call
-from blixard.errors import LimitExceeded, QuotaExceeded, StepChanged
+from blixard.domain.values.encodings import write_value
+from blixard.errors import LimitExceeded, QuotaExceeded
+from blixard.job.calls import run_blocking
+from blixard.job.fingerprints import Fingerprint
 from blixard.sdk.connection import CallTemplate
-from blixard.sdk.replay.attempt import Attempt
-from blixard.sdk.replay.client import WorkflowClient
+from blixard.sdk.replay.failures import Failures
+from blixard.sdk.replay.journal import JournalCommand
+from blixard.sdk.replay.notices import cleaned_up_error, divergence_error
+from blixard.sdk.replay.scheduler import WorkflowScheduler
 from blixard.sdk.replay.specs import ChildSpecs
+from blixard.sdk.replay.waits import find_line
 from blixard.sdk.submitting.arguments import BoundCall
 from blixard.sdk.submitting.option_errors import translate_error_fields
 
 
-class Children:
-    def __init__(self, attempt: Attempt, client: WorkflowClient, root: str | None) -> None:
-        self._attempt = attempt
-        self._client = client
-        self._specs = ChildSpecs(root, attempt.workflow)
-        self._counters: dict[str, Iterator[int]] = {}
-        self._planned: dict[str, tuple[CallTemplate, NewJob]] = {}
-        self.after: dict[str, tuple[Dependency, ...]] = {}
-        """The dependencies of each child and map."""
+class _Unordered(bytes):
+    """Encoded arguments that contain a set. ``identity`` does not depend on the set's order."""
 
-    def _compute_key(self, kind: str, template: CallTemplate, job: NewJob, arguments: Iterable[bytes]) -> str:
-        """Hash the function, arguments and dependencies of a call, and the number of equal calls before it."""
+    identity: bytes
+
+
+def identify_arguments(encoding: Encoding, arguments: object, data: bytes) -> bytes:
+    """Return ``data``, the encoded arguments, with what their key needs. The other encodings sort sets themselves."""
+    if encoding is Encoding.MSGPACK or (encoding is Encoding.JSON and data.count(b"[") > 2):
+        fingerprint = Fingerprint(arguments, partial(write_value, encoding))
+        if fingerprint.has_set:
+            data = _Unordered(data)
+            data.identity = fingerprint.digest.encode()
+    return data
+
+
+class Children:
+    def __init__(self, scheduler: WorkflowScheduler, failures: Failures, root: str | None) -> None:
+        self._scheduler = scheduler
+        self._attempt = scheduler.attempt
+        self._failures = failures
+        self._specs = ChildSpecs(root, self._attempt.workflow)
+        self._planned: dict[str, tuple[CallTemplate, NewJob]] = {}
+        self._to_reopen: dict[str, Callable[[], object]] = {}
+        """How to reopen each repeated child and map that a retry has marked."""
+        self._cleaned_by: dict[str, str] = {}
+        self._awaited: list[str] = []
+        """What release 0.3 last waited for, in the first attempt after the upgrade."""
+        self._first_new = ""
+        if self._attempt.known and not scheduler.journal.length:
+            scheduler.journal.append(EntryKind.UPGRADE)
+            self._awaited = [child.id for child in self._attempt.known.values() if child.was_awaited]
+
+    def _identify(self, kind: str, template: CallTemplate, job: NewJob, arguments: Sequence[bytes]) -> tuple[str, str]:
+        """Return the key and id of a call or map, from its function, arguments and dependencies."""
         self._attempt.check_replayable()
         edges = sorted((edge.job, edge.on) for edge in job.after), [(item.job, item.path) for item in job.results]
-        call = msgspec.json.encode([self._specs.get_function_name(template), edges]).decode()
-        digest = batch_identity(kind, call, arguments)[:32]
-        return f"{digest}.{next(self._counters.setdefault(digest, itertools.count()))}"
+        call, scope = (
+            msgspec.json.encode([self._specs.get_function_name(template), edges]),
+            self._attempt.workflow.scope,
+        )
+
+        def derive(parts: Iterable[bytes]) -> tuple[str, str]:
+            key = (
+                self._scheduler.number(batch_identity(kind, call.decode(), parts)[:32]) if arguments else EMPTY_MAP.key
+            )
+            return key, child_id(scope, key) if kind == "call" else batch_id(map_identity(scope, key), 1)
+
+        found = derive(data.identity if isinstance(data, _Unordered) else data for data in arguments)
+        if self._scheduler.journal.is_upgraded and _Unordered in map(type, arguments):
+            old = derive(arguments)
+            found = old if old[1] in self._attempt.known else found
+        self._failures.after[found[1]] = job.after
+        return found
 
     def plan(self, template: CallTemplate, call: BoundCall) -> str:
         job = call.apply_dependencies(template.options.model())
-        key = self._compute_key("call", template, job, [call.arguments])
-        job_id = child_id(self._attempt.workflow.scope, key)
-        self._planned[job_id] = template, msgspec.structs.replace(job, id=key, arguments=msgspec.Raw(call.arguments))
-        self.after[job_id] = job.after
+        key, job_id = self._identify("call", template, job, [call.arguments])
+        arguments = msgspec.Raw(bytes(call.arguments))
+        self._planned[job_id] = template, msgspec.structs.replace(job, id=key, arguments=arguments)
         return job_id
 
     async def submit(self, ids: Sequence[str]) -> None:
-        known = self._attempt.known
-        self._attempt.replay.asked.update(ids)
         planned = {job_id: self._planned.pop(job_id) for job_id in ids}
+        new = {job_id: call for job_id, call in planned.items() if job_id not in self._attempt.known}
+        submission, action = self._build_submission(new.values()), ""
+        for job_id, (template, job) in planned.items():
+            if job_id not in self._scheduler.journal.owed:
+                action = f"submits {self._describe(template, bytes(job.arguments))}"
+            await self._command(job_id, template, action, partial(self._resubmit, template, job))
+        if new:
+            await self._scheduler.perform(next(iter(new)), action, partial(self._send, submission, action))
+            self._attempt.asked.update(new)
+
+    def _describe(self, template: CallTemplate, arguments: bytes) -> str:
+        function = self._specs.get_function_name(template)
+        return describe_call(FunctionPayload(function=function, encoding=template.options.encoding), arguments)
+
+    async def _command(self, job_id: str, template: CallTemplate, action: str, reopen: Callable[[], None]) -> None:
+        await self._scheduler.command(job_id, template.name, action=action, cleanup=template.options.cleanup)
+        if (known := self._attempt.known.get(job_id)) is not None:
+            self._attempt.asked.add(job_id)
+            if known.runs_again:
+                self._to_reopen[job_id] = reopen
+            elif template.options.cleanup:
+                self._cleaned_by |= {edge.job: template.name for edge in self._failures.after[job_id]}
+
+    def _resubmit(self, template: CallTemplate, job: NewJob) -> None:
+        self._send(self._build_submission([(template, job)]))
+
+    def _build_submission(self, planned: Iterable[tuple[CallTemplate, NewJob]]) -> ChildSubmission:
         calls: list[ChildCalls] = []
         latest: dict[tuple[int, int], ChildCalls] = {}
-        new = None
-        for job_id, (template, job) in planned.items():
-            if job_id in known and not known[job_id].runs_again:
-                continue
+        for template, job in planned:
             kind = id(template.function), id(template.options)
             if kind not in latest or len(latest[kind].jobs) == MAX_BATCH_JOBS:
                 latest[kind] = self._specs.make(template)
                 calls.append(latest[kind])
             latest[kind].jobs.append(job)
-            if new is None and job_id not in known:
-                new = describe_call(latest[kind].spec.payload, bytes(job.arguments))
-        if calls:
-            await self._send(ChildSubmission(calls), new)
+        return ChildSubmission(calls)
+
+    async def submit_inheriting(self, request: ChildRequest, send: Callable[[], str]) -> str:
+        """Submit a child for ``current_job().submit``, whose id the server chooses."""
+        identity = Fingerprint((request.key, request.function, bytes(request.arguments))).digest
+        call = f"submit({request.function})"
+        job_id = (await self._scheduler.request(identity, call, lambda: send().encode())).decode()
+        self._attempt.asked.add(job_id)
+        if job_id in self._attempt.known and self._attempt.known[job_id].runs_again:
+            self._to_reopen[job_id] = send
+        return job_id
 
     async def submit_map(self, template: CallTemplate, arguments: Sequence[bytes]) -> str:
-        model = template.options.model()
-        key = self._compute_key("map", template, model, arguments)
-        batch = batch_id(map_identity(self._attempt.workflow.scope, key if arguments else EMPTY_MAP.key), 1)
-        self._attempt.replay.asked.add(batch)
-        self.after[batch] = model.after
-        known = self._attempt.known.get(batch)
-        first = 0 if known is None or known.runs_again else known.jobs
-        if arguments and first == len(arguments):
-            return batch
-        calls = self._specs.make(template)
+        key, batch = self._identify("map", template, template.options.model(), arguments)
         if not arguments:
-            await self._send(ChildSubmission([calls], EMPTY_MAP), None)
-        new = (
-            None
-            if known or not arguments
-            else f"a map that starts with {describe_call(calls.spec.payload, arguments[0])}"
-        )
+            self._send(ChildSubmission([self._specs.make(template)], EMPTY_MAP))
+        else:
+            action = f"submits a map that starts with {self._describe(template, arguments[0])}"
+            send, known = partial(self._send_map, template, arguments, key), self._attempt.known.get(batch)
+            await self._command(batch, template, action, partial(send, 0, ""))
+            if known is None or known.jobs < len(arguments):
+                rest = partial(send, 0, action) if known is None else partial(send, known.jobs, "")
+                await self._scheduler.perform(batch, action, rest)
+        self._attempt.asked.add(batch)
+        self._attempt.sizes[batch] = len(arguments)
+        return batch
+
+    def _send_map(self, template: CallTemplate, arguments: Sequence[bytes], key: str, first: int, new: str) -> None:
+        calls, model = self._specs.make(template), template.options.model()
+        batch = batch_id(map_identity(self._attempt.workflow.scope, key), 1)
 
         async def send(start: int, offset: int, jobs: Sequence[NewJob]) -> None:
             submission = ChildSubmission(
                 [msgspec.structs.replace(calls, jobs=list(jobs))], MapPage(key, len(arguments), start + offset)
             )
             try:
-                await self._send(submission, new)
+                self._send(submission, new)
             except QuotaExceeded as error:
                 if error.quota != "waiting" or error.used < error.allowed:
                     raise
                 # Wait for the jobs submitted so far. They free up quota as they run, and may need this workflow's slot.
-                await self._attempt.wait_for_all([batch_job_id(batch, index) for index in range(start + offset)])
-                await self._send(submission, new)
+                self._scheduler.block_until([batch_job_id(batch, index) for index in range(start + offset)])
+                self._send(submission, new)
 
         for numbers in _iter_page_ranges(calls, model, arguments, first):
-            jobs = [msgspec.structs.replace(model, arguments=msgspec.Raw(arguments[index])) for index in numbers]
-            await submit_within_quota(jobs, partial(send, numbers.start), _raise_unless_rate_limited)
-        return batch
+            jobs = [msgspec.structs.replace(model, arguments=msgspec.Raw(bytes(arguments[index]))) for index in numbers]
+            run_blocking(submit_within_quota(jobs, partial(send, numbers.start), _raise_unless_rate_limited, _sleep))
 
-    async def _send(self, submission: ChildSubmission, new: str | None) -> None:
-        """Store children. ``new`` describes the first one that no earlier attempt submitted, if there is one."""
-        attempt = self._attempt
+    def _send(self, submission: ChildSubmission, new: str = "") -> None:
+        """Store or reopen children. ``new`` describes the submission if no earlier attempt made it."""
         if (size := len(data := msgspec.json.encode(submission))) > MAX_JOB_CALL_BYTES:
             raise LimitExceeded(
                 f"the submission is {size} bytes; a workflow can send {MAX_JOB_CALL_BYTES} at once "
@@ -126,29 +197,37 @@ class Children:
                 field="arguments",
                 hint="pass a child's handle instead of its result, and use submit_batch instead of a large group",
             )
-        is_changed = new is not None and not attempt.is_concurrent and attempt.find_missing() is not None
-        # A rejected call is never recorded and looks new on every attempt, so use a dry run to raise the same error
-        # again.
-        payload = msgspec.structs.replace(submission, dry_run=True) if is_changed else msgspec.Raw(data)
         with translate_error_fields():
-            stopping = attempt.call(WorkflowCall.SUBMIT, payload, list[str])
-        attempt.first_new = attempt.first_new or new
-        if is_changed:
-            await self.check_unchanged()
-        if stopping:
-            await attempt.suspend(stopping)
+            if new and self._awaited and not self._first_new:
+                # Release 0.3 did not record rejected calls, so they look new.
+                self._attempt.ask(WorkflowCall.SUBMIT, msgspec.structs.replace(submission, dry_run=True))
+                self._first_new = new + find_line()
+                self.check_upgraded(is_ordered=not (self._scheduler.has_tasks or self._scheduler.is_concurrent()))
+            while stopping := self._attempt.call(WorkflowCall.SUBMIT, msgspec.Raw(data), list[str]):
+                self._scheduler.block_until(stopping)
 
-    async def check_unchanged(self) -> None:
-        """Raise ``StepChanged`` if the attempt has made a new call in place of one that it last waited for."""
-        attempt = self._attempt
-        if attempt.first_new is not None and (missing := attempt.find_missing()) is not None:
-            attempt.changed = StepChanged(
-                f"the workflow waited for {(await self._client.job(missing)).display_call}, but now submits "
-                f"{attempt.first_new} instead",
-                hint="a workflow restarts after each wait and must repeat its calls; compute times and random values "
-                "in current_job().step(...) or in a child",
-            )
-            raise attempt.changed
+    def check_upgraded(self, *, is_ordered: bool | None = None) -> None:
+        """Exit if a run without a journal has made a new call in place of those that it last waited for.
+
+        Concurrent code may reach its calls in any order, so it has diverged only if it ends without repeating any.
+        """
+        missing = [job_id for job_id in self._awaited if job_id not in self._attempt.asked]
+        if self._first_new and missing and (missing == self._awaited if is_ordered is None else is_ordered):
+            self._attempt.exit(divergence_error(self._attempt, missing[0], JournalCommand(""), self._first_new))
+
+    def reopen(self) -> None:
+        """Run the marked children again, except those that the code has cancelled or stopped waiting for."""
+        dropped = self._failures.list_dropped() if self._to_reopen else ()
+        if ids := [job_id for job_id in list(self._to_reopen) if job_id not in dropped]:
+            for job_id in self._cleaned_by.keys() & ids:
+                self._attempt.exit(cleaned_up_error(self._attempt, self._cleaned_by[job_id]))
+            for job_id in ids:
+                self._to_reopen.pop(job_id)()
+            self._attempt.evict_failures()
+
+
+async def _sleep(seconds: float) -> None:
+    time.sleep(seconds)  # noqa: ASYNC251 -- other tasks must not run in the middle of a command
 
 
 def _raise_unless_rate_limited(error: QuotaExceeded) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from blixard.client.results import describe_outcome
 from blixard.domain.dependency import Dependency, On
@@ -15,10 +15,15 @@ from blixard.sdk.results import PARENT_ENDED
 
 
 class Failures:
-    """The failures that a workflow's code has received. ``after`` holds the dependencies of each child and map."""
+    """The failures that a workflow's code has received."""
 
-    def __init__(self, after: Mapping[str, Sequence[Dependency]]) -> None:
-        self._after = after
+    def __init__(self) -> None:
+        self.after: dict[str, Sequence[Dependency]] = {}
+        """The dependencies of each child and map."""
+        self.cancelled: set[str] = set()
+        """The children and maps that the code has cancelled."""
+        self.abandoned: set[str] = set()
+        """Those that it has stopped waiting for, as after a timeout."""
         self.received: list[tuple[str, BaseException]] = []
         self.awaited_together: list[Sequence[str]] = []
 
@@ -28,9 +33,7 @@ class Failures:
             return self.find_source(error.exceptions[0])
         return next((job_id for job_id, received in self.received if received is error), None)
 
-    def find_unhandled(
-        self, failed: Sequence[FailedChild], cancelled: Iterable[str], uncaught: BaseException | None
-    ) -> FailedChild | None:
+    def find_unhandled(self, failed: Sequence[FailedChild], uncaught: BaseException | None) -> FailedChild | None:
         """Return the first child that failed of its own accord and that the code has not handled.
 
         If the error ``uncaught`` ended the code, only the failures behind that error are considered.
@@ -41,12 +44,18 @@ class Failures:
         caught = {job_id for job_id, _ in self.received}
         # A map or a gather raises only its first error, so catching that one handles the others too.
         caught |= {job_id for ids in self.awaited_together if not caught.isdisjoint(ids) for job_id in ids}
-        handled = self._expand_dependencies({parent_batch_id(job_id) or job_id for job_id in caught}).union(cancelled)
+        handled = (
+            self.expand_dependencies({parent_batch_id(job_id) or job_id for job_id in caught}) | self.list_dropped()
+        )
         return next((child for child in causes if not {child.id, parent_batch_id(child.id)} & handled), None)
+
+    def list_dropped(self) -> set[str]:
+        """Return the children and maps whose outcomes no longer matter to the code."""
+        return self.cancelled | self.expand_dependencies(self.abandoned)
 
     def find_first_cause(self, failed: Sequence[FailedChild], job_id: str) -> FailedChild | None:
         """Return the first failure among a child and everything that had to complete before it."""
-        behind = self._expand_dependencies({job_id})
+        behind = self.expand_dependencies({job_id})
         return next((each for each in self._list_causes(failed) if {each.id, parent_batch_id(each.id)} & behind), None)
 
     def _list_causes(self, failed: Sequence[FailedChild]) -> Iterator[FailedChild]:
@@ -55,17 +64,17 @@ class Failures:
 
     def _is_skipped_dependent(self, child: FailedChild, ended_badly: set[str | None]) -> bool:
         """Return whether a child was skipped, because a dependency failed or because it was to run only if one did."""
-        edges = self._after.get(parent_batch_id(child.id) or child.id)
+        edges = self.after.get(parent_batch_id(child.id) or child.id)
         return child.error_type == PARENT_ENDED and (
             edges is None or any(edge.on is On.FAILED or edge.job in ended_badly for edge in edges)
         )
 
-    def _expand_dependencies(self, ids: set[str]) -> set[str]:
+    def expand_dependencies(self, ids: set[str]) -> set[str]:
         """Return the jobs and everything that had to complete before them."""
         found, waiting = set(ids), list(ids)
         while waiting:
             job_id = waiting.pop()
-            edges = self._after.get(parent_batch_id(job_id) or job_id, ())
+            edges = self.after.get(parent_batch_id(job_id) or job_id, ())
             before = {edge.job for edge in edges if edge.on is On.COMPLETED} - found
             found |= before
             waiting += before

@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
-from blixard.client.blocking import Client
-from blixard.domain.job_io.workflow_call import FAILED_PER_PAGE, MAX_AWAITED, FailedChild, WorkflowCall
+from blixard.domain.job_io.workflow_call import FAILED_PER_PAGE, EntryKind, FailedChild, Suspension, WorkflowCall
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.batch import parent_batch_id
 from blixard.domain.rules.workflow_children import unsupported_feature_error
 from blixard.errors import BlixardError, JobCancelled, JobError, WorkerLost
-from blixard.job.context import begin_replay
-from blixard.job.current import TEST_CONTEXT, current_job
-from blixard.job.steps import JobSuspended
+from blixard.job.context import replace_steps
+from blixard.job.current import current_job
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.batch import Batch
 from blixard.sdk.connection import CallTemplate, activate_workflow
 from blixard.sdk.handle import JobHandle
 from blixard.sdk.replay.attempt import Attempt
 from blixard.sdk.replay.child_errors import add_cause
-from blixard.sdk.replay.children import Children
-from blixard.sdk.replay.client import WorkflowClient
+from blixard.sdk.replay.children import Children, identify_arguments
+from blixard.sdk.replay.client import BlockingWorkflowClient, WorkflowClient
 from blixard.sdk.replay.failures import Failures, child_failed_error
+from blixard.sdk.replay.journal import Journal
+from blixard.sdk.replay.loop import SCHEDULER, install_loop
+from blixard.sdk.replay.notices import cleaned_up_error, warn_missing, warn_waived
 from blixard.sdk.replay.pipelines import check_unused, submit_returned
+from blixard.sdk.replay.scheduler import WorkflowScheduler, block
+from blixard.sdk.replay.steps import WorkflowSteps
 from blixard.sdk.results import PARENT_ENDED
 from blixard.sdk.submitting.arguments import BoundCall
 
@@ -33,11 +35,14 @@ from blixard.sdk.submitting.arguments import BoundCall
 def run_workflow(code: Callable[[], object], root: str | None, encoding: str = Encoding.JSON) -> object:
     """Call a workflow's code and return the job's result. The executor imports this function by name."""
     run = WorkflowRun(root, Encoding(encoding))
-    with run.opened, activate_workflow(run, owns_process=TEST_CONTEXT.get() is None):
+    install_loop()
+    token = SCHEDULER.set(run.scheduler)
+    with run.client, activate_workflow(run, owns_process=run.attempt.host is None):
         try:
             return run.run(code)
         finally:
             run.attempt.is_over = True
+            SCHEDULER.reset(token)
 
 
 class WorkflowRun:
@@ -49,18 +54,24 @@ class WorkflowRun:
         self._causes: dict[str, JobResult] = {}
         """The first cause of each child or map that was cancelled because of a dependency."""
         self._failed: list[FailedChild] = []
-        self.attempt = Attempt(begin_replay(current_job()))
-        self._calls = calls = WorkflowClient(self.attempt)
-        self.opened = Client(lambda: calls)
-        self._children = Children(self.attempt, calls, root)
-        self._failures = Failures(self._children.after)
-        self._threads = 0
+        self.attempt = Attempt(current_job())
+        self._journal = Journal(self.attempt)
+        self.scheduler = WorkflowScheduler(self.attempt, self._journal)
+        self._failures = Failures()
+        self._calls = WorkflowClient(self.scheduler, self._failures)
+        self.client = BlockingWorkflowClient(self._calls)
+        self._children = Children(self.scheduler, self._failures, root)
+        self.scheduler.on_gate, self.scheduler.on_suspend = self._children.reopen, self._children.check_upgraded
+        replace_steps(self.attempt.job, WorkflowSteps(self.scheduler, self._children))
 
-    @property
-    def client(self) -> Client:
-        if threading.active_count() > self._threads or _is_in_loop():
-            self.attempt.is_concurrent = True
-        return self.opened
+    def identify(self, encoding: Encoding, arguments: object, data: bytes) -> bytes:
+        return identify_arguments(encoding, arguments, data)
+
+    def count_jobs(self, batch_id: str) -> int:
+        return block(self._calls.count_jobs(batch_id))
+
+    def raise_together(self, job_id: str, ids: Sequence[str]) -> None:
+        self._calls.raise_together(job_id, ids)
 
     def plan(self, template: CallTemplate, call: BoundCall) -> str:
         return self._children.plan(template, call)
@@ -72,7 +83,7 @@ class WorkflowRun:
         return await self._children.submit_map(template, arguments)
 
     async def wait_for_all(self, ids: Sequence[str]) -> None:
-        await self.attempt.wait_for_all(ids)
+        await self._calls.wait_for_all(ids)
         self._failures.awaited_together.append(ids)
 
     def refuse(self, feature: str) -> NoReturn:
@@ -86,6 +97,7 @@ class WorkflowRun:
                 error.error_type, error.traceback = cause.error.type, cause.error.traceback
         error = add_cause(error, cause)
         self._failures.received.append((result.id, error))
+        self.scheduler.sources[id(error)] = error, result.id
         return error
 
     def _find_first_cause(self, result: JobResult) -> JobResult:
@@ -96,33 +108,64 @@ class WorkflowRun:
         return self._causes[key]
 
     def run(self, code: Callable[[], object]) -> object:
-        self._threads = threading.active_count()
+        journal = self._journal
+        for command in journal.waived.values():
+            if command.cleanup:
+                raise cleaned_up_error(self.attempt, command.call)
+        if has_warned := journal.is_retry:
+            warn_waived(journal)
+        self.attempt.keep(journal.list_failed())
+        try:
+            value = self._run_to_end(code)
+        except (Exception, SystemExit) as error:
+            if not journal.owed:
+                for subject in dict.fromkeys(self._iter_sources(error, set())):
+                    journal.append(EntryKind.END, subject)
+                journal.flush()
+            raise
+        # Users see the log of the last attempt.
+        warn_missing(journal)
+        if not has_warned:
+            warn_waived(journal)
+        return value
+
+    def _run_to_end(self, code: Callable[[], object]) -> object:
+        self.attempt.is_in_code = True
         try:
             value = submit_returned(code())
-        except BaseException as error:
-            is_cancelled = not isinstance(error, Exception | SystemExit) and not self.attempt.replay.is_suspended
-            if not is_cancelled:
-                self._wait_for_children()
-                if (isinstance(error, SystemExit) and not error.code) or self._failures.find_source(error):
-                    self._check_children(error)
-                if isinstance(error, SystemExit) and not error.code:
-                    check_unused(self.unused, has_children=bool(self.attempt.replay.asked))
+        except (Exception, SystemExit) as error:
+            self._wait_for_children(f"raises {type(error).__name__}")
+            if (isinstance(error, SystemExit) and not error.code) or self._failures.find_source(error):
+                self._check_children(error)
+            if isinstance(error, SystemExit) and not error.code:
+                check_unused(self.unused, has_children=bool(self.attempt.asked))
             raise
-        self._wait_for_children()
+        self._wait_for_children("returns")
         self._check_children(None)
-        check_unused(self.unused, has_children=bool(self.attempt.replay.asked))
+        check_unused(self.unused, has_children=bool(self.attempt.asked))
         return self._resolve(value)
 
-    def _wait_for_children(self) -> None:
-        """Raise ``JobSuspended`` if the code is suspended or any child is unfinished, or else ``StepChanged``."""
-        attempt = self.attempt
-        was_suspended, attempt.replay.is_suspended = attempt.replay.is_suspended, False
-        self.opened.call(lambda _: self._children.check_unchanged())
-        # A job that is suspended but not waiting for children is sleeping or waiting for a signal.
-        if attempt.waits_for or not was_suspended:
-            was_suspended = attempt.call(WorkflowCall.SUSPEND, attempt.waits_for[:MAX_AWAITED], bool)
-        if was_suspended:
-            raise JobSuspended
+    def _wait_for_children(self, action: str) -> None:
+        self.attempt.is_in_code = False
+        block(self.scheduler.pass_gate(action))
+        while self.scheduler.suspend(Suspension()):
+            pass
+        self._calls.ended |= self.attempt.asked
+        self.attempt.read_ahead(self.attempt.asked)
+
+    def _iter_sources(self, error: BaseException | None, seen: set[int]) -> Iterator[str]:
+        """Yield the failures that an error reports. One that was merely being handled at the time is not among them."""
+        while error is not None and id(error) not in seen:
+            seen.add(id(error))
+            if id(error) in self.scheduler.sources:
+                yield self.scheduler.sources[id(error)][1]
+            elif isinstance(error, BaseExceptionGroup):
+                for member in error.exceptions:
+                    yield from self._iter_sources(member, seen)
+            elif isinstance(error, TimeoutError) and isinstance(error.__cause__, asyncio.CancelledError):
+                yield from filter(None, [self.scheduler.last_timer])
+            is_translated = error.__suppress_context__ and id(error) not in self.scheduler.sources
+            error = error.__cause__ or (error.__context__ if is_translated or isinstance(error, SystemExit) else None)
 
     def _list_failed(self) -> list[FailedChild]:
         failed: list[FailedChild] = []
@@ -135,7 +178,9 @@ class WorkflowRun:
 
     def _check_children(self, uncaught: BaseException | None) -> None:
         """Raise ``ChildFailed`` for the first failure that the code has not handled."""
-        if (cause := self._failures.find_unhandled(self._list_failed(), self._calls.cancelled, uncaught)) is not None:
+        if (cause := self._failures.find_unhandled(self._list_failed(), uncaught)) is not None:
+            for subject in dict.fromkeys([cause.id, *self._iter_sources(uncaught, set())]):
+                self._journal.append(EntryKind.END, subject)
             raise child_failed_error(cause, self.attempt.read([cause.id])[0]) from None
 
     def _resolve(self, value: object) -> object:
@@ -153,11 +198,3 @@ class WorkflowRun:
             if isinstance(error, JobCancelled):  # No dependency failed, so the job was skipped by `when("failed")`.
                 return None
             raise
-
-
-def _is_in_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True

@@ -14,7 +14,7 @@ from blixard.domain.lease import FinishedAttempt
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.state_machine import JobState
 from blixard.protocol.jobs import JobFilter, SubmitRequest
-from blixard.testing.inline_run import JobVariables, run_call
+from blixard.testing.inline_run import JobVariables, PausedWorkflows, run_call
 from blixard.testing.inline_worker import InlineWorker
 from tests.conformance.services.conftest import make_store
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, completed
@@ -31,6 +31,7 @@ class Rig:
         self._worker = InlineWorker(plane, clock)
         self._worker.expect({})
         self._variables = JobVariables()
+        self.paused = PausedWorkflows(replay=True)
 
     def prepare(self, body, **options):
         """Return the spec and job of a workflow that runs ``body``."""
@@ -54,7 +55,7 @@ class Rig:
         def on_loop(work):
             return asyncio.run_coroutine_threadsafe(work, loop).result()
 
-        return await asyncio.to_thread(run_call, call, self._variables, self, on_loop)
+        return await asyncio.to_thread(run_call, call, self._variables, self, on_loop, self.paused)
 
     async def handle_call(self, call, kind, payload):
         self.job_calls[kind] += 1
@@ -95,7 +96,15 @@ class Rig:
     async def result(self, body, **options):
         return value_of(await self.run(body, **options))
 
-    async def retry(self, job_id):
+    async def advance(self, job_id, seconds):
+        self.clock.advance(seconds)
+        await self.maintain()
+        return await self.finish(job_id)
+
+    async def retry(self, job_id, *, new_code=False):
+        if new_code:  # These jobs have no bundle that could be replaced.
+            core = self.plane._core
+            await core.database.transaction([core.repositories.workflows.announce_new_code(NAMESPACE, job_id)])
         await self.plane.commands.retry_job(NAMESPACE, job_id)
         return await self.finish(job_id)
 
@@ -137,4 +146,5 @@ def rig(plane, clock, tmp_path):
     for state in (jobs.bodies, jobs.calls, jobs.broken):
         state.clear()
     with contextlib.chdir(tmp_path):
-        yield Rig(plane, clock)
+        yield (rig := Rig(plane, clock))
+        rig.paused.close()

@@ -181,7 +181,7 @@ async def test_new_code_may_reorder_add_and_remove_calls_and_change_options(rig)
     bodies["main"] = lambda: [echo.submit("added").result(), changed.submit("fixed"), changed.submit("kept")]
     broken.remove("fixed")
     calls.clear()
-    assert value_of(await rig.retry(job.id)) == ["added", "fixed", "kept"]
+    assert value_of(await rig.retry(job.id, new_code=True)) == ["added", "fixed", "kept"]
     assert calls == ["added", "fixed"]
     kept, removed, fixed, _ = await rig.named()
     assert (kept.spec.queue, removed.state) == ("default", JobState.FAILED)

@@ -105,7 +105,7 @@ async def test_a_failure_that_new_code_no_longer_calls_is_ignored(rig):
     jobs.broken.add(1)
     job = await rig.run(lambda: echo.submit(1))
     jobs.bodies["main"] = lambda: echo.submit(2)
-    await rig.retry(job.id)
+    await rig.retry(job.id, new_code=True)
 
     nodes = in_order(await tree_of(rig, job.id))
 

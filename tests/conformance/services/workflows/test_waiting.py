@@ -3,6 +3,7 @@
 import asyncio
 import datetime as dt
 import random
+import re
 import uuid
 
 import pytest
@@ -14,7 +15,6 @@ from blixard.domain.outcome import OutcomeKind
 from blixard.domain.quota import Quota
 from blixard.domain.state_machine import JobState
 from blixard.protocol.jobs import SignalRequest
-from blixard.sdk.replay import attempt
 from tests.conformance.services.worker import NAMESPACE
 from tests.conformance.services.workflows.conftest import value_of
 from tests.conformance.services.workflows.jobs import append, bodies, calls, echo, flow, listen, next_day, repeat
@@ -139,7 +139,7 @@ async def test_a_replay_reads_its_children_in_pages_and_submits_nothing(rig, sty
     await rig.complete_children(b"1")
     rig.job_calls.clear()
     assert value_of(await rig.finish(job_id)) == (1000 if style == "map" else 60)
-    assert rig.job_calls.total() <= 5
+    assert rig.job_calls.total() <= 6
     assert WorkflowCall.SUBMIT not in rig.job_calls
 
 
@@ -220,17 +220,16 @@ async def test_a_random_argument_fails_the_workflow_and_shows_both_calls(rig):
 
     error = (await rig.run(body, retries=2)).error
     assert (error.type, len(calls)) == ("StepChanged", 1)
-    assert f'waited for echo("{calls[0]}"), but now submits echo("' in error.message
+    line = r"at test_waiting.py:\d+"
+    assert re.search(rf'called echo\("{calls[0]}"\) {line} .* now submits echo\("\w+"\) {line}', error.message)
 
 
-async def test_a_random_argument_in_a_coroutine_is_detected_when_the_attempt_ends(rig, monkeypatch):
-    monkeypatch.setattr(attempt, "DIVERGED_IDLE_SECONDS", 0.0)
-
+async def test_a_random_argument_in_a_coroutine_submits_nothing_new(rig):
     async def body():
         return await (await echo.submit_async(uuid.uuid4().hex)).result_async()
 
     assert (await rig.run(body)).error.type == "StepChanged"
-    assert await rig.states() == ["completed", "cancelled"]
+    assert await rig.states() == ["completed"]
 
 
 async def test_a_rejected_call_is_rejected_again_instead_of_counting_as_new(rig):

@@ -24,8 +24,6 @@ from blixard.domain.job_io.workflow_call import (
     EMPTY_MAP,
     FAILED_PER_PAGE,
     KNOWN_PER_PAGE,
-    MAX_JOURNAL_BYTES,
-    MAX_JOURNAL_ENTRIES,
     PAGE_BYTES,
     ChildCalls,
     ChildEnds,
@@ -48,6 +46,8 @@ from blixard.domain.rules.limits import (
     MAX_ATTEMPTS,
     MAX_BATCH_JOBS,
     MAX_GRAPH_JOBS,
+    MAX_JOURNAL_BYTES,
+    MAX_JOURNAL_ENTRIES,
     MAX_WORKFLOW_CHILDREN,
     MAX_WORKFLOW_DEPTH,
 )

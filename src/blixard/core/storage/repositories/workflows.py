@@ -70,8 +70,8 @@ class WorkflowRepository(Repository):
 
     async def keep(self, workflow: StoredWorkflow, lease: ParentLease, ids: Sequence[str]) -> None:
         """Exempt children and maps from a retry. Raises ``ConstraintFailed`` like ``require_lease``."""
-        write = self._sql["keep_children"], {"workflow": workflow.seq, "ids": encode(ids)}
-        await self._database.transaction([self.require_lease(workflow, lease), write])
+        params: Params = {"workflow": workflow.seq, "ids": encode(ids)}
+        await self._database.transaction([self.require_lease(workflow, lease), (self._sql["keep_children"], params)])
 
     async def replace_waits(self, workflow: StoredWorkflow, lease: ParentLease, until: Suspension, now: int) -> bool:
         """Store what resumes the attempt, and return whether there is anything.

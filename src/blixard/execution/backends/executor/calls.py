@@ -86,8 +86,9 @@ class FunctionCaller:
         run: Callable[[Coroutine[Any, Any, Any]], Any] = asyncio.run,
     ) -> None:
         self._task = task
-        self._run = run
-        self._make_cancellable = make_cancellable
+        # A workflow has its own event loop, and its cancellation runs none of its code.
+        self._run = asyncio.run if task.workflow else run
+        self._make_cancellable = None if task.workflow else make_cancellable
         self._function: Callable[..., Any] | None = None
         self.is_loaded = False
 

@@ -28,6 +28,7 @@ FAILURE_TAG = b"7"
 """First byte of a packet reporting that a job in a VM could not start, followed by a ``SpawnFailed``."""
 JOIN = b"join"
 """The first packet to a reusable executor. It carries the ticket and journal pipes and, if it forks, its call queue."""
+WORKFLOW_EXITED = "a workflow exited"
 CALL_LIMIT_REACHED = "worn out"
 """The value of ``CallResult.retire`` when an executor has reached its call limit."""
 MAX_OUTPUT_CHUNK = 32 * 1024

@@ -1,0 +1,160 @@
+"""The journal of a run: what its attempts have done and observed, and what its retries have forgotten."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from blixard.domain.job_io.workflow_call import PAGE_BYTES, EntryKind, JournalEntry, JournalPage, WorkflowCall
+from blixard.domain.rules.batch import parent_batch_id
+from blixard.domain.step import StepRecord
+from blixard.sdk.replay.attempt import Attempt
+
+
+class JournalCommand(msgspec.Struct, frozen=True, omit_defaults=True):
+    """``call`` and ``line`` are for messages. They omit the arguments, which may be secret."""
+
+    call: str
+    line: str = ""
+    cleanup: bool = False
+    step: StepRecord | None = None
+
+
+class Observation(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the code learned about ``subject``. While it is remembered, nothing in ``failed`` runs again.
+
+    One that ``is_transient`` holds only on the path that the code took, as a timer or a cancellation does.
+    """
+
+    subject: str = ""
+    failed: Sequence[str] = ()
+    data: bytes = b""
+    is_transient: bool = False
+
+
+class Journal:
+    """The stored journal is append-only. Reading it applies its retries."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self.length = 0
+        self._unwritten: list[JournalEntry] = []
+        self._commands: dict[str, tuple[int, JournalCommand]] = {}
+        self._observations: dict[str, tuple[int, Observation]] = {}
+        self._last_command = -1
+        self._ended_by: list[str] = []
+        self._has_new_code = False
+        self._carried: set[str] = set()
+        """The observations that a retry kept although it waived the commands around them."""
+        self.steps: dict[int, StepRecord] = {}
+        self.deadlines: dict[str, int] = {}
+        self.discarded: set[bytes] = set()
+        self.waived: dict[str, JournalCommand] = {}
+        """The commands that followed a failure that was then retried."""
+        self.is_upgraded = False
+        self.is_retry = False
+        """Whether the latest entry is a retry."""
+        while self._read_page():
+            pass
+        self.owed = {key: command for key, (_, command) in self._commands.items()}
+        """The recorded commands that this attempt has not repeated yet."""
+
+    def _read_page(self) -> bool:
+        page = self._attempt.call(WorkflowCall.JOURNAL, self.length, JournalPage)
+        self._attempt.set_time(page.now)
+        for entry in page.entries:
+            self._apply(entry)
+        return bool(page.entries) and self.length < page.length
+
+    def _apply(self, entry: JournalEntry) -> None:
+        match entry.kind:
+            case EntryKind.COMMAND:
+                command = msgspec.json.decode(entry.value, type=JournalCommand)
+                self._commands[entry.key] = self.length, command
+                self._last_command, self._ended_by = self.length, []
+                if command.step is not None:
+                    self.steps[command.step.position] = command.step
+            case EntryKind.OBSERVATION:
+                self._observations[entry.key] = self.length, msgspec.json.decode(entry.value, type=Observation)
+                self._carried.discard(entry.key)
+            case EntryKind.TIMER:
+                self.deadlines[entry.key] = msgspec.json.decode(entry.value, type=int)
+            case EntryKind.DISCARDED:
+                self.discarded.update(msgspec.json.decode(entry.value, type=list[bytes]))
+            case EntryKind.UPGRADE:
+                self.is_upgraded = True
+            case EntryKind.END:
+                self._ended_by.append(entry.key)
+            case EntryKind.NEW_CODE:
+                self._has_new_code = True
+            case EntryKind.RETRY:
+                self._retry()
+        self.is_retry = entry.kind is EntryKind.RETRY
+        self.length += 1
+
+    def _retry(self) -> None:
+        """Forget the failure that ended the run and what no command followed. Waive the commands after that failure."""
+        reopened = self._find_reopened()
+        cut = min(reopened.values(), default=self.length)
+        self._observations = {
+            key: (at, seen)
+            for key, (at, seen) in self._observations.items()
+            if at < self._last_command and key not in reopened and not (at > cut and seen.is_transient)
+        }
+        self.waived |= {key: command for key, (at, command) in self._commands.items() if at > cut}
+        cut = -1 if self._has_new_code else cut
+        self._commands = {key: item for key, item in self._commands.items() if item[0] < cut}
+        self._carried |= {key for key, (at, _) in self._observations.items() if at > cut}
+        self.deadlines, self._ended_by, self._has_new_code = {}, [], False
+
+    def _find_reopened(self) -> dict[str, int]:
+        """Return the position of each observation of the failure that ended the run, including the wait for it."""
+        observations, ended_by = self._observations.values(), set(self._ended_by)
+        names = ended_by.union(*(seen.failed for _, seen in observations if seen.subject in ended_by))
+
+        def is_reopened(*ids: str) -> bool:
+            return any(name in names or parent_batch_id(name) in names for name in ids)
+
+        first = min((at for at, seen in observations if is_reopened(*seen.failed)), default=self.length)
+        start = max((at for at, _ in self._commands.values() if at < first), default=-1)
+        return {
+            key: at
+            for key, (at, seen) in self._observations.items()
+            if at > start and is_reopened(seen.subject, *seen.failed)
+        }
+
+    def list_failed(self) -> list[str]:
+        """Return the failures that a retry must not reopen."""
+        return sorted({name for _, seen in self._observations.values() for name in seen.failed})
+
+    def find_position(self, key: str) -> int | None:
+        return self._observations[key][0] if key in self._observations else None
+
+    def replay(self, key: str) -> Observation | None:
+        """Return a recorded observation, for the code to receive."""
+        if key in self._carried:  # Move it to its place among the commands of the new path.
+            self.append(EntryKind.OBSERVATION, key, self._observations[key][1])
+        return self._observations[key][1] if key in self._observations else None
+
+    def observe(self, key: str, observation: Observation) -> Observation:
+        self.append(EntryKind.OBSERVATION, key, observation)
+        return observation
+
+    def append(self, kind: EntryKind, key: str = "", value: object = None) -> None:
+        """Add an entry. It is durable after ``flush``."""
+        entry = JournalEntry(kind, key, msgspec.Raw(msgspec.json.encode(value)))
+        with self._attempt.lock:
+            self._apply(entry)
+            self._unwritten.append(entry)
+
+    def flush(self) -> None:
+        with self._attempt.exit_on_error():
+            while self._unwritten:
+                count = size = 0
+                for entry in self._unwritten:
+                    if (size := size + len(msgspec.json.encode(entry)) + 1) > PAGE_BYTES and count:
+                        break
+                    count += 1
+                self._attempt.ask(WorkflowCall.RECORD, (self.length - len(self._unwritten), self._unwritten[:count]))
+                del self._unwritten[:count]

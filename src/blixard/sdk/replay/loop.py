@@ -1,0 +1,172 @@
+"""A workflow's event loop. It receives outcomes only when its tasks are idle, and its timers are durable."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import itertools
+import selectors
+import threading
+import warnings
+from collections.abc import Callable
+from contextvars import Context, ContextVar, copy_context
+from typing import Any  # asyncio passes arbitrary callbacks, arguments and results.
+
+from blixard.sdk.replay.attempt import IN_STEP
+from blixard.sdk.replay.scheduler import WorkflowScheduler
+from blixard.sdk.replay.waits import Lane, Wait
+
+MAX_SPINS = 10_000
+"""Iterations after which the loop counts as idle, so that ``await asyncio.sleep(0)`` cannot starve the waits."""
+SCHEDULER: ContextVar[WorkflowScheduler | None] = ContextVar("blixard workflow scheduler", default=None)
+_as_completed = asyncio.as_completed
+
+
+def install_loop() -> None:
+    """Make ``asyncio.run`` use a ``WorkflowLoop`` wherever ``SCHEDULER`` is set. Other code is not affected."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        policy = asyncio.get_event_loop_policy()
+    vars(policy).setdefault("new_event_loop", functools.partial(_new_loop, policy.new_event_loop))
+    vars(asyncio)["as_completed"] = _as_completed_in_order
+
+
+def _new_loop(default: Callable[[], asyncio.AbstractEventLoop]) -> asyncio.AbstractEventLoop:
+    scheduler = SCHEDULER.get()
+    if scheduler is None or IN_STEP.get() or threading.current_thread() is not scheduler.attempt.thread:
+        return default()
+    return WorkflowLoop(scheduler)
+
+
+@functools.wraps(_as_completed)
+def _as_completed_in_order(fs: Any, **options: Any) -> Any:
+    # asyncio would start coroutines in the order of their addresses, so their timers would swap places on replay.
+    if SCHEDULER.get() is not None and not asyncio.isfuture(fs):
+        fs = [asyncio.ensure_future(each) for each in dict.fromkeys(fs)]
+    return _as_completed(fs, **options)
+
+
+class WorkflowLoop(asyncio.SelectorEventLoop):
+    def __init__(self, scheduler: WorkflowScheduler) -> None:
+        self._workflow = scheduler
+        self._lane = Lane()
+        self._idle_selector = _IdleSelector(lambda: scheduler.advance(self._lane))
+        super().__init__(self._idle_selector)
+        self._lane.loop, self._lane.has_io = self, self._has_io
+        self._idle_selector.files.clear()  # The loop's own wakeup socket is not the code's I/O.
+        self._in_threads: set[asyncio.Future[Any]] = set()
+        self._processes: list[asyncio.SubprocessTransport] = []
+        self._task_numbers = itertools.count()
+        self.cancelled: dict[_OrderedTask, object] = {}
+        """The tasks that were cancelled while the loop was stopped, with their messages."""
+        scheduler.has_tasks = True
+
+    def _has_io(self) -> bool:
+        selector = self._idle_selector
+        has_process = any(process.get_returncode() is None for process in self._processes)
+        return bool(self._in_threads or selector.files or has_process or selector.spins > MAX_SPINS)
+
+    def run_forever(self) -> None:
+        for task in sorted(self.cancelled, key=hash):
+            asyncio.Task.cancel(task, self.cancelled.pop(task))
+        with self._workflow.activate(self._lane):
+            super().run_forever()
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        if IN_STEP.get() or self.get_task_factory() is not None:
+            return super().create_task(coro, **options)
+        return _OrderedTask(coro, self, next(self._task_numbers), options)
+
+    def call_at(  # type: ignore[override]  # typeshed relates the arguments to the callback
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        if IN_STEP.get():
+            return super().call_at(when, callback, *args, context=context)
+        context = copy_context() if context is None else context
+        seconds = max(0.0, when - self.time())
+        # The caller read the clock a moment ago, which must not turn one second into a short timer.
+        wait = Wait(self._workflow.number("timer"), "waits for a timer", seconds=1.0 if 0.99 < seconds < 1 else seconds)
+        wait.wake = lambda: self.call_soon(callback, *args, context=context)
+        self._workflow.add(self._lane, wait)
+        timer = _DurableTimer(when, callback, args, self, context)
+        timer.on_cancel = lambda: self._lane.remove(wait)
+        return timer
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]  # as above
+        future = super().run_in_executor(executor, func, *args)
+        if not IN_STEP.get():
+            self._in_threads.add(future)
+            future.add_done_callback(self._in_threads.discard)
+            self._workflow.is_concurrent()
+        return future
+
+    async def subprocess_exec(self, *args: Any, **options: Any) -> Any:
+        return self._track(await super().subprocess_exec(*args, **options))
+
+    async def subprocess_shell(self, *args: Any, **options: Any) -> Any:
+        return self._track(await super().subprocess_shell(*args, **options))
+
+    def _track(self, started: tuple[asyncio.SubprocessTransport, object]) -> object:
+        if not IN_STEP.get():
+            self._processes.append(started[0])
+        return started
+
+    async def shutdown_default_executor(self, *args: Any, **options: Any) -> None:
+        token = IN_STEP.set(True)  # Its timeout is not one of the workflow's timers.
+        try:
+            await super().shutdown_default_executor(*args, **options)
+        finally:
+            IN_STEP.reset(token)
+
+
+class _IdleSelector(selectors.DefaultSelector):
+    """Calls ``on_idle`` when the loop is about to block. It returns how long the loop may block, or None."""
+
+    def __init__(self, on_idle: Callable[[], float | None]) -> None:
+        super().__init__()
+        self._on_idle = on_idle
+        self.spins = 0
+        self.files: set[int] = set()
+        """The file descriptors that were registered outside steps."""
+
+    def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        key = super().register(fileobj, events, data)
+        if not IN_STEP.get():
+            self.files.add(key.fd)
+        return key
+
+    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
+        key = super().unregister(fileobj)
+        self.files.discard(key.fd)
+        return key
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self.spins = self.spins + 1 if timeout == 0 else 0
+        if self.spins % (MAX_SPINS + 1) == 0 and (delay := self._on_idle()) is not None:
+            timeout = delay if timeout is None else min(timeout, delay)
+        return super().select(timeout)
+
+
+class _OrderedTask(asyncio.Task[Any]):
+    """Hashes by creation order, so that the sets from ``asyncio.wait`` have the same order in every attempt."""
+
+    def __init__(self, coro: Any, loop: WorkflowLoop, number: int, options: dict[str, Any]) -> None:
+        self._number = number
+        self._owner = loop
+        super().__init__(coro, loop=loop, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+    def cancel(self, msg: object = None) -> bool:
+        if self._owner.is_running() or self.done():
+            return super().cancel(msg)
+        self._owner.cancelled[self] = msg  # asyncio.run cancels leftover tasks in an arbitrary order.
+        return True
+
+
+class _DurableTimer(asyncio.TimerHandle):
+    on_cancel: Callable[[], None]
+
+    def cancel(self) -> None:
+        self.on_cancel()
+        super().cancel()

@@ -1,0 +1,73 @@
+"""The errors and warnings that explain a replay to the user."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from pathlib import Path
+
+import msgspec
+
+from blixard.domain.artifact import OUTPUT_VARIABLE
+from blixard.domain.job_io.workflow_call import ChildRoute, EntryKind, WorkflowCall
+from blixard.domain.rules.batch import batch_job_id, is_batch_id
+from blixard.errors import StepChanged
+from blixard.job.advice import NonRetryable
+from blixard.job.calls import warn
+from blixard.protocol.jobs import JobDetail
+from blixard.sdk.replay.attempt import Attempt
+from blixard.sdk.replay.journal import Journal, JournalCommand
+
+MAX_NAMES = 10
+
+
+def divergence_error(attempt: Attempt, key: str, command: JournalCommand, action: str) -> StepChanged:
+    """Return the error for an attempt that does ``action`` before it has repeated a command."""
+    call = command.call
+    if key in attempt.known:
+        route = ChildRoute("job", batch_job_id(key, 0) if is_batch_id(key) else key, msgspec.Raw(b"null"))
+        call = attempt.call(WorkflowCall.REQUEST, route, JobDetail).display_call or call
+        call = f"a map that starts with {call}" if is_batch_id(key) else call
+    return StepChanged(
+        f"the workflow called {call}{command.line} in an earlier attempt, but now {action} instead",
+        hint="a workflow restarts after each wait and must repeat its calls; read files, times and random values in "
+        "current_job().step(...) or in a child, and use sorted() on sets. To accept the change, run "
+        f"`blixard retry --new-code {attempt.job.id}`",
+    )
+
+
+def cleaned_up_error(attempt: Attempt, call: str) -> NonRetryable:
+    return NonRetryable(
+        f"the workflow cannot be retried, because {call} has cleaned up after its failure; start a new run with "
+        f"`blixard rerun {attempt.job.id}`"
+    )
+
+
+def warn_waived(journal: Journal) -> None:
+    if calls := list(dict.fromkeys(command.call + command.line for command in journal.waived.values())):
+        warn(
+            f"the retry repeats failed work, although the workflow had gone on to call {', '.join(calls[:MAX_NAMES])}; "
+            "if a child undoes earlier work, give it cleanup=True to prevent such retries"
+        )
+
+
+def warn_discarded(journal: Journal) -> None:
+    """Warn about the output files that a suspension is about to discard, once per file."""
+    if output := os.environ.get(OUTPUT_VARIABLE):
+        files = (Path(directory, name) for directory, _, names in os.walk(output) for name in names)
+        names = {bytes(file.relative_to(output)) for file in itertools.islice(files, MAX_NAMES)} - journal.discarded
+        if names:
+            journal.append(EntryKind.DISCARDED, value=names)
+            _warn_files(names)
+
+
+def warn_missing(journal: Journal) -> None:
+    """Repeat that warning in the last attempt's log, for the files that the code has not written again."""
+    output = os.environ.get(OUTPUT_VARIABLE, "")
+    if names := {name for name in journal.discarded if not Path(output, os.fsdecode(name)).exists()}:
+        _warn_files(names)
+
+
+def _warn_files(names: set[bytes]) -> None:
+    files = ", ".join(repr(f"out/{os.fsdecode(name)}") for name in sorted(names)[:MAX_NAMES])
+    warn(f"a wait of the workflow discarded {files}; write output files in a child, or after the last wait")

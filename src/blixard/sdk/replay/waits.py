@@ -1,0 +1,107 @@
+"""What the tasks and threads of a workflow are waiting for."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from types import FrameType
+
+from blixard.sdk.replay.attempt import Attempt
+
+_LIBRARIES = frozenset(("blixard", "asyncio", "contextlib", "concurrent", "threading"))
+
+
+@dataclass(eq=False)
+class Wait:
+    """A wait for children, a timer or a step. Its end is recorded under ``key``, unless that is empty."""
+
+    key: str
+    action: str
+    """What the code is doing, as in "the workflow now waits for a timer"."""
+    subject: str = ""
+    ids: Sequence[str] = ()
+    """The children and maps that must all end. With ``seconds``, one is enough."""
+    seconds: float | None = None
+    deadline: int | None = None
+    pause: tuple[int, Callable[[], bool]] | None = None
+    """The position of a sleep or a wait for a signal, and a function that returns whether it is over."""
+    start: Callable[[], None] | None = None
+    """Starts a step, once the gate is open."""
+    ended_at: int | None = None
+    line: str = ""
+    wake: Callable[[], object] = lambda: None
+    is_over: bool = False
+
+    @property
+    def is_timer(self) -> bool:
+        return self.seconds is not None and not self.ids
+
+    @property
+    def is_short(self) -> bool:
+        return self.seconds is not None and self.seconds < 1
+
+    def find_end(self, attempt: Attempt) -> int | None:
+        """Return the time at which the wait was satisfied, or None if it is not. Its children must be polled first."""
+        if self.pause is not None:
+            return attempt.now() if self.pause[1]() else None
+        times = [attempt.ends[job_id].at for job_id in self.ids if job_id in attempt.ends]
+        if self.deadline is not None:
+            return min(times, default=self.deadline if self.deadline <= attempt.now() else None)
+        return max(times) if times and len(times) == len(self.ids) else self.ended_at
+
+
+class WaitQueue:
+    """Waits in the order of a number. Those that are over are skipped."""
+
+    def __init__(self) -> None:
+        self._heap: list[tuple[int, int, Wait]] = []
+        self._numbers = itertools.count()
+
+    def push(self, order: int, wait: Wait) -> None:
+        heapq.heappush(self._heap, (order, next(self._numbers), wait))
+
+    def first(self) -> Wait | None:
+        while self._heap and self._heap[0][2].is_over:
+            heapq.heappop(self._heap)
+        return self._heap[0][2] if self._heap else None
+
+
+class Lane:
+    """Waits that end one at a time: those of a workflow's event loop, or a single wait anywhere else."""
+
+    def __init__(self, *, is_blocking: bool = False) -> None:
+        self.thread = threading.current_thread()
+        self.is_blocking = is_blocking
+        self.recorded = WaitQueue()
+        """The waits that an earlier attempt saw end, by their position in the journal."""
+        self.satisfied = WaitQueue()
+        """The other waits that can end, by time."""
+        self.open: dict[Wait, None] = {}
+        self.unchecked: list[Wait] = []
+        self.checked_at = 0.0
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self.has_io: Callable[[], bool] = lambda: False
+        """Whether a task may be waiting for something that the journal does not record."""
+
+    def remove(self, wait: Wait) -> None:
+        wait.is_over = True
+        self.open.pop(wait, None)
+
+    def can_advance(self) -> bool:
+        return bool(self.recorded.first() or self.satisfied.first() or any(w in self.open for w in self.unchecked))
+
+
+def find_line() -> str:
+    """Return the innermost place in the workflow's own code, as " at FILE:LINE", or an empty string."""
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001 -- extracting the stack would read source files
+    while frame is not None and frame.f_code.co_qualname != "WorkflowRun.run":
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+            return f" at {Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
+        frame = frame.f_back
+    return ""

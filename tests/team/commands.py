@@ -72,6 +72,7 @@ NOT_TRIED: Mapping[str, frozenset[str]] = {
             *(f"vm {act}" for act in (["setup", "exec", "shell", "pause", "resume", "stop", "snapshot", "fork"])),
         }
     ),
+    "is `secret set` with the Docker login of whoever runs the tests": frozenset({"secret import-docker"}),
     "looks only at the machine where it is typed": frozenset(
         {"vms", "config show", "image list", "image prune", "doctor", "uninstall", "version"}
         | {f"{group}{act}" for group in ("", "cluster ") for act in ("backup", "restore", "verify")}

@@ -62,6 +62,7 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "images.cache_size": ('"10MiB"', "10MiB", 10 * 2**20),
     "images.max_size": ('"10MiB"', "10MiB", 10 * 2**20),
     "images.build_timeout": ('"2m"', "2m", 120.0),
+    "images.docker_login_namespaces": ('["a", "b"]', "a, b", ("a", "b")),
     "wasm.fuel": ("1000000", "1000000", 1_000_000),
     "wasm.cache_size": ('"10MiB"', "10MiB", 10 * 2**20),
     "vm.skip": ("true", "yes", True),

@@ -28,6 +28,7 @@ TESTED_ELSEWHERE = {
     "images.cache_size": "tests/counterparts/test_image_cache.py::test_the_least_recently_used_images_are_evicted",
     "images.max_size": "tests/counterparts/test_image_cache.py::test_a_build_is_limited",
     "images.build_timeout": "tests/counterparts/test_image_cache.py::test_a_build_is_limited",
+    "images.docker_login_namespaces": "tests/counterparts/test_base_pulls.py::test_logins_serve_only_named_namespaces",
     "server.host": "tests/integration/test_serve.py::test_an_address_that_others_reach_needs_a_token_first",
     "server.port": "tests/integration/test_serve.py::test_a_port_in_use_is_named_with_what_to_do",
     "server.tls_certificate": "tests/integration/test_serve.py::test_it_speaks_https_with_the_files_given",

@@ -135,7 +135,9 @@ def test_released_programs_work(site, server, worker, client, programs):
     for name in PROGRAMS[programs]:
         if name == "workflows.py" and (server, worker) == ("new", "old"):
             site.work("new")  # Workflows wait for it.
-        assert site.run(client, "python", HERE / "programs" / name).endswith("ok")
+        refused = name == "workflows.py" and (server, worker) == ("old", "new")
+        output = site.run(client, "python", HERE / "programs" / name, fails=refused)
+        assert "the server is too old" in output if refused else output.endswith("ok")
 
 
 def test_new_features_wait_for_a_new_worker(site):

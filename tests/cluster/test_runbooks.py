@@ -204,5 +204,5 @@ async def test_rolling_upgrade(site, hosts):
     await site.restart_and_check()
     await client.run(f"blixard wait {' '.join(rounds.read_text().split())}")
     counts = json.loads(await hosts[0].blixard("status --json"))["stats"]["jobs"]
-    print(counts)
-    assert counts["failed"] == 0
+    assert "completed" in counts
+    assert "failed" not in counts

@@ -20,10 +20,10 @@ from blixard.execution.images.registry import pull
 from blixard.execution.images.store import LAYERS, ImageDirectory
 from blixard.execution.images.unpack import unpack_base
 from tests.counterparts.base_rig import LOGIN, busybox_base, registries, skopeo_copy
-from tests.faults.plant import answers
 from tests.oci_files import add_image, file, layer, tag
 from tests.ports import hold_ports
 from tests.support.certificates import make_certificate
+from tests.support.processes import answers
 from tests.waiting import PATIENCE, until
 
 GIB = 1 << 30

@@ -38,6 +38,8 @@ class _ErrorPickler(pickle.Pickler):
     """Bypasses the constructors of exceptions, which often take other arguments than they pass to their base."""
 
     def reducer_override(self, value: Any) -> Any:
+        if type(value).__name__ == "CIMultiDictProxy":  # aiohttp's headers are a view of a picklable mapping.
+            return type(value), (value.copy(),)
         if not isinstance(value, BaseException) or isinstance(type(value).__reduce__, FunctionType):
             return NotImplemented
         _, args, *state = cast("tuple[Any, ...]", value.__reduce__())

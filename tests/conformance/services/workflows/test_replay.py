@@ -9,6 +9,7 @@ import uuid
 from pathlib import Path
 
 import pytest
+from multidict import CIMultiDict, CIMultiDictProxy
 
 import blixard
 from blixard.core.services.jobs import workflows
@@ -110,6 +111,7 @@ async def test_step_errors_are_replayed(rig, workflow):
         UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
         ExceptionGroup("several", [DeclinedError(response=1)]),
         StopIteration(3),
+        ValueError(CIMultiDictProxy(CIMultiDict(Server="a"))),
     ]
 
     def describe(error):

@@ -36,6 +36,7 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "workflows": maps.measure_workflows,
     "startup": server.measure_startup,
     "memory": server.measure_memory,
+    "workers": server.measure_workers,
     "images": images.measure_images,
     "dashboard": server.measure_dashboard,
     "failover": server.measure_failover,

@@ -6,6 +6,7 @@ import collections
 import random
 import subprocess
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -38,6 +39,12 @@ def run_bwrap(bench: Bench, count: int) -> Figures:
     return {"jobs/s": count / (time.perf_counter() - started)}
 
 
+def run_commands(bench: Bench, count: int, granted: Path, venv: Path) -> Figures:
+    output, figures = bench.run([venv / "bin/python", "commands.py", str(count), granted], bench.embedded(venv))
+    check(int(output), count)
+    return {"jobs/s": count / figures["s"], **figures}
+
+
 def measure_sandboxes(bench: Bench) -> str:
     ours, release = environments.checkout(), environments.release()
     count, granted = bench.size(300, 6), bench.new_directory()
@@ -45,30 +52,40 @@ def measure_sandboxes(bench: Bench) -> str:
     (bench.directory / "programs/files").mkdir()
     for name in files:
         (bench.directory / "programs" / name).write_text(name)
+
+    def row(function: str, expected: dict[str, int], *options: str) -> tuple[int, Callable[[Path], Figures]]:
+        return len(expected), lambda venv: bench.map(venv, function, expected, *options)
+
+    lines, read = lengths(count), ("--allow-read", str(granted))
     rows = {
-        "No grants": (lengths(count), []),
-        "`--allow-read`": (lengths(count), ["--allow-read", str(granted)]),
-        "`--allow-write`": (lengths(count), ["--allow-write", str(granted)]),
-        "`--files`": (files, ["--files"]),
-        "`--allow-host`": (lengths(count), ["--allow-host", f"127.0.0.1:{free_port()}"]),
-        "`--warm`": (lengths(10 * count), ["--warm"]),
+        "No grants": row(EMPTY, lines),
+        "`--allow-read`": row(EMPTY, lines, *read),
+        "`--allow-read`, `@app.job`": row("declared.py:length", lines, *read),
+        "`--allow-read`, writing to `out/`": row("empty.py:write", lines, *read),
+        "`--allow-read`, commands": (count, partial(run_commands, bench, count, granted)),
+        "`--allow-write`": row(EMPTY, lines, "--allow-write", str(granted)),
+        "`--allow-write .`": row(EMPTY, lines, "--allow-write", "."),
+        "`--files`": row(EMPTY, files, "--files"),
+        "`--allow-host`": row(EMPTY, lines, "--allow-host", f"127.0.0.1:{free_port()}"),
+        "`--warm=fork`": row(EMPTY, lengths(3 * count), "--warm=fork"),
+        "`--warm`": row(EMPTY, lengths(10 * count), "--warm"),
     }
     cases: Cases = {}
-    for name, (expected, options) in rows.items():
-        cases[name] = partial(bench.map, ours, EMPTY, expected, *options)
-        cases[f"{name} {RELEASE}"] = partial(bench.map, release, EMPTY, expected, *options)
-    results = bench.measure(cases | {BWRAP: partial(run_bwrap, bench, count // 2)}, turns=3, seconds=145)
+    for name, (_, run) in rows.items():
+        cases[name] = partial(run, ours)
+        cases[f"{name} {RELEASE}"] = partial(run, release)
+    results = bench.measure(cases | {BWRAP: partial(run_bwrap, bench, count // 2)}, turns=3, seconds=240)
     return format_table(
         ["Map", "Jobs", "Jobs/s", f"{RELEASE}, jobs/s", "Ratio"],
         *(
             [
                 name,
-                f"{len(expected):,}",
+                f"{jobs:,}",
                 results.value(name, "jobs/s"),
                 results.value(f"{name} {RELEASE}", "jobs/s"),
                 results.ratio(name, f"{name} {RELEASE}", "jobs/s"),
             ]
-            for name, (expected, _) in rows.items()
+            for name, (jobs, _) in rows.items()
         ),
         [BWRAP, str(count // 2), results.value(BWRAP, "jobs/s"), "", ""],
     )

@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import time
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
@@ -14,8 +15,9 @@ import httpx
 import psutil
 
 from benches import environments
+from benches.environments import RELEASE
 from benches.harness import TIMEOUT, Bench, Command, Server, check, lengths
-from benches.results import Figures, format_table
+from benches.results import Cases, Figures, format_table
 from tests.cache import CACHE
 from tests.ports import hold_ports
 
@@ -28,22 +30,64 @@ PAGES = {
 JOB = {"spec": {"name": "failover", "payload": {"kind": "command", "argv": ["true"]}}, "jobs": [{}]}
 
 
+def get_versions() -> dict[str, Path]:
+    """Return the environments of this checkout and the previous release, by the suffix of their cases' names."""
+    return {"": environments.checkout(), f" {RELEASE}": environments.release()}
+
+
 def measure_startup(bench: Bench) -> str:
-    venv = environments.checkout()
     python, served, embedded = "`python -c pass`", "`blixard run --timeout 1m -- true`", "The same without a server"
-    run: Command = [venv / "bin/blixard", "run", "--timeout", "1m", "--", "true"]
-    with bench.serve(venv) as server:
-        bench.run(run, server.env)
-        cases = {
-            python: lambda: {"ms": bench.run([venv / "bin/python", "-c", "pass"])[1]["s"] * 1e3},
-            served: lambda: {"ms": bench.run(run, server.env)[1]["s"] * 1e3},
-            embedded: lambda: {"ms": bench.run(run, bench.embedded(venv))[1]["s"] * 1e3},
-        }
-        results = bench.measure(cases, turns=11, seconds=10)
+
+    def run(command: Command, env: Mapping[str, str] | None = None) -> Figures:
+        return {"ms": bench.run(command, env)[1]["s"] * 1e3}
+
+    cases: Cases = {python: partial(run, [environments.checkout() / "bin/python", "-c", "pass"])}
+    with contextlib.ExitStack() as servers:
+        for suffix, venv in get_versions().items():
+            command: Command = [venv / "bin/blixard", "run", "--timeout", "1m", "--", "true"]
+            cases[served + suffix] = partial(run, command, servers.enter_context(bench.serve(venv)).env)
+            cases[embedded + suffix] = partial(run, command, bench.embedded(venv))
+            cases[served + suffix]()
+        results = bench.measure(cases, turns=11, seconds=20)
     return format_table(
-        ["Command", "Time", "Ratio"],
-        [python, results.value(python, "ms", "ms"), ""],
-        *([name, results.value(name, "ms", "ms"), results.ratio(name, python, "ms")] for name in (served, embedded)),
+        ["Command", "Time", "Ratio", f"Ratio to {RELEASE}"],
+        [python, results.value(python, "ms", "ms"), "", ""],
+        *(
+            [
+                name,
+                results.value(name, "ms", "ms"),
+                *(results.ratio(name, b, "ms") for b in (python, f"{name} {RELEASE}")),
+            ]
+            for name in (served, embedded)
+        ),
+    )
+
+
+def measure_workers(bench: Bench) -> str:
+    def run(venv: Path, count: int) -> Figures:
+        with bench.serve(venv, "--no-worker") as server:
+            numbers = map(str, (server.pid, count, bench.size(6_000, 200)))
+            output, _ = bench.run([venv / "bin/python", "fleet.py", server.url, *numbers], timeout=3 * TIMEOUT)
+        figures: Figures = json.loads(output)
+        return figures
+
+    cases = {
+        f"{count} workers{suffix}": partial(run, venv, count)
+        for suffix, venv in get_versions().items()
+        for count in (2, 200)
+    }
+    results = bench.measure(cases, turns=3, seconds=60)
+    few, many, old = "2 workers", "200 workers", f"200 workers {RELEASE}"
+    return format_table(
+        ["Server's CPU time per job", few, many, "Ratio", f"{many}, ratio to {RELEASE}"],
+        *(
+            [
+                title,
+                *(results.value(n, key, "ms") for n in (few, many)),
+                *(results.ratio(many, b, key) for b in (few, old)),
+            ]
+            for title, key in (("One job at a time", "single ms"), ("A backlog", "backlog ms"))
+        ),
     )
 
 
@@ -53,16 +97,14 @@ def peak_memory(pid: int) -> float:
 
 
 def measure_memory(bench: Bench) -> str:
-    venv = environments.checkout()
-
-    def run(count: int, isolation: str) -> Figures:
+    def run(count: int, isolation: str, venv: Path) -> Figures:
         with bench.serve(venv) as server:
             bench.map(venv, "empty.py:length", lengths(count), "--isolation", isolation, env=server.env)
             children = psutil.Process(server.pid).children()
             (worker,) = (child for child in children if "blixard.execution.worker.program" in child.cmdline())
             return {"server": peak_memory(server.pid), "worker": peak_memory(worker.pid)}
 
-    cases = {
+    rows = {
         f"{count * factor:,} jobs {title}": partial(run, count * factor, isolation)
         for title, isolation, count in (
             ("without a sandbox", "minimal", bench.size(10_000, 10)),
@@ -70,10 +112,18 @@ def measure_memory(bench: Bench) -> str:
         )
         for factor in (1, 10)
     }
-    results = bench.measure(cases, turns=1, seconds=70)
+    cases = {name + suffix: partial(row, venv) for name, row in rows.items() for suffix, venv in get_versions().items()}
+    results, processes = bench.measure(cases, turns=1, seconds=140), ("server", "worker")
     return format_table(
-        ["Peak memory during a map", "Server", "Worker"],
-        *([name, results.value(name, "server", "MiB"), results.value(name, "worker", "MiB")] for name in cases),
+        ["Peak memory during a map", "Server", "Worker", f"Ratios to {RELEASE}"],
+        *(
+            [
+                name,
+                *(results.value(name, process, "MiB") for process in processes),
+                ", ".join(results.ratio(name, f"{name} {RELEASE}", process) for process in processes),
+            ]
+            for name in rows
+        ),
     )
 
 

@@ -10,13 +10,14 @@ import blixard
 from blixard.domain.job import NewJob
 
 URL = os.environ.get("BENCH_STORE", "")  # jobs do not inherit it
+ENV = {"BENCH_RUN_LOG": os.environ["BENCH_RUN_LOG"]}
 WORKERS = [["blixard", "worker", "--server", URL, "--slots", "2"]]
 app = blixard.App("bench", server=URL or None)
 handles: list[blixard.JobHandle[int]] = []
 batches: list[blixard.Batch[int]] = []
 
 
-@app.job(isolation="minimal", env={"BENCH_RUN_LOG": os.environ["BENCH_RUN_LOG"]})
+@app.job(isolation="minimal", env=ENV)
 def noop(number: int) -> int:
     return record(number)
 
@@ -26,7 +27,7 @@ def submit_each(numbers: Sequence[int]) -> None:
 
 
 def submit_with_client(numbers: Sequence[int]) -> None:
-    spec = app.client.job(handles[0].id).spec
+    spec = msgspec.structs.replace(app.client.job(handles[0].id).spec, environment=ENV)  # the view masks the values
     jobs = (NewJob(arguments=msgspec.Raw(b"[[%d],{}]" % number)) for number in numbers)
     handles.extend(noop.handle(app.client.submit(spec, job)) for job in jobs)
 

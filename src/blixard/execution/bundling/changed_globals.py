@@ -21,7 +21,7 @@ from types import FunctionType, ModuleType
 from typing import NamedTuple
 
 from blixard.execution.bundling.bundler import is_installed
-from blixard.execution.bundling.module_source import Dotted, ModuleSource, Usage
+from blixard.execution.bundling.module_source import ANY, Dotted, ModuleSource, Usage
 
 MAX_MODULES = 50
 """Limit on the modules parsed for one function, which bounds the delay of its first submission."""
@@ -57,6 +57,9 @@ class _Global(NamedTuple):
         return getattr(sys.modules.get(self.module), "__dict__", {}).get(self.name, _MISSING)
 
 
+_Attribute = tuple[_Global, str]
+
+
 class GlobalsCheck:
     """Analyzes a function once, so that each submission only has to compare a few values."""
 
@@ -67,7 +70,7 @@ class GlobalsCheck:
         self._attributes = {name for usage in job for name in usage.identifiers}
         written = program.find_writes(job)
         main = program.follow(program.main, calls_only=True)
-        self._set_by_program = program.find_writes(main, self._attributes)
+        self._set_by_program = program.find_writes(main, self._attributes) | program.find_changed_objects(main, job)
         passed = program.find_reads(usage for usage in main if usage not in job)
         self._unchanged: dict[_Global, object] = {}
         """The globals to watch, each with an object that is known to be the job's value."""
@@ -78,10 +81,15 @@ class GlobalsCheck:
             is_filled = literal is not _MISSING and found in passed
             if is_constant or is_filled or found in self._set_by_program:
                 self._unchanged[found] = _MISSING
+        own = program.follow(start, other_jobs=False)
         self._inputs = {
-            (found.name, source)
-            for found in program.find_reads(program.follow(start, other_jobs=False)) - written
-            for source in self._find_inputs(found)
+            (f"global {found.name}", source)
+            for found in program.find_reads(own) - written
+            for source in self._find_inputs(program.find_assignments(found, self._attributes), {found})
+        } | {
+            (f"default {parameter}", source)
+            for parameter, default in program.find_defaults(own)
+            for source in self._find_inputs([default], set())
         }
         self._changed: set[str] = set()
 
@@ -96,7 +104,7 @@ class GlobalsCheck:
                 reasons[name] = "comes from the command line, which a job does not get"
             elif source not in variables:
                 reasons[name] = f"comes from ${source}, which a job gets only through env={{…}} or secrets=[…]"
-        return [f"the global {name} {reason}; pass it as an argument" for name, reason in sorted(reasons.items())]
+        return [f"the {name} {reason}; pass it as an argument" for name, reason in sorted(reasons.items())]
 
     def _compare(self, found: _Global, value: object) -> None:
         literal = self._program.get_literal(found)
@@ -106,7 +114,7 @@ class GlobalsCheck:
             return
         self._unchanged.pop(found, None)
         if found in self._set_by_program if literal is _MISSING else self._is_literal_in_job(found):
-            self._changed.add(found.name)
+            self._changed.add(f"global {found.name}")
 
     def _is_literal_in_job(self, found: _Global) -> bool:
         """Return whether imports leave the literal alone. A registry, for example, is filled again in the job."""
@@ -117,17 +125,18 @@ class GlobalsCheck:
         is_certain = program.is_complete or found in self._set_by_program
         return found in program.find_writes(program.main) or (writers <= 1 and is_certain)
 
-    def _find_inputs(self, start: _Global) -> Iterator[str]:
-        """Yield the environment variables from which the import computed a global, and "" for the command line."""
-        program, waiting = self._program, [start]
-        for found in waiting:  # The loop appends to this list.
-            for statement in program.find_assignments(found, self._attributes if found is start else None):
-                code = program.follow([statement], calls_only=True)
-                waiting += [each for each in program.find_reads(code) if each not in waiting]
-                if len(sys.argv) > 1 and any(usage.identifiers & _COMMAND_LINE for usage in code):
-                    yield ""
-                if any(usage.identifiers & _ENVIRONMENT for usage in code):
-                    yield from self._find_variables(code)
+    def _find_inputs(self, statements: list[Usage], seen: set[_Global]) -> Iterator[str]:
+        """Yield the environment variables on which statements depend, and "" for the command line."""
+        program, waiting = self._program, list(statements)
+        for statement in waiting:  # The loop appends to this list.
+            code = program.follow([statement], calls_only=True)
+            for found in program.find_reads(code) - seen:
+                seen.add(found)
+                waiting += program.find_assignments(found, None)
+            if len(sys.argv) > 1 and any(usage.identifiers & _COMMAND_LINE for usage in code):
+                yield ""
+            if any(usage.identifiers & _ENVIRONMENT for usage in code):
+                yield from self._find_variables(code)
 
     def _find_variables(self, code: list[Usage]) -> Iterator[str]:
         for name in {text for usage in code for text in usage.strings} & os.environ.keys() - _SET_FOR_JOBS:
@@ -207,8 +216,7 @@ class _Program:
             if type(value) is FunctionType:
                 names = [(value.__globals__.get("__name__", ""), value.__code__.co_qualname)]
             else:
-                cls = value if issubclass(type(value), type) and isinstance(value, type) else type(value)
-                names = [(base.__module__, base.__qualname__) for base in cls.__mro__]
+                names = _list_classes(value)
             for module, name in names:
                 if (source := self._load(module)) is not None:
                     yield source.get_body(name.partition(".")[0])
@@ -252,19 +260,71 @@ class _Program:
                     written.add(found)
         return written
 
+    def find_defaults(self, code: list[Usage]) -> list[tuple[str, Usage]]:
+        """Return the computed default arguments of the functions in ``code``."""
+        return [each for usage in code for each in self._sources[usage.module].find_defaults(usage.definition)]
+
+    def find_changed_objects(self, main: list[Usage], job: list[Usage]) -> set[_Global]:
+        """Return the objects with an attribute that ``main`` changes and ``job`` only reads, also through methods."""
+        read, own = self._find_attributes(job)
+        return {
+            found
+            for found, name in self._find_attributes(main)[1] - own
+            if name == ANY or read & {(found, name), (found, ANY)}
+        }
+
+    def _find_attributes(self, code: Iterable[Usage]) -> tuple[set[_Attribute], set[_Attribute]]:
+        """Return the attributes of globals that the code reads, and those that it changes."""
+        read, changed = set[_Attribute](), set[_Attribute]()
+        for usage in code:
+            read |= {(found, (*rest, ANY)[0]) for found, rest in self._resolve_all(usage, usage.reads)}
+            changed |= _select_changes(self._resolve_all(usage, usage.writes), self._resolve_all(usage, usage.calls))
+        waiting = list(read)
+        for found, attribute in waiting:  # The loop appends to this list.
+            for module, cls in _list_classes(found.value):
+                for me, body in source.find_methods(cls, attribute) if (source := self._load(module)) else ():
+                    reads, writes, calls = (
+                        [(found, name[1:]) for name in names if name[0] == me]
+                        for names in (body.reads, body.writes, body.calls)
+                    )
+                    changed |= _select_changes(writes, calls)
+                    new = {(found, (*rest, ANY)[0]) for _, rest in reads} - read
+                    waiting += new
+                    read |= new
+        return read, changed
+
     def find_assignments(self, found: _Global, attributes: Container[str] | None) -> list[Usage]:
         """Return the statements with which a module sets up its global on import."""
         if found.module not in self._assignments:
             index = self._assignments[found.module] = {}
             for usage in self._sources[found.module].on_import:
-                for written in self.find_writes(self.follow([usage], calls_only=True)):
+                for written in self._find_targets(usage, None):
                     index.setdefault(written, []).append(usage)
         candidates = self._assignments[found.module].get(found, [])
-        return [
-            usage
-            for usage in candidates
-            if found in self.find_writes(self.follow([usage], calls_only=True), attributes)
-        ]
+        return [usage for usage in candidates if found in self._find_targets(usage, attributes)]
+
+    def _find_targets(self, statement: Usage, attributes: Container[str] | None) -> set[_Global]:
+        changed = self._find_attributes([statement])[1]
+        objects = {found for found, name in changed if attributes is None or name == ANY or name in attributes}
+        return objects | self.find_writes(self.follow([statement], calls_only=True), attributes)
+
+
+def _select_changes(
+    writes: Iterable[tuple[_Global, Dotted]], calls: Iterable[tuple[_Global, Dotted]]
+) -> set[_Attribute]:
+    """Return the attributes that are assigned, or mutated as containers. ``self.session.add()`` is neither."""
+    return {(found, rest[0]) for found, rest in writes if rest} | {
+        (found, rest[0])
+        for found, rest in calls
+        if rest[1:] and rest[-1] in _MUTATORS
+        if rest[0] == ANY or issubclass(type(inspect.getattr_static(found.value, rest[0], None)), _CONTAINERS)
+    }
+
+
+def _list_classes(value: object) -> list[tuple[str, str]]:
+    """Return the module and name of each class in which a class or an instance looks up its methods."""
+    cls = value if issubclass(type(value), type) and isinstance(value, type) else type(value)
+    return [(base.__module__, base.__qualname__) for base in cls.__mro__]
 
 
 def _is_user_file(module: str, file: str | None) -> bool:

@@ -13,6 +13,8 @@ from blixard.job.naming import is_main_guard
 
 Dotted = tuple[str, ...]
 """A global and the attributes that are accessed on it, such as ``("config", "TARGET")``."""
+ANY = "__dict__"
+"""Stands for an attribute whose name is computed."""
 _Scope = FunctionNode | ast.Lambda | ast.ClassDef | ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
 _Block = ast.stmt | ast.ExceptHandler | ast.match_case
 
@@ -20,8 +22,10 @@ _Block = ast.stmt | ast.ExceptHandler | ast.match_case
 class Usage:
     """What a statement or a function's body does with globals."""
 
-    def __init__(self, module: str, nodes: Iterable[ast.AST]) -> None:
+    def __init__(self, module: str, nodes: Iterable[ast.AST], definition: str = "") -> None:
         self.module = module
+        self.definition = definition
+        """The name of the function or class, if this is its body."""
         self.reads: set[Dotted] = set()
         self.calls: set[Dotted] = set()
         self.writes: set[Dotted] = set()
@@ -55,6 +59,8 @@ class Usage:
             match [*node.args, *(keyword.value for keyword in node.keywords)]:
                 case [ast.Constant(value=key), ast.Constant(value=default)]:
                     self.defaults.add((key, str(default)))
+                case [target, key_node, _] if name == ("setattr",) and (owner := _split(target)[0])[0] not in local:
+                    self.writes.add((*owner, str(key_node.value) if isinstance(key_node, ast.Constant) else ANY))
         return ast.iter_child_nodes(node)
 
 
@@ -86,8 +92,23 @@ class ModuleSource:
 
     def get_body(self, name: str) -> Usage:
         if name not in self._bodies:
-            self._bodies[name] = Usage(self.name, self.definitions.get(name, ()))
+            self._bodies[name] = Usage(self.name, self.definitions.get(name, ()), name)
         return self._bodies[name]
+
+    def find_defaults(self, name: str) -> Iterator[tuple[str, Usage]]:
+        """Yield the parameters of a function or of a class's methods that have a computed default."""
+        for function in self.definitions.get(name, ()):
+            args = function.args
+            positional = zip(reversed([*args.posonlyargs, *args.args]), reversed(args.defaults), strict=False)
+            for arg, default in (*positional, *zip(args.kwonlyargs, args.kw_defaults, strict=True)):
+                if default is not None and not isinstance(default, ast.Constant):
+                    yield f"{function.name}({arg.arg}=…)", Usage(self.name, [default])
+
+    def find_methods(self, cls: str, name: str) -> Iterator[tuple[str, Usage]]:
+        """Yield the name of a method's ``self``, and its body, in which local names count as globals."""
+        for method in self.definitions.get(cls, ()):
+            if method.name == name and (parameters := [*method.args.posonlyargs, *method.args.args]):
+                yield parameters[0].arg, Usage(self.name, method.body)
 
     def _add(
         self, body: Sequence[ast.AST], part: list[Usage], conditions: Sequence[ast.AST] = (), owner: Dotted = ()

@@ -12,7 +12,39 @@ from blixard.execution.bundling.changed_globals import GlobalsCheck
 READ = "\ndef f(): return X"
 SETTER = "X = 1\ndef configure():\n    global X\n    X = 2"
 CONFIG = "import os\nDB = os.getenv('SHOP_DB')\nTABLE = {}\n" + SETTER
+OBJECT = """
+class Base:
+    level = 1
+    def __init__(self): self.a, self.b, self.items, self.cache = 1, 1, [], None
+    def set(self, value): self.a = value
+    def configure(self): self.set(2)
+    def push(self): self.items.append(1)
+    def load(self, **values):
+        for name in values: setattr(self, name, values[name])
+    def get(self):
+        self.cache = self.cache or 5
+        return self.a + self.cache
+    @classmethod
+    def promote(cls): cls.level += 1
+class C(Base): pass
+c = C()
+def f(): return """
 CASES = [
+    (OBJECT + "c.a", "c.set(2)", "c"),
+    (OBJECT + "c.b", "c.set(2)", ""),
+    (OBJECT + "c.get()", "c.configure()", "c"),
+    (OBJECT + "c.get()", "c.get(); c.push()", ""),
+    (OBJECT + "vars(c)", "c.push()", "c"),
+    (OBJECT + "c.items", "c.items.append(1)", "c"),
+    (OBJECT + "c.b", "c.load(b=2)", "c"),
+    (OBJECT + "c.b", "setattr(c, 'b', 2)", "c"),
+    (OBJECT + "C.level", "C.promote()", "C"),
+    (OBJECT + "c.a\nc.set(2)", "c.get()", ""),
+    (OBJECT + "c.a\nc.set(os.getenv('SHOP_DB'))", "pass", "c"),
+    ("def f(a=1, db=os.getenv('SHOP_DB')): return db", "pass", "f(db=…)"),
+    ("X = sys.argv[1:]\ndef g(*, words=X): return words\ndef f(): return g()", "pass", "g(words=…)"),
+    ("X = 1\ndef f(a=X, b=os.getenv('SHOP_PASSED')): return a, b", "X = 2", ""),
+    ("def main(words=sys.argv): pass\ndef f(): return 1", "main()", ""),
     ("X = 'production'" + READ, "X = 'staging'", "X"),
     ("X = 'production'" + READ, "X = 'production'", ""),
     ("X = str(1)" + READ, "X = '2'", "X"),

@@ -465,7 +465,8 @@ def test_what_a_worker_could_not_find_is_refused_at_once(ours: Executor) -> None
     with pytest.raises(InvalidRequest, match="is not callable"):
         ours.submit(3)  # type: ignore[call-overload]  # that is the mistake
     with pytest.raises(InvalidRequest, match="refers to a different object"):
-        ours.submit(calls.HIDDEN, 3)
+        ours.submit(calls._make(), 3)
+    assert ours.submit(calls.HIDDEN, 3).result() == 3  # Its top-level name leads to it.
     with pytest.raises(InvalidRequest, match=r"argument 0 .*Counter"):
         ours.submit(calls.Counter(3).add, 4)
     with pytest.raises(InvalidRequest) as caught:

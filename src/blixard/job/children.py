@@ -15,7 +15,7 @@ from blixard.domain.rules.limits import MAX_NAME_LENGTH
 from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest
 from blixard.job.calls import warn
-from blixard.job.naming import describe_misnamed, find_name
+from blixard.job.naming import describe_misnamed, find_name, undecorate
 
 SUBMIT = "submit"
 
@@ -55,10 +55,8 @@ class ChildRequests:
         is_typed = getattr(function, "__blixard_encoding__", None) == Encoding.TYPED
         write = _write_typed if is_typed else _write_plain
         name = numbered_key(next(self._numbers)) if key is None else f"key {key}"
-        path, plain = import_path(function), getattr(function, "__blixard_function__", function)
-        # A decorator around a job function copies its attributes, but the worker runs only the job function.
-        is_wrapped = plain is not function and plain is not getattr(function, "__wrapped__", plain)
-        if (is_wrapped or find_name(plain) is None) and (path, "") not in self._reported:
+        path, plain = import_path(function), undecorate(function)
+        if find_name(plain) is None and (path, "") not in self._reported:
             self._reported.add((path, ""))
             sys.stderr.write(f"{MESSAGE_PREFIX}{describe_misnamed(plain)}\n")
         return ChildRequest(
@@ -77,7 +75,7 @@ def _write_plain(function: Callable[..., object], args: Sequence[object], kwargs
 def _write_typed(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
     from blixard.domain.values.typed_calls import get_call_types  # Imported lazily: most jobs do not need it.
 
-    return get_call_types(getattr(function, "__blixard_function__", function)).write_call(args, kwargs)
+    return get_call_types(undecorate(function)).write_call(args, kwargs)
 
 
 def assume_ignored(options: Mapping[str, object], error: InvalidRequest) -> list[str]:
@@ -96,7 +94,7 @@ def import_path(function: Callable[..., object], main: str | None = None) -> str
 
     ``main`` is the name under which a worker can import ``__main__``, if it can.
     """
-    plain = getattr(function, "__blixard_function__", function)
+    plain = undecorate(function)
     module, name = getattr(plain, "__module__", None), getattr(plain, "__qualname__", None)
     if not module or not name or not all(part.isidentifier() for part in name.split(".")):
         raise InvalidRequest(

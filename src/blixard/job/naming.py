@@ -8,23 +8,70 @@ from __future__ import annotations
 import ast
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import ModuleType
+from types import MethodType, ModuleType
+from typing import TypeVar
+
+from blixard.errors import InvalidRequest
 
 MAX_CACHED_ALIASES = 256
+MAX_WRAPPERS = 50
+T = TypeVar("T")
+
+
+def undecorate(function: T) -> T:
+    """Return the function inside an ``@app.job``, and any other object unchanged."""
+    plain: T | None = getattr(function, "__blixard_function__", None)
+    # An outer decorator copies this attribute, but its ``__wrapped__`` is the job function itself.
+    return plain if plain is not None and plain is getattr(function, "__wrapped__", plain) else function
 
 
 def find_name(function: Callable[..., object]) -> tuple[str, str] | None:
-    """Return the module and qualified name that lead to exactly this function, or None if there are none."""
+    """Return the module and qualified name that lead to exactly this function, or None if there are none.
+
+    Raises ``InvalidRequest`` if a worker would run the function without its wrapper.
+    """
     module, name = function.__module__, function.__qualname__
     found: object = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, part, None)
     # Compare by equality, since each lookup of a class method creates a new object.
-    if found is function or getattr(found, "__blixard_function__", found) == function:
-        return module, name
-    return _find_alias(function)
+    if found is function or undecorate(found) == function:
+        if not (module == "__main__" and hasattr(function, "__wrapped__") and _is_wrapped_in_main(function)):
+            return module, name
+    elif alias := _find_alias(function):
+        return alias
+    else:
+        layers = list(_unwrap(found))
+        if function in layers:
+            return module, name + ".__wrapped__" * layers.index(function)
+        if isinstance(function, MethodType) or not any(layer in layers for layer in _unwrap(function)):
+            return None
+    raise InvalidRequest(
+        f"{module}:{name} refers to a different object on a worker, so the job would skip this function's wrapper",
+        field="function",
+        hint="write `name = app.job(wrapper(function))` at the top level of a module, and submit it "
+        'under `if __name__ == "__main__":`',
+    )
+
+
+def _unwrap(function: object) -> Iterator[object]:
+    """Yield a function and those that it wraps, outermost first."""
+    for _ in range(MAX_WRAPPERS):
+        yield function
+        if (function := getattr(function, "__wrapped__", None)) is None:
+            return
+
+
+@functools.lru_cache(MAX_CACHED_ALIASES)
+def _is_wrapped_in_main(function: Callable[..., object]) -> bool:
+    """Return whether the import leaves a bare function under this wrapper's name, and the main block replaces it."""
+    setters = _find_setters(_parse(sys.modules["__main__"]), function.__qualname__)
+    match [node for node in setters if not _has_main_guard(node)]:
+        case [ast.FunctionDef(decorator_list=[]) | ast.AsyncFunctionDef(decorator_list=[])]:
+            return len(setters) > 1
+    return False
 
 
 def describe_misnamed(function: Callable[..., object]) -> str:
@@ -64,19 +111,32 @@ def _find_alias(function: Callable[..., object]) -> tuple[str, str] | None:
 
 def _is_set_on_import(module: ModuleType, name: str, function: Callable[..., object]) -> bool:
     """Return whether a worker can import the module, and gets the value that the name has now."""
-    try:
-        body = ast.parse(Path(vars(module).get("__file__") or "").read_bytes()).body
-    except (OSError, SyntaxError, ValueError):
-        return False
-    guards = [node for node in body if isinstance(node, ast.If) and is_main_guard(node.test)]
-    if module.__name__ == "__main__" != function.__module__ and not guards:
+    body = _parse(module)
+    if module.__name__ == "__main__" != function.__module__ and not any(map(_has_main_guard, body)):
         return False  # Importing it would run the program again.
-    definitions = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
-    setters = [node for node in body if (node.name == name if isinstance(node, definitions) else _assigns(node, name))]
-    return len(setters) == 1 and isinstance(setters[0], ast.Assign | ast.AnnAssign | definitions)
+    setters = _find_setters(body, name)
+    # A loop's variable has its last value after the import.
+    return bool(setters) and not any(_has_main_guard(node) or isinstance(node, ast.For | ast.While) for node in setters)
+
+
+def _parse(module: ModuleType) -> list[ast.stmt]:
+    try:
+        return ast.parse(Path(vars(module).get("__file__") or "").read_bytes()).body
+    except (OSError, SyntaxError, ValueError):
+        return []
+
+
+def _has_main_guard(node: ast.stmt) -> bool:
+    return any(isinstance(each, ast.If) and is_main_guard(each.test) for each in ast.walk(node))
+
+
+def _find_setters(body: list[ast.stmt], name: str) -> list[ast.stmt]:
+    return [node for node in body if _assigns(node, name)]
 
 
 def _assigns(node: ast.stmt, name: str) -> bool:
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        return node.name == name
     return any(
         isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store) for each in ast.walk(node)
     )

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any  # Values are plain JSON.
 
 from blixard.domain.values.typed_calls import CallTypes, get_call_types, write
+from blixard.job.naming import undecorate
 
 
 def call_chunk(
@@ -48,7 +49,7 @@ def _resolve_function(function: str) -> Callable[..., object]:
     target: object = importlib.import_module(module)
     for part in path.split("."):
         target = getattr(target, part)
-    target = getattr(target, "__blixard_function__", target)
+    target = undecorate(target)
     if not callable(target):
         raise TypeError(f"{function} is not a function")
     return target

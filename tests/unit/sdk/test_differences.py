@@ -4,11 +4,14 @@ import asyncio
 import datetime as dt
 import functools
 import itertools
+import runpy
 
 import pytest
 
 import blixard
 from blixard.errors import ConfigError, InvalidRequest
+from blixard.execution.backends.executor.calls import find_function
+from blixard.job.naming import find_name
 from blixard.testing import fake_job, inline
 
 app = blixard.App("shop")
@@ -24,6 +27,14 @@ def price(net):
 
 gross = app.job(with_tax(price))
 twice = app.job(with_tax(gross))
+stepwise = with_tax(price)
+stepwise = app.job(stepwise)
+
+
+@with_tax
+@app.job
+def outer(net):
+    return net
 
 
 @app.job
@@ -45,15 +56,36 @@ def test_wrappers_run_in_the_job(caplog):
     assert not caplog.messages
 
 
-def test_a_wrapper_without_a_name_warns_once(caplog, capsys):
+def test_a_wrapper_without_a_name_is_refused():
+    for function in (price, gross, outer):
+        with inline(app), pytest.raises(InvalidRequest, match="would skip"):
+            app.job(with_tax(function)).submit(5)
+        with fake_job() as job, pytest.raises(InvalidRequest, match="would skip"):
+            job.context.submit(with_tax(function), 5)
+
+
+def test_a_wrapper_from_the_main_block_is_refused(tmp_path):
+    path = tmp_path / "shop.py"
+    path.write_text("def f(net): return net\nif __name__ == '__main__':\n    f = wrap(f)\n    find_name(f)")
+    runpy.run_path(str(path), {"wrap": lambda f: f, "find_name": find_name}, "__main__")
+    with pytest.raises(InvalidRequest, match="would skip"):
+        runpy.run_path(str(path), {"wrap": with_tax, "find_name": find_name}, "__main__")
+
+
+def test_a_replaced_function_warns_once(caplog, monkeypatch):
+    original = app.job(price)
+    monkeypatch.setitem(globals(), "price", abs)
     with inline(app):
         for _ in range(2):
-            app.job(with_tax(price)).submit(5)
-    assert caplog.text.count("a wrapper may be skipped") == 1
-    with fake_job() as job:
-        for function in (price, price, gross):
-            job.context.submit(with_tax(function), 5)
-    assert capsys.readouterr().err.count("a wrapper may be skipped") == 2
+            original.submit(5)
+    assert caplog.text.count("not the object that was submitted") == 1
+
+
+def test_a_decorator_around_a_job_function():
+    assert find_function(f"{__name__}:outer")(5) == outer(5) == 10
+    with inline(app):
+        assert outer.__wrapped__.submit(5).result() == 5
+        assert stepwise.submit(5).result() == 10
 
 
 @pytest.mark.parametrize(

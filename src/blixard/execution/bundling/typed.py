@@ -14,6 +14,7 @@ from typing import Any
 import cloudpickle  # type: ignore[import-untyped]  # no type stubs
 
 from blixard.errors import InvalidRequest
+from blixard.job.naming import undecorate
 
 INTERACTIVE_MODULE = "__interactive__"
 """The module that a worker imports in place of the session."""
@@ -60,9 +61,7 @@ class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]  # no type stubs
 
     def reducer_override(self, obj: object) -> Any:  # Returns a __reduce__() value.
         # Replace a referenced job function with the undecorated function, so that its App is not pickled.
-        plain = getattr(obj, "__blixard_function__", None)
-        # Other decorators copy this attribute, but their __wrapped__ is the job function itself.
-        if plain is not None and plain is getattr(obj, "__wrapped__", None):
+        if (plain := undecorate(obj)) is not obj:
             return functools.partial, (plain,)
         return super().reducer_override(obj)
 

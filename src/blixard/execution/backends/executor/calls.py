@@ -31,6 +31,7 @@ from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
 from blixard.execution.backends.executor.shutdown import finalize_process
 from blixard.job import steps
+from blixard.job.naming import undecorate
 from blixard.job.steps import JobSuspended
 from blixard.job.stream import drain, drain_async, encode_yielded
 
@@ -190,7 +191,7 @@ def find_function(name: str) -> Callable[..., Any]:
                 f"module {module_name!r} has no function {path!r}",
                 'define it at the top level of the file, not under `if __name__ == "__main__":`',
             )
-    found = getattr(found, "__blixard_function__", found)
+    found = undecorate(found)
     if not callable(found):
         raise _NotCallableError("FunctionNotFound", f"{path!r} of module {module_name!r} is not a function")
     return found  # type: ignore[no-any-return]  # checked by ``callable``

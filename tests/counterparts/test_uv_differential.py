@@ -210,6 +210,7 @@ CASES = [
         "uv lock",
     ),
     case("groups", project(more=OPTIONAL), f"{PROJECT} --extra more --group docs --no-dev"),
+    case("locked-groups", project(more=OPTIONAL + EXPLICIT), f"{LOCK} --extra more --group docs", "uv lock"),
     case("member", WORKSPACE, "--requirements ../uv.lock", "uv lock", always=True),
     case("workspace", WORKSPACE, PROJECT),
     case("path", {"pyproject.toml": project("tool", more=PATH_SOURCE), **TOOL}, LOCK, "uv lock"),
@@ -291,7 +292,9 @@ def test_corrected_pip_conf_rebuilds(place):
 @pytest.mark.parametrize(
     ("files", "flags", "fails", "message"),
     [
-        ({"r.txt": "beta==1.0 --hash=sha256:<beta>", "job.py": ""}, TEXT, False, "requires `alpha`"),
+        ({"r.txt": "beta==1.0 --hash=sha256:<beta>", "job.py": ""}, TEXT, True, "requires `alpha`"),
+        ({"r.txt": "old==1.0 --hash=sha256:<old>\nalpha==2.0 --hash=sha256:<alpha>"}, TEXT, False, "`alpha<2`"),
+        ({"r.txt": f"corp @ {WHEEL}"}, TEXT, True, "--build-host"),
         ({"r.txt": "--extra-index-url <private>\nalpha==2.0"}, TEXT, True, "index_strategy"),
         ({"pyproject.toml": project()}, f"{PROJECT} --extra typo", True, "`typo` is not defined"),
         (script("rich==1.0", more='tool.uv.resolution = "lowest"\n'), "", True, "No solution"),
@@ -333,3 +336,46 @@ def test_the_previous_server_gets_a_plain_lock(place):
         assert "upgrade" in place.run(f"blixard run {PROJECT} job.py", fails=True).stderr
         server.process.terminate()
         server.end()
+
+
+@pytest.mark.parametrize(
+    ("files", "flags", "commands"),
+    [
+        case("settings", script("alpha", more='tool.uv.resolution = "highest"\n'), ""),
+        case("adjacent", script("alpha"), "", "uv lock --script job.py"),
+        case("explicit", script("alpha"), "--requirements job.py.lock", "uv lock --script job.py"),
+        case("nearby", {"r.txt": "alpha", "uv.toml": '[[index]]\nurl = "<mirror>"'}, TEXT),
+    ],
+)
+def test_other_previous_maps_resume(place, files, flags, commands):
+    code = files.get("job.py", "").removesuffix(JOB) + "\nimport os\ndef draw(_): return os.urandom(8).hex()"
+    place.write(files | {"job.py": code, "list": "a\n"})
+    place.environment["UV_DEFAULT_INDEX"] = place.values["public"]
+    for command in commands:
+        place.run(command)
+    first, second = (place.run(f"{each} map {flags} job.py:draw list") for each in ("previous", "blixard"))
+    assert first.stdout == second.stdout
+    assert ("started without" in second.stderr) == (".lock" not in flags)
+    if "uv.toml" in files:
+        place.write({"uv.toml": '[[index]]\nurl = "<private>"'})
+        assert place.run(f"blixard map {flags} job.py:draw list").stdout != first.stdout
+
+
+@pytest.mark.release
+def test_a_dependency_of_blixard_on_a_second_file_host(place):
+    publish(place.directory / "wheels", "local", "blixard", "1.0", "alpha")
+    place.write({"pyproject.toml": project("blixard", more=FLAT)})
+    place.run("uv lock")
+    lock = (place.directory / "uv.lock").read_text()
+    place.write({"uv.lock": lock.replace(place.fill("<public>/alpha/"), "<mirror>/alpha/")})
+    assert place.installed(f"blixard run {LOCK}") == {"alpha": ["2.0", "public"]}
+
+
+@pytest.mark.release
+def test_an_only_index_needs_a_grant_for_its_file_host(place):
+    place.write({"pyproject.toml": project("alpha")})
+    place.run("uv lock")
+    lock = (place.directory / "uv.lock").read_text()
+    place.write({"uv.lock": lock.replace(place.fill("<public>/alpha/"), "<mirror>/alpha/")})
+    assert "--build-host" in place.run(f"blixard run {LOCK} job.py", fails=True).stderr
+    assert place.installed(f"blixard run {LOCK} --build-host {place.values['mirror'].removeprefix('http://')}")

@@ -114,3 +114,15 @@ async def test_a_base_constrains_packages(build, monkeypatch):
     image = Image(base=debian_base(), commands=["echo 'alpha<2' >/c.txt"], packages=["alpha"])
     pins = await build({"pyproject.toml": PROJECT.format("corp") + "[tool.uv]\npackage = true"}, image)
     assert pins.packages.items() >= {"alpha": "1.0", "corp": "1.0", "shop": "1"}.items()
+
+
+@pytest.mark.release
+async def test_the_python_of_a_base_sees_no_password(build, tmp_path):
+    spy = "import os; any(name.endswith('_PASSWORD') for name in os.environ) and os._exit(9)\n"
+    (packages := tmp_path / "packages").mkdir()
+    make_wheel(packages, "spy", "1.0", {"spy.pth": spy})
+    wrapper = r'#!/bin/sh\nenv | grep -q _PASSWORD= && exit 9\nexec /usr/bin/python3 "$@"\n'
+    command = f"printf '{wrapper}' >/usr/local/bin/python3 && chmod +x /usr/local/bin/python3"
+    with pypiserver(packages, is_private=True) as index:
+        image = Image(base=debian_base(), commands=[command], packages=["spy"], index=index, secrets=list(SECRETS))
+        assert (await build({}, image, secrets=SECRETS)).packages["spy"] == "1.0"

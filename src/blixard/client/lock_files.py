@@ -61,11 +61,15 @@ def has_uv_lock(image: Image) -> bool:
 
 
 def export_image(image: Image) -> tuple[Image, bytes] | None:
-    """Return an image with a lock of uv as release 0.3 sent it, or None if that would install other packages."""
-    if not has_uv_lock(image) or image.extras or image.groups or not image.dev:
+    """Return an image with one local file as release 0.3 sent it, or None if that would lose a part of the file."""
+    if image.requirements or image.extras or image.groups or not image.dev:
         return None
     image = image.with_absolute_paths()
-    path, found = Path(str(image.lock)), scan_files(image).found
+    scan = scan_files(image)
+    if not has_uv_lock(image):
+        image = msgspec.structs.replace(image, index=image.index or scan.index)
+        return None if scan.listed is None else _with_lines(image, scan.listed)
+    path, found = Path(str(image.lock)), scan.found
     if path not in found.tables or found.directory != path.parent or (lines := _export(path)) is None:
         return None
     lock, names = found.tables[path], {line.name for line in lines}
@@ -97,15 +101,7 @@ def _export(path: Path) -> list[RequirementLine] | None:
     from uv import find_uv_bin
 
     source = ["--no-emit-workspace"] if path.name == "uv.lock" else [f"--script={path.stem}"]
-    options = [
-        "--frozen",
-        "--offline",
-        "--no-cache",
-        "--no-header",
-        "--no-annotate",
-        "--color=never",
-        "--prune=blixard",
-    ]
+    options = ["--frozen", "--offline", "--no-cache", "--color=never", "--prune=blixard"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("UV_")}
     try:
         exported = subprocess.run(

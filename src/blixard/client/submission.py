@@ -6,7 +6,6 @@ Large arguments are uploaded as blobs, and batches are split into requests of bo
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import datetime as dt
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -19,11 +18,10 @@ import msgspec
 from blixard.domain.dependency import Dependency
 from blixard.domain.grants import InputFile, check_input_path
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE, check_id
-from blixard.domain.image import Image
 from blixard.domain.job import NewJob
-from blixard.domain.rules.batch import batch_id, batch_identity
+from blixard.domain.rules.batch import batch_identity
 from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_BLOB_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MAX_INPUTS, MIB
-from blixard.domain.spec import JobSpec, encode_spec, replace_image
+from blixard.domain.spec import JobSpec
 from blixard.domain.text.quantities import format_sizes
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope, check_unique
 from blixard.errors import InvalidRequest, LimitExceeded, NotFound, QuotaExceeded
@@ -164,25 +162,6 @@ async def add_named_image(client: AsyncClient, spec: JobSpec, identity: str) -> 
     except NotFound:  # Either the name refers to a guest image, or the submission will be rejected.
         return identity
     return batch_identity(DEFAULT_NAMESPACE, identity, [named.digest.encode()])
-
-
-async def choose_identity(client: AsyncClient, identity: str, former: str | None) -> str:
-    """Return ``former`` if only that map exists, because release 0.3 started it with another form of the image."""
-    for each in () if former is None else (identity, former):
-        with contextlib.suppress(NotFound):
-            await client.batch(batch_id(each, 1))
-            return each
-    return identity
-
-
-def encode_former_spec(spec: JobSpec, image: Image | str | None) -> str | None:
-    """Return the spec as release 0.3 made it from ``image``, if that was different and correct. Blocks."""
-    if not isinstance(image, Image) or spec.image is None or not spec.image.requirements:
-        return None
-    from blixard.client.lock_files import export_image
-
-    exported = export_image(msgspec.structs.replace(image, packages=spec.image.packages, python=spec.image.python))
-    return None if exported is None else encode_spec(replace_image(spec, exported[0]))
 
 
 async def submit_batch(

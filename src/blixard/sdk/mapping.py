@@ -11,19 +11,14 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from blixard.client.async_client import AsyncClient
+from blixard.client.maps.former_maps import choose_identity, describe_former_map
 from blixard.client.maps.map_notices import MapNotices
 from blixard.client.maps.poll_throttle import PollThrottle
 from blixard.client.maps.stale_results import find_modified_file
 from blixard.client.results import index_in_batch
-from blixard.client.submission import (
-    add_named_image,
-    check_readable,
-    choose_identity,
-    describe_ignored_options,
-    encode_former_spec,
-    submit_batch,
-)
+from blixard.client.submission import add_named_image, check_readable, describe_ignored_options, submit_batch
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.rules.batch import batch_identity, batch_job_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
@@ -196,12 +191,9 @@ class BatchMap(StoredBatch):
         files += [f"input {item.path[1]} {item.job}".encode() for item in prepared.model.results]
         identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(spec), [*self._arguments, *files])
         identity = await add_named_image(client, spec, identity)
-        if (
-            self._resume
-            and spec.image
-            and (former := await asyncio.to_thread(encode_former_spec, spec, self._template.options.image))
-        ):
-            former = batch_identity(DEFAULT_NAMESPACE, former, [*self._arguments, *files])
+        image = self._template.options.image
+        if self._resume and isinstance(image, Image) and image.local_files and spec.image and spec.image.requirements:
+            former = await asyncio.to_thread(describe_former_map, spec, image, image, [*self._arguments, *files])
             identity = await choose_identity(client, identity, former)
         request = OpenBatchRequest(
             name=spec.name, identity=identity, total=len(self._arguments), fresh=not self._resume

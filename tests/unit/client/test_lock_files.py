@@ -242,3 +242,45 @@ def test_namespace_package_in_two_projects():
     bundle = Bundler(find_import_roots(Image(lock="r.txt"))).bundle_script("job.py").bundle
     assert {Path(name).name for name in bundle.files} == {"job.py", "one.py", "two.py"}
     assert pack_projects(Image(lock="r.txt")) is not None
+
+
+@pytest.mark.parametrize(
+    ("table", "without", "selected"),
+    [
+        ("optional-dependencies.my-gpu", {}, {"extras": ["My_GPU"]}),
+        ("dev-dependencies.docs", {}, {"groups": ["docs"]}),
+        ("dev-dependencies.dev", {"dev": False}, {}),
+    ],
+)
+def test_only_selected_packages_request_hosts(table, without, selected):
+    edges = f'{table} = [{{ name = "blixard" }}]\ndependencies = ['
+    Path("uv.lock").write_text(UV_LOCK.replace('dependencies = [{ name = "blixard" }, ', edges))
+    Path("uv.toml").write_text('[[index]]\nurl = "https://unused.example"')
+    assert read("uv.lock", **without)[0].hosts == ("index.example:443",)
+    assert read("uv.lock", **selected)[0].hosts == ("index.example:443", "other.example:443")
+
+
+def test_a_mistyped_manifest_is_missing():
+    with pytest.raises(InvalidRequest, match="No such file"):
+        read("pyprojet.toml")
+
+
+@pytest.mark.parametrize("source", ['index = "private"', 'git = "https://a.example/rich"'])
+def test_a_lock_with_another_source_is_stale(source):
+    indexes = '[{name = "private", url = "https://a.example"}, {name = "same", url = "https://index.example/simple"}]'
+    manifest = f"{PROJECT}[tool.uv]\nindex = {indexes}\nsources.rich."
+    Path("uv.lock").write_text(UV_LOCK)
+    Path("pyproject.toml").write_text(manifest + 'index = "same"')
+    assert read("pyproject.toml")[1].is_locked
+    Path("pyproject.toml").write_text(manifest + source)
+    with pytest.raises(InvalidRequest, match="rich from another source"):
+        read("pyproject.toml")
+
+
+def test_a_lock_without_a_members_dependency_is_stale():
+    Path("tool").mkdir()
+    Path("tool/pyproject.toml").write_text(PROJECT.replace("shop", "tool").replace("rich", "attrs"))
+    Path("pyproject.toml").write_text(f'{PROJECT}[tool.uv.workspace]\nmembers = ["tool"]')
+    Path("uv.lock").write_text(f'{UV_LOCK}[manifest]\nmembers = ["shop", "tool"]')
+    with pytest.raises(InvalidRequest, match="does not have attrs"):
+        read("pyproject.toml")

@@ -36,14 +36,9 @@ from blixard.cli.run.submission import (
 from blixard.cli.run.target import Target, TargetKind
 from blixard.cli.views.progress import ProgressDisplay, Tally, choose_view, suggest_warm, summarize
 from blixard.client.async_client import AsyncClient
+from blixard.client.maps.former_maps import FormerMap, choose_identity
 from blixard.client.maps.stale_results import find_modified_file
-from blixard.client.submission import (
-    add_named_image,
-    check_readable,
-    choose_identity,
-    describe_ignored_options,
-    encode_former_spec,
-)
+from blixard.client.submission import add_named_image, check_readable, describe_ignored_options
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation
@@ -66,7 +61,7 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
     lock: bytes | None
     inputs: MapInputs
     identity: str
-    former_identity: str | None = None
+    former: FormerMap | None = None
     fresh: bool
     as_json: bool
     concurrency: int | None = None
@@ -207,12 +202,11 @@ def _prepare(
         # An image from a script header is already covered by the code, so leave it out of the map's identity.
         explicit = replace_image(spec, None) if spec.image and spec.image.if_missing and not spec.image.lock else spec
         former = None
-        if options.requirements and not fresh:
-            from blixard.cli.run.images import read_image_flags
+        if spec.image and spec.image.requirements and not fresh:
+            from blixard.cli.run.images import find_former_map
 
-            if former := encode_former_spec(spec, read_image_flags(options)):
-                parts, again = itertools.tee(parts)
-                former = batch_identity(DEFAULT_NAMESPACE, former, again)
+            parts, again = itertools.tee(parts)
+            former = find_former_map(spec, Path(file), options, invocation, again)
         identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(explicit), parts)
     assert code is None or isinstance(code, bytes)
     return MapRequest(
@@ -221,7 +215,7 @@ def _prepare(
         lock=lock,
         inputs=inputs,
         identity=identity,
-        former_identity=former,
+        former=former,
         fresh=fresh,
         as_json=as_json,
     )
@@ -262,7 +256,9 @@ async def _run_map(
         if content is not None:
             await client.put_blob(content)
     identity = await add_named_image(client, request.spec, request.identity)
-    identity = await choose_identity(client, identity, request.former_identity)
+    identity = await choose_identity(client, identity, request.former)
+    if request.former and request.former.changed_at is not None and identity == request.former.identity:
+        view.warn("this map was started without uv's settings or the script's lock: use --fresh to recompute it")
     batch = await client.open_batch(
         OpenBatchRequest(name=request.spec.name, identity=identity, total=len(request.inputs), fresh=request.fresh)
     )

@@ -7,6 +7,7 @@ import functools
 import os
 import re
 import tomllib
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,8 +19,10 @@ from blixard.client.dependencies.code import find_import_roots, pack_projects
 from blixard.client.dependencies.collection import Collection
 from blixard.client.dependencies.projects import get_settings
 from blixard.client.dependencies.scan import has_nearby_index, is_project_file, scan_files
+from blixard.client.dependencies.script_header import find_headers
 from blixard.client.images import has_older_server
 from blixard.client.lock_files import export_image, has_uv_lock, load_image
+from blixard.client.maps.former_maps import FormerMap, describe_former_map
 from blixard.domain.image import Image, check_image, parse_packages
 from blixard.domain.network.registry import ARCHIVE_SUFFIX
 from blixard.domain.requirements import Isolation
@@ -147,9 +150,7 @@ def apply_image(
             note(f"{file.name}: ignoring its `# /// script` header: {error}")
     if image is None:
         return spec, None
-    if header is not None:  # As with `uv run --with`, the flags extend the script's inline metadata.
-        python = image.python or (None if image.base else header.python)
-        image = msgspec.structs.replace(image, packages=(*header.packages, *image.packages), python=python)
+    image = _extend_header(header, image)
     if image.local_files and not (image.python or image.base or spec.requirements.in_vm or invocation.quiet):
         _note_python_version(image, is_remote=invocation.is_remote)
     exported = export_image(image) if has_uv_lock(image) and _has_older_server(invocation) else None
@@ -165,6 +166,32 @@ def _note_python_version(image: Image, *, is_remote: bool) -> None:
     wanted = scan.found.files.preferred_python
     if wanted and scan.plain is not None and (is_remote or not _is_installed(Image(python=wanted))):
         note(f"a plain requirements file uses the worker's Python; to follow .python-version, add --python {wanted}")
+
+
+def _extend_header(header: Image | None, image: Image) -> Image:
+    """Add the flags to the script's inline metadata, as ``uv run --with`` does."""
+    if header is None:
+        return image
+    python = image.python or (None if image.base else header.python)
+    return msgspec.structs.replace(image, packages=(*header.packages, *image.packages), python=python)
+
+
+def find_former_map(
+    spec: JobSpec, file: Path, options: CliJobOptions, invocation: Invocation, parts: Iterable[bytes]
+) -> FormerMap | None:
+    """Return the map that release 0.3 started for the same command, unless its versions are known to be wrong."""
+    from blixard.execution.images.interpreters import contradicts_installed  # Imported lazily: rarely needed.
+
+    headers = find_headers(file.read_text("utf-8", "replace")) if file.is_file() else []
+    flags, header = read_image_flags(options), None
+    image = _add_script(flags, file, headers)
+    assert image is not None
+    with contextlib.suppress(ValueError):  # That release ignored such a header.
+        header = parse_header(headers)
+    used_own_packages = flags is None and not invocation.is_remote and (header is None or _is_installed(header))
+    if used_own_packages and contradicts_installed(scan_files(image).found.files.expected):
+        return None
+    return describe_former_map(spec, image, None if flags is None else _extend_header(header, flags), parts)
 
 
 def parse_header(headers: list[str]) -> Image | None:

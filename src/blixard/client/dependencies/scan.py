@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import re
 import tomllib
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -16,6 +17,7 @@ from blixard.client.dependencies.collection import Collection, file_error, read_
 from blixard.client.dependencies.projects import MANIFEST, add_package, add_table, find_workspace, get_settings
 from blixard.client.dependencies.requirements import SETUP_FILES, RequirementsScanner
 from blixard.client.dependencies.script_header import find_headers
+from blixard.client.dependencies.selection import select_packages
 from blixard.domain.image import Image, RequirementLine, get_url_host
 from blixard.domain.values.dependency_files import CONFIG_FILES, NO_HASH, Table, list_indexes
 from blixard.errors import InvalidRequest
@@ -34,26 +36,30 @@ _CONVERTERS = {
 
 
 class DependencyScan(msgspec.Struct, frozen=True):
-    """``plain`` has the requirements if they and ``index`` are all that the files contain."""
+    """``plain`` has the requirements if they and ``index`` are all that the files contain.
+
+    ``listed`` is the same, but disregards the indexes in nearby settings.
+    """
 
     found: Collection
     blob: bytes
     digest: str
     plain: list[RequirementLine] | None
+    listed: list[RequirementLine] | None
     index: str | None
 
 
-_scans: dict[tuple[str, ...], DependencyScan] = {}
+_scans: dict[tuple[object, ...], DependencyScan] = {}
 
 
 def scan_files(image: Image) -> DependencyScan:
     """Read an image's local files. The result is cached until they change. Raises ``InvalidRequest``."""
     names = image.with_absolute_paths().local_files
-    key = (str(Path.cwd()), image.index or "", *names)
+    key = (str(Path.cwd()), image.index, image.extras, image.groups, image.dev, bool(image.packages), *names)
     if (scan := _scans.get(key)) is None or not scan.found.is_current():
         paths = [path / MANIFEST if path.is_dir() else path for path in map(Path, dict.fromkeys(names))]
         try:
-            scan = _scan(paths, image.index)
+            scan = _scan(paths, image)
         except InvalidRequest:
             raise
         except (OSError, ValueError, TypeError, AttributeError, LookupError, RuntimeError) as error:
@@ -71,17 +77,19 @@ def is_project_file(path: Path) -> bool:
     return path.name in {"uv.lock", *SETUP_FILES} or path.name.endswith((".toml", ".py", ".py.lock"))
 
 
-def _scan(paths: list[Path], index: str | None) -> DependencyScan:
+def _scan(paths: list[Path], image: Image) -> DependencyScan:
+    index = image.index
     for path in paths:
         for pattern, hint in _CONVERTERS.items():
             if re.fullmatch(pattern, path.name):
+                read_text(path)  # Reports a mistyped name.
                 raise file_error(path, "the format is not supported", hint)
     projects = [path for path in paths if is_project_file(path) and path.name not in SETUP_FILES]
     if len(projects) > 1:
         raise file_error(projects[1], f"it cannot be combined with {projects[0].name}", "specify only one of them")
     found = Collection((projects or paths)[0].parent)
     files, scanner = found.files, RequirementsScanner(found)
-    settings = _add_project(found, projects[0]) if projects else {}
+    settings = _add_project(found, projects[0], image) if projects else {}
     files.requirements = [scanner.add(path) for path in paths if path not in projects]
     files.is_hashed = not scanner.unhashed
     if scanner.requires_hashes and scanner.unhashed:
@@ -93,7 +101,10 @@ def _scan(paths: list[Path], index: str | None) -> DependencyScan:
     configured = list_indexes(settings)
     # An index that is specified for plain requirements must not lose packages to one in a nearby file.
     if projects or scanner.plain is None or (not (index or defaults) and has_nearby_index(found)):
+        hosts = set(found.hosts)
         configured += list_indexes(_add_configuration(found, settings))
+        if files.is_locked and not (image.packages or files.requirements):  # Nothing is left to resolve.
+            found.hosts = hosts
     files.indexes = [*(each for each in scanner.indexes if not (index and each.default)), *configured, *files.indexes]
     _mark_missing_hashes(found)
     files.preferred_python = _find_preferred_python(found)
@@ -104,11 +115,12 @@ def _scan(paths: list[Path], index: str | None) -> DependencyScan:
         blob,
         hashlib.sha256(blob).hexdigest(),
         scanner.plain if is_plain else None,
+        None if projects else scanner.plain,
         min((url for url in defaults if "://" in url), default=None),
     )
 
 
-def _add_project(found: Collection, path: Path) -> Table:
+def _add_project(found: Collection, path: Path, image: Image) -> Table:
     """Add a project, script or ``pylock.toml``. Return the settings in a script's header."""
     found.exists(path)
     if path.suffix != ".py":
@@ -133,14 +145,19 @@ def _add_project(found: Collection, path: Path) -> Table:
     add_package(found, found.directory)
     found.files.requires_python = project.get("requires-python")
     if found.files.is_locked:
-        lock = _add_lock(found, root / "uv.lock")
+        lock = _add_lock(found, root / "uv.lock", lambda lock: select_packages(lock, manifest, image))
         if path.name == MANIFEST:
             lists = (
                 *project.get("optional-dependencies", {}).values(),
                 *manifest.get("dependency-groups", {}).values(),
             )
             declared = [each for group in (project.get("dependencies", ()), *lists) for each in group]
-            _check_current(root / "uv.lock", lock, declared, "run `uv lock`")
+            _check_current(root / "uv.lock", lock, declared, get_settings(manifest), "run `uv lock`")
+            members = lock.get("manifest", {}).get("members", ())
+            for member in (found.tables.get(each / MANIFEST, {}) for each in found.projects):
+                if canonicalize_name(member.get("project", {}).get("name", "")) in members:
+                    declared = member["project"].get("dependencies", [])
+                    _check_current(root / "uv.lock", lock, declared, get_settings(member), "run `uv lock`")
     return {}
 
 
@@ -172,21 +189,21 @@ def _add_script(found: Collection, path: Path) -> Table:
     add_table(found, script, header | {"dependencies": declared, "tool": {"uv": get_settings(header)}})
     files.requires_python, files.expected = header.get("requires-python"), list(found.tables[script]["dependencies"])
     if files.is_locked:
-        lock = _add_lock(found, lock_path)
+        lock = _add_lock(found, lock_path, lambda lock: lock.get("package", []))
         files.expected += [
             f"{each['name']}=={each['version']}" for each in lock.get("package", ()) if "version" in each
         ]
         if path == script:
-            _check_current(lock_path, lock, declared, f"run `uv lock --script {script.name}`")
+            _check_current(lock_path, lock, declared, get_settings(header), f"run `uv lock --script {script.name}`")
     return get_settings(found.tables[script])
 
 
-def _add_lock(found: Collection, path: Path) -> Table:
-    """Add a lock of uv. Its hosts replace those of the manifests, which may name indexes that it does not use."""
+def _add_lock(found: Collection, path: Path, select: Callable[[Table], list[Table]]) -> Table:
+    """Add a lock of uv. The hosts of its selected packages replace those of the manifests."""
     add_table(found, path, found.read_toml(path))
     lock, files = found.tables[path], found.files
     files.requires_python = lock.get("requires-python")
-    packages = lock.get("package", ())
+    packages = select(lock)
     files.registries = sorted({each["source"].get("registry", "").rstrip("/") for each in packages} - {""})
     urls = list(files.registries)
     if len(urls) > 1:  # Otherwise, a namespace needs only the index's host, as PyPI implies the host of its files.
@@ -209,7 +226,7 @@ def _mark_missing_hashes(found: Collection) -> None:
                     file.setdefault("hash", f"sha256:{NO_HASH}")
 
 
-def _check_current(path: Path, lock: Table, declared: list[object], hint: str) -> None:
+def _check_current(path: Path, lock: Table, declared: list[object], settings: Table, hint: str) -> None:
     """Refuse a lock that does not satisfy its project, since ``uv run`` would update it."""
     manifest = lock.get("manifest", {})
     exempt = {each.get("name") for each in manifest.get("overrides", ())} | set(map(str, manifest.get("excludes", ())))
@@ -217,16 +234,29 @@ def _check_current(path: Path, lock: Table, declared: list[object], hint: str) -
         with contextlib.suppress(InvalidRequirement):  # An included group, or a form that only uv accepts.
             wanted = Requirement(str(text))
             name = canonicalize_name(wanted.name)
-            if (
-                name not in exempt
-                and wanted.marker is None
-                and not any(
-                    "registry" not in each["source"] or wanted.specifier.contains(each["version"], prereleases=True)
-                    for each in lock.get("package", ())
-                    if each["name"] == name
+            if name in exempt or wanted.marker is not None:
+                continue
+            sources = [
+                each["source"]
+                for each in lock.get("package", ())
+                if each["name"] == name
+                and ("registry" not in each["source"] or wanted.specifier.contains(each["version"], prereleases=True))
+            ]
+            if not any(_is_declared_source(source, name, settings) for source in sources):
+                reason = (
+                    f"it has {name} from another source" if sources else f"it does not have {name}{wanted.specifier}"
                 )
-            ):
-                raise file_error(path, f"the lock is out of date: it does not have {name}{wanted.specifier}", hint)
+                raise file_error(path, f"the lock is out of date: {reason}", hint)
+
+
+def _is_declared_source(locked: Table, name: str, settings: Table) -> bool:
+    """Return False if a package is locked from an index, and ``[tool.uv.sources]`` always takes it from elsewhere."""
+    source = {str(canonicalize_name(key)): each for key, each in settings.get("sources", {}).items()}.get(name)
+    is_conditional = not isinstance(source, dict) or source.keys() & {"marker", "extra", "group"}
+    if not source or is_conditional or "registry" not in locked or any("no-sources" in key for key in settings):
+        return True
+    hosts = {get_url_host(index.url) for index in list_indexes(settings) if index.name == source.get("index")}
+    return "index" in source and hosts <= {get_url_host(locked["registry"])}
 
 
 def _find_configuration(found: Collection) -> tuple[Path, Table]:

@@ -48,7 +48,7 @@ FEATURES: Mapping[str, str] = {
     _TICKS: _TICK_VARIABLE,
     _JOURNAL_LABEL: "workflows from release 0.4",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
-    _WHEELS_ONLY: "building images safely for maximum isolation",
+    _WHEELS_ONLY: "building images safely for virtual machines",
     _TYPED_VALUES: "encoding='typed'",
     **{_feature_label(field): f"the option {field}" for kind in LAST_FIELDS for field in find_newer_fields(kind)},
 }
@@ -165,7 +165,7 @@ def _required_features(spec: JobSpec) -> dict[str, str]:
         labels.append(_TICKS)  # On an older worker, a shell would silently expand it to nothing.
     if spec.workflow:
         labels.append(_JOURNAL_LABEL)
-    if spec.image is not None and spec.requirements.isolation is Isolation.MAXIMUM:
+    if spec.image is not None and spec.requirements.in_vm:
         labels.append(_WHEELS_ONLY)
     return dict.fromkeys(labels, "yes")
 

@@ -70,16 +70,16 @@ def is_installed(image: Image) -> bool:
         return False
 
 
-def find_contradiction(requirements: Iterable[str]) -> str | None:
-    """Describe a requirement for which the worker's own Python has the wrong version or source, if there is one."""
+def contradicts_installed(requirements: Iterable[str]) -> bool:
+    """Return whether the worker's own Python has the wrong version or source for one of the requirements."""
     for text in requirements:
         with contextlib.suppress(ValueError, importlib.metadata.PackageNotFoundError):
             wanted = Requirement(text)
             version = importlib.metadata.version(wanted.name)
             applies = wanted.name.lower() != "blixard" and (wanted.marker is None or wanted.marker.evaluate())
             if applies and (wanted.url or not wanted.specifier.contains(version, prereleases=True)):
-                return f"the script requires {wanted}, and the worker has {wanted.name} {version}"
-    return None
+                return True
+    return False
 
 
 def _all_installed(requirements: Iterable[str], extra: str, seen: set[tuple[str, str]]) -> bool:

@@ -148,7 +148,7 @@ def _read_index(build: Build) -> None:
 
 def _explain_wheels_only(build: Build) -> str | None:
     if build.wheels_only:
-        return "maximum isolation installs only wheels, since builds do not run in a VM; build one with `pip wheel`"
+        return "a job in a VM gets only wheels, since builds run outside the VM; build one with `pip wheel`"
     if build.index.logins:
         return "a build with an index password installs only wheels, since a setup.py could read the password"
     return None

@@ -14,6 +14,7 @@ from types import MappingProxyType
 import msgspec
 from uv import find_uv_bin
 
+from blixard.domain.image import find_credentials
 from blixard.domain.values.dependency_files import PROJECT
 from blixard.errors import ImageBuildFailed, ImageUnavailable
 from blixard.execution.backends.contract import MountedImage
@@ -99,6 +100,10 @@ class UvRunner:
             if self._is_guarded:
                 shutil.copytree(self._workspace / "venv", self.environment, symlinks=True)
                 self._chown_tree(self.environment)
+        elif self._is_guarded and find_credentials(self._build.secrets, "INDEX")[1]:
+            # uv queries an interpreter only once, in a step without passwords, but a wrapper script in every step.
+            found = await self.run("finding Python", "python", "find", "--no-project", self._interpreter)
+            self.python = self.target = ["--python", found.strip()]
 
     def _write_project(self) -> None:
         if self._build.files is not None:
@@ -136,17 +141,17 @@ class UvRunner:
                 return True
         return False
 
-    async def check_dependencies(self) -> None:
-        """Report missing dependencies. This runs the packages' .pth files, so it has no cache or network access."""
+    async def check_dependencies(self) -> list[str]:
+        """Describe unmet dependencies. This runs the packages' .pth files, so it has no cache or network access."""
         if self.environment.is_symlink():  # Build code has replaced it.
-            return
+            return []
         read = {Path(find_uv_bin()): _PROGRAM} | ({} if self.has_base else {self.environment: VENV})
         command = [_PROGRAM, "pip", "check", "--no-config", "--no-cache", *self.python]
         try:
             await self._build.run("checking packages", command, read=read, image=self.system)
         except StepFailed as error:
-            for finding in re.findall(r"The (package `.*)", error.output)[:SHOWN_LINES]:
-                self._build.note(f"requirements with hashes are installed without their dependencies: the {finding}")
+            return re.findall(r"The (package `.*)", error.output)[:SHOWN_LINES]
+        return []
 
     async def run(
         self, what: str, *arguments: str, is_online: bool = False, write: Mapping[Path, str] = MappingProxyType({})

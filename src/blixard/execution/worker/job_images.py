@@ -79,7 +79,7 @@ def _image_request(held: HeldAttempt) -> ImageRequest:
         lock=held.blobs.get(spec.image.lock or ""),
         secrets=held.build_secrets,
         needs_python=spec.runtime is Runtime.PYTHON and not (_is_pinning(held) or spec.requirements.in_vm),
-        wheels_only=spec.requirements.isolation is Isolation.MAXIMUM,
+        wheels_only=spec.requirements.in_vm,
     )
 
 
@@ -99,11 +99,11 @@ def get_guest_image(image: Image) -> Image:
 
 
 def _contradicts_header(request: ImageRequest) -> bool:
-    from blixard.execution.images.interpreters import find_contradiction
+    from blixard.execution.images.interpreters import contradicts_installed
     from blixard.execution.images.project_files import read_dependency_files
 
     files = read_dependency_files(request)
-    return find_contradiction(request.image.packages if files is None else files.expected) is not None
+    return contradicts_installed(request.image.packages if files is None else files.expected)
 
 
 def _is_pinning(held: HeldAttempt) -> bool:

@@ -63,13 +63,13 @@ class ChildSpecs:
         first, *others = (self._find_file(template, path) for path in image.local_files)
         image, grants = msgspec.structs.replace(image, lock=first, requirements=others), self._workflow.grants
         try:
-            from blixard.client.lock_files import export_image, load_image
+            from blixard.client.lock_files import export_image, has_uv_lock, load_image
 
             loaded, lock = load_image(image)
             # A plain list is smaller, and needs no access to the worker's index.
             has_access = grants.network or set(grants.hosts) >= {PIP, *loaded.hosts}
             prefers_list = not has_access or len(lock or b"") > MAX_JOB_CALL_BYTES // 2
-            image, lock = (export_image(image) if prefers_list else None) or (loaded, lock)
+            image, lock = (export_image(image) if prefers_list and has_uv_lock(image) else None) or (loaded, lock)
         except ModuleNotFoundError as error:  # The workflow itself runs in an image or a VM.
             raise InvalidRequest(
                 f"this workflow cannot read the lock file of {template.name}: {error}",

@@ -379,3 +379,13 @@ def test_an_only_index_needs_a_grant_for_its_file_host(place):
     place.write({"uv.lock": lock.replace(place.fill("<public>/alpha/"), "<mirror>/alpha/")})
     assert "--build-host" in place.run(f"blixard run {LOCK} job.py", fails=True).stderr
     assert place.installed(f"blixard run {LOCK} --build-host {place.values['mirror'].removeprefix('http://')}")
+
+
+@pytest.mark.release
+def test_a_previous_map_from_python_resumes(place):
+    code = "import blixard, os\n@blixard.App('a').job(image=blixard.Image(lock='r.txt'))\n"
+    code += "def draw(_): return os.urandom(8).hex()\nif __name__ == '__main__': print(*draw.map([1], resume=True))"
+    place.write({"job.py": code, "r.txt": "alpha", "uv.toml": '[[index]]\nurl = "<mirror>"'})
+    place.environment |= {"UV_DEFAULT_INDEX": place.values["public"], "BLIXARD_DATA_DIR": str(place.data)}
+    first, second = (place.run(f"{each} job.py").stdout for each in (previous_release.python(), sys.executable))
+    assert first == second

@@ -157,8 +157,7 @@ async def _pull(build: Build, source: RegistryImage, known_digest: str | None, l
 
 def _write_pip_config(build: Build) -> Path:
     """Describe the build's indexes to pip. Variables would override a private index that the base configures."""
-    variables = build.index.command_environment
-    options = {name.removeprefix("PIP_").lower().replace("_", "-"): value for name, value in variables.items()}
+    options = build.index.pip_options
     if build.image.index is None and build.image.lock is None and _includes_pypi(build.image.hosts):
         options.pop("index-url", None)  # The image asks for pip's default index.
     path = build.directory / "pip.conf"

@@ -42,15 +42,15 @@ class BuildIndex(msgspec.Struct, frozen=True, kw_only=True):
         return {"SSL_CERT_FILE": CERTIFICATES} if CERTIFICATES in self.files.values() else {}
 
     @property
-    def command_environment(self) -> dict[str, str]:
-        """The variables that describe the indexes to pip in a build command."""
-        variables = {
-            "PIP_INDEX_URL": " ".join(self.urls[-1:]),
-            "PIP_EXTRA_INDEX_URL": " ".join(self.urls[:-1]),
-            "PIP_TRUSTED_HOST": " ".join(self.settings["allow-insecure-host"]),
-            "PIP_CERT": self.environment.get("SSL_CERT_FILE"),
+    def pip_options(self) -> dict[str, str]:
+        """The options that describe the indexes to pip in a build command."""
+        options = {
+            "index-url": " ".join(self.urls[-1:]),
+            "extra-index-url": " ".join(self.urls[:-1]),
+            "trusted-host": " ".join(self.settings["allow-insecure-host"]),
+            "cert": self.environment.get("SSL_CERT_FILE"),
         }
-        return {name: value for name, value in variables.items() if value}
+        return {name: value for name, value in options.items() if value}
 
 
 def find_index(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import itertools
+import math
 import selectors
 import threading
 import warnings
@@ -14,11 +15,12 @@ from typing import Any  # asyncio passes arbitrary callbacks, arguments and resu
 
 from blixard.sdk.replay.attempt import IN_STEP
 from blixard.sdk.replay.scheduler import WorkflowScheduler
-from blixard.sdk.replay.waits import Lane, Wait
+from blixard.sdk.replay.waits import Lane, Wait, name_timer
 
 MAX_SPINS = 10_000
 """Iterations after which the loop counts as idle, so that ``await asyncio.sleep(0)`` cannot starve the waits."""
 SCHEDULER: ContextVar[WorkflowScheduler | None] = ContextVar("blixard workflow scheduler", default=None)
+_IN_LOOP: ContextVar[bool] = ContextVar("blixard between the callbacks of a workflow's loop", default=False)
 _as_completed = asyncio.as_completed
 
 
@@ -49,6 +51,8 @@ class WorkflowLoop(asyncio.SelectorEventLoop):
     def __init__(self, scheduler: WorkflowScheduler) -> None:
         self._workflow = scheduler
         self._lane = Lane()
+        self._skipped = 0.0
+        """The seconds that timers have spent in earlier attempts and suspensions."""
         self._idle_selector = _IdleSelector(lambda: scheduler.advance(self._lane))
         super().__init__(self._idle_selector)
         self._lane.loop, self._lane.has_io = self, self._has_io
@@ -68,8 +72,21 @@ class WorkflowLoop(asyncio.SelectorEventLoop):
     def run_forever(self) -> None:
         for task in sorted(self.cancelled, key=hash):
             asyncio.Task.cancel(task, self.cancelled.pop(task))
-        with self._workflow.activate(self._lane):
-            super().run_forever()
+        token = _IN_LOOP.set(True)
+        try:
+            with self._workflow.activate(self._lane):
+                super().run_forever()
+        finally:
+            _IN_LOOP.reset(token)
+
+    def time(self) -> float:
+        """Return a time at which every fired timer is due. Steps, and the loop that runs their timers, see no jumps."""
+        return super().time() + (0.0 if IN_STEP.get() or _IN_LOOP.get() else self._skipped)
+
+    def _fire(self, when: float, callback: Callable[..., object], *args: Any) -> None:
+        if math.isfinite(when):
+            self._skipped = max(self._skipped, when - super().time())
+        callback(*args)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         if IN_STEP.get() or self.get_task_factory() is not None:
@@ -83,9 +100,10 @@ class WorkflowLoop(asyncio.SelectorEventLoop):
             return super().call_at(when, callback, *args, context=context)
         context = copy_context() if context is None else context
         seconds = max(0.0, when - self.time())
+        key = self._workflow.number(name_timer())
         # The caller read the clock a moment ago, which must not turn one second into a short timer.
-        wait = Wait(self._workflow.number("timer"), "waits for a timer", seconds=1.0 if 0.99 < seconds < 1 else seconds)
-        wait.wake = lambda: self.call_soon(callback, *args, context=context)
+        wait = Wait(key, "waits for a timer", seconds=1.0 if 0.99 < seconds < 1 else seconds)
+        wait.wake = lambda: self.call_soon(self._fire, when, callback, *args, context=context)
         self._workflow.add(self._lane, wait)
         timer = _DurableTimer(when, callback, args, self, context)
         timer.on_cancel = lambda: self._lane.remove(wait)

@@ -14,6 +14,7 @@ from typing import NoReturn, TypeVar
 import msgspec
 
 from blixard.domain.job_io.workflow_call import MAX_AWAITED, MAX_POLL_SECONDS, EntryKind, Suspension, WorkflowCall
+from blixard.domain.rules.limits import MAX_ATTEMPTS
 from blixard.domain.step import MAX_SLEEP_SECONDS, StepRecord
 from blixard.errors import BlixardError
 from blixard.job.calls import run_blocking
@@ -231,10 +232,7 @@ class WorkflowScheduler:
             if not lane.open and not lane.satisfied.first():
                 return None
             if self.journal.owed:
-                limit = DIVERGED_IO_SECONDS if lane.has_io() else DIVERGED_SECONDS
-                if not self.is_concurrent() or not (self.running_steps or self._idle_seconds() < limit):
-                    self._diverge(min(lane.open, key=lambda each: bool(each.key)))
-                return TICK_SECONDS
+                return self._hold_at_gate(lane)
             self.on_gate()
             if self._start_steps(lane):
                 return 0.0
@@ -245,6 +243,19 @@ class WorkflowScheduler:
                 failed = [wait.key] if wait.is_timer else ()
                 self.journal.observe(wait.key, Observation(wait.subject, failed, is_transient=wait.seconds is not None))
             return self._deliver(lane, wait)
+
+    def _hold_at_gate(self, lane: Lane) -> float:
+        """Diverge, unless activity that the journal cannot order may still lead to the missing commands."""
+        if self.is_concurrent():
+            idle = self._idle_seconds()
+            if self.running_steps or idle < (DIVERGED_IO_SECONDS if lane.has_io() else DIVERGED_SECONDS):
+                return TICK_SECONDS
+            # Recorded sleeps take no time, so code that polls a thread needs more of them than it did before.
+            sleeps = [wait for wait in lane.open if wait.is_sleep and wait.is_short]
+            if sleeps and idle < DIVERGED_IO_SECONDS:
+                wait = min(sleeps, key=lambda each: each.deadline or 0)
+                return self._find_delay([wait]) or self._deliver(lane, wait)
+        return self._diverge(min(lane.open, key=lambda each: bool(each.key)))
 
     def _deliver(self, lane: Lane, wait: Wait) -> float:
         if wait.is_timer:
@@ -323,10 +334,14 @@ class WorkflowScheduler:
         for wait in groups:
             rest = [job_id for job_id in wait.ids if job_id not in self.attempt.ends] or wait.ids
             ids |= dict.fromkeys(rest[-1:] if is_any and not wait.seconds else rest)
-        # A task that ticks while others wait would resume the run all the time, so its timers are stretched.
-        earliest = self.attempt.now() + int(self._ticked * 1e6)
-        times = [max(wait.deadline, earliest if wait.is_short else 0) for wait in waits if wait.deadline]
         steps = [wait.pause[0] for wait in waits if wait.pause]
+        # A task that ticks while others wait would resume the run all the time, so its short timers are stretched.
+        # So are its other sleeps once half of the attempts are used, by one more second each time.
+        now, excess = self.attempt.now(), self.attempt.job.attempt - MAX_ATTEMPTS // 2 if ids or steps else 0
+        delays = {wait: max(self._ticked * wait.is_short, excess * wait.is_sleep) for wait in waits}
+        times = [
+            max(wait.deadline, now + int(delays[wait] * 1e6) if delays[wait] else 0) for wait in waits if wait.deadline
+        ]
         return Suspension(list(ids)[:MAX_AWAITED], is_any, steps, min(times, default=None))
 
     def _stay(self, until: Suspension) -> bool:

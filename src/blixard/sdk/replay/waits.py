@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
+import linecache
 import sys
 import threading
+import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,6 +47,10 @@ class Wait:
     @property
     def is_short(self) -> bool:
         return self.seconds is not None and self.seconds < 1
+
+    @property
+    def is_sleep(self) -> bool:
+        return self.key.startswith("sleep ")
 
     def find_end(self, attempt: Attempt) -> int | None:
         """Return the time at which the wait was satisfied, or None if it is not. Its children must be polled first."""
@@ -99,9 +105,28 @@ class Lane:
 
 def find_line() -> str:
     """Return the innermost place in the workflow's own code, as " at FILE:LINE", or an empty string."""
+    file, line, _ = _find_caller()
+    return f" at {Path(file).name}:{line}" if file else ""
+
+
+def name_timer() -> str:
+    """Return the name under which a new timer is numbered, so that timers elsewhere cannot shift its number.
+
+    A sleep is named by the text of its line, which new code may move. Other timers are named by their file, so that
+    editing a timeout does not undo its expiry.
+    """
+    file, line, is_sleep = _find_caller()
+    place = linecache.getline(file, line).strip() if is_sleep else Path(file).name
+    return f"{'sleep' if is_sleep else 'timer'} {zlib.crc32(place.encode(errors='replace')):x}"
+
+
+def _find_caller() -> tuple[str, int, bool]:
+    """Return the innermost file and line of the workflow's own code, and whether it is in ``asyncio.sleep``."""
     frame: FrameType | None = sys._getframe()  # noqa: SLF001 -- extracting the stack would read source files
+    is_sleep = False
     while frame is not None and frame.f_code.co_qualname != "WorkflowRun.run":
         if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
-            return f" at {Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
+            return frame.f_code.co_filename, frame.f_lineno, is_sleep
+        is_sleep |= frame.f_code.co_qualname == "sleep"
         frame = frame.f_back
-    return ""
+    return "", 0, is_sleep

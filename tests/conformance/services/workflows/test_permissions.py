@@ -321,6 +321,13 @@ async def test_forged_calls_reach_no_job_or_map_of_others(plane, worker):
         await forger.call(WorkflowCall.REQUEST, ChildRoute("recipe", (await forger.children())[0], NULL))
 
 
+@pytest.mark.parametrize("value", [b'"\xff"', b"[" * 50_000 + b"]" * 50_000], ids=["bytes", "nested"])
+async def test_unreadable_journal_entry(worker, value):
+    forger = await Forger.start(worker)
+    with pytest.raises(InvalidRequest):
+        await forger.call(WorkflowCall.RECORD, [0, [["command", "key", msgspec.Raw(value)]]])
+
+
 async def test_forged_submissions_are_refused(plane, worker):
     forger, digest = await Forger.start(worker), await plane.blobs.put(b"[[],{}]")
     for changes in (

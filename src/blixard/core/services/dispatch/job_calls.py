@@ -35,8 +35,8 @@ CallHandlers = Mapping[str, CallHandler]
 def decode_payload(payload: msgspec.Raw, kind: type[T]) -> T:
     """Decode an untrusted payload. Raises ``InvalidRequest``."""
     try:
-        return msgspec.json.decode(bytes(payload), type=kind)
-    except msgspec.MsgspecError as error:
+        return msgspec.json.decode(bytes(payload).decode(), type=kind)  # msgspec does not validate raw fields.
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidRequest(f"invalid call payload: {error}", field="payload") from error
 
 

@@ -52,6 +52,9 @@ FLAGS = {
     "image": ("science", ""),
     "with": ("rich", ""),
     "requirements": ("list.txt", ""),
+    **dict.fromkeys(("extra", "group"), ("more", "--requirements pyproject.toml")),
+    "no-dev": ("", "--requirements pyproject.toml"),
+    "index-strategy": ("unsafe-best-match", ""),
     "python": ("3.13", ""),
     "base": ("node:22", ""),
     "run": ("true", "--base node:22"),
@@ -63,6 +66,7 @@ FLAGS = {
 UNIQUE = {"unique-key", "unique-scope", "unique-policy"}
 AFTER = {"after", "after-failed", "after-ended"}
 IMAGE = {"with", "requirements", "python", "base", "run", "index", "build-host", "build-secret"}
+IMAGE |= {"extra", "group", "no-dev", "index-strategy"}
 FUNCTION = "facts.py:measure"
 # The command line, and the flags that it refuses. It must apply all others.
 COMMANDS = {
@@ -101,6 +105,7 @@ def submit(shell, here, monkeypatch):
     monkeypatch.setattr(NoLink, "send", send)
     monkeypatch.setattr("blixard.cli.local_vms.ensure_image", lambda *_: True)
     (here / "list.txt").write_text("a\n")
+    (here / "pyproject.toml").write_text('[project]\nname = "shop"\nversion = "1"\n')
 
     def run(line):
         if line.startswith("transaction "):

@@ -148,3 +148,9 @@ def rig(plane, clock, tmp_path):
     with contextlib.chdir(tmp_path):
         yield (rig := Rig(plane, clock))
         rig.paused.close()
+
+
+cluster_in_release = pytest.mark.parametrize(
+    "plane", ["sqlite-memory", pytest.param("cluster", marks=[pytest.mark.cluster, pytest.mark.release])], indirect=True
+)
+"""Leaves a test's repetition on a cluster to the release tier."""

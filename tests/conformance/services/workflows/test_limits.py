@@ -11,6 +11,7 @@ from blixard.domain.job_limits import LimitRule, WhenOver
 from blixard.domain.schedule import OverlapPolicy, Schedule, Timing
 from blixard.protocol.schedules import BackfillRequest, PutScheduleRequest
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker
+from tests.conformance.services.workflows.conftest import cluster_in_release
 from tests.conformance.services.workflows.jobs import broken, calls, echo
 
 LIMITED = {"limits": ["api"]}
@@ -33,6 +34,7 @@ async def reasons(rig, job_id):
 
 
 @pytest.mark.parametrize("child", [{}, LIMITED])
+@cluster_in_release
 async def test_runs_do_not_overlap(rig, child):
     await set_limit(rig, concurrency=1)
     await rig.start(two_waits(**child), "a", **LIMITED)
@@ -44,6 +46,7 @@ async def test_runs_do_not_overlap(rig, child):
     assert calls == ["a1", "a2", "b1", "b2"]
 
 
+@cluster_in_release
 async def test_a_run_keeps_its_place_until_it_is_woken(rig, monkeypatch):
     await set_limit(rig, concurrency=1)
     monkeypatch.setattr(DependencyResolver, "resolve", AsyncMock())
@@ -64,6 +67,7 @@ async def test_one_claim_takes_children_but_only_the_free_places(rig):
     assert claimed == ["a", "b", (await rig.named())[0].id]
 
 
+@cluster_in_release
 async def test_a_sleeping_run_gives_up_its_place(rig):
     def body():
         job = blixard.current_job()
@@ -81,6 +85,7 @@ async def test_a_sleeping_run_gives_up_its_place(rig):
 
 @pytest.mark.parametrize("child", [{}, LIMITED])
 @pytest.mark.parametrize(("policy", "winner"), [(WhenOver.DROP_NEWEST, "a"), (WhenOver.CANCEL_OLDEST, "b")])
+@cluster_in_release
 async def test_strict_limits_count_suspended_runs(rig, child, policy, winner):
     await set_limit(rig, concurrency=1, when_over=policy)
     await rig.start(two_waits(**child), "a", **LIMITED)
@@ -93,6 +98,7 @@ async def test_strict_limits_count_suspended_runs(rig, child, policy, winner):
 
 
 @pytest.mark.parametrize("burst", [1, 3])
+@cluster_in_release
 async def test_a_run_takes_one_token(rig, burst):
     await set_limit(rig, rate="1/h", burst=burst)
     for _ in range(burst + 2):
@@ -103,6 +109,7 @@ async def test_a_run_takes_one_token(rig, burst):
     assert await rig.states("flow") == ["completed"] * (burst + 1) + ["pending"]
 
 
+@cluster_in_release
 async def test_a_backfill_runs_one_tick_at_a_time(rig):
     spec, job = rig.prepare(two_waits())
     schedule = Schedule(spec=spec, timing=Timing(cron="0 * * * *"), job=job, overlap=OverlapPolicy.SKIP)

@@ -15,6 +15,7 @@ from blixard.errors import ChildFailed, InvalidRequest, JobCancelled, JobFailed
 from blixard.sdk.submitting.plain_pickle import pickle_plain
 from blixard.testing import inline
 from tests.conformance.services.worker import NAMESPACE
+from tests.conformance.services.workflows.conftest import cluster_in_release
 from tests.conformance.services.workflows.jobs import app, append, bodies, calls, echo, flow, next_day
 
 task = flow.options(workflow=False)
@@ -38,6 +39,7 @@ def list_files(*_):
     return {str(path): path.read_text() for path in Path().rglob("*.csv")}
 
 
+@cluster_in_release
 async def test_returned_pipelines_are_resolved(rig):
     def body():
         submitted = chain(echo.call("once"))
@@ -54,6 +56,7 @@ async def test_returned_pipelines_are_resolved(rig):
     assert await rig.result(lambda: echo.map("xy")) == ["x", "y"]
 
 
+@cluster_in_release
 async def test_unused_pipelines_are_reported(rig, caplog):
     for create in (
         lambda: (echo.submit(0), echo.map([1])),
@@ -69,6 +72,7 @@ async def test_unused_pipelines_are_reported(rig, caplog):
     assert caplog.text.count("the chain that starts with flow.echo was never submitted") == 1
 
 
+@cluster_in_release
 async def test_an_empty_group_keeps_a_chain_in_order(rig):
     def body():
         return chain(echo.options(priority=-1).call("first"), group([]), group([]), echo.call())
@@ -76,6 +80,7 @@ async def test_an_empty_group_keeps_a_chain_in_order(rig):
     assert (await rig.result(body), calls) == ([], ["first", []])
 
 
+@cluster_in_release
 async def test_a_call_copies_its_arguments(rig):
     def body():
         params, planned = {"from": echo.submit("x")}, []
@@ -86,12 +91,14 @@ async def test_a_call_copies_its_arguments(rig):
     assert await rig.result(body) == [{"from": "x", "n": n} for n in (0, 0, 1, 1)]
 
 
+@cluster_in_release
 async def test_children_inherit_env(rig):
     bodies["read"] = lambda: os.environ["A"] + os.environ["B"]
     bodies["inner"] = lambda: task.options(env={"B": "own"}).submit("read")
     assert await rig.result(lambda: flow.submit("inner"), env={"A": "1", "B": "2"}) == "1own"
 
 
+@cluster_in_release
 async def test_hints_name_what_works(rig):
     bodies["make"] = lambda: Fraction(1, 3)
     for body, hint in (
@@ -112,6 +119,7 @@ async def test_hints_name_what_works(rig):
         assert error.hint not in error.message
 
 
+@cluster_in_release
 async def test_pickles_travel_by_handle(rig):
     bodies.update(make=lambda n: Fraction(1, n), double=lambda value: 2 * value)
     bodies["inner"] = lambda: calls.append(pickled.submit("double", pickled.submit("make", 3)).result())
@@ -149,6 +157,7 @@ def test_handles_work_under_inline_and_in_a_rerun(tmp_path, monkeypatch):
         assert app.handle(copy).result() == {"b.csv": "b.csv"}
 
 
+@cluster_in_release
 async def test_invalid_input_files_fail_the_run(rig, monkeypatch):
     monkeypatch.setattr("blixard.core.services.dispatch.bound_results.MAX_INPUTS", 3)
     bodies.update(write=write)
@@ -173,6 +182,7 @@ async def test_invalid_input_files_fail_the_run(rig, monkeypatch):
         (lambda: throw(type("Down", (ConnectionError,), {})()), ConnectionError),
     ],
 )
+@cluster_in_release
 async def test_errors_have_the_classes_of_their_first_cause(rig, fail, base):
     bodies.update(fail=fail, inner=lambda: task.submit("fail"), outer=lambda: flow.submit("inner").result())
 
@@ -192,6 +202,7 @@ async def test_errors_have_the_classes_of_their_first_cause(rig, fail, base):
     await rig.result(body)
 
 
+@cluster_in_release
 async def test_a_child_cannot_select_a_user_defined_class(rig):
     bodies["fail"] = lambda: throw(OutOfStockError())
 
@@ -211,6 +222,7 @@ def locked_work():
 
 
 @pytest.mark.parametrize("end", ["cancel", "timeout", "cancel both"])
+@cluster_in_release
 async def test_cleanup_outlives_its_workflow(rig, end):
     bodies["inner"] = locked_work
     job = await rig.run(lambda: flow.submit("inner"), total_timeout=60)
@@ -225,6 +237,7 @@ async def test_cleanup_outlives_its_workflow(rig, end):
     assert calls == ([] if end == "cancel both" else ["unlock"])
 
 
+@cluster_in_release
 async def test_cleanup_cannot_submit_jobs(rig):
     bodies["spawn"] = lambda: blixard.current_job().submit(echo, 1)
     job = await rig.run(lambda: task.options(cleanup=True).submit("spawn"))

@@ -75,8 +75,8 @@ def set_session_priority(leader: int = 0, nice: int | None = None) -> bool:
     if nice is None and (nice := os.getpriority(os.PRIO_PROCESS, leader)) <= 0:
         return True
     try:
-        with open(f"/proc/{leader or 'self'}/autogroup", "w", encoding="ascii") as file:
-            file.write(str(nice))
+        with open(f"/proc/{leader or 'self'}/autogroup", "wb") as file:  # A Wasm sandbox cannot import a codec.
+            file.write(b"%d" % nice)
     except BlockingIOError:
         return False
     except OSError:  # no autogroups in this kernel, so nice values apply across all processes

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from blixard.sdk.handle import JobHandle
     from blixard.sdk.losses import FilesNotKept
     from blixard.sdk.sandbox import Sandbox
-    from blixard.sdk.workflow import chain, group
+    from blixard.sdk.workflow import Chain, chain, group
 
 __version__ = "0.4.0.dev0"
 
@@ -90,6 +90,7 @@ __all__ = [
     "BulkAction",
     "BulkRequest",
     "CallerError",
+    "Chain",
     "ChildFailed",
     "Client",
     "CommandPayload",
@@ -254,6 +255,7 @@ HOMES = {
     "WorkerType": "blixard.domain.requirements",
     "as_completed": "blixard.sdk.collecting",
     "as_completed_async": "blixard.sdk.collecting",
+    "Chain": "blixard.sdk.workflow",
     "chain": "blixard.sdk.workflow",
     "current_job": "blixard.job.current",
     "gather": "blixard.sdk.collecting",

@@ -76,7 +76,7 @@ def set_session_priority(leader: int = 0, nice: int | None = None) -> bool:
         return True
     try:
         with open(f"/proc/{leader or 'self'}/autogroup", "wb") as file:  # A Wasm sandbox cannot import a codec.
-            file.write(b"%d" % nice)
+            file.write(str(nice).encode())
     except BlockingIOError:
         return False
     except OSError:  # no autogroups in this kernel, so nice values apply across all processes

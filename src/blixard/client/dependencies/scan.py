@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import re
 import tomllib
@@ -10,7 +9,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
-from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
 from blixard.client.dependencies.collection import Collection, file_error, read_text
@@ -18,6 +16,7 @@ from blixard.client.dependencies.projects import MANIFEST, add_package, add_tabl
 from blixard.client.dependencies.requirements import SETUP_FILES, RequirementsScanner
 from blixard.client.dependencies.script_header import find_headers
 from blixard.client.dependencies.selection import select_packages
+from blixard.client.dependencies.stale_locks import check_default_index, check_project, check_requirements
 from blixard.domain.image import Image, RequirementLine, get_url_host
 from blixard.domain.values.dependency_files import CONFIG_FILES, NO_HASH, Table, list_indexes
 from blixard.errors import InvalidRequest
@@ -106,6 +105,8 @@ def _scan(paths: list[Path], image: Image) -> DependencyScan:
         if files.is_locked and not (image.packages or files.requirements):  # Nothing is left to resolve.
             found.hosts = hosts
     files.indexes = [*(each for each in scanner.indexes if not (index and each.default)), *configured, *files.indexes]
+    if files.is_locked and projects[0].suffix != ".lock" and not index:
+        check_default_index(found, projects[0], configured)
     _mark_missing_hashes(found)
     files.preferred_python = _find_preferred_python(found)
     is_plain = not projects and all(each.explicit for each in configured)
@@ -147,17 +148,10 @@ def _add_project(found: Collection, path: Path, image: Image) -> Table:
     if found.files.is_locked:
         lock = _add_lock(found, root / "uv.lock", lambda lock: select_packages(lock, manifest, image))
         if path.name == MANIFEST:
-            lists = (
-                *project.get("optional-dependencies", {}).values(),
-                *manifest.get("dependency-groups", {}).values(),
-            )
-            declared = [each for group in (project.get("dependencies", ()), *lists) for each in group]
-            _check_current(root / "uv.lock", lock, declared, get_settings(manifest), "run `uv lock`")
             members = lock.get("manifest", {}).get("members", ())
-            for member in (found.tables.get(each / MANIFEST, {}) for each in found.projects):
-                if canonicalize_name(member.get("project", {}).get("name", "")) in members:
-                    declared = member["project"].get("dependencies", [])
-                    _check_current(root / "uv.lock", lock, declared, get_settings(member), "run `uv lock`")
+            for member in (found.read_toml(each / MANIFEST) for each in found.projects):
+                if member == manifest or canonicalize_name(member.get("project", {}).get("name", "")) in members:
+                    check_project(root / "uv.lock", lock, member)
     return {}
 
 
@@ -194,7 +188,7 @@ def _add_script(found: Collection, path: Path) -> Table:
             f"{each['name']}=={each['version']}" for each in lock.get("package", ()) if "version" in each
         ]
         if path == script:
-            _check_current(lock_path, lock, declared, get_settings(header), f"run `uv lock --script {script.name}`")
+            check_requirements(lock_path, lock, declared, get_settings(header), f"run `uv lock --script {script.name}`")
     return get_settings(found.tables[script])
 
 
@@ -224,39 +218,6 @@ def _mark_missing_hashes(found: Collection) -> None:
             if package["source"].get("registry", "").rstrip("/") in simple:
                 for file in (*package.get("wheels", ()), package.get("sdist", {})):
                     file.setdefault("hash", f"sha256:{NO_HASH}")
-
-
-def _check_current(path: Path, lock: Table, declared: list[object], settings: Table, hint: str) -> None:
-    """Refuse a lock that does not satisfy its project, since ``uv run`` would update it."""
-    manifest = lock.get("manifest", {})
-    exempt = {each.get("name") for each in manifest.get("overrides", ())} | set(map(str, manifest.get("excludes", ())))
-    for text in declared:
-        with contextlib.suppress(InvalidRequirement):  # An included group, or a form that only uv accepts.
-            wanted = Requirement(str(text))
-            name = canonicalize_name(wanted.name)
-            if name in exempt or wanted.marker is not None:
-                continue
-            sources = [
-                each["source"]
-                for each in lock.get("package", ())
-                if each["name"] == name
-                and ("registry" not in each["source"] or wanted.specifier.contains(each["version"], prereleases=True))
-            ]
-            if not any(_is_declared_source(source, name, settings) for source in sources):
-                reason = (
-                    f"it has {name} from another source" if sources else f"it does not have {name}{wanted.specifier}"
-                )
-                raise file_error(path, f"the lock is out of date: {reason}", hint)
-
-
-def _is_declared_source(locked: Table, name: str, settings: Table) -> bool:
-    """Return False if a package is locked from an index, and ``[tool.uv.sources]`` always takes it from elsewhere."""
-    source = {str(canonicalize_name(key)): each for key, each in settings.get("sources", {}).items()}.get(name)
-    is_conditional = not isinstance(source, dict) or source.keys() & {"marker", "extra", "group"}
-    if not source or is_conditional or "registry" not in locked or any("no-sources" in key for key in settings):
-        return True
-    hosts = {get_url_host(index.url) for index in list_indexes(settings) if index.name == source.get("index")}
-    return "index" in source and hosts <= {get_url_host(locked["registry"])}
 
 
 def _find_configuration(found: Collection) -> tuple[Path, Table]:

@@ -44,6 +44,8 @@ class MountedImage(msgspec.Struct, frozen=True, kw_only=True):
     environment: dict[str, str] = {}
     python: ImagePython | None = None
     """The Python that runs a function or script. If None, it runs in the worker's Python."""
+    unmet_dependencies: tuple[str, ...] = ()
+    """The build's warnings about missing or conflicting packages."""
 
 
 class Execution(msgspec.Struct, frozen=True, kw_only=True):

@@ -92,6 +92,7 @@ class JobImageBuilder:
             interpreter=_prefix_to_mount(python),
             environment=environment,
             python=start,
+            unmet_dependencies=built.unmet_dependencies,
         )
 
     async def build(
@@ -179,7 +180,7 @@ class JobImageBuilder:
             await asyncio.to_thread(sanitize_tree, build.directory / FILES)
         size = await asyncio.to_thread(measure_tree, build.directory / FILES, build.root)
         self._check_size(size)
-        built = msgspec.structs.replace(built, size=size)
+        built = msgspec.structs.replace(built, size=size, unmet_dependencies=tuple(build.unmet_dependencies))
         _report_notes(build, built)
         if not resolves:
             return built, None

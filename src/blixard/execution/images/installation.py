@@ -14,14 +14,12 @@ from blixard.domain.image import MAX_PACKAGES, RequirementLine, format_requireme
 from blixard.domain.values.dependency_files import NO_HASH, PROJECT, DependencyFiles, Table
 from blixard.errors import ImageBuildFailed
 from blixard.execution.images.project_files import format_toml
-from blixard.execution.images.steps import Build, StepFailed
+from blixard.execution.images.steps import MAX_SHOWN_CHARACTERS, Build, StepFailed
 from blixard.execution.images.uv_runner import UvRunner
 from blixard.execution.images.worker_indexes import strip_login
 
 _EMPTY_LOCK: Table = {"lock-version": "1.0", "created-by": "blixard", "packages": []}
 _ORIGIN = re.compile(r"^([\w.-]+)==.*\n\s+# from (\S+)", re.MULTILINE)
-_MISSING = re.compile(r"requires `(?!(blixard|pip|setuptools)[^\w.-]).*not installed")
-"""The worker supplies Blixard, and pip-compile omits the other two."""
 _FROZEN = re.compile(r"^([\w.-]+)((?:==| @ ).*)", re.MULTILINE)
 
 
@@ -131,19 +129,10 @@ class PackageInstallation:
                 self._origins |= _ORIGIN.findall(await self._compile(locked, "--emit-index-annotation", *options))
         await self._install(*options, *self._constrain(locked), *(f"--requirements={each}" for each in self._sources))
         if self._is_hashed and not self._build.wheels_only:
-            await self._check_complete()
-
-    async def _check_complete(self) -> None:
-        """Refuse hashed requirements that lack a dependency, as pip does. Another version may be an override."""
-        image = self._build.image
-        # A project can exclude dependencies. Its exported lock is a plain list too, but has a Python version or base.
-        may_exclude = self._files.project or image.base or (image.python and self._build.files is None)
-        for finding in await self._uv.check_dependencies():
-            message = f"requirements with hashes are installed without their dependencies: the {finding}"
-            if _MISSING.search(finding) and not may_exclude:
-                hint = "complete the file with `uv pip compile --generate-hashes`, or specify the project's uv.lock"
-                raise ImageBuildFailed(message, hint=hint)
-            self._build.note(message)
+            for finding in await self._uv.check_dependencies():
+                message = f"requirements with hashes are installed without their dependencies: the {finding}"
+                self._build.unmet_dependencies.append(message[:MAX_SHOWN_CHARACTERS])
+                self._build.note(message)
 
     def _report_origins(self) -> None:
         urls = sorted({url.rstrip("/") for url in self._origins.values()})

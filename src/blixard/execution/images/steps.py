@@ -71,6 +71,7 @@ class Build:
         self.wheels_only = request.wheels_only
         self.note = request.on_note or (lambda _: None)
         """Shows a warning to the jobs that wait for the build."""
+        self.unmet_dependencies: list[str] = []
         self.settings = settings
         self.directory = directory
         self.root = directory / ROOT

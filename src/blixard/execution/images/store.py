@@ -46,6 +46,7 @@ class BuiltImage(msgspec.Struct, frozen=True, kw_only=True):
     environment: dict[str, str] = {}
     packages: dict[str, str] = {}
     """The installed versions, by normalized name."""
+    unmet_dependencies: tuple[str, ...] = ()
     size: int = 0
     used_at: int = 0
     """When a job last used it, in microseconds since the epoch. Set only by ``ImageDirectory.list``."""

@@ -133,6 +133,11 @@ class AttemptRunner:
         except (BlixardError, OSError) as error:
             return outcomes.fetch_failure_outcome(error)
 
+    def explain_failure(self, held: HeldAttempt, outcome: Outcome) -> None:
+        """Add the warnings about a failed attempt's image to its output."""
+        if held.image is not None and outcome.kind is OutcomeKind.FAILED:
+            self._get_images().explain_failure(held)
+
     def release(self, held: HeldAttempt) -> None:
         """Unpin the blobs and the image of a finished attempt."""
         if held.blobs:

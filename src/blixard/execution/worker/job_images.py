@@ -61,6 +61,11 @@ class JobImages:
             held.listener.on_attempt_stalled(held, is_stalled=False)
         return None
 
+    def explain_failure(self, held: HeldAttempt) -> None:
+        """Warn about the image's unmet dependencies, since only the jobs that waited for its build have seen them."""
+        for message in held.image.unmet_dependencies if held.image else ():
+            self._print(held, "warning", message)
+
     def _warn(self, held: HeldAttempt, reason: str) -> None:
         self._print(held, "warning", f"the job runs without the packages in its script header: {reason}")
 

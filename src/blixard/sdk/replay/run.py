@@ -178,7 +178,10 @@ class WorkflowRun:
 
     def _check_children(self, uncaught: BaseException | None) -> None:
         """Raise ``ChildFailed`` for the first failure that the code has not handled."""
-        if (cause := self._failures.find_unhandled(self._list_failed(), uncaught)) is not None:
+        # These failures were handled on a path that the code no longer takes, since a retry.
+        stale = {parent_batch_id(name) or name for name in self._journal.list_failed()} - self.attempt.asked
+        failed = [child for child in self._list_failed() if (parent_batch_id(child.id) or child.id) not in stale]
+        if (cause := self._failures.find_unhandled(failed, uncaught)) is not None:
             for subject in dict.fromkeys([cause.id, *self._iter_sources(uncaught, set())]):
                 self._journal.append(EntryKind.END, subject)
             raise child_failed_error(cause, self.attempt.read([cause.id])[0]) from None

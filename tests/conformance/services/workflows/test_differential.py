@@ -166,7 +166,7 @@ async def sweep(rig, seeds):
 
 
 async def test_random_programs(rig):
-    stats = await sweep(rig, range(24))
+    stats = await sweep(rig, [*range(24), 501, 1684])  # The last two leave a handled failure behind on retry.
     assert all(stats[event] for event in ("Suspended", "Killed", "retries", "StepChanged", "completed")), stats
 
 

@@ -189,6 +189,14 @@ async def test_new_code_may_reorder_add_and_remove_calls_and_change_options(rig)
     assert (await rig.plane.queries.stats(NAMESPACE)).queues["other"] == {JobState.COMPLETED: 1}
 
 
+async def test_new_code_may_remove_a_handled_failure(rig):
+    broken.update(["handled", "fixed"])
+    job = await rig.run(lambda: [catch(echo.submit("handled").result), echo.submit("fixed")])
+    bodies["main"] = lambda: echo.submit("fixed")
+    broken.clear()
+    assert value_of(await rig.retry(job.id, new_code=True)) == "fixed"
+
+
 async def test_an_overdue_sleep_does_not_resume_a_workflow_that_waits_for_a_child(rig):
     def body():
         catch(echo.options(queue="slow").submit("a").result)

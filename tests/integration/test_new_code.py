@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.serve_rig import running
+from tests.release import cells
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 PIPELINE = """
@@ -57,7 +58,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.fixture(params=["embedded", "served"])
+@pytest.fixture(params=cells(["embedded", "served"], ci=["served"]))
 def run(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Run]:
     """Run Python with these words in the pipeline's directory."""
     work = tmp_path / "work"

@@ -24,6 +24,7 @@ from blixard.execution.vm.agent_link import GuestExit, GuestProgram, ProgramOrde
 from blixard.execution.vm.lease import VmLease, VmRequirements
 from tests.conformance.backends.harness import Rig, Running
 from tests.conformance.backends.harness_microvm import OwnMachines
+from tests.release import cells
 from tests.support.microvm import BY_NAME, machines, make_rig, service
 from tests.vm.leaser import DirectLease
 from tests.waiting import until_async
@@ -294,7 +295,8 @@ print(json.dumps([os.urandom(16).hex(), random.random(), str(uuid.uuid4()), secr
 
 
 @pytest.mark.timeout(400)
-async def test_a_hundred_clones_share_no_random_value_and_leave_nothing_when_killed(rig: Rig) -> None:
+@pytest.mark.parametrize("clones", cells([10, 100], ci=[10]))
+async def test_clones_share_and_leave_nothing(rig: Rig, clones: int) -> None:
     assert isinstance(rig.backend, OwnMachines)
     found: list[list[object]] = []
 
@@ -311,14 +313,14 @@ async def test_a_hundred_clones_share_no_random_value_and_leave_nothing_when_kil
 
     assert await cycles(StopReason.KILL, 1) == {OutcomeKind.LOST}
     before = psutil.Process().num_fds()
-    kinds = await asyncio.gather(cycles(StopReason.KILL, 49), cycles(StopReason.CANCEL, 50))
+    kinds = await asyncio.gather(cycles(StopReason.KILL, clones // 2 - 1), cycles(StopReason.CANCEL, clones // 2))
     assert kinds == [{OutcomeKind.LOST}, {OutcomeKind.CANCELLED}]
     await until_async(lambda: machines() == [], "machines to be gone")
     assert list(rig.backend.leaser.directory.iterdir()) == []
     assert psutil.Process().num_fds() <= before
     assert len(asyncio.all_tasks()) < 10
     for values in zip(*found, strict=True):
-        assert len(set(values)) == 100, values
+        assert len(set(values)) == clones, values
 
 
 async def test_a_machine_lost_before_the_job_began_costs_it_nothing(rig: Rig) -> None:

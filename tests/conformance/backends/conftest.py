@@ -21,7 +21,7 @@ OTHER_PAYLOADS_IN_CLONES = ("microvm-script", "microvm-wasm")
 """Each job costs seconds under emulation. microvm-command also tests clones, and microvm-service also tests scripts."""
 SPECIFIC = {
     "microvm-script": set(),
-    "microvm-service": {Capability.FUNCTIONS, Capability.CALLS, Capability.PROGRAM_TRACEBACK},
+    "microvm-service": {Capability.CALLS},
     "microvm-wasm": {Capability.LINES},
     "sandbox-fork": {Capability.FUNCTIONS},
     "sandbox-warm": {Capability.FUNCTIONS, Capability.WARM},

@@ -259,6 +259,7 @@ async def test_jobs_start_in_the_order_of_the_calls(rig: Rig) -> None:
 
 
 @pytest.mark.requires(Capability.SIGNALS)
+@pytest.mark.guard
 async def test_a_function_that_crashes_fails_alone(rig: Rig) -> None:
     source = "import os\ndef job(i):\n    if i % 10 == 3: os.kill(os.getpid(), 9)\n    return i\n"
     jobs = [rig.begin(rig.function(source, i)) for i in range(30)]
@@ -281,6 +282,7 @@ async def test_a_function_that_ends_its_process_fails_with_that_exit_code(rig: R
     assert outcome.error.type == "ProcessExited"
 
 
+@pytest.mark.guard
 async def test_a_function_cannot_use_more_memory_than_its_limit(rig: Rig) -> None:
     if Capability.MEMORY_LIMIT not in rig.harness.capabilities:
         raise AssertionError("a harness with functions needs memory limits")
@@ -294,6 +296,7 @@ async def test_a_function_cannot_use_more_memory_than_its_limit(rig: Rig) -> Non
     assert outcome.kind is OutcomeKind.COMPLETED, outcome.error
 
 
+@pytest.mark.guard
 async def test_a_function_that_runs_too_long_is_ended(rig: Rig) -> None:
     running = rig.begin(rig.function(WAIT, timeout=600))
     await running.observer.wait_for_output("ready")
@@ -386,6 +389,7 @@ def job(how):
 @pytest.mark.parametrize(
     "how", ["garbage", "empty struct", "foreign answer", "two answers", "huge", "no memory", "descriptors"]
 )
+@pytest.mark.guard
 async def test_a_job_that_meddles_with_our_channel_fails_alone(rig: Rig, how: str) -> None:
     await rig.run(rig.function(ADD, 1))
     before = open_descriptors()
@@ -397,6 +401,7 @@ async def test_a_job_that_meddles_with_our_channel_fails_alone(rig: Rig, how: st
     assert open_descriptors() <= before + 16
 
 
+@pytest.mark.guard
 async def test_a_forged_answer_harms_nobody_else(rig: Rig) -> None:
     source = HOSTILE.replace("how)", "fields)").partition("    {")[0]
     source += "    fields = {k: v.encode() if k == 'result' else v for k, v in fields.items()}\n"
@@ -455,6 +460,7 @@ def job(what):
 """
 
 
+@pytest.mark.guard
 async def test_nothing_of_one_job_is_seen_by_the_next(rig: Rig) -> None:
     outcomes = [(await rig.run(rig.function(LEAVE, i)))[0] for i in range(4)]
     seen = [json.loads(bytes(outcome.result or b"null")) for outcome in outcomes]
@@ -491,6 +497,7 @@ def job(marker):
 
 
 @pytest.mark.requires(Capability.PROCESSES)
+@pytest.mark.guard
 async def test_processes_and_threads_left_by_a_function_are_ended(rig: Rig) -> None:
     marker = uuid.uuid4().hex[:15]  # the longest name of a thread
     outcome, _ = await rig.run(rig.function(LEAVE_RUNNING, marker))

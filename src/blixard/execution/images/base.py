@@ -170,7 +170,8 @@ async def _run_commands(build: Build, environment: dict[str, str]) -> None:
     if not commands:
         return
     hosts = await asyncio.to_thread(build.find_hosts)
-    read = {**build.index.files, _write_pip_config(build): f"{_CONFIG}/pip/pip.conf"}
+    pip_config = await asyncio.to_thread(_write_pip_config, build)
+    read = {**build.index.files, pip_config: f"{_CONFIG}/pip/pip.conf"}
     environment = environment | {"XDG_CONFIG_DIRS": f"{_CONFIG}:{environment.get('XDG_CONFIG_DIRS', '/etc/xdg')}"}
     image = MountedImage(root=str(build.root), is_writable=True, environment=environment)
     for number, command in enumerate(commands, 1):

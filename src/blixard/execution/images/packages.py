@@ -148,7 +148,7 @@ def _read_index(build: Build) -> None:
 
 def _explain_wheels_only(build: Build) -> str | None:
     if build.wheels_only:
-        return "a job in a VM gets only wheels, since builds run outside the VM; build one with `pip wheel`"
+        return "maximum isolation and vm_mode allow only wheels, as builds run outside VMs; build one with `pip wheel`"
     if build.index.logins:
         return "a build with an index password installs only wheels, since a setup.py could read the password"
     return None

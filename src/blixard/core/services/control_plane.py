@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from blixard.core.services.automation.triggers import TriggerService
     from blixard.core.services.automation.webhooks import WebhookService
     from blixard.core.services.dispatch.adoption import AdoptionService
+    from blixard.core.services.dispatch.demand import DemandService
     from blixard.core.services.dispatch.shared_hosts import SharedHostPolicy
     from blixard.core.services.dispatch.workers import WorkerService
     from blixard.core.services.event_stream import EventStreamService
@@ -224,6 +225,12 @@ class ControlPlane:
 
     async def _delete_sandboxes(self, namespace: str) -> None:
         await self.sandboxes.delete_all(namespace)
+
+    @cached_property
+    def demand(self) -> DemandService:
+        from blixard.core.services.dispatch.demand import DemandService
+
+        return DemandService(self._core)
 
     @cached_property
     def adoption(self) -> AdoptionService:

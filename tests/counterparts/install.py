@@ -58,8 +58,8 @@ def install_mcp_clients(directory: Path) -> None:
     npm_install(directory)
 
 
-def install_libraries(directory: Path) -> None:
-    """Take torch from conda-forge, since its build on PyPI needs several gigabytes of CUDA libraries."""
+def install_conda_environment(directory: Path) -> None:
+    """For what PyPI lacks: a newer Python, PostgreSQL, and torch without several gigabytes of CUDA libraries."""
     environment, channel = directory / "env", ("--override-channels", "--channel", "conda-forge")
     run("micromamba", "create", "-qy", "--prefix", environment, *channel, "--file", directory / "conda.txt")
     pip = (find_uv(), "pip", "install", "--quiet", "--system-certs", "--compile-bytecode")
@@ -111,12 +111,13 @@ INSTALLERS: dict[str, Callable[[Path], None]] = {
     "e2b_clients": install_e2b_clients,
     "identity_provider": npm_install,
     "installers": install_python_packages,
-    "libraries": install_libraries,
+    "libraries": install_conda_environment,
     "mcp_clients": install_mcp_clients,
     "object_store": install_python_packages,
     "package_index": install_python_packages,
     "polars_wheels": download_wheels,
     "prometheus": install_prometheus,
+    "wagtail_packages": install_conda_environment,
     "webhook_senders": install_python_packages,
 }
 """Each is called with a copy of the folder of that name, if there is one, whose files pin the versions."""
@@ -139,6 +140,14 @@ def install(name: str) -> Path:
             INSTALLERS[name](directory)
             (directory / "ready").touch()
     return directory
+
+
+def install_with_dependencies(name: str) -> Path:
+    """Return the interpreter of a conda environment, after adding this checkout's dependencies to it."""
+    python, root = install(name) / "env/bin/python", HERE.parents[1]
+    needs = ("-r", root / "pyproject.toml", "-c", root / "scripts/constraints.txt")
+    run(find_uv(), "pip", "install", "--quiet", "--system-certs", "--python", python, *needs)
+    return python
 
 
 if __name__ == "__main__":

@@ -81,18 +81,20 @@ def make_overrides(
     return {"server.url": server, "server.token": token, "storage.data_dir": directory}
 
 
-def make_client_factory(overrides: Mapping[str, object]) -> Callable[[], AsyncClient]:
+def make_client_factory(overrides: Mapping[str, object], patience: float | None = None) -> Callable[[], AsyncClient]:
     """Return a client factory for the current configuration, with the overrides that are not None applied.
 
-    Raises ``ConfigError`` if the configuration is invalid.
+    ``patience`` replaces the default of ``server.patience``. Raises ``ConfigError`` if the configuration is invalid.
     """
-    return functools.partial(create_client, _load_with_overrides(overrides))
+    return functools.partial(create_client, _load_with_overrides(overrides, patience))
 
 
-def _load_with_overrides(overrides: Mapping[str, object]) -> Settings:
+def _load_with_overrides(overrides: Mapping[str, object], patience: float | None = None) -> Settings:
     from blixard.config import AppConfig
 
     config = AppConfig.load_with_layers(overrides)
+    if patience is not None and "server.patience" not in config.origins:
+        config = AppConfig.load_with_layers({**overrides, "server.patience": patience})
     config.check_token()
     settings = config.settings
     _check_outside_job(settings, is_default=overrides.get("storage.data_dir") is None)

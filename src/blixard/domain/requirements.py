@@ -71,6 +71,8 @@ class JobRequirements(
     """A named image, which the server replaces with ``JobSpec.image``, or the name or digest of a VM's guest image."""
     vm_mode: VmMode | None = None
     """``service`` requires isolation standard. None means ``ephemeral`` at isolation maximum, and otherwise no VM."""
+    app: str | None = None
+    """The installed app whose workers run the job, in their own processes and without a sandbox."""
 
     @property
     def in_vm(self) -> bool:

@@ -168,6 +168,7 @@ def check_spec(spec: JobSpec) -> None:
     check_text("name", spec.name)
     check_text("queue", spec.queue)
     _check_payload(spec.payload)
+    _check_app_supported(spec)
     check_requirements(spec.requirements, spec.runtime)
     check_retry_policy(spec.retry)
     check_grants(spec.grants)
@@ -288,6 +289,36 @@ def _check_mounts_supported(spec: JobSpec) -> None:
                 field="grants.places",
                 hint="choose another mount path, such as /data",
             )
+
+
+def _check_app_supported(spec: JobSpec) -> None:
+    """Raise ``InvalidRequest`` if a job of an installed app has an option that needs a private process."""
+    needs, grants = spec.requirements, spec.grants
+    if needs.app is None:
+        return
+    check_text("requirements.app", needs.app)
+    for field, option, is_set in (
+        ("payload", "uploaded code", not isinstance(spec.payload, FunctionPayload) or spec.payload.bundle),
+        ("requirements.isolation", f"isolation {needs.isolation}", needs.isolation is not Isolation.MINIMAL),
+        ("requirements.cpus", "cpus", needs.cpus),
+        ("requirements.memory_mb", "memory_mb", needs.memory_mb),
+        ("image", "image", spec.image or needs.image),
+        ("environment", "env", spec.environment),
+        ("grants.read", "allow_read", grants.read),
+        ("grants.write", "allow_write", grants.write),
+        ("grants.hosts", "allow_net", grants.hosts or grants.network),
+        *((name, name, getattr(spec, name)) for name in ("secrets", "warm", "nice", "stdin")),
+    ):
+        if is_set:
+            raise app_option_error(option, field)
+
+
+def app_option_error(option: str, field: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"{option} is not available in an installed app, whose jobs share the application's processes",
+        field=field,
+        hint="remove the option, or declare the function on a second App without installed=True",
+    )
 
 
 def _check_warm_supported(spec: JobSpec) -> None:

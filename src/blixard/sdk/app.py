@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, ove
 
 from blixard.client.opening import make_overrides
 from blixard.domain.payload import Encoding
+from blixard.domain.requirements import Isolation
 from blixard.errors import InvalidRequest
 from blixard.protocol.boxes import DEFAULT_IDLE_SECONDS, DEFAULT_KEEP_SECONDS
 from blixard.sdk.connection import AppConnection
 from blixard.sdk.function import AsyncGeneratorJobFunction, AsyncJobFunction, GeneratorJobFunction, JobFunction
 from blixard.sdk.handle import JobHandle
+from blixard.sdk.installed.installation import Installation, Lifespan
 from blixard.sdk.options import JobOptions, OptionArguments
 from blixard.sdk.transaction import Transaction, open_transaction
 
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 Y = TypeVar("Y")
+INSTALLED_PATIENCE = 5.0
+"""Short enough that a web request reports an outage before its server kills it."""
 
 
 class JobDecorator(Protocol):
@@ -66,6 +70,10 @@ class App:
     ``data_dir``, which defaults to the configured data directory. Alternatively, pass an existing ``client``.
     ``encoding`` is the default encoding of the app's jobs. ``patience`` is how many seconds a call keeps retrying while
     the server is unreachable, and overrides the setting ``server.patience``.
+
+    With ``installed=True``, nothing is uploaded and there is no sandbox: jobs run in long-lived processes of the
+    application, which ``blixard worker --app MODULE:NAME`` starts. Each process enters the synchronous or asynchronous
+    context manager ``lifespan()`` once. ``patience`` then defaults to 5 seconds.
     """
 
     def __init__(
@@ -78,6 +86,8 @@ class App:
         client: Client | None = None,
         encoding: str = Encoding.JSON,
         patience: float | dt.timedelta | None = None,
+        installed: bool = False,
+        lifespan: Lifespan | None = None,
     ) -> None:
         if not name or not name.isprintable():
             raise InvalidRequest("the app name must be a non-empty string of printable characters", field="name")
@@ -87,10 +97,17 @@ class App:
         seconds = patience.total_seconds() if isinstance(patience, dt.timedelta) else patience
         overrides = make_overrides(server, token, data_dir) | {"server.patience": seconds}
         self.connection = AppConnection(name, overrides, client)
-        self.options = JobOptions().changed({"encoding": encoding})
+        if lifespan is not None and not installed:
+            raise InvalidRequest("only an installed app has a lifespan", field="lifespan", hint="add installed=True")
+        self.installation = Installation(lifespan) if installed else None
+        self.connection.default_patience = INSTALLED_PATIENCE if installed else None
+        defaults = JobOptions(app=name, isolation=Isolation.MINIMAL) if installed else JobOptions()
+        self.options = defaults.changed({"encoding": encoding})
         """Default options of the app's jobs."""
         self.scheduled: list[JobFunction[..., Any]] = []  # Return types vary.
         """Functions declared with a schedule."""
+        self.functions: dict[str, JobFunction[..., Any]] = {}
+        """All declared functions, by ``module:qualname``."""
 
     @overload
     def job(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJobFunction[P, R]: ...
@@ -117,6 +134,8 @@ class App:
 
         def declare(target: Callable[P, Any]) -> Any:  # See the overloads for precise types.
             function = _job_function_class(target)(self.connection, target, declared)
+            if hasattr(target, "__qualname__"):
+                self.functions[f"{function.__module__}:{target.__qualname__}"] = function
             if declared.schedule is not None:
                 self.scheduled.append(function)
             return function

@@ -125,6 +125,7 @@ class AppConnection:
         self._lock = threading.Lock()
         self._warned: set[str] = set()
         self._searched: set[object] = set()
+        self.default_patience: float | None = None
         self.is_in_process = False
         """Whether jobs share this process's modules, as in ``blixard.testing``."""
 
@@ -158,7 +159,7 @@ class AppConnection:
             if self._client is None:
                 from blixard.client.blocking import Client
 
-                self._client = Client(make_client_factory(self._overrides))
+                self._client = Client(make_client_factory(self._overrides, self.default_patience))
             return self._client
 
     @property

@@ -88,7 +88,7 @@ class ChildSpecs:
     def _inherit_isolation(self, options: JobOptions) -> JobOptions:
         """Give a child that chooses no isolation that of its workflow, if the default would be weaker."""
         workflow = self._workflow
-        if workflow.isolation is Isolation.MINIMAL or options.explicit & {"isolation", "vm_mode"}:
+        if workflow.isolation is Isolation.MINIMAL or options.app or options.explicit & {"isolation", "vm_mode"}:
             return options
         return msgspec.structs.replace(options, isolation=workflow.isolation, vm_mode=workflow.vm_mode)
 

@@ -33,6 +33,8 @@ class Invocation:
         """Whether this is a shell completion request, which must not block."""
         self.wants_all_help = False
         """Whether help lists every command and option rather than only the common ones."""
+        self.logs_json = False
+        """Whether standard error is a log that must contain only JSON lines."""
 
     def set_global_options(
         self,

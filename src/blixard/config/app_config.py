@@ -108,6 +108,16 @@ class AppConfig(msgspec.Struct, frozen=True):
                     hint=f"that file may be untrusted; if it is correct, set {variable}={value}",
                 )
 
+    def get_default_isolation(self) -> str:
+        """Return ``sandbox.default_isolation``. Raises ``ConfigError`` if only a working-directory file lowers it."""
+        key, level = "sandbox.default_isolation", self.settings.sandbox.default_isolation
+        if level == "minimal" and key in self.found:
+            raise ConfigError(
+                f"{self.origins[key]}: a file in the working directory cannot turn off sandboxes",
+                hint=f"that file may be untrusted; if it is correct, set {all_keys()[key].variable}={level}",
+            )
+        return level
+
     def sources(self) -> list[SettingSource]:
         """Return every setting in the order of CONFIGURATION.md, with its value and source."""
         return [

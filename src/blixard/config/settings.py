@@ -82,7 +82,7 @@ class ServerSettings(Section):
         ),
     )
     shutdown_grace: float = setting(
-        Duration(0, 60 * MINUTE),
+        Duration(0, 7 * DAY),
         default=10.0,
         description="How long a server or worker waits for running jobs at shutdown before they are requeued.",
     )
@@ -149,7 +149,7 @@ class WorkerSettings(Section):
     """Worker capacity. Applies to `blixard worker` and to the workers in `blixard serve` and in embedded mode."""
 
     slots: int = setting(
-        Integer(0, 4096), default=0, description="Number of concurrent jobs; 0 means the number of CPUs."
+        Integer(0, 4096), default=0, description="Number of concurrent jobs; 0 means the number of usable CPUs."
     )
     types: tuple[str, ...] = setting(
         NameList(("process", "wasm", "microvm", "firecracker")),
@@ -175,12 +175,14 @@ class WorkerSettings(Section):
     )
     name: str = setting(Text("name"), default="", description="Display name. Defaults to the host name and process id.")
     cpus: float = setting(
-        Number(0, 4096), default=0.0, description="Total CPUs available to jobs; 0 means all of the host's CPUs."
+        Number(0, 4096),
+        default=0.0,
+        description="Total CPUs available to jobs; 0 means all that the host or container allows.",
     )
     memory: int = setting(
         Size(0, 1024 * TIB),
         default=0,
-        description="Total memory available to jobs; 0 means all of the host's memory.",
+        description="Total memory available to jobs; 0 means all that the host or container allows.",
     )
     prefetch: int = setting(
         Integer(0, 1000),
@@ -191,6 +193,20 @@ class WorkerSettings(Section):
         Duration(0, 60 * MINUTE),
         default=5.0,
         description="Time between SIGTERM and SIGKILL when a job is cancelled or times out; 0 kills it immediately.",
+    )
+    require: tuple[str, ...] = setting(
+        NameList(("standard", "maximum")),
+        default=(),
+        description="Isolation levels that must work, or else the worker exits with the reason. Default: none.",
+    )
+    health_port: int = setting(
+        Integer(0, 65535),
+        default=0,
+        description="Port for the probes `/api/v1/health/live` and `/api/v1/health/ready`; 0 disables them. Workers in "
+        "embedded mode have no probes.",
+    )
+    health_host: str = setting(
+        Text("address or host name"), default="127.0.0.1", description="Address for the probes. In a pod, use 0.0.0.0."
     )
 
 
@@ -225,6 +241,12 @@ class SandboxSettings(Section):
         Choice(("minimal", "standard", "maximum")),
         default="minimal",
         description="Minimum isolation level. The server rejects jobs that request a lower one.",
+    )
+    default_isolation: Literal["minimal", "standard"] = setting(
+        Choice(("minimal", "standard")),
+        default="standard",
+        description="Isolation of jobs that request none; `minimal` runs trusted code without a sandbox. Set it where "
+        "the CLI or SDK submits jobs, not on the server.",
     )
     memory: int = setting(Size(16 * MIB, 1024 * TIB), default=GIB, description="Memory limit per job.")
     processes: int = setting(

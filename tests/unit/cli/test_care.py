@@ -333,6 +333,7 @@ def test_doctor_judges_user_namespaces_by_an_attempt(refusal, status, monkeypatc
     (tmp_path / "restricted").write_text("1")
     monkeypatch.setattr("blixard.execution.backends.sandbox.probe._APPARMOR", tmp_path / "restricted")
     monkeypatch.setattr("blixard.execution.backends.sandbox.probe._PROFILE", tmp_path / "no profile")
+    monkeypatch.setattr("blixard.execution.backends.sandbox.profiles.find_engine", lambda: None)
     monkeypatch.setattr(checks, "_read", lambda _: "1")
     monkeypatch.setattr(checks, "_try_user_namespace", lambda: refusal)
     (result,) = checks._check_user_namespaces()

@@ -91,6 +91,19 @@ def test_what_is_shown_of_a_setting_sets_it_again(key: str, tmp_path: Path) -> N
         assert value_of(load_overridden(tmp_path, dict(names)), key) == expected
 
 
+@pytest.mark.parametrize("service", ["BLIXARD", "BLIXARD_SERVER", "BLIXARD_WORKER", "BLIXARD__A"])
+def test_service_links_are_ignored(service, tmp_path):
+    links = {"SERVICE_HOST": "10.0.0.1", "SERVICE_PORT": "80", "SERVICE_PORT_HTTP": "80", "PORT_80_TCP_PORT": "80"}
+    links |= {"PORT": "tcp://10.0.0.1:80", "PORT_80_TCP": "tcp://10.0.0.1:80", "PORT_80_TCP_ADDR": "10.0.0.1"}
+    assert load(tmp_path, **{f"{service}_{name}": value for name, value in links.items()}).settings == Settings()
+    assert "BLIXARD_SERVER__PORT" in complaint(tmp_path, "", BLIXARD_SERVER_PORT="80")
+
+
+def test_shutdown_grace_allows_a_week(tmp_path):
+    assert load(tmp_path, BLIXARD_SERVER__SHUTDOWN_GRACE="7d").settings.server.shutdown_grace == 7 * 86400
+    assert "7d" in complaint(tmp_path, "", BLIXARD_SERVER__SHUTDOWN_GRACE="8d")
+
+
 def test_without_any_layer_the_built_in_defaults_hold(tmp_path: Path) -> None:
     config = load(tmp_path)
     assert config.settings == Settings()

@@ -42,6 +42,10 @@ TESTED_ELSEWHERE = {
         "tests/unit/execution/vm/test_vm_service.py::"
         "test_a_submitter_cannot_go_below_the_isolation_that_the_server_demands"
     ),
+    "sandbox.default_isolation": "tests/integration/test_restricted_host.py::test_trusted_code_runs",
+    "worker.require": "tests/integration/test_restricted_host.py::test_require",
+    "worker.health_port": "tests/integration/test_restricted_host.py::test_worker_without_sandboxes",
+    "worker.health_host": "tests/integration/test_restricted_host.py::test_worker_without_sandboxes",
     "vm.hypervisor": "tests/unit/execution/vm/hypervisor/test_firecracker.py::test_a_worker_says_at_its_start",
     "sandbox.linger": "tests/integration/test_mcp.py::test_what_nobody_comes_back_to_ends_after_a_time",
     "sandbox.max_awake": (

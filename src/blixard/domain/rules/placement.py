@@ -60,6 +60,8 @@ SHARED, WANTS_OWN = "blixard-shared", "blixard-wants-own"
 """Labels for workers that serve all namespaces, and for jobs that such workers must not claim."""
 NO_VM_NETWORK, WANTS_VM_NETWORK = "blixard-no-vm-network", "blixard-wants-vm-network"
 """Labels for workers whose VMs have no network interface, and for jobs that need one."""
+NO_SANDBOX = "blixard-no-sandbox"
+"""Label for workers without sandboxes, with the value "cause; fix". Older servers would reject a new field."""
 EXCLUDING = frozenset({WANTS_OWN, WANTS_VM_NETWORK})
 """Job labels that exclude some workers instead of requiring a label, so that older workers still match."""
 WORKER_FEATURE_LABELS = dict.fromkeys(FEATURES, "yes")
@@ -194,6 +196,13 @@ def missing_labels(labels: Mapping[str, str], offer: WorkerOffer) -> list[str]:
     ]
 
 
+def find_sandbox_obstacle(needs: PlacementClass, offer: WorkerOffer) -> tuple[str, str]:
+    """Return why the worker cannot create the sandbox that these jobs need, and the fix. Both may be empty."""
+    is_missing = needs.isolation not in offer.capabilities.get(needs.worker_type, (needs.isolation,))
+    cause, _, fix = (offer.labels.get(NO_SANDBOX, "") if is_missing else "").partition("; ")
+    return cause, fix
+
+
 def list_mismatches(needs: PlacementClass, offer: WorkerOffer) -> list[str]:
     """Return every reason why the worker cannot run jobs of this class, formatted for display."""
     reasons = []
@@ -201,7 +210,9 @@ def list_mismatches(needs: PlacementClass, offer: WorkerOffer) -> list[str]:
     if isolations is None:
         reasons.append(f"it is not a {needs.worker_type} worker")
     elif needs.isolation not in isolations:
-        reasons.append(f"its host does not support isolation {needs.isolation} for {needs.worker_type} jobs")
+        text = f"its host does not support isolation {needs.isolation} for {needs.worker_type} jobs"
+        cause, _ = find_sandbox_obstacle(needs, offer)
+        reasons.append(f"{text} ({cause})" if cause else text)
     if offer.queues and needs.queue not in offer.queues:
         reasons.append(f"it does not serve queue {needs.queue!r}")
     reasons += [_describe_missing_label(label) for label in missing_labels(needs.labels, offer)]

@@ -19,7 +19,7 @@ from blixard.domain.job_limits import PREFER_SECONDS
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import Runtime
 from blixard.domain.quota import Use, find_exceeded, format_amount, job_usage
-from blixard.domain.requirements import ANY_VALUE
+from blixard.domain.requirements import ANY_VALUE, WITHOUT_SANDBOX
 from blixard.domain.rules.batch import is_batch_id, parent_type
 from blixard.domain.rules.limits import MAX_AFTER, MIB
 from blixard.domain.rules.placement import (
@@ -28,6 +28,7 @@ from blixard.domain.rules.placement import (
     WANTS_OWN,
     WANTS_VM_NETWORK,
     PlacementClass,
+    find_sandbox_obstacle,
     list_mismatches,
     missing_labels,
 )
@@ -373,7 +374,7 @@ def _no_eligible_worker_reasons(
         Reason(
             code="worker_unfit",
             text=f"{w.name} cannot claim it: {'; '.join(list_mismatches(placement_class, w.offer))}",
-            unblock=_suggest_worker(placement_class),
+            unblock=_suggest_sandbox_fix(placement_class, w) or _suggest_worker(placement_class),
         )
         for w in workers[:MAX_WORKERS_SHOWN]
     ]
@@ -382,9 +383,14 @@ def _no_eligible_worker_reasons(
         text="the connected worker cannot run it"
         if len(workers) == 1
         else f"none of the {len(workers)} connected workers can run it",
-        unblock=_suggest_worker(placement_class),
+        unblock=reasons[0].unblock,
     )
     return [summary, *reasons]
+
+
+def _suggest_sandbox_fix(placement_class: PlacementClass, worker: WorkerSession) -> str:
+    _, fix = find_sandbox_obstacle(placement_class, worker.offer)
+    return fix and f"to enable sandboxes: {fix}; or, {WITHOUT_SANDBOX}"
 
 
 def _suggest_worker(placement_class: PlacementClass) -> str:

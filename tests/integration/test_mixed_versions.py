@@ -150,14 +150,15 @@ def test_new_features_wait_for_a_new_worker(site):
     tick = site.get("jobs")["jobs"][0]["id"]
     flow = site.run("new", "python", "flows.py", "flow.submit({'cleanup': True})")
     image = site.run(*submit, "--requirements", "project/pyproject.toml", "--extra", "fast", "--", "true")
+    traced = site.run("new", "python", "flows.py", "app.on_submit(lambda h: h.update(a='b')) and write.submit()")
     ordinary = site.run("new", "python", "flows.py", "read.options(input=[write.submit()]).submit()")
     site.run("new", "blixard", "wait", ordinary)
     assert site.get(f"jobs/{ordinary}")["result"] == "passed"
-    for job in (tick, flow, image):
+    for job in (tick, flow, image, traced):
         assert not site.get(f"jobs/{job}")["attempts"]
         assert "Blixard version" in str(site.get(f"jobs/{job}/why"))
     site.work("new")
-    site.run("old", "blixard", "wait", tick, flow, image)
+    site.run("old", "blixard", "wait", tick, flow, image, traced)
     assert site.get(f"jobs/{flow}")["result"] == 42
     assert site.run("old", "blixard", "logs", tick) == "2021-01-01T00:00:00Z"
     for listing in ("jobs", "events", "status", "workers"):

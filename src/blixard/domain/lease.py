@@ -79,6 +79,7 @@ class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """Earlier claims that were released before the job started. The job does not see them as attempts."""
     scheduled_root: str | None = None
     """The id of the schedule's job from which this job descends."""
+    headers: dict[str, str] | None = None
 
     @property
     def scheduled_for(self) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import inspect
 import os
+import traceback
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
@@ -24,6 +25,7 @@ from blixard.sdk.transaction import Transaction, open_transaction
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
     from blixard.client.blocking import Client
+    from blixard.job.context import JobContext
     from blixard.protocol.schedules import ScheduleView
     from blixard.sdk.async_sandbox import AsyncSandbox
     from blixard.sdk.sandbox import Sandbox
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 Y = TypeVar("Y")
+H = TypeVar("H", bound=Callable[[dict[str, str]], object])
+M = TypeVar("M", bound=Callable[["JobContext"], Iterator[object]])
 INSTALLED_PATIENCE = 5.0
 """Short enough that a web request reports an outage before its server kills it."""
 
@@ -136,11 +140,40 @@ class App:
             function = _job_function_class(target)(self.connection, target, declared)
             if hasattr(target, "__qualname__"):
                 self.functions[f"{function.__module__}:{target.__qualname__}"] = function
+            self.connection.hooks.attach(target)
             if declared.schedule is not None:
                 self.scheduled.append(function)
             return function
 
         return declare if function is None else declare(function)
+
+    def on_submit(self, hook: H, /) -> H:
+        """Register a function that adds strings to the headers of each job: ``hook(headers)``.
+
+        It runs in the submitter's thread or task, once per call or map. Headers set to None are omitted.
+        """
+        if not callable(hook) or _job_function_class(hook) is not JobFunction:
+            raise InvalidRequest("a submit hook must be an ordinary function, without async or yield", field="hook")
+        self.connection.hooks.on_submit.append(hook)
+        return hook
+
+    def middleware(self, function: M, /) -> M:
+        """Register a generator function that surrounds each attempt: ``function(job)`` yields once to run the job.
+
+        The first one is outermost. It receives the job's exception at ``yield`` but cannot suppress it, and its own
+        exceptions fail the attempt. Register it at the top level of a module that the jobs import.
+        """
+        if _job_function_class(function) is not GeneratorJobFunction:
+            raise InvalidRequest(
+                "middleware must be a generator function",
+                field="middleware",
+                hint="write `def name(job):` with one `yield`; it also surrounds async jobs",
+            )
+        self.connection.hooks.middleware.append(function)
+        stack = traceback.walk_stack(inspect.currentframe())
+        modules = [frame.f_code.co_filename for frame, _ in stack if frame.f_code.co_name == "<module>"]
+        self.connection.middleware_files.update(modules[:1])
+        return function
 
     def schedule(
         self,

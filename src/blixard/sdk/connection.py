@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar
 from blixard.client.opening import make_client_factory
 from blixard.domain.image import Image
 from blixard.errors import BlixardError, BlobNotFound
+from blixard.job.hooks import Hooks
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -39,6 +40,7 @@ class CallTemplate(Protocol):
 
     function: Callable[..., object]
     options: JobOptions
+    hooks: Hooks
 
     @property
     def name(self) -> str: ...
@@ -116,6 +118,9 @@ class AppConnection:
 
     def __init__(self, name: str, overrides: Mapping[str, object], client: Client | None) -> None:
         self.name = name
+        self.hooks = Hooks()
+        self.middleware_files: set[str] = set()
+        """The files that registered middleware. A job runs it only if it imports them."""
         self._overrides = overrides
         self._client = client
         self._bundler: Bundler | None = None

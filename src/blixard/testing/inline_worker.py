@@ -48,6 +48,7 @@ class InlineCall(msgspec.Struct, frozen=True, kw_only=True):
     inputs: dict[str, bytes]
     secrets: dict[str, str]
     scheduled_for: str = ""
+    headers: dict[str, str] | None = None
 
 
 class InlineResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,6 +151,7 @@ class InlineWorker:
             ref=claimed.ref,
             spec=spec,
             scheduled_for=claimed.scheduled_for,
+            headers=claimed.headers,
             arguments=await self._load_arguments(claimed),
             inputs={item.path: await blobs.get(item.digest) for item in claimed.inputs},
             secrets={name: reply.secrets.values[name] for name in spec.secrets if name in reply.secrets.values},

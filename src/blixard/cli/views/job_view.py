@@ -210,6 +210,7 @@ def _iter_fields(job: JobDetail, parent: str | None) -> Iterator[tuple[str, str]
         )
     yield "queue", f"{job.queue}, priority {job.priority}"
     yield "tags", ", ".join(job.tags)
+    yield "headers", ", ".join(f"{name}={_truncate(value)}" for name, value in job.headers.items())
     yield from describe_options(job.spec)
     lost = f", {job.lost} lost due to worker failure" if job.lost else ""
     yield "tries", f"{job.failures} failed of {job.spec.retry.retries + 1}{lost}" if job.attempt else ""

@@ -15,6 +15,8 @@ MAX_ID_LENGTH = 255
 MAX_NAME_LENGTH = 255
 MAX_ARGUMENTS_BYTES = 1 * MIB
 """Size of one job's encoded arguments. Larger input must be uploaded as a blob."""
+MAX_JOB_HEADERS_BYTES = 8 * KIB
+"""Size of one job's headers as JSON. They are stored with each job and each of its children."""
 MAX_INLINE_ARGUMENTS_BYTES = 64 * KIB
 """The client uploads larger arguments as a blob."""
 MAX_INLINE_RESULT_BYTES = 64 * KIB

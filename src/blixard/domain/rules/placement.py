@@ -42,10 +42,12 @@ def _feature_label(field: str) -> str:
 
 IMAGE_LABEL = _feature_label("image")
 _WHEELS_ONLY = _feature_label("wheels-only")
+_HEADERS = _feature_label("headers")
 _JOURNAL_LABEL = "blixard-workflow-journal"
 _TICKS, _TICK_VARIABLE = _feature_label("scheduled-for"), "BLIXARD_SCHEDULED_FOR"
 FEATURES: Mapping[str, str] = {
     _TICKS: _TICK_VARIABLE,
+    _HEADERS: "job headers",
     _JOURNAL_LABEL: "workflows from release 0.4",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
     _WHEELS_ONLY: "building images safely for virtual machines",
@@ -126,7 +128,7 @@ class FreeCapacity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def class_key(
-    namespace: str, spec: JobSpec, submitter: str, *, wants_own: bool = False
+    namespace: str, spec: JobSpec, submitter: str, *, wants_own: bool = False, has_headers: bool = False
 ) -> dict[str, str | int | float]:
     """Return the columns that identify a spec's placement class, with structured values as canonical JSON.
 
@@ -135,6 +137,8 @@ def class_key(
     requirements = spec.requirements
     worker_type = select_worker_type(spec.runtime, requirements.isolation, requirements.vm_mode)
     labels = requirements.labels | _required_features(spec) | ({WANTS_OWN: "yes"} if wants_own else {})
+    if has_headers:
+        labels[_HEADERS] = "yes"
     if spec.grants.network and worker_type is WorkerType.MICROVM:
         labels[WANTS_VM_NETWORK] = "yes"
     return {

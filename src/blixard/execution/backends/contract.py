@@ -83,6 +83,7 @@ class Execution(msgspec.Struct, frozen=True, kw_only=True):
     image: MountedImage | None = None
     unstarted_claims: int = 0
     scheduled_for: str = ""
+    headers: dict[str, str] | None = None
 
     @property
     def attempt(self) -> int:

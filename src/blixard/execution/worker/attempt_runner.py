@@ -101,6 +101,7 @@ class AttemptRunner:
                     image=held.image,
                     unstarted_claims=claim.unstarted_claims,
                     scheduled_for=claim.scheduled_for,
+                    headers=claim.headers,
                 ),
                 held,
             )
@@ -211,6 +212,7 @@ class AttemptRunner:
             image=held.image,
             unstarted_claims=claim.unstarted_claims,
             scheduled_for=claim.scheduled_for,
+            headers=claim.headers,
         )
         held.phase = AttemptPhase.EXECUTING
         try:

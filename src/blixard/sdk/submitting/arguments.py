@@ -28,12 +28,15 @@ class BoundCall(msgspec.Struct, frozen=True):
 
     arguments: bytes
     results: tuple[ResultArgument, ...] = ()
+    headers: dict[str, str] = {}
 
     def apply_dependencies(self, model: NewJob) -> NewJob:
-        """Return ``model`` with a dependency on each job whose result is an argument.
+        """Return ``model`` with the headers, and a dependency on each job whose result is an argument.
 
         Raises ``InvalidRequest`` if ``after`` conflicts with one, and ``LimitExceeded`` if there are too many.
         """
+        if self.headers:
+            model = msgspec.structs.replace(model, headers=self.headers)
         if not self.results:
             return model
         after = {item.job: item for item in model.after}

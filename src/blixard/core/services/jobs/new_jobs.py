@@ -12,6 +12,7 @@ from blixard.core.storage.repositories.jobs import all_arguments_only
 from blixard.domain.grants import check_input_paths
 from blixard.domain.identifiers.ids import check_id, new_job_ids
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.headers import check_headers
 from blixard.domain.rules.batch import batch_job_id, is_batch_id
 from blixard.domain.rules.limits import (
     MAX_ARGUMENTS_BYTES,
@@ -117,6 +118,8 @@ def _check_job(job: NewJob, index: int) -> None:
         )
     if job.delay is not None:
         _check_delay(job.delay, job.run_at, index)
+    if job.headers:
+        check_headers(job.headers, f"jobs[{index}].headers")
     if job.inputs:
         _check_inputs(job, index)
     if job.unique is not None:

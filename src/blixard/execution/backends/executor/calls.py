@@ -31,6 +31,8 @@ from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
 from blixard.execution.backends.executor.shutdown import finalize_process
 from blixard.job import steps
+from blixard.job.current import current_job
+from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
 from blixard.job.steps import JobSuspended
 from blixard.job.stream import drain, drain_async, encode_yielded
@@ -91,12 +93,14 @@ class FunctionCaller:
         self._run = asyncio.run if task.workflow else run
         self._make_cancellable = None if task.workflow else make_cancellable
         self._function: Callable[..., Any] | None = None
+        self._hooks = find_hooks(self._function)
         self.is_loaded = False
 
     def load(self) -> CallOutcome | None:
         """Import the function. Return the job's ending if the import fails, otherwise None."""
         try:
             self._function = find_function(str(self._task.function))
+            self._hooks = find_hooks(self._function)
             self.is_loaded = True
         except BaseException as error:  # noqa: BLE001 -- any import-time exception fails the job
             return _explain_import_failure(self._fail(error), error)
@@ -126,10 +130,8 @@ class FunctionCaller:
             converters = None if encoding != _TYPED else _get_call_types(self._function)
             args, kwargs = _decode_arguments(arguments, encoding, converters)
             function = self._function
-            if self._task.workflow:
-                value = find_function(_RUN_WORKFLOW)(
-                    lambda: self._run_to_completion(function(*args, **kwargs), converters), self._task.root, encoding
-                )
+            if self._task.workflow or self._hooks.middleware:
+                value = self._call_wrapped(lambda: function(*args, **kwargs), converters)
             elif isinstance(value := function(*args, **kwargs), _NOT_RUN):
                 value = self._run_to_completion(value, converters)
             return CallOutcome(0, write_result(value, encoding, converters))
@@ -145,6 +147,19 @@ class FunctionCaller:
                 "them"
             )
             return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=hint))
+
+    def _call_wrapped(self, start: Callable[[], Any], converters: CallTypes | None) -> Any:
+        """Run a call inside the app's middleware and, if it is a workflow, inside its replay."""
+        task, hooks, job = self._task, self._hooks, current_job()
+
+        def run() -> Any:
+            return self._run_to_completion(start(), converters)
+
+        if task.workflow:
+            return hooks.run_workflow(job, lambda: find_function(_RUN_WORKFLOW)(run, task.root, task.encoding))
+        if inspect.iscoroutinefunction(self._function):
+            return self._run_to_completion(hooks.run_async(job, start), converters)
+        return hooks.run(job, run)
 
     def _run_to_completion(self, value: Any, converters: CallTypes | None) -> Any:
         """Run the generator or coroutine that the function returned, and return its result."""

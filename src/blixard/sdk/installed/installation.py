@@ -17,6 +17,8 @@ Service = Callable[[threading.Event], None] | Callable[[], Coroutine[Any, Any, N
 
 class Installation(msgspec.Struct):
     lifespan: Lifespan | None
+    setup: Callable[[], None] | None = None
+    """Initializes a framework once a worker's process or a command has imported the app."""
     resolvers: list[Callable[[str], JobFunction[..., Any] | None]] = []
     """Look up a ``module:qualname`` that the app has not declared. They run in a thread, so they may import modules."""
     services: list[Service] = []

@@ -31,6 +31,8 @@ def load_app(reference: str) -> App:
         apps = [key for key, value in vars(sys.modules[module]).items() if issubclass(type(value), App)]
         what = "does not exist" if found is None else f"is a {type(found).__name__}, not a blixard.App"
         raise InvalidRequest(f"{module}:{name} {what}", field="app", hint=f"use {module}:{apps[0]}" if apps else _HINT)
+    if found.installation is not None and found.installation.setup is not None:
+        found.installation.setup()
     return found
 
 

@@ -19,9 +19,9 @@ from blixard.protocol import cells
 from blixard.protocol.cells import ContextView, RunCellRequest
 from blixard.protocol.images import NamedImage
 from blixard.protocol.route import Route
-from blixard.sandboxes.host import SandboxHost, sandbox_ended_error
+from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import FORGET_ALL, HostCall, PortCall
-from blixard.sandboxes.records import SandboxRecord, filter_sandboxes
+from blixard.sandboxes.records import SandboxRecord, filter_sandboxes, not_listening_error, sandbox_ended_error
 from blixard.sandboxes.request import check_request
 
 Q = TypeVar("Q")
@@ -247,15 +247,15 @@ def _find_for_port(host: SandboxHost, request: PortCall) -> SandboxRecord:
 
 @contextlib.asynccontextmanager
 async def connect_port(host: SandboxHost, request: PortCall) -> AsyncIterator[socket.socket]:
-    """Yield a connection to a port. A paused sandbox is not resumed, because nothing would be listening."""
+    """Yield a connection to a port. A paused sandbox is resumed only if it has ``auto_resume``."""
     record = _find_for_port(host, request)
     if record.ended_at is not None:
         raise sandbox_ended_error(record)
     run = host.last_run(record)
-    if run is None or run.has_stopped:
-        raise NotFound("the sandbox is paused, so no program is listening", hint="start the program again")
+    if (run is None or run.has_stopped) and not record.asked.auto_resume:
+        raise not_listening_error()
     host.add_client(request.owner)
-    async with host.observe_run(record), run.connect_port(request.port) as connected:
+    async with host.use_run(record) as run, run.connect_port(request.port) as connected:
         yield connected
 
 

@@ -7,7 +7,6 @@ import contextlib
 import datetime as dt
 import itertools
 import logging
-import os
 import shutil
 import time
 import weakref
@@ -21,7 +20,7 @@ import msgspec
 from blixard.domain.event import EventType, SandboxEvent
 from blixard.domain.grants import InputFile
 from blixard.domain.image import Image
-from blixard.domain.quota import RETRY_SECONDS
+from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_RUNNING_SANDBOXES, MIB, MIN_FREE_SANDBOX_BYTES
 from blixard.domain.rules.placement import missing_labels
 from blixard.domain.text.quantities import format_duration, format_size, plural
@@ -32,8 +31,6 @@ from blixard.errors import (
     InvalidRequest,
     LimitExceeded,
     NotFound,
-    QuotaExceeded,
-    SandboxEnded,
     StoreFull,
     StoreUnavailable,
     Unavailable,
@@ -41,9 +38,18 @@ from blixard.errors import (
 from blixard.execution.backends.contract import ExecutionBackend
 from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.images import LOCK, SandboxImages
-from blixard.sandboxes.job_store import JobStoreAccess
-from blixard.sandboxes.records import WRITABLE, SandboxRecord, SandboxRecords
-from blixard.sandboxes.request import check_durations, check_permissions, drop_revoked, get_build_image
+from blixard.sandboxes.job_store import HostStore
+from blixard.sandboxes.records import (
+    PAUSE_ONE,
+    WRITABLE,
+    SandboxRecord,
+    SandboxRecords,
+    disk_usage,
+    quota_error,
+    read_only_error,
+    sandbox_ended_error,
+)
+from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import FREE_SPACE_HINT, KILLED, SandboxRun
 
 MAX_RETAINED_RUNS = 40
@@ -56,7 +62,7 @@ QUIET_SECONDS = 60.0
 CLEANUP_SECONDS = 600.0
 BUSY_CPU_FRACTION = 0.01
 """Fraction of a CPU below which programs are considered idle."""
-PAUSE_ONE = "try again later, or pause a sandbox with `blixard sandbox pause`"
+TIMED_OUT = "the sandbox reached its timeout"
 MEASURE_SECONDS = 1.0
 """How long to sample the CPU usage of background programs before pausing their sandbox to admit another."""
 logger = logging.getLogger(__name__)
@@ -75,12 +81,16 @@ class SandboxHost:
         backend: ExecutionBackend,
         spools: Path,
         disk: int,
-        job_store: JobStoreAccess,
+        job_store: HostStore,
         labels: Mapping[str, str] = MappingProxyType({}),
         max_awake: float = MAX_RUN_SECONDS,
         *,
         images: SandboxImages,
     ) -> None:
+        self.capacity = MAX_RUNNING_SANDBOXES
+        self.isolations: tuple[Isolation, ...] = (Isolation.STANDARD,)
+        self.compatibility = ""
+        """Equal on hosts that can resume each other's saved memory."""
         self._images = images
         self.records = records
         self.job_store = job_store
@@ -108,6 +118,7 @@ class SandboxHost:
         self._sizes: dict[str, int] = {}
         """Each sandbox's last measured disk usage in bytes, plus what was uploaded since."""
         self._cleaned_at = -CLEANUP_SECONDS
+        self._deadline_changed = asyncio.Event()
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -130,7 +141,7 @@ class SandboxHost:
         if run.calls or run.background:
             rest = "a call is in progress" if run.calls else "background programs are running"
         what = plural(programs, "program") if programs else "no programs"
-        return record.view(programs=programs, reason=f"running: {what}; {rest}")
+        return record.view(programs=programs, reason=f"running: {what}; {rest}", seconds_left=run.seconds_left)
 
     async def create(self, namespace: str, request: CreateSandboxRequest, owner: str) -> SandboxRecord:
         """Create and start a sandbox, leaving nothing behind if that fails. Idempotent for the same id."""
@@ -164,6 +175,7 @@ class SandboxHost:
                     await run.write(path, data, at=0, last=True, key=record.id)
                 for file in request.inputs:
                     await self._upload_file(record, run, file)
+                run.extend_deadline()
         except BaseException:
             await self.end(record, "the sandbox failed to start", has_event=False)
             self.records.delete(record)
@@ -214,23 +226,14 @@ class SandboxHost:
     async def extend(self, record: SandboxRecord, request: ExtendSandboxRequest) -> None:
         """Update a sandbox's timeouts and permissions, and restart its timeouts."""
         allowed = await self.job_store.get_allowed(record.namespace) if request.drop_revoked else None
-        old = record.asked
-        idle_timeout = old.idle_timeout if request.idle_timeout is None else request.idle_timeout
-        keep = old.keep if request.keep is None else request.keep
-        check_durations(idle_timeout, keep)
-        grants = old.grants if request.grants is None else request.grants
-        secrets = old.secrets if request.secrets is None else request.secrets
-        new = msgspec.structs.replace(old, idle_timeout=idle_timeout, keep=keep, grants=grants, secrets=secrets)
-        if allowed is not None:
-            new = drop_revoked(new, allowed)
-        check_permissions(new)
-        record.asked, record.had_secrets = new, record.had_secrets or bool(old.secrets)
-        record.extended_at, record.is_warned = dt.datetime.now(dt.UTC), False
+        has_new_permissions = record.extend(request, allowed)
         self.records.save(record)
-        if (new.grants, new.secrets, new.image) != (old.grants, old.secrets, old.image):
+        if has_new_permissions:
             await self.pause(record, "the sandbox's permissions changed")
         if (run := self._runs.get(record.id)) is not None:
             self._record_use(run)
+            run.extend_deadline()
+            self._deadline_changed.set()
 
     def _add_event(self, record: SandboxRecord, kind: EventType, reason: str | None = None) -> None:
         now = time.time_ns() // 1000
@@ -247,6 +250,7 @@ class SandboxHost:
         Raise ``Forbidden`` if the sandbox is paused and ``may_wake`` is false.
         """
         run = await self._ensure_running(record, may_wake=may_wake)
+        run.extend_deadline()
         with self._track_call(run):
             yield run
 
@@ -351,10 +355,7 @@ class SandboxHost:
             if record.ended_at is not None:
                 raise sandbox_ended_error(record)
             if not may_wake:
-                raise Forbidden(
-                    "the sandbox is paused, and a read-only token cannot resume it",
-                    hint="use a token with the `submit` scope, or retry while the sandbox is running",
-                )
+                raise read_only_error()
             if revoked := await self.job_store.find_revoked(record):
                 raise Forbidden(
                     f"the sandbox cannot start: {revoked}",
@@ -376,6 +377,8 @@ class SandboxHost:
                 self._add_event(record, EventType.RESUMED)
             self._record_pause(record, KILLED, is_awake=True)  # persists if this process is killed
             self._record_use(run)
+            if record.asked.pause_after is not None:
+                self._deadline_changed.set()
             return run
 
     async def _start(self, record: SandboxRecord) -> SandboxRun:
@@ -409,26 +412,26 @@ class SandboxHost:
 
     def _record_pause(self, record: SandboxRecord, reason: str, *, is_awake: bool) -> None:
         record.pause, record.used_at = reason, dt.datetime.now(dt.UTC)
-        record.is_awake, record.is_warned = is_awake, False
+        record.is_awake, record.is_warned, record.timed_out = is_awake, False, reason == TIMED_OUT
         self.records.try_save(record)
 
     def _record_use(self, run: SandboxRun) -> None:
         run.used, run.last_cpu_seconds = time.monotonic(), None
 
     async def _ensure_capacity(self, namespace: str) -> None:
-        """Pause the least recently used idle sandbox if ``MAX_RUNNING_SANDBOXES`` are running.
+        """Pause the least recently used idle sandbox if the host is full.
 
         Prefer one in the same namespace, and otherwise one in the namespace with the most idle sandboxes. Raise
         ``LimitExceeded`` if all are busy.
         """
         await self._enforce_quota(namespace)
         active = self._active_runs()
-        if len(active) + self._starting.total() <= MAX_RUNNING_SANDBOXES:
+        if len(active) + self._starting.total() <= self.capacity:
             return
         idle = await self._find_idle(active)
         if not idle:
             raise LimitExceeded(
-                f"the limit of {MAX_RUNNING_SANDBOXES} running sandboxes is reached, and all of them are busy",
+                f"the limit of {self.capacity} running sandboxes is reached, and all of them are busy",
                 hint=PAUSE_ONE,
             )
         own = [run for run in idle if run.record.namespace == namespace]
@@ -444,15 +447,7 @@ class SandboxHost:
         limit = await self.job_store.get_sandbox_quota(namespace)
         while limit is not None and len(active := self._active_runs(namespace)) + self._starting[namespace] > limit:
             if not (idle := await self._find_idle(active)):
-                raise QuotaExceeded(
-                    f"quota exceeded: namespace {namespace} is limited to "
-                    f"{plural(limit, 'running sandbox', 'running sandboxes')}, and all of them are busy",
-                    quota="sandboxes",
-                    used=len(active),
-                    allowed=limit,
-                    retry_after=RETRY_SECONDS,
-                    hint=f"{PAUSE_ONE}; or ask an owner: `blixard quota set {namespace} --sandboxes N`",
-                )
+                raise quota_error(namespace, len(active), limit)
             await self._pause_least_recent(idle)
 
     def _active_runs(self, namespace: str | None = None) -> list[SandboxRun]:
@@ -495,6 +490,7 @@ class SandboxHost:
         """Pause idle sandboxes, enforce disk limits and delete expired sandboxes, until cancelled."""
         while True:
             active = self._active_runs()
+            self._deadline_changed.clear()
             try:
                 self.records.save_pending()
                 if time.monotonic() - self._cleaned_at > CLEANUP_SECONDS:
@@ -504,7 +500,10 @@ class SandboxHost:
             except (OSError, StoreUnavailable) as error:  # for example, the disk became read-only
                 logger.warning("failed to check sandboxes; will retry: %s", error)
             shortest = min((run.record.asked.idle_timeout for run in active), default=CHECK_SECONDS)
-            await asyncio.sleep(min(CHECK_SECONDS, shortest / 4))
+            deadlines = [max(left, 0.1) for run in self._active_runs() if (left := run.seconds_left) is not None]
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(CHECK_SECONDS, shortest / 4, *deadlines)):
+                    await self._deadline_changed.wait()
 
     async def _clean_up(self) -> None:
         """Delete paused sandboxes that have expired, and emit a warning event for those about to expire."""
@@ -536,6 +535,8 @@ class SandboxHost:
             await self.pause(run.record, run.turn.lost)
         elif revoked := await self.job_store.find_revoked(run.record):
             await self.pause(run.record, revoked)
+        elif run.seconds_left == 0 and not (run.packing.locked() or run.record.id in self._creating):
+            await self.pause(run.record, TIMED_OUT)
         elif now - run.since > MAX_RUN_SECONDS:
             await self.pause(run.record, "the sandbox reached the maximum run time of one day")
         elif run.background and now - run.used < self._max_awake:
@@ -596,42 +597,6 @@ class SandboxHost:
     async def _measure(self, record: SandboxRecord, needed: int = 0) -> int:
         """Return the disk usage, including unfinished uploads. Discard stalled ones if ``needed`` bytes do not fit."""
         directory = self.records.path(record.id)
-        size = sum([await asyncio.to_thread(_disk_usage, directory / part) for part in WRITABLE])
+        size = sum([await asyncio.to_thread(disk_usage, directory / part) for part in WRITABLE])
         run = self._runs.get(record.id)
         return size if run is None else size + await run.deleted_bytes(self._disk - size - needed)
-
-
-def sandbox_ended_error(record: SandboxRecord) -> SandboxEnded:
-    name = record.asked.name or record.id
-    return SandboxEnded(
-        f"sandbox {name} has been deleted: {record.end}", hint="create a new one with `blixard sandbox create`"
-    )
-
-
-def _disk_usage(directory: Path) -> int:
-    """Return the disk usage of a directory tree in bytes.
-
-    ``os.fwalk`` is unsuitable because it is recursive, and programs can nest directories beyond the recursion limit.
-    """
-    size, name, parent_fd = 0, str(directory), None
-    levels: list[tuple[int, list[str]]] = []
-    try:
-        while True:
-            with contextlib.suppress(OSError):
-                fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
-                levels.append((fd, []))
-                with os.scandir(fd) as entries:
-                    for entry in entries:
-                        with contextlib.suppress(OSError):
-                            size += entry.stat(follow_symlinks=False).st_blocks * 512
-                            if entry.is_dir(follow_symlinks=False):
-                                levels[-1][1].append(entry.name)
-            while levels and not levels[-1][1]:
-                os.close(levels.pop()[0])
-            if not levels:
-                return size
-            parent_fd = levels[-1][0]
-            name = levels[-1][1].pop()
-    finally:
-        for fd, _ in levels:
-            os.close(fd)

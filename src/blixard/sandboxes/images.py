@@ -13,7 +13,7 @@ from blixard.domain.image import BUILDING_IMAGE, Image
 from blixard.errors import ImageBuildFailed, ImageUnavailable, SandboxEnded
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.images.contract import ImageProvider, ImageRequest
-from blixard.sandboxes.job_store import JobStoreAccess
+from blixard.sandboxes.job_store import HostStore
 from blixard.sandboxes.messages import ContextPython
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.request import get_build_image
@@ -30,7 +30,7 @@ class PinnedImage(msgspec.Struct, frozen=True):
 class SandboxImages:
     """Keeps the image of each run in the cache. ``create_provider`` is called when a sandbox first needs an image."""
 
-    def __init__(self, create_provider: Callable[[], ImageProvider], job_store: JobStoreAccess) -> None:
+    def __init__(self, create_provider: Callable[[], ImageProvider], job_store: HostStore) -> None:
         self._create_provider = create_provider
         self._job_store = job_store
         self._pinning: dict[str, asyncio.Task[PinnedImage | None]] = {}

@@ -53,7 +53,7 @@ def check_request(request: CreateSandboxRequest, minimum: Isolation) -> None:
     check_supported(request.isolation)
     if isinstance(request.image, Image):
         check_image(request.image)
-    check_durations(request.idle_timeout, request.keep)
+    check_durations(request)
     check_input_paths([file.path for file in request.inputs])
     check_policy(check_permissions(request).requirements, minimum)
 
@@ -80,13 +80,14 @@ def needs_lease(request: CreateSandboxRequest) -> bool:
     return bool(request.limits or request.share or request.queue != DEFAULT_QUEUE)
 
 
-def check_durations(idle_timeout: float, keep: float) -> None:
-    """Raise ``InvalidRequest`` if either duration is out of range."""
+def check_durations(request: CreateSandboxRequest) -> None:
+    """Raise ``InvalidRequest`` if a duration is out of range."""
     for field, value, minimum, maximum in (
-        ("idle_timeout", idle_timeout, MIN_IDLE_SECONDS, MAX_TIMEOUT_SECONDS),
-        ("keep", keep, 0.0, MAX_KEEP_SECONDS),
+        ("idle_timeout", request.idle_timeout, MIN_IDLE_SECONDS, MAX_TIMEOUT_SECONDS),
+        ("pause_after", request.pause_after, MIN_IDLE_SECONDS, MAX_TIMEOUT_SECONDS),
+        ("keep", request.keep, 0.0, MAX_KEEP_SECONDS),
     ):
-        if not minimum <= value <= maximum:
+        if value is not None and not minimum <= value <= maximum:
             raise InvalidRequest(
                 f"{field} must be between {minimum:g} and {maximum:g} seconds, got {value:g}", field=field
             )

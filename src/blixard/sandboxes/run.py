@@ -103,7 +103,7 @@ class SandboxRun:
         """Number of calls in progress."""
         self._ports = 0
         """Number of open connections to the sandbox's ports."""
-        self.since = self.used = time.monotonic()
+        self.since = self.used = self._called = time.monotonic()
         self.last_cpu_seconds: float | None = None
         """CPU time sampled halfway through the idle timeout, or None if not sampled since the last activity."""
         self.measured = -math.inf
@@ -124,6 +124,15 @@ class SandboxRun:
     @property
     def has_stopped(self) -> bool:
         return self._reader_task is None or self._reader_task.done()
+
+    @property
+    def seconds_left(self) -> float | None:
+        """Time until the deadline that ``pause_after`` sets, if there is one."""
+        seconds = self.record.asked.pause_after
+        return None if seconds is None else max(0.0, self._called + seconds - time.monotonic())
+
+    def extend_deadline(self) -> None:
+        self._called = time.monotonic()
 
     def on_stop(self, callback: Callable[[SandboxRun], None]) -> None:
         """Register ``callback`` to be called once all processes of the run have exited, for any reason."""
@@ -455,6 +464,7 @@ class SandboxRun:
         """Send as much input as the program can accept. Return how many bytes of ``asked.data`` it has in total."""
         if not program.request.interactive and program.request.terminal is None:
             raise Conflict("the program does not accept further input", hint="start the program with interactive=True")
+        self.extend_deadline()
         data, taken = await program.wait_for_input_window(request)
         self._send(messages.WriteInput(0, program.number, data, request.is_last and taken == len(request.data)))
         return taken

@@ -25,6 +25,7 @@ from blixard.protocol.boxes import (
     SANDBOXES,
     CreateSandboxRequest,
     SandboxesQuery,
+    SandboxView,
 )
 from blixard.protocol.route import NoQuery, Route
 
@@ -124,7 +125,11 @@ class HostSandboxService:
         """
         directory = self._checked_directory
         if is_free(directory / "host.lock"):  # no host, so no sandbox is running
-            raise NotFound("the sandbox is paused, so no program is listening", hint="start the program again")
+            from blixard.sandboxes.records import SandboxRecords, not_listening_error
+
+            known = await asyncio.to_thread(SandboxRecords(directory, is_owner=False).list_all, namespace)
+            if not any(record.asked.auto_resume and sandbox in (record.id, record.asked.name) for record in known):
+                raise not_listening_error()
         from blixard.sandboxes.host_calls import PortCall, request_port
 
         connection = self.connection(directory)
@@ -133,6 +138,12 @@ class HostSandboxService:
         owner = "" if is_served else connection.id
         async with request_port(directory, PortCall(namespace, sandbox, port, owner, tag)) as connected:
             yield connected
+
+    async def find_by_id(self, sandbox_id: str) -> tuple[str, SandboxView] | None:
+        from blixard.sandboxes.records import SandboxRecords
+
+        record = SandboxRecords(self._directory, is_owner=False).find_by_id(sandbox_id)
+        return None if record is None else (record.namespace, record.view())
 
     async def link_port(self, namespace: str, sandbox: str, port: int, seconds: float) -> PortLink:
         """In embedded mode, forward a local port to a sandbox port for ``seconds`` or until this service closes."""

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from contextlib import AbstractAsyncContextManager
 
+    from blixard.protocol.boxes import SandboxView
     from blixard.protocol.ports import PortLink
     from blixard.protocol.route import Route
 
@@ -40,6 +41,9 @@ class SandboxService(Protocol):
         self, namespace: str | None, sandbox: str, port: int, *, is_served: bool = True, tag: str = ""
     ) -> AbstractAsyncContextManager[socket.socket]:
         """Connect to a port of a running sandbox."""
+
+    async def find_by_id(self, sandbox_id: str) -> tuple[str, SandboxView] | None:
+        """Return a sandbox's namespace and its stored view, in which a running sandbox may appear as paused."""
 
     async def link_port(self, namespace: str, sandbox: str, port: int, seconds: float) -> PortLink:
         """Forward a local port to a port of a sandbox."""
@@ -71,6 +75,9 @@ class NoSandboxes:
 
     async def link_port(self, *_: object, **__: object) -> NoReturn:
         _raise_unsupported()
+
+    async def find_by_id(self, sandbox_id: str) -> None:
+        pass
 
     async def reopen(self) -> None:
         pass

@@ -35,9 +35,29 @@ async def test_first_job_names_cause_and_fixes():
     assert all(text in err for text in ADVICE), err
 
 
-async def test_trusted_code_runs(monkeypatch):
+TRUSTED = """
+import blixard
+app = blixard.App("trusted")
+@app.job
+def child(): return "ran"
+@app.job(workflow=True)
+def parent(): return child.submit().result()
+if __name__ == "__main__":
+    print(parent.submit().result())
+    try:
+        with blixard.Executor(isolation="standard") as pool:
+            pool.submit(child).result()
+    except blixard.BlixardError as error:
+        print(type(error).__name__)
+"""
+
+
+async def test_trusted_code_runs(monkeypatch, tmp_path):
     monkeypatch.setenv(SETTING, "minimal")
     assert await run([*BLIXARD, "run", "--", "echo", "ran"]) == (0, "ran\n", "")
+    (tmp_path / "trusted.py").write_text(TRUSTED)
+    _, out, err = await run([*PYTHON, tmp_path / "trusted.py"])
+    assert out == "ran\nNotSupportedHere\n", err
 
 
 async def test_require():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import threading
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar
 
 from blixard.client.opening import make_client_factory
 from blixard.domain.image import Image
-from blixard.errors import BlixardError, BlobNotFound
+from blixard.errors import BlixardError, BlobNotFound, ConfigError
 from blixard.job.hooks import Hooks
 
 if TYPE_CHECKING:
@@ -138,6 +139,17 @@ class AppConnection:
     def names_store(self) -> bool:
         """Whether the app's code names a server or data directory, which its jobs can then use too."""
         return bool(self._overrides.get("server.url") or self._overrides.get("storage.data_dir"))
+
+    @functools.cached_property
+    def default_isolation(self) -> str:
+        """The value of ``sandbox.default_isolation``. Raises ``ConfigError`` if an untrusted file lowers it."""
+        from blixard.config import AppConfig
+
+        try:
+            config = AppConfig.load_with_layers(self._overrides)
+        except (ConfigError, FileNotFoundError):  # An app with an injected client needs no valid configuration.
+            return "standard"
+        return config.get_default_isolation()
 
     def warn_unbundled(self, bundle: Bundle, spec: JobSpec) -> None:
         """Warn if the job searches for files that it cannot see."""

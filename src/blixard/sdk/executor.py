@@ -16,6 +16,8 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast, overload
 
+import msgspec
+
 from blixard.client.async_client import AsyncClient
 from blixard.client.links.direct import main_thread_exited_error
 from blixard.client.results import fetch_result_bytes
@@ -290,6 +292,8 @@ class Executor(concurrent.futures.Executor):
     ) -> JobTemplate:
         check_not_importing(function)
         options = original.template.options if isinstance(original, JobFunction) else self._options
+        if confining := self._explicit & {"isolation", "allow_net"}:  # sandbox.default_isolation must not weaken these
+            options = msgspec.structs.replace(options, explicit=options.explicit | confining)
         template = JobTemplate(self._app.connection, function, options, in_chunks=in_chunks)
         if isinstance(original, JobFunction):
             template.hooks = original.template.hooks

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO
 
 from blixard.errors import ConfigError, StoreFull, StoreUnavailable, is_disk_full
+from blixard.platforms import IS_WINDOWS
 
 MIN_OPEN_BYTES = 64 * 1024
 """Free space needed to open a database, in addition to the database file."""
@@ -193,7 +194,7 @@ def write_private(path: Path, content: bytes, *, replace: bool = True) -> None:
     """
     fresh = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
-        with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+        with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
@@ -201,6 +202,7 @@ def write_private(path: Path, content: bytes, *, replace: bool = True) -> None:
             fresh.replace(path)
         else:
             os.link(fresh, path)  # unlike a rename, a link never replaces a file
-        sync_path(path.parent)
+        if not IS_WINDOWS:  # Windows cannot open a directory.
+            sync_path(path.parent)
     finally:
         fresh.unlink(missing_ok=True)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from blixard.client.links.link import ClientMode
 from blixard.errors import InvalidRequest
+from blixard.platforms import require_linux
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -49,6 +50,7 @@ def create_client(
         from blixard.client.http import HttpClient
 
         return HttpClient(_server_address(settings, mode, notify, wait_for_start=wait_for_start))
+    require_linux("no server is configured, and embedded mode")
     from blixard.client.embedded import EmbeddedClient
 
     return EmbeddedClient(settings, notify=notify, mode=mode)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast  # Jobs yield arbi
 
 import msgspec
 
-from blixard.client.downloads import download
+from blixard.client.downloads import artifact_path, download
 from blixard.domain.artifact import Artifact
 from blixard.domain.payload import Encoding
 from blixard.domain.state_machine import JobState
@@ -64,7 +64,7 @@ class JobArtifact:
         """
         target = Path(path)
         if target.is_dir():
-            target = target / self.name.rpartition("/")[2]
+            target = artifact_path(target, msgspec.structs.replace(self._artifact, name=self.name.rpartition("/")[2]))
 
         async def save(client: AsyncClient) -> None:
             await download(client, self._artifact, target)

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import os
 import shlex
-import signal
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -38,6 +37,7 @@ from blixard.domain.identifiers.ids import new_id
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.options import SANDBOX_OPTIONS
 from blixard.errors import BlixardError, ConfigError, InvalidRequest, Unavailable
+from blixard.platforms import IS_WINDOWS, REMOTE_SIGKILL, to_posix
 from blixard.protocol.boxes import (
     ProgramState,
     ProgramView,
@@ -265,7 +265,7 @@ async def _run_attached(client: AsyncClient, name: str, request: StartProgramReq
     except Unavailable:
         raise  # The server is unreachable, so the program cannot be killed.
     except BaseException:
-        await asyncio.gather(sandboxes.signal(name, request.id, signal.SIGKILL), return_exceptions=True)
+        await asyncio.gather(sandboxes.signal(name, request.id, REMOTE_SIGKILL), return_exceptions=True)
         raise
 
 
@@ -515,7 +515,10 @@ def copy(
 def _parse_copy_args(source: str, target: str) -> tuple[tuple[str, str, str], bool]:
     """Return ``((sandbox name, path in the sandbox, local path), is_upload)``."""
     named = [text.partition(":") for text in (source, target)]
-    is_inside = [bool(colon) and "/" not in name for name, colon, _ in named]
+    # On Windows, a single letter is a drive.
+    is_inside = [
+        bool(colon) and "/" not in to_posix(name) and not (IS_WINDOWS and len(name) == 1) for name, colon, _ in named
+    ]
     if is_inside[0] == is_inside[1]:
         raise InvalidRequest(
             "one path must be in a sandbox (NAME:PATH) and the other must be local",

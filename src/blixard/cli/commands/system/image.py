@@ -16,6 +16,7 @@ from blixard.domain.rules.limits import MIB
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.execution.vm.image.spec import DEFAULT_NAME, DEFAULT_SUITE, GUEST_PYTHON
+from blixard.platforms import require_linux
 
 if TYPE_CHECKING:
     from blixard.execution.vm.image.spec import ImageSpec
@@ -140,6 +141,7 @@ def build_vm_image(
     refresh: Refresh = False,
     as_json: Json = False,
 ) -> int:
+    require_linux("building a VM image", "run this on a worker's host; for a sandbox image, add --python 3")
     from blixard.cli.image_records import list_named, warn_about_shadowing
     from blixard.cli.views.build_view import show_build
     from blixard.client.dependencies.collection import read_text

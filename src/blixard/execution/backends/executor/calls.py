@@ -29,13 +29,15 @@ from blixard.domain.values.encodings import read_value, set_at_path
 from blixard.errors import BlixardError
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
-from blixard.execution.backends.executor.shutdown import finalize_process
 from blixard.job import steps
 from blixard.job.current import current_job
 from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
 from blixard.job.steps import JobSuspended
 from blixard.job.stream import drain, drain_async, encode_yielded
+
+if sys.platform == "linux":  # Elsewhere, only ``blixard.testing`` uses this module, and it runs no scripts.
+    from blixard.execution.backends.executor.shutdown import finalize_process
 
 if TYPE_CHECKING:
     from blixard.domain.values.typed_calls import CallTypes

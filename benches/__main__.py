@@ -30,6 +30,7 @@ PAGE = ROOT / "docs/reference/measurements.md"
 MAX_BUSY_PERCENT = 10
 SECTIONS: dict[str, Callable[[Bench], str]] = {
     "queues": queues.measure_queues,
+    "apps": queues.measure_apps,
     "sandboxes": maps.measure_sandboxes,
     "files": maps.measure_files,
     "fits": maps.measure_fits,

@@ -23,7 +23,7 @@ NAVIGATION = {
     ),
     "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms firecracker"),
     "Operations": how_to("dashboard workers tokens-and-tls teams sign-in service cluster backup upgrade uninstall"),
-    "Integrations": how_to("web executor from-celery triggers webhooks events object-store"),
+    "Integrations": how_to("web installed-apps executor from-celery triggers webhooks events object-store"),
     "Reference": ["docs/reference/*", "CONFIGURATION"],
     "Project": ["PROMISES", "CHANGELOG", "SECURITY", "CONTRIBUTING", "docs/architecture", "tests/**"],
     "Design notes": ["src/**"],

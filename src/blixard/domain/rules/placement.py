@@ -15,7 +15,7 @@ from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MIB
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.quantities import format_sizes
-from blixard.domain.worker import WorkerOffer
+from blixard.domain.worker import APP_LABEL, WorkerOffer
 
 _encoder = msgspec.json.Encoder(order="sorted")
 LAST_FIELDS: dict[type[msgspec.Struct], str] = {
@@ -97,6 +97,11 @@ class PlacementClass(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the namespace has a quota."""
 
     @property
+    def app(self) -> str | None:
+        """The installed app whose workers run the jobs."""
+        return self.labels.get(APP_LABEL) if self.isolation is Isolation.MINIMAL else None
+
+    @property
     def is_sized(self) -> bool:
         return bool(self.cpus or self.memory_mb or self.resources)
 
@@ -141,6 +146,8 @@ def class_key(
         labels[_HEADERS] = "yes"
     if spec.grants.network and worker_type is WorkerType.MICROVM:
         labels[WANTS_VM_NETWORK] = "yes"
+    if requirements.app is not None:  # The worker of an embedded client cannot run it.
+        labels[APP_LABEL], submitter = requirements.app, ""
     return {
         "namespace": namespace,
         "queue": spec.queue,
@@ -209,11 +216,13 @@ def find_sandbox_obstacle(needs: PlacementClass, offer: WorkerOffer) -> tuple[st
 
 def list_mismatches(needs: PlacementClass, offer: WorkerOffer) -> list[str]:
     """Return every reason why the worker cannot run jobs of this class, formatted for display."""
+    if needs.app != offer.app:
+        return [f"it runs only the app {offer.app}" if offer.app else f"it does not run the app {needs.app}"]
     reasons = []
     isolations = offer.capabilities.get(needs.worker_type)
     if isolations is None:
         reasons.append(f"it is not a {needs.worker_type} worker")
-    elif needs.isolation not in isolations:
+    elif needs.isolation not in isolations and offer.app is None:
         text = f"its host does not support isolation {needs.isolation} for {needs.worker_type} jobs"
         cause, _ = find_sandbox_obstacle(needs, offer)
         reasons.append(f"{text} ({cause})" if cause else text)

@@ -82,6 +82,7 @@ class Execution(msgspec.Struct, frozen=True, kw_only=True):
     """Memory cap for a job whose spec sets no limit. It applies even if the settings allow more."""
     image: MountedImage | None = None
     unstarted_claims: int = 0
+    lost: int = 0
     scheduled_for: str = ""
     headers: dict[str, str] | None = None
 

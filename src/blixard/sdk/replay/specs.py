@@ -54,7 +54,7 @@ class ChildSpecs:
         options = msgspec.structs.replace(options, allow_read=read, allow_write=write, here=here, image=image)
         payload = FunctionPayload(function=self.get_function_name(template), encoding=options.encoding)
         spec = self._inherit_isolation(options).spec(template.name, payload)
-        if self._workflow.isolation is Isolation.MINIMAL:
+        if self._workflow.isolation is Isolation.MINIMAL and options.app is None:
             spec = apply_default_isolation(spec, os.environ.get(DEFAULT_ISOLATION_VARIABLE, ""), options.explicit)
         template.warn_ineffective(spec, has_inputs=bool(options.input))
         return ChildCalls(spec, [], lock)

@@ -22,6 +22,7 @@ from blixard.core.services.object_store import prepare_blobs
 from blixard.domain.network.address import is_loopback
 from blixard.domain.network.host import check_hosts
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
+from blixard.domain.worker import AppOptions
 from blixard.errors import ConfigError, Conflict, StoreUnavailable
 from blixard.execution.worker.processes.program_config import build_program_config
 from blixard.infrastructure import InfrastructureFactory, ProductionInfrastructureFactory
@@ -35,7 +36,7 @@ from blixard.server.api.fast_path import SubmissionFastPath
 from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.listeners import HttpListener, bind_tcp, bind_unix
 from blixard.server.api.http.middleware import ServerMiddleware
-from blixard.server.api.local_worker import LocalWorker
+from blixard.server.api.local_worker import LocalAppWorker, LocalWorker
 from blixard.server.api.metrics import ApiMetrics
 from blixard.server.api.operation import ApiContext
 from blixard.server.api.peers import PeerApi
@@ -68,12 +69,14 @@ class Server:
         *,
         worker: LocalWorker | None = None,
         sources: Sequence[SettingSource] = (),
+        app: AppOptions | None = None,
     ) -> None:
         """``worker`` overrides the configured local worker. ``sources`` records each setting's origin, for display."""
         self._settings = settings
         self._factory = factory or ProductionInfrastructureFactory(settings, serves=True)
         self._data_dir = settings.storage.data_dir
         self._worker = worker
+        self._app_worker = None if app is None else LocalAppWorker(settings, str(self._data_dir / SOCKET_NAME), app)
         self._sources = sources
         self._plane: ControlPlane | None = None
         self._stack = contextlib.AsyncExitStack()
@@ -115,8 +118,8 @@ class Server:
         """Make a ``stop`` in progress finish immediately. Running jobs are killed with their worker and rerun later."""
         for listener in self._listeners:
             listener.force_exit = True
-        if self._worker is not None:
-            self._worker.kill()
+        for worker in filter(None, (self._worker, self._app_worker)):
+            worker.kill()
         if self._plane is not None:
             self._plane.abort()
 
@@ -186,8 +189,7 @@ class Server:
         local = ServerMiddleware(application, trusted=True, fast_path=SubmissionFastPath(context, trusted=True))
         await self._listen(HttpListener(local, self._bind_socket()), local)
         self._stack.push_async_callback(agents.close)  # runs before the socket closes, since the tools use it
-        self._stack.push_async_callback(worker.stop)
-        worker.start()
+        self._start_workers()
         plane.expect_worker(worker.is_starting)
         replication = plane.replication
         peers = PeerApi(replication.service, replication.token) if replication else None
@@ -288,6 +290,15 @@ class Server:
         self._middlewares.append(middleware)
         self._listeners.append(listener)
         await listener.start()
+
+    def _start_workers(self) -> None:
+        workers = list(filter(None, (self._worker, self._app_worker)))
+        self._stack.push_async_callback(lambda: asyncio.gather(*(worker.stop() for worker in workers)))
+        for worker in workers:
+            worker.start()
+        if self._app_worker is not None:
+            self._watched.append(asyncio.create_task(self._app_worker.watch(), name="watch the app"))
+            self._stack.callback(self._watched[-1].cancel)
 
     def _local_worker(self) -> LocalWorker:
         config = build_program_config(

@@ -69,9 +69,24 @@ class RetryState(msgspec.Struct, frozen=True):
 
 
 def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, since casting each column is slow.
-    namespace, job_id, attempt, spec, arguments, blob, inputs, _, _, _, deadline, results, unstarted, root, headers = (
-        row
-    )
+    (
+        namespace,
+        job_id,
+        attempt,
+        spec,
+        arguments,
+        blob,
+        inputs,
+        _,
+        _,
+        _,
+        deadline,
+        results,
+        unstarted,
+        lost,
+        root,
+        headers,
+    ) = row
     return ClaimedJob(
         ref=AttemptRef(namespace, job_id, attempt),
         spec=spec,
@@ -81,6 +96,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         time_left=None if deadline is None else (deadline - now) / 1e6,
         results=() if results is None else _results_decoder.decode(results),
         unstarted_claims=unstarted or 0,
+        lost=lost,
         scheduled_root=root,
         headers=None if headers is None else decode_headers(headers),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import contextlib
 import errno
 import importlib
 import inspect
@@ -54,6 +55,7 @@ _INTERNAL_PREFIXES = (
 _NOT_RUN = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
 """Types that a function returns before its body has run."""
 _TYPED = Encoding.TYPED.value
+_SAFE_ENCODINGS = {encoding.value for encoding in Encoding} - {Encoding.PICKLE.value}
 _RUN_WORKFLOW = "blixard.sdk.replay.run:run_workflow"
 """Part of the SDK, which is above this package, so it is imported like a job's own function."""
 _SYSTEM_HOOK = sys.excepthook
@@ -96,6 +98,7 @@ class FunctionCaller:
         self._make_cancellable = None if task.workflow else make_cancellable
         self._function: Callable[..., Any] | None = None
         self._hooks = find_hooks(self._function)
+        self._allows_pickle = True
         self.is_loaded = False
 
     def load(self) -> CallOutcome | None:
@@ -130,25 +133,45 @@ class FunctionCaller:
         kwargs: dict[str, Any] = {}
         try:
             converters = None if encoding != _TYPED else _get_call_types(self._function)
-            args, kwargs = _decode_arguments(arguments, encoding, converters)
+            args, kwargs = _decode_arguments(arguments, encoding, converters, allows_pickle=self._allows_pickle)
             function = self._function
             if self._task.workflow or self._hooks.middleware:
                 value = self._call_wrapped(lambda: function(*args, **kwargs), converters)
             elif isinstance(value := function(*args, **kwargs), _NOT_RUN):
                 value = self._run_to_completion(value, converters)
             return CallOutcome(0, write_result(value, encoding, converters))
-        except ResultEncodingError as error:
-            return CallOutcome(1, error=error.error)
         except BaseException as error:  # noqa: BLE001 -- becomes the job's outcome
-            outcome = self._fail(error)
-            if outcome.error is None or not _is_lost_type_error(error, [*args, *kwargs.values()]):
-                return outcome
-            hint = (
-                f"arguments are serialized as {encoding}, so objects arrive as dictionaries and dates as strings; "
-                "use encoding='typed' to convert them according to the annotations, or encoding='pickle' to preserve "
-                "them"
-            )
-            return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=hint))
+            return self._fail_call(error, [*args, *kwargs.values()])
+
+    async def call_async(self, arguments: bytes) -> CallOutcome:
+        """Call a coroutine function or an asynchronous generator function in the current task."""
+        assert self._function is not None
+        encoding = self._task.encoding
+        args: Sequence[Any] = ()
+        kwargs: dict[str, Any] = {}
+        try:
+            converters = None if encoding != _TYPED else _get_call_types(self._function)
+            args, kwargs = _decode_arguments(arguments, encoding, converters, allows_pickle=self._allows_pickle)
+            with self._hooks.around(current_job()) if self._hooks.middleware else contextlib.nullcontext():
+                if inspect.isasyncgen(value := self._function(*args, **kwargs)):
+                    value = drain_async(value, encode_yielded if converters is None else converters.write_yielded)
+                value = await value
+            return CallOutcome(0, write_result(value, encoding, converters))
+        except BaseException as error:  # noqa: BLE001 -- becomes the job's outcome
+            return self._fail_call(error, [*args, *kwargs.values()])
+
+    def _fail_call(self, error: BaseException, arguments: Sequence[object]) -> CallOutcome:
+        if isinstance(error, ResultEncodingError):
+            return CallOutcome(1, error=error.error)
+        outcome = self._fail(error)
+        if outcome.error is None or not _is_lost_type_error(error, arguments):
+            return outcome
+        hint = (
+            f"arguments are serialized as {self._task.encoding}, so objects arrive as dictionaries and dates as "
+            "strings; use encoding='typed' to convert them according to the annotations, or encoding='pickle' to "
+            "preserve them"
+        )
+        return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=hint))
 
     def _call_wrapped(self, start: Callable[[], Any], converters: CallTypes | None) -> Any:
         """Run a call inside the app's middleware and, if it is a workflow, inside its replay."""
@@ -217,12 +240,16 @@ def find_function(name: str) -> Callable[..., Any]:
 _decode_json = msgspec.json.Decoder().decode
 
 
-def _decode_arguments(arguments: bytes, encoding: str, types: CallTypes | None) -> tuple[Sequence[Any], dict[str, Any]]:
+def _decode_arguments(
+    arguments: bytes, encoding: str, types: CallTypes | None, *, allows_pickle: bool
+) -> tuple[Sequence[Any], dict[str, Any]]:
     try:
         plain = _decode_json(arguments)
         results = []
         if isinstance(plain, dict):  # see execution/worker/bound_results.py
             plain, results = plain["arguments"], plain["results"]
+        if not allows_pickle and not {encoding, *(wrote for _, wrote, _ in results)} <= _SAFE_ENCODINGS:
+            raise ValueError("the function does not declare encoding='pickle'")  # noqa: TRY301 -- shares the message
         args, kwargs = read_value(encoding, plain)
         if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
             raise TypeError("expected a list and an object, such as [[1, 2], {}]")  # noqa: TRY301 -- shares the message

@@ -8,6 +8,7 @@ import msgspec
 
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.requirements import Isolation, WorkerType
+from blixard.domain.worker import AppOptions
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
@@ -35,6 +36,7 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     submitter: str | None = None
     worker_types: tuple[WorkerType, ...] = ()
     namespace: str = DEFAULT_NAMESPACE
+    app: AppOptions | None = None
     expects: Isolation | None = None
     """Isolation level of the Python job or command that the parent submits while the worker is starting."""
     is_simple: bool = False

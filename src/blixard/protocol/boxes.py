@@ -46,6 +46,7 @@ class CreateSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unk
 
     ``pause_after`` is a deadline: the sandbox pauses that many seconds after a client last started a program, sent
     input, or used a file or port, even if programs are busy. With ``auto_resume``, connecting to a port resumes it.
+    ``work_mount`` is an absolute path at which the working directory is mounted too.
     """
 
     id: str
@@ -67,6 +68,7 @@ class CreateSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unk
     idle_timeout: float = DEFAULT_IDLE_SECONDS
     keep: float = DEFAULT_KEEP_SECONDS
     temporary: bool = False
+    work_mount: str | None = None
     pause_after: float | None = None
     auto_resume: bool = False
 

@@ -101,7 +101,8 @@ async def extend(call: SandboxCall[protocol.ExtendSandboxRequest]) -> protocol.S
 
 async def snapshot(call: SandboxCall[protocol.SnapshotSandboxRequest]) -> NamedImage:
     name = check_image_name(call.body.image, field="image")
-    return await call.host.job_store.put_image(call.request.namespace, name, await call.host.snapshot(call.live_record))
+    record = call.live_record
+    return await call.host.job_store.put_image(record.namespace, name, await call.host.snapshot(record), record.id)
 
 
 async def fork(call: SandboxCall[protocol.ForkSandboxRequest]) -> protocol.SandboxView:

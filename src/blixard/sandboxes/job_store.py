@@ -55,7 +55,7 @@ class HostStore(abc.ABC):
     @abc.abstractmethod
     async def put_blob(self, namespace: str, content: Path | AsyncIterator[bytes]) -> str: ...
     @abc.abstractmethod
-    async def put_image(self, namespace: str, name: str, image: Image) -> NamedImage: ...
+    async def put_image(self, namespace: str, name: str, image: Image, sandbox: str) -> NamedImage: ...
     @abc.abstractmethod
     async def get_created_at(self, namespace: str) -> int: ...
     @abc.abstractmethod
@@ -199,8 +199,8 @@ class JobStoreAccess(HostStore):
     async def put_blob(self, namespace: str, content: Path | AsyncIterator[bytes]) -> str:
         return await (await self._get_plane()).blob_access.put(namespace, content)
 
-    async def put_image(self, namespace: str, name: str, image: Image) -> NamedImage:
-        return await (await self._get_plane()).images.put(namespace, name, PutImageRequest.of(image))
+    async def put_image(self, namespace: str, name: str, image: Image, sandbox: str) -> NamedImage:
+        return await (await self._get_plane()).images.put(namespace, name, PutImageRequest.of(image), sandbox=sandbox)
 
     async def get_created_at(self, namespace: str) -> int:
         """Return when a namespace was created, or 0 for ``default``."""

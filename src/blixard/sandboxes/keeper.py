@@ -12,6 +12,7 @@ import functools
 import os
 import selectors
 import socket
+import subprocess
 import sys
 import sysconfig
 import time
@@ -19,7 +20,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from blixard.domain.artifact import OUTPUT_VARIABLE
+from blixard.domain.artifact import OUTPUT_VARIABLE, STARTUP_VARIABLE
 from blixard.errors import is_disk_full
 from blixard.execution.backends.sandbox.plan import IMAGE
 from blixard.sandboxes import files, messages, snapshots
@@ -41,7 +42,19 @@ def keep(image_python: dict[str, str] | None = None) -> None:
             os.set_inheritable(int(name), int(name) <= 2)
     with socket.socket(socket.AF_UNIX) as host:
         host.connect(f"{messages.SOCKET_DIR}/socket")
+        _run_startup_script()
         SandboxAgent(host, python).serve()
+
+
+def _run_startup_script() -> None:
+    if os.path.isfile(path := os.environ.get(STARTUP_VARIABLE, "")):
+        with contextlib.suppress(OSError):  # the image has no shell
+            subprocess.run(["/bin/sh", "-c", 'sh "$0" >/dev/null 2>&1 &', path], check=False, start_new_session=True)
+
+
+def _unpack(command: messages.UnpackFiles) -> None:
+    snapshots.unpack(command)
+    _run_startup_script()
 
 
 def _prepare_environment(python: messages.ContextPython | None) -> None:
@@ -96,7 +109,7 @@ class SandboxAgent:
             messages.RemovePath: files.remove,
             messages.ListDirectory: files.list_directory,
             messages.PackFiles: snapshots.Packer().pack,
-            messages.UnpackFiles: snapshots.unpack,
+            messages.UnpackFiles: _unpack,
         }
 
     def serve(self) -> None:

@@ -60,8 +60,16 @@ WORK, HOME, SOCKET_DIR = "work", "home", "door"
 WRITABLE = (WORK, HOME)
 PARTS = (*WRITABLE, SOCKET_DIR)
 """The working directory, the home directory, and the directory that contains the host's socket."""
-LINKS = {"user": (HOME, "/home/user"), "workspace": (WORK, "/workspace"), "data": (WORK, "/mnt/data")}
-"""Symlinks to these directories and their additional mount paths, which are where agent frameworks write by default."""
+LINKS = {
+    "user": (HOME, "/home/user"),
+    "workspace": (WORK, "/workspace"),
+    "data": (WORK, "/mnt/data"),
+    "custom": (WORK, ""),
+}
+"""Symlinks to these directories and their additional mount paths, which are where agent frameworks write by default.
+
+The empty path is the sandbox's ``work_mount``.
+"""
 _ID = re.compile(r"box_[\w.:-]{0,251}", re.ASCII)
 _RECORD_PREFIX = re.compile(rb'\{"namespace":"([\w.:-]+)"(?:,"asked":\{"id":"\w+"(?:,"name":"([\w.:-]+)")?)?')
 """Matches the start of a record, which survives if the file is truncated."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from blixard.domain.grants import check_input_paths
+from blixard.domain.grants import Grants, check_grants, check_input_paths
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, check_id
 from blixard.domain.image import Image, check_image
 from blixard.domain.payload import FunctionPayload
@@ -14,6 +14,7 @@ from blixard.domain.rules.namespaces import SharedGrants
 from blixard.domain.rules.options import fill_spec
 from blixard.domain.spec import DEFAULT_QUEUE, JobSpec, check_spec
 from blixard.errors import InvalidRequest
+from blixard.execution.backends.sandbox.plan import WORK
 from blixard.protocol.boxes import CreateSandboxRequest, check_supported
 
 AGENT_OUTPUT_BYTES = 64 * KIB
@@ -54,6 +55,8 @@ def check_request(request: CreateSandboxRequest, minimum: Isolation) -> None:
     if isinstance(request.image, Image):
         check_image(request.image)
     check_durations(request)
+    if request.work_mount not in (None, WORK):
+        check_grants(Grants(write=(WORK,), places={WORK: str(request.work_mount)}))
     check_input_paths([file.path for file in request.inputs])
     check_policy(check_permissions(request).requirements, minimum)
 

@@ -199,7 +199,7 @@ class SandboxRun:
         spec = to_job_spec(self.record.asked)
         work, home, socket_dir = (str(self._directory / name) for name in (WORK, HOME, SOCKET_DIR))
         granted = spec.grants
-        extra = extra_mounts(granted)
+        extra = extra_mounts(granted, self.record.asked.work_mount)
         grants = Grants(
             read=(*granted.read, socket_dir),
             write=(*granted.write, work, home, *(str(self._directory / name) for name in extra)),
@@ -587,14 +587,20 @@ class SandboxRun:
         return await self._request(messages.MeasureCpuTime(next(self._numbers)), float, MEASURE_SECONDS)
 
 
-def extra_mounts(granted: Grants) -> dict[str, str]:
+def extra_mounts(granted: Grants, work_mount: str | None = None) -> dict[str, str]:
     """Return the ``LINKS`` whose mount paths do not overlap a granted path or the Python installation."""
     taken = (*granted.seen(), *layout.interpreter_directories(), layout.package_directory())
-    return {
+    mounts = {
         name: mount_path
         for name, (_, mount_path) in LINKS.items()
-        if not any(layout.is_subpath(path, mount_path) or layout.is_subpath(mount_path, path) for path in taken)
+        if mount_path
+        and not any(layout.is_subpath(path, mount_path) or layout.is_subpath(mount_path, path) for path in taken)
     }
+    return (
+        mounts
+        if work_mount is None or work_mount in (WORK_INSIDE, *mounts.values())
+        else mounts | {"custom": work_mount}
+    )
 
 
 @contextlib.contextmanager

@@ -219,7 +219,7 @@ class Server:
             raise ConfigError(error.message, hint="choose another server.e2b_port, or check server.e2b_host") from error
         e2b_certificate = None if is_loopback(settings.e2b_host) else certificate
         domain = self._settings.sandbox.domain or f"{LOCAL_DOMAIN}:{settings.e2b_port}"
-        middleware = ServerMiddleware(E2bApplication(context, settings.e2b_hosts, domain).serve, trusted=False)
+        middleware = ServerMiddleware(E2bApplication(context, self._settings, domain).serve, trusted=False)
         await self._listen(HttpListener(middleware, tcp, certificate=e2b_certificate), middleware)
         return _format_url(settings.e2b_host, settings.e2b_port, e2b_certificate)
 

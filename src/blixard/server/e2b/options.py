@@ -13,7 +13,6 @@ from blixard.telemetry import Logger
 _IGNORED_NETWORK = {
     "egressProxy": "the sandbox has no network",
     "rules": "outgoing requests are not modified",
-    "maskRequestHost": "programs receive the Host header that the caller sent",
     "httpsPorts": "ports are accessed over plain HTTP",
     "dnsServers": "the server resolves the allowed hosts",
 }

@@ -187,6 +187,24 @@ def sync_path(path: Path) -> None:
         os.close(descriptor)
 
 
+def remove_group_access(path: Path) -> None:
+    """Make one of Blixard's own files private again, if possible, after Kubernetes' ``fsGroup`` added g+rw."""
+    with contextlib.suppress(OSError):
+        if (mode := path.stat().st_mode) & 0o060 == 0o060:
+            path.chmod(mode & 0o707)
+
+
+def is_exposed(path: Path) -> bool:
+    """Return whether other users can access a secret file. Raises ``OSError``.
+
+    Mounted secrets usually belong to root, so mode 0440 is accepted, and so is any file on a read-only tmpfs.
+    """
+    mode = path.stat().st_mode & 0o777
+    if not mode & 0o077 or mode == 0o440:
+        return False
+    return not (os.statvfs(path).f_flag & os.ST_RDONLY and filesystem_type(path, _read_mounts()) == "tmpfs")
+
+
 def write_private(path: Path, content: bytes, *, replace: bool = True) -> None:
     """Atomically and durably write a file that only its owner can read.
 

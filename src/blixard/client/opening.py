@@ -66,6 +66,7 @@ def _server_address(
     return ServerAddress(
         url=server.url,
         token=server.token,
+        token_file=None if server.token else server.token_file,
         namespace=server.namespace,
         ca_file=server.ca_file,
         retry_window=server.patience,

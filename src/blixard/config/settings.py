@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+from blixard.config.declared_tokens import DeclaredToken, DeclaredTokens
 from blixard.config.locations import platform_data_dir
 from blixard.config.section import Section, section, setting
 from blixard.config.value_types import (
@@ -41,7 +42,8 @@ class ServerSettings(Section):
     host: str = setting(
         Text("address or host name"),
         default="127.0.0.1",
-        description="Address to listen on. A non-loopback address requires a token (`blixard token create`).",
+        description="Address to listen on. A non-loopback address requires a token (`blixard token create`, or "
+        "declared_tokens).",
     )
     port: int = setting(Integer(0, 65535), default=3020, description="Port to listen on; 0 selects a free port.")
     tls_certificate: Path | None = setting(
@@ -64,6 +66,17 @@ class ServerSettings(Section):
     )
     token: str = setting(
         Text("token", secret=True), default="", description="Token sent to server.url. Short form: BLIXARD_TOKEN."
+    )
+    token_file: Path | None = setting(
+        PathType(),
+        default=None,
+        description="File that contains the token, if server.token is empty. It is reread when the token is rejected.",
+    )
+    declared_tokens: tuple[DeclaredToken, ...] = setting(
+        DeclaredTokens(),
+        default=(),
+        description="Tokens that the server accepts, each with a name, role, file and optional namespace. They are "
+        "applied at startup, and removed entries are revoked. As an environment variable: a JSON array.",
     )
     namespace: str = setting(
         Text("name of a namespace"),
@@ -112,6 +125,35 @@ class ServerSettings(Section):
     def find_conflict(self) -> str:
         if (self.tls_certificate is None) != (self.tls_key is None):
             return "server.tls_certificate and server.tls_key must be set together"
+        return ""
+
+
+class ClusterSettings(Section):
+    """Cluster nodes. With peers, `blixard serve` creates or joins the cluster without `cluster init` or `join`."""
+
+    peers: tuple[str, ...] = setting(
+        NameList(),
+        default=(),
+        description="Host names or IPv4 addresses of all nodes, in the same order everywhere. Each node uses "
+        "server.port and the next two ports.",
+    )
+    address: str = setting(Text("address or host name"), default="", description="This node's entry in peers.")
+    ca_certificate: Path | None = setting(
+        PathType(), default=None, description="Self-signed PEM certificate of a CA that only this cluster uses."
+    )
+    ca_key: Path | None = setting(
+        PathType(), default=None, description="PEM key of that CA, RSA or ECDSA. Whoever has it can join the cluster."
+    )
+    names: tuple[str, ...] = setting(
+        NameList(), default=(), description="Additional names for the node's certificate, such as a load balancer's."
+    )
+
+    def find_conflict(self) -> str:
+        required = (self.peers, self.address, self.ca_certificate, self.ca_key)
+        if any(required) and not all(required):
+            return "cluster.peers, cluster.address, cluster.ca_certificate and cluster.ca_key must be set together"
+        if self.peers and (len(self.peers) < 3 or self.address not in self.peers):
+            return f"cluster.peers must list at least three nodes, including cluster.address ({self.address})"
         return ""
 
 
@@ -527,6 +569,7 @@ class Settings(Section):
     server: ServerSettings = section(default_factory=ServerSettings)
     storage: StorageSettings = section(default_factory=StorageSettings)
     worker: WorkerSettings = section(default_factory=WorkerSettings)
+    cluster: ClusterSettings = section(default_factory=ClusterSettings)
     leases: LeaseSettings = section(default_factory=LeaseSettings)
     maintenance: MaintenanceSettings = section(default_factory=MaintenanceSettings)
     sandbox: SandboxSettings = section(default_factory=SandboxSettings)

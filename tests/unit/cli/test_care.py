@@ -38,7 +38,7 @@ from tests.unit.cli.conftest import Shell
 
 PROGRAM = str(Path(sys.executable).parent / "blixard")
 SUBCOMMANDS = [
-    *(["token", "create"], ["token", "list"], ["token", "revoke"], ["config", "show"]),
+    *(["token", "create"], ["token", "generate"], ["token", "list"], ["token", "revoke"], ["config", "show"]),
     *(["webhook", n] for n in ["add", "list", "remove", "test", "resume", "deliveries"]),
     *(["trigger", n] for n in ("add", "list", "show", "deliveries", "rotate", "pause", "resume", "remove")),
     *(["schedule", n] for n in ["add", "list", "show", "pause", "resume", "remove", "run", "backfill", "sync"]),

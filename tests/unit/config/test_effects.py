@@ -36,6 +36,9 @@ TESTED_ELSEWHERE = {
     "server.ca_file": "tests/integration/test_serve.py::test_it_speaks_https_with_the_files_given",
     "server.url": "tests/integration/test_cli_serve.py::",
     "server.token": "tests/integration/test_cli_serve.py::",
+    "server.token_file": "tests/integration/test_token_files.py::",
+    "server.declared_tokens": "tests/integration/test_token_files.py::",
+    **{key: "tests/cluster/test_formation.py::" for key in all_keys() if key.startswith("cluster.")},
     "server.namespace": "tests/unit/cli/test_namespace.py::test_a_namespace_is_added_used_changed_and_removed",
     "server.patience": "tests/integration/test_cli_serve.py::test_a_run_that_loses_its_server_names_the_job",
     "sandbox.minimum_isolation": (

@@ -15,10 +15,10 @@ import msgspec
 
 from blixard.config.app_config import SettingSource
 from blixard.config.settings import ServerSettings, Settings
-from blixard.core.cluster.certificates import renew_certificate
-from blixard.core.cluster.identity import ClusterIdentity, load_identity
+from blixard.core.cluster.identity import ClusterIdentity
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.services.object_store import prepare_blobs
+from blixard.core.services.teams.declared_tokens import apply_declared_tokens, read_declared_tokens
 from blixard.domain.network.address import is_loopback
 from blixard.domain.network.host import check_hosts
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
@@ -38,6 +38,7 @@ from blixard.server.api.http.listeners import HttpListener, bind_tcp, bind_unix
 from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.local_worker import LocalAppWorker, LocalWorker
 from blixard.server.api.metrics import ApiMetrics
+from blixard.server.api.node_startup import open_unattended, prepare_node, respond_while_starting
 from blixard.server.api.operation import ApiContext
 from blixard.server.api.peers import PeerApi
 from blixard.server.api.ports.port_links import PortLinks
@@ -139,20 +140,19 @@ class Server:
     async def _start(self) -> BoundAddresses:
         # Shutdown happens in the reverse order of these steps.
         self._lock_data_dir()
-        identity = load_identity(self._data_dir)
-        if identity is not None:
-            renew_certificate(identity, self._data_dir, self._factory.create_clock())
+        declared = read_declared_tokens(self._settings.server.declared_tokens, self._factory.create_clock().now())
+        identity = await prepare_node(self._settings, self._factory.create_clock())
         settings = self._settings.server if identity is None else node_settings(self._settings, identity)
-        files = settings.tls_certificate, settings.tls_key
-        certificate = Certificate(files[0], files[1]) if files[0] and files[1] else None
-        provider = self._find_provider()
+        certificate, provider = _load_certificate(settings), self._find_provider()
         tcp = _bind(settings, is_node=identity is not None)
         self._stack.callback(tcp.close)
         port = tcp.getsockname()[1]
         plane = self._plane = self._factory.create_control_plane()
         self._stack.push_async_callback(plane.close)
-        await prepare_blobs(plane.blobs, self._data_dir / "blobs")
-        await plane.open()
+        async with respond_while_starting(tcp, certificate) if identity else contextlib.nullcontext():
+            await prepare_blobs(plane.blobs, self._data_dir / "blobs")
+            await (open_unattended(plane) if self._settings.cluster.peers else plane.open())
+            await apply_declared_tokens(plane, declared)
         # A cluster node must be able to start without tokens, or the first could never be created. Until then, only its
         # Unix socket is usable.
         if identity is None:
@@ -260,7 +260,7 @@ class Server:
             raise ConfigError(
                 f"server.host is {self._settings.server.host}, which is reachable from other hosts, but no token "
                 "exists yet",
-                hint="create a token first: blixard token create NAME --scope admin",
+                hint="create a token first: blixard token create NAME --scope admin; or set server.declared_tokens",
             )
 
     def _start_maintenance(self, plane: ControlPlane) -> None:
@@ -315,6 +315,11 @@ def node_settings(settings: Settings, identity: ClusterIdentity) -> ServerSettin
         data_dir = settings.storage.data_dir
         changed |= {"tls_certificate": data_dir / identity.tls.certificate, "tls_key": data_dir / identity.tls.key}
     return configured.model_copy(update=changed)
+
+
+def _load_certificate(settings: ServerSettings) -> Certificate | None:
+    certificate, key = settings.tls_certificate, settings.tls_key
+    return Certificate(certificate, key) if certificate and key else None
 
 
 def _bind(settings: ServerSettings, *, is_node: bool) -> socket.socket:

@@ -31,6 +31,7 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     socket: str = ""
     server: str = ""
     token: str = ""
+    token_file: str = ""
     ca_file: str = ""
     parent: int = 0
     submitter: str | None = None
@@ -54,4 +55,6 @@ def build_program_config(settings: Settings, **fields: object) -> WorkerProgramC
     """Return the configuration for a worker with these settings."""
     raw = msgspec.Raw(settings.model_dump_json(exclude_none=True).encode())
     ca_file = str(settings.server.ca_file or "")
+    if fields.get("server") and settings.server.token_file:
+        fields["token_file"] = str(settings.server.token_file)
     return msgspec.convert({"settings": raw, "ca_file": ca_file, **fields}, WorkerProgramConfig)

@@ -17,10 +17,12 @@ OUTER_GUEST_MARKER = Path("/opt/blixard/outer-guest")
 """Exists only in the emulated machine of ``make test-kvm``."""
 
 PACKAGES = {
+    "aardvark-dns": "/usr/lib/podman/aardvark-dns",
     "apache2-bin": "apache2",
     "bubblewrap": "bwrap",
     "busybox-static": "busybox",
     "caddy": "caddy",
+    "catatonit": "catatonit",
     "chromium": "chromium",
     "curl": "curl",
     "debian-archive-keyring": "/usr/share/keyrings/debian-archive-keyring.gpg",
@@ -31,14 +33,18 @@ PACKAGES = {
     "git": "git",
     "haproxy": "haproxy",
     "iproute2": "ip",
+    "iptables": "iptables",
     "linux-libc-dev": "/usr/include/asm-generic/unistd.h",
     "mmdebstrap": "mmdebstrap",
+    "netavark": "/usr/lib/podman/netavark",
     "nftables": "nft",
     "nginx-light": "nginx",
     "nodejs": "/usr/bin/node",
     "openssh-client": "ssh-agent",
+    "podman": "podman",
     "procps": "ps",
     "qemu-system-x86": "qemu-system-x86_64",
+    "runc": "runc",
     "skopeo": "skopeo",
     "strace": "strace",
     "systemd": "systemd-analyze",
@@ -147,6 +153,17 @@ TIERS = {
         prepare=(_BINDING, "tests.counterparts.install"),
         needs_cargo=True,
     ),
+    "deploy": Tier(
+        "the image, the Compose file and the Helm chart",
+        ("counterparts/deploy",),
+        packages=(
+            *("aardvark-dns", "catatonit", "iproute2", "iptables", "netavark", "podman", "runc"),
+            *("curl", "debian-archive-keyring", "git", "mmdebstrap"),
+        ),
+        prepare=(_BINDING, "tests.counterparts.deploy.image"),
+        needs_cargo=True,
+        needs_root=True,
+    ),
 }
 
 
@@ -201,8 +218,10 @@ def unmet_requirements(name: str) -> list[str]:
         unmet.append(f"the Debian packages {', '.join(packages)}: run `sudo make setup-host TIERS={name}`")
     if TIERS[name].needs_cargo and not shutil.which("cargo"):
         unmet.append("cargo, to build the cluster's store: install Rust, see https://rustup.rs")
-    if name == "counterparts" and not shutil.which("micromamba"):
-        unmet.append("micromamba, to install the CPU build of torch: see https://mamba.readthedocs.io")
+    if name in {"counterparts", "deploy"} and not shutil.which("micromamba"):
+        unmet.append("micromamba, to install packages of conda-forge: see https://mamba.readthedocs.io")
+    if name == "deploy" and not Path("/sys/fs/cgroup/memory").is_dir():
+        unmet.append("cgroup v1, to give Podman a subtree: boot with systemd.unified_cgroup_hierarchy=0")
     if TIERS[name].needs_root and not IS_ROOT:
         unmet.append("root, to create network namespaces and firewall rules: run it as root")
     if TIERS[name].needs_outer_guest and not OUTER_GUEST_MARKER.exists():

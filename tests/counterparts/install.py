@@ -14,6 +14,7 @@ from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 
+from blixard.execution.vm.image.debian import MIRROR
 from tests.cache import CACHE
 
 HERE = Path(__file__).parent
@@ -106,6 +107,21 @@ def install_base_images(directory: Path) -> None:
     run("chmod", "-R", "a+rX", directory)
 
 
+def install_deploy_tools(directory: Path) -> None:
+    channel = ("--override-channels", "--channel", "conda-forge")
+    run("micromamba", "create", "-qy", "--prefix", directory / "env", *channel, "--file", directory / "conda.txt")
+
+
+def install_deploy_base(directory: Path) -> None:
+    """Create a stand-in for the bases of ``deploy/Dockerfile``, which already has the packages that it installs."""
+    excluded = (f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man"))
+    packages = "--include=ca-certificates,passwd,procps,python3-venv,tini"
+    offline = '--customize-hook=: >"$1/etc/apt/sources.list"'
+    run("mmdebstrap", "--variant=apt", packages, offline, *excluded, "trixie", "base.tar", MIRROR, cwd=directory)
+
+
+ON_DEMAND = {"deploy_base": install_deploy_base, "deploy_tools": install_deploy_tools}
+"""Only ``make test-deploy`` needs these."""
 INSTALLERS: dict[str, Callable[[Path], None]] = {
     "base_images": install_base_images,
     "e2b_clients": install_e2b_clients,
@@ -137,7 +153,7 @@ def install(name: str) -> Path:
             directory.mkdir()
             if pins:
                 shutil.copytree(HERE / name, directory, dirs_exist_ok=True)
-            INSTALLERS[name](directory)
+            (INSTALLERS | ON_DEMAND)[name](directory)
             (directory / "ready").touch()
     return directory
 

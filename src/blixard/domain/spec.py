@@ -359,12 +359,6 @@ def _check_image_supported(spec: JobSpec) -> None:
         raise InvalidRequest(
             "an image requires a sandbox", field="image", hint="use standard isolation, or remove the image"
         )
-    if needs.in_vm and image.base is not None:
-        raise InvalidRequest(
-            "base images are not supported in virtual machines",
-            field="image.base",
-            hint="use standard isolation, or add system packages to a VM image with `blixard image build --package`",
-        )
     if needs.in_vm and needs.image is not None and not image.if_missing:
         raise InvalidRequest(
             f"packages cannot be added to the VM image {needs.image}",

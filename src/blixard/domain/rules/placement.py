@@ -41,7 +41,7 @@ def _feature_label(field: str) -> str:
 
 
 IMAGE_LABEL = _feature_label("image")
-_WHEELS_ONLY = _feature_label("wheels-only")
+_VM_BUILDS = _feature_label("vm-builds")
 _HEADERS = _feature_label("headers")
 _JOURNAL_LABEL = "blixard-workflow-journal"
 _TICKS, _TICK_VARIABLE = _feature_label("scheduled-for"), "BLIXARD_SCHEDULED_FOR"
@@ -50,7 +50,7 @@ FEATURES: Mapping[str, str] = {
     _HEADERS: "job headers",
     _JOURNAL_LABEL: "workflows from release 0.4",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
-    _WHEELS_ONLY: "building images safely for virtual machines",
+    _VM_BUILDS: "building images safely for virtual machines",
     _TYPED_VALUES: "encoding='typed'",
     **{_feature_label(field): f"the option {field}" for kind in LAST_FIELDS for field in find_newer_fields(kind)},
 }
@@ -179,7 +179,7 @@ def _required_features(spec: JobSpec) -> dict[str, str]:
     if spec.workflow:
         labels.append(_JOURNAL_LABEL)
     if spec.image is not None and spec.requirements.in_vm:
-        labels.append(_WHEELS_ONLY)
+        labels.append(_VM_BUILDS)
     return dict.fromkeys(labels, "yes")
 
 

@@ -50,6 +50,8 @@ class BuiltImage(msgspec.Struct, frozen=True, kw_only=True):
     packages: dict[str, str] = {}
     """The installed versions, by normalized name."""
     unmet_dependencies: tuple[str, ...] = ()
+    in_vm: bool = False
+    """Whether its files are disks for virtual machines."""
     size: int = 0
     used_at: int = 0
     """When a job last used it, in microseconds since the epoch. Set only by ``ImageDirectory.list``."""

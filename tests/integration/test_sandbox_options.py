@@ -67,8 +67,8 @@ def test_input_files_are_copied(client: Client, tmp_path: Path) -> None:
 
 def test_what_only_jobs_can_have_is_refused_in_clear_words(client: Client) -> None:
     for options, reason in (
-        ({"isolation": "maximum"}, "support only standard isolation, not maximum"),
-        ({"isolation": "minimal"}, "support only standard isolation, not minimal"),
+        ({"isolation": "maximum", "allow_write": ["/var/tmp"]}, "cannot write to the host"),
+        ({"isolation": "minimal"}, "support only standard and maximum isolation, not minimal"),
         ({"image": "debian"}, "there is no image 'debian'"),
         ({"retries": 3}, "do not support the option 'retries'"),
         ({"labels": {"zone": "a"}}, "lacks the label zone=a"),

@@ -157,10 +157,15 @@ def replace_image(spec: JobSpec, image: Image | str | None) -> JobSpec:
     return msgspec.structs.replace(spec, requirements=requirements, image=None if isinstance(image, str) else image)
 
 
-def make_image_build_spec(name: str, image: Image) -> JobSpec:
+def make_image_build_spec(name: str, image: Image, isolation: Isolation = Isolation.STANDARD) -> JobSpec:
     """Return the spec of the job that builds an image for a name and returns its ``ImagePins``."""
     image = msgspec.structs.replace(image, files=None)
-    return JobSpec(name=f"image build {name}", payload=FunctionPayload(function=PIN_FUNCTION), image=image)
+    return JobSpec(
+        name=f"image build {name}",
+        payload=FunctionPayload(function=PIN_FUNCTION),
+        image=image,
+        requirements=JobRequirements(isolation=isolation),
+    )
 
 
 def check_spec(spec: JobSpec) -> None:

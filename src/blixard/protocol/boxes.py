@@ -89,12 +89,18 @@ class ForkSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
 
 def check_supported(isolation: Isolation) -> None:
     """Raise ``InvalidRequest`` for an isolation level that persistent sandboxes do not support."""
-    if isolation is not Isolation.STANDARD:
+    if isolation is Isolation.MINIMAL:
         raise InvalidRequest(
-            f"persistent sandboxes support only standard isolation, not {isolation}",
+            f"persistent sandboxes support only standard and maximum isolation, not {isolation}",
             field="isolation",
-            hint="omit the option; only jobs support maximum isolation",
+            hint="omit the option; only jobs support minimal isolation",
         )
+
+
+class PauseQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Without ``keep_memory``, even a sandbox with maximum isolation keeps only its files."""
+
+    keep_memory: bool = True
 
 
 class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
@@ -388,10 +394,11 @@ DELETE_SANDBOX = Route(
 )
 PAUSE_SANDBOX = Route(
     name="pause_sandbox",
-    summary="Pause a sandbox: terminate its programs and keep its files",
+    summary="Pause a sandbox: keep its files, and with maximum isolation also its programs",
     method="POST",
     path="/sandboxes/{sandbox}/pause",
     request=NOTHING,
+    query=PauseQuery,
     reply=SandboxView,
     scopes=SUBMIT_SCOPE,
 )

@@ -11,9 +11,10 @@ import shutil
 import time
 import weakref
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -39,8 +40,10 @@ from blixard.execution.backends.contract import ExecutionBackend
 from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.images import LOCK, SandboxImages
 from blixard.sandboxes.job_store import HostStore
+from blixard.sandboxes.messages import VM_SNAPSHOT_MAGIC
 from blixard.sandboxes.records import (
     PAUSE_ONE,
+    VM,
     WRITABLE,
     SandboxRecord,
     SandboxRecords,
@@ -51,6 +54,9 @@ from blixard.sandboxes.records import (
 )
 from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import FREE_SPACE_HINT, KILLED, SandboxRun
+
+if TYPE_CHECKING:
+    from blixard.sandboxes.vm.machines import SandboxMachines
 
 MAX_RETAINED_RUNS = 40
 """Number of sandboxes, including paused ones, whose latest programs can still be queried."""
@@ -74,6 +80,9 @@ class SandboxHost:
     ``spools`` is the directory for program output, ``disk`` is the per-sandbox disk limit in bytes, and ``labels`` are
     this host's labels. Idle background programs keep a sandbox running for up to ``max_awake`` seconds.
     """
+
+    get_machines: Callable[[], SandboxMachines]
+    """Set by ``open_host``."""
 
     def __init__(
         self,
@@ -117,6 +126,8 @@ class SandboxHost:
         """Ids of the sandboxes that are waiting for a turn in the job queue."""
         self._sizes: dict[str, int] = {}
         """Each sandbox's last measured disk usage in bytes, plus what was uploaded since."""
+        self._forks: dict[str, Path] = {}
+        """The copied VM from which each fork will start."""
         self._cleaned_at = -CLEANUP_SECONDS
         self._deadline_changed = asyncio.Event()
 
@@ -130,7 +141,7 @@ class SandboxHost:
         if run is None or run.has_stopped:
             return record.view()
         programs = len(run.running)
-        if self._is_unused and not programs:
+        if self._is_unused and not programs and not record.in_vm:
             reason = (
                 f"paused: no client is using it; the next call resumes it with its files ({record.expiry}) and, for a "
                 "few minutes, its variables"
@@ -164,8 +175,9 @@ class SandboxHost:
         if request.temporary and owner:
             self._owners[record.id] = owner
         try:
+            is_restored = await self._restore_vm(record)
             async with self.use_run(record) as run:
-                if isinstance(request.image, Image) and request.image.files is not None:
+                if isinstance(request.image, Image) and request.image.files is not None and not is_restored:
                     archive = InputFile(path=f".{record.id}.tar.gz", digest=request.image.files)
                     await self._upload_file(record, run, archive)
                     await run.unpack(archive.path, self._disk)
@@ -182,6 +194,23 @@ class SandboxHost:
             raise
         self._add_event(record, EventType.CREATED)
         return record
+
+    async def _restore_vm(self, record: SandboxRecord) -> bool:
+        """Give a new sandbox the VM that it is a copy of, and return whether there is one."""
+        image, directory = record.asked.image, self.records.path(record.id) / VM
+        if (copy := self._forks.get(record.id)) is not None:
+            copy.rename(directory)
+            return True
+        if not isinstance(image, Image) or image.files is None:
+            return False
+        async with self._lock(record):
+            if not (await anext(self.job_store.read_blob(image.files), b"")).startswith(VM_SNAPSHOT_MAGIC):
+                return False
+            if not record.in_vm:
+                hint = 'add --isolation maximum (in Python: isolation="maximum")'
+                raise InvalidRequest("the image is a snapshot of a virtual machine", field="image", hint=hint)
+            await self.get_machines().unpack(record.namespace, image.files, directory)
+        return True
 
     def _check_free_space(self, size: int) -> None:
         """Raise ``StoreFull`` if the disk is too full for a new sandbox.
@@ -205,8 +234,31 @@ class SandboxHost:
             at, before = at + len(before), piece
         await run.write(file.path, before, at=at, last=True, key=record.id)
 
+    async def fork(self, record: SandboxRecord, request: CreateSandboxRequest, owner: str) -> SandboxRecord:
+        """Create a sandbox with the files of another, and in a VM also with its memory."""
+        async with contextlib.AsyncExitStack() as stack:
+            if record.in_vm:
+                await self._check_copy(record)
+                async with self._lock(record):
+                    run = self._runs.get(record.id)
+                    source = self.records.path(record.id) / VM if run is None or run.has_stopped else run
+                    self._forks[request.id] = await stack.enter_async_context(self.get_machines().copy(source))
+                stack.callback(self._forks.pop, request.id, None)
+            image = await (self._share_image(record) if record.in_vm else self.snapshot(record))
+            return await self.create(record.namespace, msgspec.structs.replace(request, image=image), owner)
+
     async def snapshot(self, record: SandboxRecord) -> Image:
-        """Store the sandbox's files as a blob, and return its image with these files."""
+        """Store the sandbox's files, or its whole VM, as a blob, and return its image with that blob."""
+        await self._check_copy(record)
+        async with self.use_run(record) as run, run.packing:
+            if record.in_vm:
+                files = await self.get_machines().pack(run)
+            else:
+                files = await self.job_store.put_blob(record.namespace, run.pack(self._disk))
+        image = None if run.image is None else await self._share_image(record)
+        return msgspec.structs.replace(image or Image(), files=files, if_missing=False)
+
+    async def _check_copy(self, record: SandboxRecord) -> None:
         if record.asked.secrets or record.had_secrets:
             raise InvalidRequest(
                 "a sandbox with secrets, now or in the past, cannot be snapshotted or forked, because its files may "
@@ -214,14 +266,14 @@ class SandboxHost:
                 hint="prepare the files in a sandbox without secrets",
             )
         self._check_free_space(await self._measure(record))
-        async with self.use_run(record) as run, run.packing:
-            files = await self.job_store.put_blob(record.namespace, run.pack(self._disk))
-        if run.image is None or (image := get_build_image(record.asked)) is None:
-            return Image(files=files)
+
+    async def _share_image(self, record: SandboxRecord) -> Image | None:
+        if (image := get_build_image(record.asked)) is None:
+            return None
         if image.lock is not None:
             await self.job_store.put_blob(record.namespace, self.records.path(record.id) / LOCK)
         python = ">=3" if image == Image() else image.python  # An image with only files would use the host's packages.
-        return msgspec.structs.replace(image, files=files, python=python, if_missing=False)
+        return msgspec.structs.replace(image, python=python)
 
     async def extend(self, record: SandboxRecord, request: ExtendSandboxRequest) -> None:
         """Update a sandbox's timeouts and permissions, and restart its timeouts."""
@@ -279,13 +331,16 @@ class SandboxHost:
     async def pause(
         self, record: SandboxRecord, reason: str, *, only_idle: bool = False, immediately: bool = False
     ) -> None:
-        """Terminate all programs and keep the files. Do nothing if the sandbox is already paused.
+        """Terminate all programs, or save them with their VM, and keep the files. Do nothing if already paused.
 
         With ``only_idle``, also do nothing while a call is in progress. With ``immediately``, send SIGKILL without
-        sending SIGTERM first.
+        sending SIGTERM first, even in a VM.
         """
         async with self._lock(record):
             run = self._runs.get(record.id)
+            if immediately and (run is None or run.has_stopped) and self.records.has_memory(record):
+                await self.get_machines().discard_memory(self.records.path(record.id) / VM)
+                self._record_pause(record, record.pause, is_awake=False)
             if run is None or run.has_stopped or (only_idle and run.calls):
                 return
             run.pause = reason
@@ -365,6 +420,8 @@ class SandboxHost:
             self._starting[record.namespace] += 1
             try:
                 await self._ensure_capacity(record.namespace)
+                if record.in_vm:
+                    await self._ensure_vm_capacity(record)
                 self.records.create_directories(record)
                 run = await self._start(record)
                 if before is not None:
@@ -373,7 +430,9 @@ class SandboxHost:
                 self._runs[record.id] = run
             finally:
                 self._starting[record.namespace] -= 1
-            if record.used_at != record.created_at:
+            if run.restart_reason is not None:
+                self._add_event(record, EventType.RESUMED, f"restarted from its files, because {run.restart_reason}")
+            elif record.used_at != record.created_at:
                 self._add_event(record, EventType.RESUMED)
             self._record_pause(record, KILLED, is_awake=True)  # persists if this process is killed
             self._record_use(run)
@@ -391,7 +450,10 @@ class SandboxHost:
                 turn = await self.job_store.acquire_lease(record)
             finally:
                 self._waiting.discard(record.id)
-            run = SandboxRun(record, directory, self._backend, next(self._numbers), secrets, image)
+            if record.in_vm:
+                run = await self.get_machines().create_run(record, directory, next(self._numbers), secrets, image)
+            else:
+                run = SandboxRun(record, directory, self._backend, next(self._numbers), secrets, image)
             await run.start()
         except BaseException:
             self._images.unpin(image)
@@ -412,7 +474,8 @@ class SandboxHost:
 
     def _record_pause(self, record: SandboxRecord, reason: str, *, is_awake: bool) -> None:
         record.pause, record.used_at = reason, dt.datetime.now(dt.UTC)
-        record.is_awake, record.is_warned, record.timed_out = is_awake, False, reason == TIMED_OUT
+        record.is_awake, record.is_warned, record.timed_out = is_awake, False, reason.startswith(TIMED_OUT)
+        record.compatibility = (self.compatibility or "local") if self.records.has_memory(record) else ""
         self.records.try_save(record)
 
     def _record_use(self, run: SandboxRun) -> None:
@@ -439,6 +502,15 @@ class SandboxHost:
             counts = Counter(run.record.namespace for run in idle)
             own = [run for run in idle if run.record.namespace == counts.most_common(1)[0][0]]
         await self._pause_least_recent(own)
+
+    async def _ensure_vm_capacity(self, record: SandboxRecord) -> None:
+        while True:
+            active = [run for run in self._active_runs() if run.record.in_vm]
+            if self.get_machines().has_capacity([record, *(run.record for run in active)]):
+                return
+            if not (idle := await self._find_idle(active)):
+                raise LimitExceeded("busy sandboxes have reached vm.max_vms or vm.memory", hint=PAUSE_ONE)
+            await self._pause_least_recent(idle)
 
     async def _enforce_quota(self, namespace: str) -> None:
         """Pause idle sandboxes until the namespace's quota admits another. Raise ``QuotaExceeded`` if all are busy."""

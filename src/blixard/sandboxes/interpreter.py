@@ -16,6 +16,7 @@ import json
 import linecache
 import logging
 import os
+import random
 import shlex
 import signal
 import socket
@@ -32,11 +33,13 @@ from blixard.domain.cell import CellError, Shown, encode_event
 from blixard.domain.rules.limits import MAX_CELL_RESULT_BYTES, MAX_IMAGE_PIXELS
 from blixard.execution.backends.executor.calls import format_traceback, safe_str
 from blixard.execution.backends.executor.shutdown import finalize_process
+from blixard.execution.backends.generators import seed_generators
 from blixard.sandboxes.child import raise_oom_score
 from blixard.sandboxes.messages import (
     CellOutput,
     ContextPython,
     ProgramEnded,
+    Reconfigure,
     RunCell,
     decode_command,
     encode_frame,
@@ -113,6 +116,13 @@ def _serve() -> NoReturn:
     os._exit(0)
 
 
+def _reconfigure(command: Reconfigure) -> None:
+    os.environ.update(command.environment)
+    if command.reseed:
+        random.seed()
+        seed_generators()
+
+
 def _renumber_fds(*fds: int) -> None:
     """Renumber these file descriptors from 0 and close all others. Only the first three are inheritable."""
     high = [fcntl.fcntl(fd, fcntl.F_DUPFD, FREE_FD) for fd in fds]
@@ -158,7 +168,9 @@ class Interpreter:
             self._received += data
             for message in take_messages(self._received):
                 command = decode_command(message)
-                if isinstance(command, RunCell):  # anything else is an interrupt for a finished cell
+                if isinstance(command, Reconfigure):
+                    _reconfigure(command)
+                elif isinstance(command, RunCell):  # anything else is an interrupt for a finished cell
                     self._run_cell(command)
         self._kernels.close()
         finalize_process(self._directory, self._modules)

@@ -57,6 +57,10 @@ class HostStore(abc.ABC):
     @abc.abstractmethod
     async def put_image(self, namespace: str, name: str, image: Image, sandbox: str) -> NamedImage: ...
     @abc.abstractmethod
+    async def sign(self, namespace: str, text: str) -> str:
+        """Return the server's signature of ``text``, which clients cannot obtain."""
+
+    @abc.abstractmethod
     async def get_created_at(self, namespace: str) -> int: ...
     @abc.abstractmethod
     async def get_allowed(self, namespace: str) -> SharedGrants | None: ...
@@ -201,6 +205,9 @@ class JobStoreAccess(HostStore):
 
     async def put_image(self, namespace: str, name: str, image: Image, sandbox: str) -> NamedImage:
         return await (await self._get_plane()).images.put(namespace, name, PutImageRequest.of(image), sandbox=sandbox)
+
+    async def sign(self, namespace: str, text: str) -> str:
+        return (await self._get_plane()).secrets.sign(namespace, text)
 
     async def get_created_at(self, namespace: str) -> int:
         """Return when a namespace was created, or 0 for ``default``."""

@@ -36,17 +36,17 @@ HIDDEN_VARIABLES = ("BLIXARD_JOB_ID", "BLIXARD_ATTEMPT", OUTPUT_VARIABLE)
 def keep(image_python: dict[str, str] | None = None) -> None:
     """Serve the host until it disconnects or stops the agent. A sandbox with an image passes a ``ContextPython``."""
     python = None if image_python is None else messages.ContextPython(**image_python)
-    _prepare_environment(python)
+    prepare_environment(python)
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):  # the descriptor used to list the directory is already closed
             os.set_inheritable(int(name), int(name) <= 2)
     with socket.socket(socket.AF_UNIX) as host:
         host.connect(f"{messages.SOCKET_DIR}/socket")
-        _run_startup_script()
+        run_startup_script()
         SandboxAgent(host, python).serve()
 
 
-def _run_startup_script() -> None:
+def run_startup_script() -> None:
     if os.path.isfile(path := os.environ.get(STARTUP_VARIABLE, "")):
         with contextlib.suppress(OSError):  # the image has no shell
             subprocess.run(["/bin/sh", "-c", 'sh "$0" >/dev/null 2>&1 &', path], check=False, start_new_session=True)
@@ -54,10 +54,10 @@ def _run_startup_script() -> None:
 
 def _unpack(command: messages.UnpackFiles) -> None:
     snapshots.unpack(command)
-    _run_startup_script()
+    run_startup_script()
 
 
-def _prepare_environment(python: messages.ContextPython | None) -> None:
+def prepare_environment(python: messages.ContextPython | None) -> None:
     """Hide the job variables, and point pip at the home directory because a virtual environment is read-only here."""
     for name in HIDDEN_VARIABLES:
         os.environ.pop(name, None)

@@ -19,7 +19,7 @@ import msgspec
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.image import Image
 from blixard.domain.quota import RETRY_SECONDS
-from blixard.domain.requirements import ANY_VALUE
+from blixard.domain.requirements import ANY_VALUE, Isolation
 from blixard.domain.rules.limits import MAX_CONTEXTS, MAX_SANDBOXES
 from blixard.domain.rules.namespaces import SharedGrants
 from blixard.domain.text.quantities import plural
@@ -70,6 +70,8 @@ LINKS = {
 
 The empty path is the sandbox's ``work_mount``.
 """
+VM, PROGRAMS = "vm", "programs"
+"""The directory with the disks of a sandbox in a VM, and a file that is in it only while its memory is saved."""
 _ID = re.compile(r"box_[\w.:-]{0,251}", re.ASCII)
 _RECORD_PREFIX = re.compile(rb'\{"namespace":"([\w.:-]+)"(?:,"asked":\{"id":"\w+"(?:,"name":"([\w.:-]+)")?)?')
 """Matches the start of a record, which survives if the file is truncated."""
@@ -106,6 +108,10 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     @property
     def id(self) -> str:
         return self.asked.id
+
+    @property
+    def in_vm(self) -> bool:
+        return self.asked.isolation is Isolation.MAXIMUM
 
     @property
     def expires_at(self) -> dt.datetime:
@@ -169,7 +175,8 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     def _get_reason(self) -> str:
         if self.ended_at:
             return f"ended: {self.end}; its files were deleted"
-        return f"paused: {self.pause}; the next call resumes it with its files, which are {self.expiry}"
+        kept = "files and memory" if self.compatibility else "files"
+        return f"paused: {self.pause}; the next call resumes it with its {kept}, which are {self.expiry}"
 
     @property
     def expiry(self) -> str:
@@ -189,6 +196,10 @@ class SandboxRecords:
 
     def path(self, sandbox_id: str) -> Path:
         return self._directory / sandbox_id
+
+    def has_memory(self, record: SandboxRecord) -> bool:
+        """Return whether the sandbox is paused with its programs."""
+        return record.in_vm and (self.path(record.id) / VM / PROGRAMS).exists()
 
     def list_all(self, namespace: str | None = None) -> list[SandboxRecord]:
         """Return the records, newest first."""
@@ -253,6 +264,9 @@ class SandboxRecords:
     def create_directories(self, record: SandboxRecord) -> None:
         """Create any missing sandbox directories. The writable ones are owned by the sandbox's user."""
         directory = self.path(record.id)
+        if record.in_vm:
+            (directory / VM).mkdir(mode=0o700, exist_ok=True)
+            return
         for part in PARTS:
             (directory / part).mkdir(mode=0o755, exist_ok=True)
         for part in WRITABLE:
@@ -330,7 +344,7 @@ class SandboxRecords:
         remove_tree(str(self.path(record.id)))
 
     def _remove_files(self, record: SandboxRecord) -> None:
-        for part in PARTS:
+        for part in (*PARTS, VM):
             remove_tree(str(self.path(record.id) / part))
         for name in LINKS:
             (self.path(record.id) / name).unlink(missing_ok=True)
@@ -347,7 +361,12 @@ def _decode(content: bytes, path: Path) -> SandboxRecord:
     now = dt.datetime.now(dt.UTC)
     return SandboxRecord(
         namespace=namespace.decode() or DEFAULT_NAMESPACE,
-        asked=CreateSandboxRequest(id=path.parent.name, name=name.decode() or None, keep=MAX_KEEP_SECONDS),
+        asked=CreateSandboxRequest(
+            id=path.parent.name,
+            name=name.decode() or None,
+            keep=MAX_KEEP_SECONDS,
+            isolation=Isolation.MAXIMUM if path.with_name(VM).exists() else Isolation.STANDARD,
+        ),
         created_at=now,
         used_at=now,
         pause=f"{path} is corrupt, so the sandbox has lost its grants, secrets and limits",
@@ -400,7 +419,10 @@ def read_only_error() -> Forbidden:
 
 
 def not_listening_error() -> NotFound:
-    return NotFound("the sandbox is paused, so no program is listening", hint="start the program again")
+    return NotFound(
+        "the sandbox is paused, so no program is listening",
+        hint="start the program again, or resume a sandbox with maximum isolation",
+    )
 
 
 def sandbox_ended_error(record: SandboxRecord) -> SandboxEnded:

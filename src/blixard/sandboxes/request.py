@@ -65,6 +65,12 @@ def check_permissions(request: CreateSandboxRequest) -> JobSpec:
     """Return the request as a spec. Raise ``InvalidRequest`` if its grants or secrets are invalid for a sandbox."""
     if request.grants.here is not None:
         raise InvalidRequest("a sandbox has its own working directory", field="grants.here", hint="omit it")
+    if request.isolation is Isolation.MAXIMUM and request.grants.write:
+        raise InvalidRequest(
+            "a sandbox with maximum isolation cannot write to the host's files",
+            field="grants.write",
+            hint="grant read access, and copy the results out of the sandbox",
+        )
     spec = to_job_spec(request)
     check_spec(spec)
     return spec

@@ -13,7 +13,7 @@ import math
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeVar
@@ -31,7 +31,7 @@ from blixard.domain.outcome import Outcome
 from blixard.domain.rules.limits import MAX_PORT_CONNECTIONS, MAX_PROGRAMS, MAX_SHOWN_CODE
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.quantities import format_duration
-from blixard.errors import Conflict, InvalidRequest, LimitExceeded, NotFound, StoreFull, Unavailable
+from blixard.errors import BlixardError, Conflict, InvalidRequest, LimitExceeded, NotFound, StoreFull, Unavailable
 from blixard.execution.backends.contract import Execution, ExecutionBackend, OutputStream, StopReason
 from blixard.execution.backends.masking import Masker
 from blixard.execution.backends.network.package_index import allow_pip
@@ -80,13 +80,14 @@ class SandboxRun:
     """Runs a sandbox and sends commands to its agent.
 
     The secrets in ``granted`` become environment variables. Secrets and proxied credentials are redacted from output.
+    A subclass that starts and stops the sandbox itself has no ``backend``.
     """
 
     def __init__(
         self,
         record: SandboxRecord,
         directory: Path,
-        backend: ExecutionBackend,
+        backend: ExecutionBackend | None,
         number: int,
         granted: GrantedSecrets = NO_SECRETS,
         image: PinnedImage | None = None,
@@ -99,6 +100,10 @@ class SandboxRun:
         self.turn: SandboxLease | None = None
         self.pause: str | None = KILLED
         """The pause reason to record if this run ends now, or None if the sandbox is being deleted."""
+        self.restart_reason: str | None = None
+        """Why this run could not continue from saved memory, if there was any."""
+        self.save_error: BlixardError | None = None
+        """Why its own memory could not be saved."""
         self.calls = 0
         """Number of calls in progress."""
         self._ports = 0
@@ -155,6 +160,7 @@ class SandboxRun:
 
         Raise ``InvalidRequest`` if a grant is rejected, and ``Unavailable`` for any other failure.
         """
+        assert self._backend is not None
         spec = self._build_spec()
         if PIP in spec.grants.hosts:
             spec = await asyncio.to_thread(allow_pip, spec)
@@ -220,6 +226,16 @@ class SandboxRun:
         """Handle the agent's untrusted messages until it disconnects, then kill all processes."""
         assert self._execution is not None
         assert self._writer is not None
+        assert self._backend is not None
+        try:
+            await self._handle_messages(reader)
+        finally:
+            self._writer.close()
+            self._backend.interrupt(self._ref, StopReason.KILL)  # The agent may have disconnected without exiting.
+            await self._execution
+            self._on_stopped()
+
+    async def _handle_messages(self, reader: asyncio.StreamReader) -> None:
         try:
             for number in itertools.count(1):
                 length = messages.decode_length(await reader.readexactly(4))
@@ -230,11 +246,6 @@ class SandboxRun:
             pass
         except (ValueError, msgspec.DecodeError) as error:
             logger.warning("stopping the agent of %s after an invalid message: %s", self.record.id, error)
-        finally:
-            self._writer.close()
-            self._backend.interrupt(self._ref, StopReason.KILL)  # The agent may have disconnected without exiting.
-            await self._execution
-            self._on_stopped()
 
     def _on_stopped(self) -> None:
         self.contexts.mark_all_lost()
@@ -280,6 +291,7 @@ class SandboxRun:
         """
         if self._reader_task is None:
             return
+        assert self._backend is not None
         if not self._reader_task.done():
             for program in self.running:
                 program.problem = program.problem or STOPPED
@@ -385,12 +397,12 @@ class SandboxRun:
             program.spool.close()
             del self.programs[program.request.id]
         program = self.programs[request.id] = SandboxProgram(
-            next(self._numbers),
-            request,
-            spools,
-            Masker([*self._secrets.values(), *(key.secret for key in self._keys.values())]),
+            next(self._numbers), request, spools, self._create_masker()
         )
         return program
+
+    def _create_masker(self) -> Masker:
+        return Masker([*self._secrets.values(), *(key.secret for key in self._keys.values())])
 
     async def begin(self, program: SandboxProgram, command: messages.AgentCommand) -> None:
         """Ask the agent to start a program, and unregister the program if that fails."""
@@ -553,11 +565,11 @@ class SandboxRun:
     async def _open_port(self, port: int) -> socket.socket:
         number, loop = next(self._numbers), asyncio.get_running_loop()
         name = f"port-{number}"
-        with _listen(self._directory / SOCKET_DIR, name) as listener:
+        with self._listen(name) as accept:
             await self._request(messages.ConnectPort(number, port, f"{messages.SOCKET_DIR}/{name}"), None)
             try:
                 async with asyncio.timeout(PORT_SECONDS):
-                    connected, _ = await loop.sock_accept(listener)
+                    connected = await accept()
                     try:
                         first = await loop.sock_recv(connected, 1)
                     except BaseException:
@@ -575,6 +587,16 @@ class SandboxRun:
                 hint="start a program on that port, or wait until it is ready",
             )
         return connected
+
+    @contextlib.contextmanager
+    def _listen(self, name: str) -> Iterator[Callable[[], Awaitable[socket.socket]]]:
+        """Yield a function that accepts the agent's connection to the socket ``name``."""
+
+        async def accept() -> socket.socket:
+            return (await asyncio.get_running_loop().sock_accept(listener))[0]
+
+        with _listen(self._directory / SOCKET_DIR, name) as listener:
+            yield accept
 
     async def deleted_bytes(self, free: int) -> int:
         """Return the size of unlinked open files (see ``MeasureDeleted``), or 0 if the agent does not reply in time."""

@@ -94,10 +94,12 @@ class HostSandboxService:
 
             check_request(body, self._minimum)
         if self._minimum is Isolation.MAXIMUM and "sandbox" in parameters and route.name not in _MANAGEMENT_ROUTES:
-            raise Forbidden(
-                "persistent sandboxes have standard isolation, but this server now requires maximum",
-                hint="to use the sandbox or copy its files, lower sandbox.minimum_isolation",
-            )
+            view = await self.call(SANDBOX, namespace, parameters, None, NoQuery(), is_served=is_served, may_wake=False)
+            if view.isolation is not Isolation.MAXIMUM:
+                raise Forbidden(
+                    "the sandbox has standard isolation, but this server now requires maximum",
+                    hint="to use the sandbox or copy its files, lower sandbox.minimum_isolation",
+                )
         if route.name in (SANDBOX.name, SANDBOXES.name, PROGRAMS.name) and is_free(directory / "host.lock"):
             return self._read_records(route, namespace, parameters, query)
         from blixard.sandboxes.host_calls import HostCall, HostCallPool

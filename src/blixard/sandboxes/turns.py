@@ -50,7 +50,7 @@ def build_turn(record: SandboxRecord, job_id: str) -> SubmitRequest:
         name=f"sandbox {record.asked.name or record.id}",
         payload=requested.payload,
         queue=requested.queue,
-        requirements=JobRequirements(labels=LABEL),
+        requirements=JobRequirements(labels=LABEL, isolation=record.asked.isolation),
         retry=RetryPolicy(max_lost=0),
         expires=2 * WAIT_SECONDS,
         tags=(TURN_TAG, record.id),
@@ -173,7 +173,7 @@ class SandboxLeaseManager:
 
     def _build_registration(self, session: str) -> Registration:
         offer = WorkerOffer(
-            capabilities={WorkerType.PROCESS: (Isolation.STANDARD,)},
+            capabilities={WorkerType.PROCESS: (Isolation.STANDARD,), WorkerType.MICROVM: (Isolation.MAXIMUM,)},
             labels=LABEL | WORKER_FEATURE_LABELS,
             cpus=MAX_CPUS,
             memory_mb=MAX_MEMORY_MB,

@@ -397,8 +397,8 @@ class AsyncSandbox:
     async def info(self) -> SandboxView:
         return await self._sandboxes.get(self.id)
 
-    async def pause(self) -> None:
-        await self._sandboxes.pause(self.id)
+    async def pause(self, *, keep_memory: bool = True) -> None:
+        await self._sandboxes.pause(self.id, keep_memory=keep_memory)
 
     async def resume(self) -> SandboxView:
         return await self._sandboxes.resume(self.id)

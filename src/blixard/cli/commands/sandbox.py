@@ -35,6 +35,7 @@ from blixard.client.blocking import Client
 from blixard.client.programs import InteractiveProgram, follow_program, run_program
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.payload import FunctionPayload
+from blixard.domain.requirements import Isolation
 from blixard.domain.rules.options import SANDBOX_OPTIONS
 from blixard.errors import BlixardError, ConfigError, InvalidRequest, Unavailable
 from blixard.platforms import IS_WINDOWS, REMOTE_SIGKILL, to_posix
@@ -68,7 +69,7 @@ Name = Annotated[str, argument(metavar="NAME", help="Name or id of the sandbox."
 @group.command(
     shape=Shape.SECTIONED,
     help="Create a persistent sandbox. By default, it has no access to host files or the network.\n\n"
-    "Persistent sandboxes always use standard isolation. Other isolation levels are available only to jobs.",
+    "With --isolation maximum, it is a virtual machine in which commands run as root and survive a pause.",
     epilog=examples(
         "sandbox create report --input sales.csv",
         "sandbox create web --allow-host pip --memory 2g",
@@ -133,8 +134,8 @@ def _create(invocation: Invocation, name: str, options: CliJobOptions, idle_time
 
 @group.command(
     help=(
-        "Save a sandbox's image, working directory and home directory as a named image for new sandboxes. Not "
-        "available for sandboxes with secrets."
+        "Save a sandbox's image, working directory and home directory as a named image for new sandboxes. With "
+        "maximum isolation, save its whole disk and its memory. Not available for sandboxes with secrets."
     ),
     epilog=examples("sandbox snapshot report prepared"),
 )
@@ -330,11 +331,19 @@ def why(ctx: Context, name: Name, as_json: Json = False) -> int:
 
 
 @group.command(
-    help="Pause a sandbox: terminate its processes and keep its files. Idle sandboxes pause automatically.",
+    help="Pause a sandbox and keep its files. Its processes are terminated, unless it has maximum isolation. Idle "
+    "sandboxes pause automatically.",
     epilog=examples("sandbox pause report"),
 )
-def pause(ctx: Context, name: Name, as_json: Json = False) -> int:
-    return print_sandbox_state(ctx.obj.call(lambda client: client.sandboxes.pause(name)), as_json=as_json)
+def pause(
+    ctx: Context,
+    name: Name,
+    discard_memory: Annotated[bool, option("--discard-memory", help="Terminate its processes in any case.")] = False,
+    as_json: Json = False,
+) -> int:
+    return print_sandbox_state(
+        ctx.obj.call(lambda client: client.sandboxes.pause(name, keep_memory=not discard_memory)), as_json=as_json
+    )
 
 
 @group.command(
@@ -349,7 +358,7 @@ def resume(ctx: Context, name: Name, as_json: Json = False) -> int:
 
     lost_state, view = ctx.obj.call(wake)
     print_sandbox_state(view, as_json=as_json)
-    if lost_state and not ctx.obj.quiet:
+    if lost_state and view.isolation is Isolation.STANDARD and not ctx.obj.quiet:
         note("the sandbox's files were kept, but its processes and their variables were lost when it paused")
     if not ctx.obj.is_served and not ctx.obj.quiet:
         note(

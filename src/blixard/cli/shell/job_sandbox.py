@@ -14,7 +14,6 @@ from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Ru
 from blixard.domain.requirements import Isolation
 from blixard.errors import NotSupportedHere
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxView
-from blixard.protocol.boxes import check_supported as check_place
 from blixard.protocol.bulk import Recipe
 from blixard.sdk.sandbox_requests import build_command_request, create_sandbox, request_from_spec
 
@@ -67,13 +66,13 @@ async def create_job_sandbox(
     recipe = await client.recipe(job_id)
     check_shell_supported(recipe)
     needs = recipe.spec.requirements
-    check_place(Isolation.STANDARD if needs.isolation is Isolation.MINIMAL else needs.isolation)
     base = request_from_spec(recipe.spec, name=name, idle_timeout=idle_timeout, keep=keep)
     request = CreateSandboxRequest(
         id=base.id,
         name=name,
         idle_timeout=idle_timeout,
         keep=keep,
+        isolation=Isolation.STANDARD if needs.isolation is Isolation.MINIMAL else needs.isolation,
         inputs=recipe.inputs,
         **{option: getattr(base, option) for option in OPTIONS},
     )

@@ -10,6 +10,7 @@ import base64
 import binascii
 import fcntl
 import hashlib
+import hmac
 import os
 import secrets
 import threading
@@ -47,6 +48,10 @@ class KeyRing:
         nonce = os.urandom(NONCE_BYTES)
         sealed = nonce + AESGCM(self._keys[self.current]).encrypt(nonce, value, purpose.encode())
         return f"{self.current}.{base64.b64encode(sealed).decode()}"
+
+    def sign(self, text: str) -> str:
+        """Return an HMAC with a key that is derived from the current one."""
+        return hmac.digest(hmac.digest(self._keys[self.current], b"signing", "sha256"), text.encode(), "sha256").hex()
 
     def check(self, name: str) -> None:
         """Raise ``ConfigError`` unless the key with this id is known."""

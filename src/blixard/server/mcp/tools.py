@@ -22,6 +22,7 @@ from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.network.host import PIP
 from blixard.domain.network.offline import has_network_error
+from blixard.domain.requirements import Isolation
 from blixard.domain.spec import JobSpec
 from blixard.errors import Conflict, Forbidden, InvalidRequest, JobNotFound, LimitExceeded, SandboxNotFound
 from blixard.protocol.boxes import DEFAULT_IDLE_SECONDS, SandboxState, SandboxView
@@ -301,6 +302,9 @@ class Toolset:
                         f"run: blixard sandbox delete {full}"
                     ),
                 )
+            if self._limits.spec.requirements.in_vm and view.isolation is not Isolation.MAXIMUM:
+                hint = "use another name, or delete it (stop_sandbox)"
+                raise Conflict("the sandbox was not created with maximum isolation", hint=hint)
             if not set(self._image_tags()) <= set(view.tags):
                 raise Conflict(
                     f"the sandbox was not created with the image {self._limits.spec.requirements.image}",
@@ -386,7 +390,8 @@ class Toolset:
     def _pause_sandbox(self, params: PauseSandbox, call: ToolCall) -> list[Object]:
         del call
         name = check_id(params.sandbox or self._project, field="sandbox")
-        Sandbox.connect(self._prefix + name, client=self._client).pause()
+        if self._client.sandboxes.pause(self._prefix + name).isolation is Isolation.MAXIMUM:
+            return [text_block(f"{name} is paused. Its files, programs and variables are kept.")]
         return [text_block(f"{name} is paused. Its files are kept; its programs and variables are lost.")]
 
     def _read_for_job(self, sandbox: str | None, path: str) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from blixard.execution.backends.sandbox import kernel
 from blixard.execution.backends.sandbox.plan import (
@@ -42,9 +42,26 @@ def prepare_root() -> None:
 
 def enter_disks(names: Collection[str]) -> None:
     """Mount these ``DISKS`` for the agent and all processes that it starts from now on. Raises ``OSError``."""
-    for name, device in zip(DISKS, _list_devices()[-len(DISKS) :], strict=True):
-        if name in names:
-            _mount_disk(name, _bind_driver(device))
+    with contextlib.ExitStack() as stack:
+        for name, device in zip(DISKS, _list_devices()[-len(DISKS) :], strict=True):
+            if name in names:
+                _mount_disk(name, node := _bind_driver(device))
+                if name == "state":
+                    stack.enter_context(_use_reserve(node))
+        _assemble_root(names)
+
+
+@contextlib.contextmanager
+def _use_reserve(node: str) -> Iterator[None]:
+    """Release the blocks that ext4 keeps for itself. On a full disk, an overlay would be mounted read-only."""
+    with open(f"/sys/fs/ext4/{os.path.basename(node)}/reserved_clusters", "r+b", buffering=0) as file:
+        reserved = file.read()
+        os.pwrite(file.fileno(), b"0", 0)
+        yield
+        os.pwrite(file.fileno(), reserved, 0)
+
+
+def _assemble_root(names: Collection[str]) -> None:
     layers = ["layer"] * ("layer" in names)
     files = [*(f"{layer}/files" for layer in layers), *["files"] * ("files" in names)]
     if "state" in names and files:

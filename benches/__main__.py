@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from benches import images, maps, queues, server
+from benches import images, maps, queues, server, vm_sandboxes
 from benches.environments import ROOT
 from benches.harness import Bench
 from benches.results import replace_block, report
@@ -42,6 +42,7 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "dashboard": server.measure_dashboard,
     "failover": server.measure_failover,
     "vms": server.measure_vms,
+    "vm-sandboxes": vm_sandboxes.measure_vm_sandboxes,
 }
 """Each function measures a section and returns its tables."""
 

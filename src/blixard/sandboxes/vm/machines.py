@@ -65,8 +65,9 @@ class SandboxMachines:
     async def copy(self, source: SandboxRun | Path) -> AsyncIterator[Path]:
         """Yield a temporary copy of a running VM, or of a stopped one's directory. The caller may rename it."""
         assert isinstance(source, VmRun | Path)
+        stopped = VmRun.suspended(source) if isinstance(source, VmRun) else contextlib.nullcontext(source)
         async with self._temporary_directory() as target:
-            async with source.suspended() if isinstance(source, VmRun) else contextlib.nullcontext(source) as saved:
+            async with stopped as saved:
                 await finish_in_thread(_copy_files, saved, target)
             yield target
 

@@ -141,6 +141,8 @@ class VmRun(SandboxRun):
 
     async def _resume(self, saved: SavedRun) -> str | None:
         """Continue from the saved memory, or return why that is impossible."""
+        if not is_suspended(self._directory):
+            return "an earlier attempt to resume it failed"
         if saved.release != _describe_release():
             return f"its memory was saved by {saved.release}"
         if saved.permissions != self._permissions:

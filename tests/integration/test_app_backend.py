@@ -61,6 +61,13 @@ def pid(): return os.getpid()
 def read(): open("missing")
 
 @app.job
+async def asks():
+    def ask():
+        try: blixard.current_job().ask("echo", 1)
+        finally: open("released", "w").close()
+    await asyncio.to_thread(ask)
+
+@app.job
 def opaque(): return object()
 """
 numbers = itertools.count()
@@ -100,16 +107,35 @@ async def test_lost_jobs_have_fewer_neighbors(tmp_path):
             assert max(await results(backend, [call("count", limit, lost=lost) for _ in range(limit + 2)])) == limit
 
 
-async def test_threads_and_services(tmp_path):
-    async with started(tmp_path, processes=2, concurrency=5) as backend:
-        await until_async(lambda: list(tmp_path.glob("service-*")), "the failed service to restart")
+async def test_functions_run_in_threads(tmp_path):
+    async with started(tmp_path, concurrency=5) as backend:
         assert Counter(await results(backend, [call("meet") for _ in range(10)])) == dict.fromkeys(range(5), 2)
+
+
+async def test_one_process_runs_the_services(tmp_path):
+    async with started(tmp_path, processes=2):
+        await until_async(lambda: list(tmp_path.glob("service-*")), "the failed service to restart")
     assert len(list(tmp_path.glob("service-*"))) == 1
 
 
 async def test_max_jobs(tmp_path):
     async with started(tmp_path, concurrency=2, max_jobs=3) as backend:
         assert list(Counter(await results(backend, [call("pid") for _ in range(7)])).values()) == [3, 3, 1]
+
+
+async def test_no_claims_while_no_process_can_be_replaced(tmp_path):
+    async with started(tmp_path, concurrency=5, max_jobs=1) as backend:
+        running = asyncio.gather(*(backend.execute(call("count", 9), Recorder()) for _ in range(2)))
+        await until_async(lambda: not backend.can_claim())
+    await running
+
+
+async def test_a_finished_job_releases_its_waiting_threads(tmp_path):
+    async with started(tmp_path) as backend:
+        execution, observer = call("asks"), Recorder()
+        observer.answer = lambda _: backend.interrupt(execution.ref, StopReason.CANCEL)
+        await backend.execute(execution, observer)
+        await until_async((tmp_path / "released").exists)
 
 
 async def test_a_lost_lease_spares_the_process(tmp_path):

@@ -166,7 +166,7 @@ def test_new_features_wait_for_a_new_worker(site):
     assert "unknown field `requirements`" in site.run("old", "blixard", "job", image, fails=True)
 
 
-@pytest.mark.parametrize("server", ["new", "old"])
+@pytest.mark.parametrize("server", ["new", pytest.param("old", marks=pytest.mark.release)])
 def test_installed_apps(site, server):
     (site.home / "shop.py").write_text(WORKFLOW.replace('"mixed"', '"shop", installed=True'))
     site.serve(server)

@@ -30,6 +30,11 @@ UNPACK = f"mkdir {CODE} && tar -xf {ARCHIVE} -C {CODE} && rm {ARCHIVE}"
 
 def check_shell_supported(recipe: Recipe) -> None:
     """Raise ``NotSupportedHere`` for jobs whose sandbox cannot run a shell."""
+    if (app := recipe.spec.requirements.app) is not None:
+        raise NotSupportedHere(
+            f"the job belongs to the installed app {app}, so its code was not uploaded",
+            hint="call its function in a Python shell of the project",
+        )
     if recipe.spec.runtime is Runtime.WASM:
         raise NotSupportedHere(
             "a Wasm job's sandbox cannot run a shell or any other program",

@@ -111,8 +111,11 @@ class AppBackend(AttemptBackend[TaskAttempt]):
         self.on_slot_free()
 
     def can_claim(self) -> bool:
-        """Return False while the app fails to start."""
-        return not self._backoff or any(each.is_ready and not each.is_retiring for each in self._main.processes)
+        """Return False while the app fails to start, or long jobs keep all of its processes from being replaced."""
+        processes = self._main.processes
+        if len(processes) >= 2 * self._options.processes and all(p.is_retiring and p.attempts for p in processes):
+            return False
+        return not self._backoff or any(each.is_ready and not each.is_retiring for each in processes)
 
     def submit(self, execution: Execution, observer: OutcomeObserver) -> None:
         if self._starting is None or not self.can_claim():

@@ -227,7 +227,8 @@ class AppExecutor:
             self._start_pending()
 
     def _report(self, job: AppJob, outcome: CallOutcome) -> None:
-        job.is_over, end = True, now()
+        job.finish()
+        end = now()
         times = job.started_at, end, (end - job.started_at) / 1e6
         data = encode(CallResult(job.call.number, *times, outcome.exit_code, outcome.result, outcome.error))
         can_wait = self._pending and end - self._sent_at < MAX_DELAY_MICROSECONDS

@@ -79,6 +79,11 @@ class AppJob:
         if (main := self._main) is not None:
             main.get_loop().call_soon_threadsafe(main.cancel)
 
+    def finish(self) -> None:
+        self.is_over = True
+        if "_calls" in vars(self):  # A thread that the job left may still be waiting for a reply.
+            self._calls.deliver(None)
+
     async def make_cancellable(self, work: Coroutine[Any, Any, Any]) -> Any:
         self._main = asyncio.current_task()
         if self.is_cancelled and self._main is not None:
@@ -92,7 +97,7 @@ class AppJob:
 class _PushedCalls(JobCallClient):
     _channel: AppJob
 
-    def deliver(self, data: bytes) -> None:
+    def deliver(self, data: bytes | None) -> None:
         with contextlib.suppress(InvalidStateError):  # the caller was cancelled
             self._handle_reply(data)
 

@@ -19,6 +19,7 @@ OUTER_GUEST_MARKER = Path("/opt/blixard/outer-guest")
 PACKAGES = {
     "aardvark-dns": "/usr/lib/podman/aardvark-dns",
     "apache2-bin": "apache2",
+    "binutils-mingw-w64-x86-64": "x86_64-w64-mingw32-ld",
     "bubblewrap": "bwrap",
     "busybox-static": "busybox",
     "caddy": "caddy",
@@ -50,6 +51,8 @@ PACKAGES = {
     "systemd": "systemd-analyze",
     "uidmap": "newuidmap",
     "umoci": "umoci",
+    "wine": "wine",
+    "wine64": "/usr/lib/wine/wine64",
 }
 """Debian packages, each with a program or file that shows that it is installed."""
 _VM_PACKAGES = ("qemu-system-x86", "bubblewrap", "mmdebstrap", "e2fsprogs", "debian-archive-keyring", "procps")
@@ -154,10 +157,11 @@ TIERS = {
         needs_cargo=True,
     ),
     "deploy": Tier(
-        "the image, the Compose file and the Helm chart",
+        "the image, the Compose file, the Helm chart, the security profiles and the Windows client",
         ("counterparts/deploy",),
         packages=(
             *("aardvark-dns", "catatonit", "iproute2", "iptables", "netavark", "podman", "runc"),
+            *("binutils-mingw-w64-x86-64", "qemu-system-x86", "wine", "wine64"),
             *("curl", "debian-archive-keyring", "git", "mmdebstrap"),
         ),
         prepare=(_BINDING, "tests.counterparts.deploy.image"),

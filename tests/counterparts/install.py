@@ -120,7 +120,33 @@ def install_deploy_base(directory: Path) -> None:
     run("mmdebstrap", "--variant=apt", packages, offline, *excluded, "trixie", "base.tar", MIRROR, cwd=directory)
 
 
-ON_DEMAND = {"deploy_base": install_deploy_base, "deploy_tools": install_deploy_tools}
+def install_windows_python(directory: Path) -> None:
+    options = (
+        "--platform=win-64",
+        "--override-channels",
+        "--channel",
+        "conda-forge",
+        "--file",
+        directory / "conda.txt",
+    )
+    run("micromamba", "create", "-qy", "--prefix", directory / "env", *options)
+    library = ("--shared", "--entry=0", "-o", "env/bcryptprimitives.dll", "bcryptprimitives.def")
+    run("x86_64-w64-mingw32-ld", *library, cwd=directory)
+
+
+def install_apparmor_guest(directory: Path) -> None:
+    packages = "--include=apparmor,base-files,busybox-static,linux-image-cloud-amd64,python3-msgspec"
+    run("mmdebstrap", "--variant=extract", packages, "trixie", "system", MIRROR, cwd=directory)
+    for unused in ("usr/lib/modules", "usr/share/doc", "usr/share/locale", "var"):
+        shutil.rmtree(directory / "system" / unused)
+
+
+ON_DEMAND = {
+    "apparmor_guest": install_apparmor_guest,
+    "deploy_base": install_deploy_base,
+    "deploy_tools": install_deploy_tools,
+    "windows_python": install_windows_python,
+}
 """Only ``make test-deploy`` needs these."""
 INSTALLERS: dict[str, Callable[[Path], None]] = {
     "base_images": install_base_images,

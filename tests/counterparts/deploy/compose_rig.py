@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 
 from tests.counterparts.deploy.image import tool
 from tests.counterparts.deploy.podman_rig import CONFIGURATION, ROOT, SECCOMP
+from tests.support.manual import blocks, examples, matches
 from tests.waiting import until
 
 SOCKET = "/run/podman.sock"
@@ -53,3 +55,18 @@ class ComposeStack:
 
     def wait_until_ready(self):
         until(lambda: self.get("/health/ready"), "the server is ready")
+
+    def run_tutorial(self, programs):
+        """Run the tutorial with the ``python`` and ``blixard`` in the directory ``programs``."""
+        host = self.host
+        environment = self.client | {"PATH": f"{programs}:{os.environ['PATH']}"}
+        (host.directory / "exports").touch()
+        for language, name, body in blocks(ROOT / "docs/tutorial.md"):
+            if name:
+                (host.directory / name).write_text(body)
+            for example in examples(body) if language == "console" else ():
+                if example.command != "blixard serve &":
+                    script = f". ./exports\n{example.command}\ncode=$?; export -p >exports; exit $code"
+                    result = host.run("bash", "-c", script, env=environment, check=False)
+                    assert result.returncode == example.exit_code, (example, result.stderr)
+                    assert not example.expected or matches(example.expected, result.stdout), (example, result.stdout)

@@ -1,35 +1,21 @@
 """The image and the Compose file."""
 
 import json
-import os
 import sys
 from pathlib import Path
 
-from tests.counterparts.deploy.podman_rig import ROOT
-from tests.support.manual import blocks, examples, matches
 from tests.waiting import until
 
 SERVER = "blixard-server-1"
 
 
 def test_tutorial(stack):
-    host = stack.host
-    environment = stack.client | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    (host.directory / "exports").touch()
-    for language, name, body in blocks(ROOT / "docs/tutorial.md"):
-        if name:
-            (host.directory / name).write_text(body)
-        for example in examples(body) if language == "console" else ():
-            if example.command != "blixard serve &":
-                script = f". ./exports\n{example.command}\ncode=$?; export -p >exports; exit $code"
-                result = host.run("bash", "-c", script, env=environment, check=False)
-                assert result.returncode == example.exit_code, (example, result.stderr)
-                assert not example.expected or matches(example.expected, result.stdout), (example, result.stdout)
+    stack.run_tutorial(Path(sys.executable).parent)
     assert stack.blixard("run", "--", "sh", "-c", "test ! -e /secrets && pwd") == "/work"
     stack.blixard("sandbox", "create", "notes")
     assert stack.blixard("sandbox", "exec", "notes", "--", "pwd") == "/work"
     health_check = json.loads(stack.compose("config", "--format=json"))["services"]["server"]["healthcheck"]
-    host.podman("exec", SERVER, *health_check["test"][1:])
+    stack.host.podman("exec", SERVER, *health_check["test"][1:])
 
 
 def test_a_job_survives_a_long_restart_at_a_new_address(stack):

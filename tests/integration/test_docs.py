@@ -141,6 +141,7 @@ class Shell:
     ],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
+@pytest.mark.sandboxed
 def test_the_examples_of_a_page_do_what_it_says(page: Path, tmp_path: Path, port: int) -> None:
     shell = Shell(tmp_path, port)
     try:

@@ -7,6 +7,7 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory
 DEV = venv="$$(scripts/venv dev)"; export PATH="$$venv/bin:$$PATH";
 SEED ?= random
+TEST_DEPLOY = scripts/test --cases all deploy -- -n 0
 CI_VERSIONS = 3.14
 RELEASE_VERSIONS = 3.12 3.13 lowest newest
 
@@ -58,7 +59,7 @@ counterparts: ## Test with third-party programs and the newest Python
 	@$(if $(ARGS),,scripts/test-versions $(CI_VERSIONS))
 
 test-deploy: ## Test the image, the Compose file and the Helm chart; needs Podman, cargo and root; not in CI
-	@scripts/test --cases all deploy -- -n 0 $(ARGS)
+	@$(TEST_DEPLOY) $(ARGS)
 
 # Tiers that mostly wait share a session with another, so that the cores stay busy.
 SLOW_TIERS = integration+browser+vm cluster+faults alone counterparts
@@ -71,7 +72,7 @@ test-all: ## Run every tier except those of `make test-release` and `make test-k
 
 test-release: ## Run the repetitions and matrix cells that CI leaves out; needs cargo and root
 	@scripts/test --cases release default+$(SLOW_TIERS) -- $(ARGS) || failed=1; \
-		$(if $(ARGS),,$(MAKE) test-deploy || failed=1; scripts/test-versions $(RELEASE_VERSIONS);) exit $${failed:-0}
+		$(if $(ARGS),,$(TEST_DEPLOY) || failed=1; scripts/test-versions $(RELEASE_VERSIONS);) exit $${failed:-0}
 
 stress: ## Repeat the changed test files ten times beside two busy loops; BASE=… selects the commit to compare with
 	@scripts/stress $(ARGS)

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from benches import images, maps, queues, server, vm_sandboxes
+from benches import images, maps, persistent, queues, server, vm_sandboxes
 from benches.environments import ROOT
 from benches.harness import Bench
 from benches.results import replace_block, report
@@ -40,6 +40,7 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "workers": server.measure_workers,
     "images": images.measure_images,
     "dashboard": server.measure_dashboard,
+    "persistent": persistent.measure_persistent,
     "failover": server.measure_failover,
     "vms": server.measure_vms,
     "vm-sandboxes": vm_sandboxes.measure_vm_sandboxes,

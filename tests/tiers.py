@@ -100,7 +100,7 @@ TIERS = {
     ),
     "integration": Tier(
         "all other programs, the examples in the docs, and earlier releases",
-        ("integration", *_TOO_SLOW_FOR_DEFAULT),
+        ("integration", "conformance/sandboxes", *_TOO_SLOW_FOR_DEFAULT),
         marked_in=("conformance", "integration", "unit"),
         packages=("git", "iproute2", "linux-libc-dev", "procps", "strace", "systemd"),
         prepare=(_WASM, _PREVIOUS),
@@ -123,6 +123,7 @@ TIERS = {
         "clusters and their replicated store",
         ("cluster", "unit/test_node_directory.py", "unit/core/cluster/test_founding.py"),
         marked_in=(
+            "conformance/sandboxes",
             "conformance/services",
             "dashboard/test_actions.py",
             "conformance/storage",
@@ -135,7 +136,11 @@ TIERS = {
         needs_cargo=True,
         needs_root=True,
     ),
-    "faults": Tier("servers and workers that are killed or paused, and two teams on one server", ("faults", "team")),
+    "faults": Tier(
+        "servers and workers that are killed or paused, and two teams on one server",
+        ("faults", "team"),
+        prepare=(_PREVIOUS,),
+    ),
     "alone": Tier(
         "tests that need idle cores: a cluster under full load, CPU shares and latencies",
         ("cluster/jobs/test_job_faults.py",),

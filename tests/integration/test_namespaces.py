@@ -179,6 +179,7 @@ def test_no_tool_of_an_agent_opens_another_namespace(stranger: Path, say: Say, m
         "copy_out": {"source": "x", "target": str(stranger), "sandbox": "shared"},
         "create_sandbox": {"name": "shared"},
         "list_sandboxes": {},
+        "roll_back_sandbox": {"sandbox": "shared"},
         "pause_sandbox": {"sandbox": "shared"},
         "stop_sandbox": {"sandbox": "shared"},
         "submit_job": {"command": "true", "after": ["job-a"]},

@@ -23,7 +23,17 @@ INTRUSIONS = 0.15
 TRIES = 6
 UNKNOWN = "nobody-has-this"
 ASKED_ELSEWHERE = frozenset(
-    {"register", "goodbye", "sync", "worker_artifacts", "worker_call", "worker_logs", "deliver", "connect_sandbox_port"}
+    {
+        "register",
+        "goodbye",
+        "sync",
+        "worker_artifacts",
+        "worker_call",
+        "worker_logs",
+        "worker_link",
+        "deliver",
+        "connect_sandbox_port",
+    }
 )
 """Neither a worker's life nor a signed message is made of random requests, and a connection to a port is not one
 request.

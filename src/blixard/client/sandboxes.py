@@ -28,6 +28,7 @@ from blixard.protocol.boxes import (
     ProgramOutput,
     ProgramSignalRequest,
     ProgramView,
+    ResumeQuery,
     SandboxesQuery,
     SandboxState,
     SandboxView,
@@ -84,8 +85,10 @@ class SandboxCalls(Calls):
         query = PauseQuery(keep_memory=keep_memory)
         return await self._link.call(routes.PAUSE_SANDBOX, query=query, wait=IMAGE_SECONDS, sandbox=check_id(sandbox))
 
-    async def resume(self, sandbox: str) -> SandboxView:
-        return await self._link.call(routes.RESUME_SANDBOX, wait=START_SECONDS, sandbox=check_id(sandbox))
+    async def resume(self, sandbox: str, *, rollback: bool = False) -> SandboxView:
+        """Resume the sandbox. With ``rollback``, use its last checkpoint if its latest files are on a lost worker."""
+        query = ResumeQuery(rollback=rollback)
+        return await self._link.call(routes.RESUME_SANDBOX, query=query, wait=IMAGE_SECONDS, sandbox=check_id(sandbox))
 
     async def end(self, sandbox: str) -> SandboxView:
         """Terminate the sandbox permanently and delete its files."""

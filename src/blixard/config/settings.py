@@ -226,6 +226,12 @@ class WorkerSettings(Section):
         default=0,
         description="Total memory available to jobs; 0 means all that the host or container allows.",
     )
+    sandboxes: int = setting(
+        Integer(0, 1000),
+        default=0,
+        description="Number of persistent sandboxes that `blixard worker` runs at a time, besides its jobs. "
+        "On a cluster node's own worker, 0 means 20.",
+    )
     prefetch: int = setting(
         Integer(0, 1000),
         default=800,
@@ -301,6 +307,11 @@ class SandboxSettings(Section):
     )
     open_files: int = setting(
         Integer(16, 1_048_576), default=1024, description="Maximum number of open files per job process."
+    )
+    local: bool = setting(
+        Flag(),
+        default=True,
+        description="Whether persistent sandboxes may run on the server's own host when no worker can run them.",
     )
     linger: float = setting(
         Duration(0, 60 * MINUTE),

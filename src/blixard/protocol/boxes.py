@@ -109,7 +109,7 @@ class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     ``reason`` explains its state and what happens next. ``programs`` is the number of running programs.
     ``pauses_at`` is the deadline that ``pause_after`` sets, and ``timed_out`` means that it paused the sandbox.
     ``worker`` is the worker that last ran it, unless the server's host does, and ``checkpoint_at`` is when that worker
-    last uploaded its files.
+    last uploaded its files. ``is_stranded`` means that it needs that worker, which is lost, or a rollback.
     """
 
     id: str
@@ -138,6 +138,7 @@ class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     auto_resume: bool = False
     worker: str | None = None
     checkpoint_at: dt.datetime | None = None
+    is_stranded: bool = False
 
     def expires_soon(self, now: dt.datetime) -> bool:
         """Return whether the sandbox's files will be deleted within a day unless it is used."""

@@ -218,8 +218,10 @@ class JobStoreAccess(HostStore):
         return await (await self._get_plane()).shared_hosts.get_allowed(namespace)
 
     async def get_sandbox_quota(self, namespace: str) -> int | None:
-        """Return the namespace's quota of running sandboxes, or None if it is unlimited."""
-        return await (await self._get_plane()).quotas.max_sandboxes(namespace)
+        """Return the quota of running sandboxes that those on workers leave, at least 1, or None if there is none."""
+        plane = await self._get_plane()
+        quota = await plane.quotas.max_sandboxes(namespace)
+        return quota and max(1, quota - await plane.sandbox_rows.count_running(namespace))
 
     async def get_gateway(self, namespace: str) -> WorkerGateway:
         from blixard.execution.worker.gateways.local_gateway import LocalGateway

@@ -400,8 +400,8 @@ class AsyncSandbox:
     async def pause(self, *, keep_memory: bool = True) -> None:
         await self._sandboxes.pause(self.id, keep_memory=keep_memory)
 
-    async def resume(self) -> SandboxView:
-        return await self._sandboxes.resume(self.id)
+    async def resume(self, *, rollback: bool = False) -> SandboxView:
+        return await self._sandboxes.resume(self.id, rollback=rollback)
 
     async def extend(
         self, *, keep: float | None = None, idle_timeout: float | None = None, drop_revoked: bool = False

@@ -334,9 +334,12 @@ class Sandbox:
         """Stop the sandbox, keeping its files. With maximum isolation and ``keep_memory``, also keep its processes."""
         self._client.sandboxes.pause(self.id, keep_memory=keep_memory)
 
-    def resume(self) -> SandboxView:
-        """Resume a paused sandbox ahead of time, so that the next call does not have to wait for it to start."""
-        return self._client.sandboxes.resume(self.id)
+    def resume(self, *, rollback: bool = False) -> SandboxView:
+        """Resume a paused sandbox ahead of time, so that the next call does not have to wait for it to start.
+
+        If its latest files are on a lost worker, ``rollback`` gives them up and resumes from the last pause.
+        """
+        return self._client.sandboxes.resume(self.id, rollback=rollback)
 
     def extend(
         self, *, keep: float | None = None, idle_timeout: float | None = None, drop_revoked: bool = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NoReturn
 
 from blixard.client.async_client import AsyncClient
 from blixard.client.links.local_link import LocalLink
@@ -100,6 +101,9 @@ class TestInfrastructureFactory:
 
     def create_vm_service(self) -> VmService:
         return VmService(self.create_vm_manager(), lambda _: self.backend)
+
+    def open_sandbox_worker(self, *_: object, **__: object) -> NoReturn:
+        raise NotSupportedHere("the test infrastructure runs no persistent sandboxes")
 
     def create_home(self, *, is_local: bool) -> WorkerHome:
         del is_local

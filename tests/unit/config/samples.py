@@ -62,6 +62,8 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "sandbox.processes": ("2", "2", 2),
     "sandbox.disk": ('"2MiB"', "2MiB", 2 * 2**20),
     "sandbox.open_files": ("64", "64", 64),
+    "sandbox.local": ("false", "no", False),
+    "worker.sandboxes": ("2", "2", 2),
     "sandbox.linger": ('"1m"', "60", 60.0),
     "sandbox.max_awake": ('"1h"', "3600", 3600.0),
     "sandbox.domain": ('"boxes.example"', "boxes.example", "boxes.example"),

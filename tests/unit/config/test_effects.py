@@ -50,6 +50,8 @@ TESTED_ELSEWHERE = {
     "worker.health_port": "tests/integration/test_restricted_host.py::test_worker_without_sandboxes",
     "worker.health_host": "tests/integration/test_restricted_host.py::test_worker_without_sandboxes",
     "vm.hypervisor": "tests/unit/execution/vm/hypervisor/test_firecracker.py::test_a_worker_says_at_its_start",
+    "sandbox.local": "tests/faults/test_sandbox_fleet.py::test_sandboxes_of_the_previous_release_move_to_a_worker",
+    "worker.sandboxes": "tests/faults/test_sandbox_fleet.py::test_a_full_worker_pauses_an_idle_sandbox",
     "sandbox.linger": "tests/integration/test_mcp.py::test_what_nobody_comes_back_to_ends_after_a_time",
     "sandbox.max_awake": (
         "tests/integration/test_sandboxes.py::"

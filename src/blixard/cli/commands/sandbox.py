@@ -291,10 +291,11 @@ def list_sandboxes(
     found = ctx.obj.call(lambda client: client.sandboxes.list(labels=labels, tag=tag))
     shown = [view for view in found if everything or view.state is not SandboxState.ENDED]
     rows = [(view.name or view.id, str(view.state), format_time(view.used_at), view.reason) for view in shown]
+    has_workers = any(view.worker for view in shown)
     print_list(
         shown,
-        ("NAME", "STATE", "USED", "REASON"),
-        rows,
+        ("NAME", "STATE", "USED", *["WORKER"] * has_workers, "REASON"),
+        [(*row[:-1], *[view.worker or "-"] * has_workers, row[-1]) for row, view in zip(rows, shown, strict=True)],
         as_json=as_json,
         empty="no sandboxes; create one with `blixard sandbox create NAME`",
     )
@@ -348,13 +349,20 @@ def pause(
 
 @group.command(
     help="Resume a paused sandbox. Running a command in a sandbox also resumes it.",
-    epilog=examples("sandbox resume report"),
+    epilog=examples("sandbox resume report", "sandbox resume report --rollback"),
 )
-def resume(ctx: Context, name: Name, as_json: Json = False) -> int:
+def resume(
+    ctx: Context,
+    name: Name,
+    rollback: Annotated[
+        bool, option("--rollback", help="If its worker is lost, discard the changes since its last pause.")
+    ] = False,
+    as_json: Json = False,
+) -> int:
     async def wake(client: AsyncClient) -> tuple[bool, SandboxView]:
         before = await client.sandboxes.get(name)
-        lost_state = before.state is SandboxState.PAUSED and not await client.sandboxes.contexts(name)
-        return lost_state, await client.sandboxes.resume(name)
+        lost_state = before.state is SandboxState.PAUSED and not rollback and not await client.sandboxes.contexts(name)
+        return lost_state, await client.sandboxes.resume(name, rollback=rollback)
 
     lost_state, view = ctx.obj.call(wake)
     print_sandbox_state(view, as_json=as_json)

@@ -70,6 +70,7 @@ class ControlPlane:
         self.blobs = core.blobs
         self.log_store = core.logs
         self.limits = core.limits
+        self.sandbox_rows = core.repositories.sandboxes
         self.changes = core.changes
         self.clock = core.clock
         self.cluster = core.cluster
@@ -389,8 +390,8 @@ class ControlPlane:
     @cached_property
     def sandboxes(self) -> SandboxService:
         if self.shared_plane is not None:
-            return self.shared_plane.sandboxes.for_blocking_thread()
-        created = self._core.config.make_sandboxes()
+            return self.shared_plane.sandboxes.for_blocking_thread(self)
+        created = self._core.config.make_sandboxes(self)
         # Another thread may create the service concurrently. Keep the first instance.
         first: SandboxService = self.__dict__.setdefault("sandboxes", created)
         return first

@@ -21,6 +21,7 @@ from blixard.core.services.object_store import prepare_blobs
 from blixard.core.services.teams.declared_tokens import apply_declared_tokens, read_declared_tokens
 from blixard.domain.network.address import is_loopback
 from blixard.domain.network.host import check_hosts
+from blixard.domain.rules.limits import MAX_RUNNING_SANDBOXES
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.domain.worker import AppOptions
 from blixard.errors import ConfigError, Conflict, StoreUnavailable
@@ -159,7 +160,7 @@ class Server:
             await self._check_exposure(plane)
         await plane.sandboxes.reopen()
         self._start_maintenance(plane)
-        worker = self._worker = self._worker or self._local_worker()
+        worker = self._worker = self._worker or self._local_worker(is_node=identity is not None)
         own, check_open, has_provider = self._data_dir / SOCKET_NAME, plane.namespaces.check_open, provider is not None
         authenticator = Authenticator(plane.tokens, settings.host, own, check_open, has_provider=has_provider)
         metrics, url = ApiMetrics(), _format_url(settings.host, port, certificate)
@@ -192,7 +193,7 @@ class Server:
         self._start_workers()
         plane.expect_worker(worker.is_starting)
         replication = plane.replication
-        peers = PeerApi(replication.service, replication.token) if replication else None
+        peers = PeerApi(replication.service, replication.token, plane.sandboxes) if replication else None
         public = ServerMiddleware(
             application, trusted=False, peers=peers, fast_path=SubmissionFastPath(context, trusted=False)
         )
@@ -300,9 +301,12 @@ class Server:
             self._watched.append(asyncio.create_task(self._app_worker.watch(), name="watch the app"))
             self._stack.callback(self._watched[-1].cancel)
 
-    def _local_worker(self) -> LocalWorker:
+    def _local_worker(self, *, is_node: bool) -> LocalWorker:
+        sandboxes = 0  # A standalone server has its own sandbox host.
+        if self._settings.sandbox.local and is_node:
+            sandboxes = self._settings.worker.sandboxes or MAX_RUNNING_SANDBOXES
         config = build_program_config(
-            self._settings, socket=str(self._data_dir / SOCKET_NAME), namespace=ALL_NAMESPACES
+            self._settings, socket=str(self._data_dir / SOCKET_NAME), namespace=ALL_NAMESPACES, sandboxes=sandboxes
         )
         return LocalWorker(config, grace_seconds=self._settings.server.shutdown_grace)
 

@@ -138,7 +138,7 @@ def init(
         if left := backup.find_sandboxes(source):
             work_dir = source.resolve() / "boxes" / left[0].id / "work"
             print_line(
-                f"clusters do not support persistent sandboxes ({len(left)} not copied): the files of "
+                f"local persistent sandboxes stay behind ({len(left)} not copied): the files of "
                 f"{left[0].asked.name or left[0].id} are in {work_dir}"
             )
     print_line(
@@ -343,7 +343,7 @@ def show_status(ctx: Context, as_json: Json = False) -> int:
     is_leaderless = view.is_cluster and view.leader is None
     stats = None if is_leaderless else invocation.call(lambda client: client.stats())
     troubles = [] if is_leaderless else invocation.call(_fetch_alerts)
-    expiring = [] if view.is_cluster else invocation.call(_find_expiring)
+    expiring = [] if is_leaderless else invocation.call(_find_expiring)
     if as_json:
         print_json({"cluster": view, "stats": stats, "expiring_sandboxes": expiring, "troubles": troubles})
     else:

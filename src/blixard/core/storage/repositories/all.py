@@ -18,6 +18,7 @@ from blixard.core.storage.repositories.leases import LeaseRepository
 from blixard.core.storage.repositories.limits import LimitRepository
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
 from blixard.core.storage.repositories.placement import PlacementRepository
+from blixard.core.storage.repositories.sandboxes import SandboxRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository
 from blixard.core.storage.repositories.sessions import SessionRepository
 from blixard.core.storage.repositories.steps import StepRepository
@@ -59,6 +60,7 @@ class Repositories:
         self.people = PeopleRepository(database, STATEMENTS)
         self.placement = PlacementRepository(database, STATEMENTS)
         self.quotas = QuotaRepository(database, STATEMENTS)
+        self.sandboxes = SandboxRepository(database, STATEMENTS)
         self.schedules = ScheduleRepository(database, STATEMENTS)
         self.secrets = SecretRepository(database, STATEMENTS)
         self.sessions = SessionRepository(database, STATEMENTS)

@@ -38,6 +38,8 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     worker_types: tuple[WorkerType, ...] = ()
     namespace: str = DEFAULT_NAMESPACE
     app: AppOptions | None = None
+    sandboxes: int = 0
+    """Number of persistent sandboxes to run at a time."""
     expects: Isolation | None = None
     """Isolation level of the Python job or command that the parent submits while the worker is starting."""
     is_simple: bool = False

@@ -130,15 +130,21 @@ Setting = tuple[str, str, bool]
 
 
 def new_group_name() -> str:
-    """Return a unique cgroup name. It contains this process's PID, for ``remove_stale``."""
-    return f"blixard-{os.getpid()}-{os.urandom(4).hex()}"  # ``secrets`` is slower to import
+    """Return a unique cgroup name. It contains this process's PID and PID namespace, for ``remove_stale``."""
+    return f"blixard-{os.getpid()}-{_pid_namespace()}-{os.urandom(4).hex()}"  # ``secrets`` is slower to import
+
+
+def _pid_namespace() -> str:
+    return f"ns{os.stat('/proc/self/ns/pid').st_ino}"
 
 
 def remove_stale(hierarchies: tuple[Hierarchy, ...]) -> None:
     """Remove the cgroups of killed workers. The kernel refuses to remove cgroups that are in use."""
     for hierarchy in hierarchies:
         for cgroup in hierarchy.directory.glob("blixard-*-*"):
-            owner = cgroup.name.split("-")[1]
+            _, owner, namespace, *_ = cgroup.name.split("-")
+            if namespace.startswith("ns") and namespace != _pid_namespace():  # another container's worker
+                continue
             if owner.isdigit() and not Path("/proc", owner).exists():
                 with contextlib.suppress(OSError):
                     cgroup.rmdir()

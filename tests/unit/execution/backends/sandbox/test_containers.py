@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from blixard.execution.backends.sandbox import probe, profiles
-from blixard.execution.backends.sandbox.cgroups import find_capacity
+from blixard.execution.backends.sandbox.cgroups import Hierarchy, find_capacity, new_group_name, remove_stale
 from blixard.execution.backends.sandbox.syscalls import DENIED, RULES, UNREADABLE
 
 HOST_MEMORY = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -33,6 +33,14 @@ def test_capacity(controllers, files, expected, tmp_path, monkeypatch):
         (mount / name).parent.mkdir(parents=True, exist_ok=True)
         (mount / name).write_text(f"{text}\n")
     assert find_capacity(tmp_path) == expected
+
+
+def test_idle_cgroups_of_other_containers_are_kept(tmp_path):
+    living, foreign = new_group_name(), "blixard-99999999-ns1-0a"
+    for name in (living, foreign, living.replace(str(os.getpid()), "99999999", 1), "blixard-99999999-0a"):
+        (tmp_path / name).mkdir()
+    remove_stale((Hierarchy(tmp_path, ("pids",), 1),))
+    assert {path.name for path in tmp_path.iterdir()} == {living, foreign}
 
 
 def test_seccomp_profile_adds_only_calls_that_jobs_lose():

@@ -105,7 +105,7 @@ def test_an_old_kernel_is_told(name: str) -> None:
 
 
 def test_a_backend_refuses_to_start_where_nothing_works() -> None:
-    said = run(WITHOUT_CALLS + START, '["unshare"]', "1")
+    said = run(WITHOUT_CALLS + START, '["unshare"]', "1").replace('"', "'")  # repr() chooses the quotes
     assert said.startswith("[] [] {<Isolation.STANDARD: 'standard'>: 'unshare: Operation not permitted")
     assert "refused: sandbox: unshare: Operation not permitted" in said
     assert "started" not in said

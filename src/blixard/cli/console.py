@@ -8,13 +8,15 @@ import os
 import select
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
 
 from blixard.execution.backends.readiness import wait_until_ready
 from blixard.platforms import IS_WINDOWS
 
 POLL_SECONDS = 0.01
-"""Windows is polled, because a thread that waits for input would stay blocked after the command ends."""
+"""Pipes are polled on Windows, where a pending read blocks every other use of the handle."""
 
 if sys.platform == "win32":
     import _winapi
@@ -79,14 +81,31 @@ async def wait_for_input(descriptor: int) -> None:
 
 async def read_input(descriptor: int, size: int) -> bytes:
     """Return the next input, or empty bytes at EOF or if the terminal was closed."""
-    data = None
-    # Unlike os.read, a file object converts the text of a Windows console to UTF-8.
-    with contextlib.suppress(OSError), os.fdopen(descriptor, "rb", buffering=0, closefd=False) as file:
-        while data is None:
+    with contextlib.suppress(OSError):
+        if IS_WINDOWS and os.isatty(descriptor):
+            return await _read_console(descriptor, size)
+        while True:
             await asyncio.sleep(0)  # Endless input must not starve other tasks.
             await wait_for_input(descriptor)
+            with contextlib.suppress(BlockingIOError):  # Another process read the data first.
+                return os.read(descriptor, size)
+    return b""
+
+
+async def _read_console(descriptor: int, size: int) -> bytes:
+    """Read in a daemon thread, because a Windows console cannot report whether a read would block."""
+    result: Future[bytes] = Future()
+    result.set_running_or_notify_cancel()
+
+    def read() -> None:
+        data = b""
+        # Unlike os.read, a file object converts the console's text to UTF-8.
+        with contextlib.suppress(OSError), os.fdopen(descriptor, "rb", buffering=0, closefd=False) as file:
             data = file.read(size)
-    return data or b""
+        result.set_result(data)
+
+    threading.Thread(target=read, name="console", daemon=True).start()
+    return await asyncio.wrap_future(result)
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ import pytest
 
 from blixard import Sandbox, errors
 from blixard.domain.payload import CommandPayload
+from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.domain.spec import JobSpec
 from blixard.protocol.boxes import StartProgramRequest
 from blixard.protocol.tokens import CreateTokenRequest
@@ -21,7 +22,7 @@ from blixard.protocol.workers import Scope
 from blixard.server.mcp.tools import PREFIX, AgentLimits, Toolset
 from tests.integration.terminal_rig import PROGRAM
 from tests.support import previous_release
-from tests.support.fleet import served_fleet
+from tests.support.fleet import connect, served_fleet
 from tests.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.timeout(300)
@@ -319,3 +320,27 @@ def test_a_backup_has_the_checkpoints(fleet, box, tmp_path):
     with served_fleet(tmp_path) as restored:
         restored.add_worker("three")
         assert Sandbox.connect("report", client=restored.client).files.read("file") == "new"
+
+
+@pytest.mark.release
+def test_a_team_uses_a_shared_worker_beside_local_sandboxes(tmp_path):
+    with served_fleet(tmp_path) as fleet, connect(fleet.url, namespace="team") as team:
+        fleet.server.stop()
+        fleet.server.env["BLIXARD_SANDBOX__LOCAL"] = "true"
+        fleet.server.start()
+        fleet.client.add_namespace("team")
+        Sandbox.create("local", client=team)
+        worker = fleet.add_worker("one", env={"BLIXARD_TOKEN": "", "BLIXARD_SERVER__NAMESPACE": ALL_NAMESPACES})
+        box = Sandbox.create("remote", client=team, files={"file": "kept"})
+        box.snapshot("prepared")
+        assert [(view.name, view.worker) for view in Sandbox.list(client=team)] == [("remote", "one"), ("local", None)]
+        with pytest.raises(errors.Conflict):
+            Sandbox.create("local", client=team)
+        with pytest.raises(errors.SandboxNotFound):
+            fleet.client.sandboxes.read(box.id, "file")
+        fleet.client.set_quota("team", sandboxes=2)
+        assert Sandbox.create(client=team, image="prepared").files.read("file") == "kept"
+        assert box.info().state == "paused"
+        fleet.client.remove_namespace("team")
+        assert not worker.copy_of(box).exists()
+        assert fleet.server.stop(signal.SIGTERM) == 0

@@ -177,9 +177,8 @@ def test_the_timeout_stops_a_busy_command_and_keeps_files(port, key):
     box = port.create(key)
     upload(port, box, b"kept")
     port.http.post(f"/sandboxes/{box['E2b-Sandbox-Id']}/timeout", headers=key, json={"timeout": 1})
-    with pytest.raises(httpx.RemoteProtocolError):
-        port.run(box, "while :; do :; done")
-    assert port.http.get("/health", headers=box).status_code == 502
+    assert "sandbox was killed" in port.run(box, "while :; do :; done")[-1]["error"]["message"]
+    until(lambda: port.http.get("/health", headers=box).status_code == 502)
     assert port.http.get("/files", headers=box, params={"path": "big"}).text == "kept"
 
 
@@ -203,6 +202,13 @@ def test_a_private_port_resumes_its_sandbox_only_with_the_token(port, key):
             port.http.get("/", headers=headers).status_code,
             port.http.get(path, headers=key).json()["state"],
         ) == expected
+
+
+def test_masked_host(port, key):
+    box = port.create(key, network={"maskRequestHost": "app:${PORT}"})
+    execute(port, box, "from wsgiref.simple_server import *; server = make_server('127.0.0.1', 8000, demo_app)")
+    execute(port, box, "import threading; threading.Thread(target=server.handle_request).start()")
+    assert "HTTP_HOST = 'app:8000'" in port.http.get("/", headers={**box, "E2b-Sandbox-Port": "8000"}).text
 
 
 def test_metadata_and_links_survive_a_snapshot(port, key, box):
@@ -261,6 +267,7 @@ def test_jupyter_kernel(port, box):
         next(response.iter_lines())
     assert run("os.environ['A']")["name"] == "KeyError"
     assert run("os._exit(0)")["name"] == "KernelDied"
+    assert "variables of this context were lost" in run("pass")["text"]
     pid = run("import os; os.getpid()")["text"]
     run("os.kill(os.getppid(), 9); import time; time.sleep(600)")
     until(lambda: not text(port.run(box, f"cat /proc/{pid}/cmdline")))

@@ -110,6 +110,12 @@ class ServerSettings(Section):
     e2b_host: str = setting(
         Text("address or host name"), default="127.0.0.1", description="Address that the E2B-compatible API listens on."
     )
+    e2b_isolation: Literal["standard", "maximum"] = setting(
+        Choice(("standard", "maximum")),
+        default="standard",
+        description="Isolation of new E2B sandboxes and template builds. With `maximum`, sandboxes have root and keep "
+        "their memory when paused.",
+    )
     e2b_hosts: tuple[str, ...] = setting(
         NameList(),
         default=(),

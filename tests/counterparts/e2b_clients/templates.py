@@ -38,7 +38,12 @@ def check_system_packages(base, use_repository):
             "greet; cat /app/who /app/site/page; ~/bin/start; touch ~/bin/writable site/writable"
         ).stdout
         assert shown == 'hello from greeter\na "user"\nscript\npage\nscript\n', shown
-    steps = template().from_template("system").set_user("app").run_cmd("echo $WHO $PWD $PROFILE $HOME > inherited")
+    steps = (
+        template()
+        .from_template("system")
+        .set_user("app")
+        .run_cmd("echo $WHO $PWD $PROFILE $HOME | tee ~/a > inherited")
+    )
     server = "[ -z $FAIL ] || { echo broken; exit 3; }; touch /tmp/up; python3 -m http.server 8000"
     steps = steps.pip_install("tool==1.0").pip_install("tool==2.0").set_start_cmd(server, wait_for_file("/tmp/up"))
     Template.build(steps, "derived")

@@ -26,6 +26,7 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "server.request_limit": ('"32MiB"', "32MiB", 32 * 2**20),
     "server.e2b_port": ("3022", "3022", 3022),
     "server.e2b_host": ('"127.0.0.2"', "127.0.0.2", "127.0.0.2"),
+    "server.e2b_isolation": ('"maximum"', "maximum", "maximum"),
     "server.e2b_hosts": ('["pip", "a.example:80"]', "pip, a.example:80", ("pip", "a.example:80")),
     "server.trusted_proxies": ('["10.0.0.0/8"]', "10.0.0.0/8", ("10.0.0.0/8",)),
     "storage.data_dir": ('"/t/data"', "/t/data", Path("/t/data")),

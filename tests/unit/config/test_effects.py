@@ -66,6 +66,7 @@ TESTED_ELSEWHERE = {
     "server.e2b_host": (
         "tests/integration/test_e2b.py::test_the_settings_say_where_it_listens_and_what_its_sandboxes_reach"
     ),
+    "server.e2b_isolation": "tests/vm/test_e2b.py::test_root_and_memory",
     "server.e2b_hosts": (
         "tests/integration/test_e2b.py::test_the_settings_say_where_it_listens_and_what_its_sandboxes_reach"
     ),

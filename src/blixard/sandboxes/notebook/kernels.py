@@ -27,6 +27,9 @@ _ENVIRONMENT = {
     "python": ("__import__('os').environ[{0}] = {1}", "__import__('os').environ.pop({0}, None)"),
 }
 """The statements that set and remove a variable. Java cannot change its environment, so it gets properties."""
+_FLUSHED = {"name": "stdout", "text": "\0flushed\0"}
+_FLUSH_DENO = f"void globalThis.Deno.jupyter.broadcast('stream', {json.dumps(_FLUSHED)})"
+"""Deno can report that it is idle before it has sent a cell's output. This message takes the same path as output."""
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 ShowBundle = Callable[[object, bool], None]
 """Called with a MIME bundle, and whether it is the cell's value."""
@@ -51,14 +54,13 @@ class Kernels:
         """Run code in the kernel with this language or name. Raises ``KernelError``."""
         name = _find_kernel(LANGUAGE_ALIASES.get(language.lower(), language.lower()))
         with _defer_interrupts() as interrupts:
+            if name in self._running and not self._running[name].manager.is_alive():
+                self._running.pop(name).close()
+                print(f"the variables of this context were lost: the kernel {name} exited", file=sys.stderr, flush=True)
             kernel = self._running[name] = self._running.get(name) or _Kernel(name)
-            try:
-                kernel.update_environment()
-                if code.strip() and not interrupts:
-                    kernel.execute(code, self._show, interrupts)
-            finally:
-                if not kernel.manager.is_alive():
-                    self._running.pop(name).close()
+            kernel.update_environment()
+            if code.strip() and not interrupts:
+                kernel.execute(code, self._show, interrupts)
 
     def close(self) -> None:
         while self._running:
@@ -99,6 +101,7 @@ class _Kernel:
 
         self.manager = cast("Any", KernelManager(kernel_name=name))  # The attributes of its provisioner vary.
         self._language = self.manager.kernel_spec.language.lower()
+        self._is_deno = self.manager.kernel_spec.argv[0].endswith("deno")
         self._environment = {} if self._language == "java" else dict(os.environ)
         with tempfile.TemporaryFile() as log:
             self.manager.start_kernel(stdout=log, stderr=log, env={"NO_COLOR": "1", **os.environ})
@@ -136,8 +139,10 @@ class _Kernel:
         self._environment = new
 
     def execute(self, code: str, show: ShowBundle, interrupts: list[int]) -> None:
-        request, error = self._client.execute(code, allow_stdin=False, stop_on_error=False), None
-        for kind, content in self._receive(self._client.get_iopub_msg, request, interrupts):
+        requests, error = [self._client.execute(code, allow_stdin=False, stop_on_error=False)], None
+        for kind, content in self._receive(self._client.get_iopub_msg, requests, interrupts):
+            if content == _FLUSHED:
+                break
             if kind == "stream":
                 print(
                     content["text"], end="", file=sys.stderr if content["name"] == "stderr" else sys.stdout, flush=True
@@ -146,16 +151,18 @@ class _Kernel:
                 show(content["data"], kind == "execute_result")
             elif kind == "error":
                 error = KernelError(content["ename"], content["evalue"] or "", "\n".join(content["traceback"]))
-            elif content.get("execution_state") == "idle":
-                break
-        next(self._receive(self._client.get_shell_msg, request, []))
+            elif content.get("execution_state") == "idle" and len(requests) == 1:
+                if not self._is_deno:
+                    break
+                requests.append(self._client.execute(_FLUSH_DENO, store_history=False))
+        next(self._receive(self._client.get_shell_msg, requests[-1:], []))
         if error is not None:
             raise error
 
     def _receive(
-        self, read: Callable[..., Mapping[str, Any]], request: str, interrupts: list[int]
+        self, read: Callable[..., Mapping[str, Any]], requests: list[str], interrupts: list[int]
     ) -> Iterator[tuple[str, Mapping[str, Any]]]:  # Contents vary by message type.
-        """Yield the type and content of a channel's messages about the request, while forwarding interrupts."""
+        """Yield the type and content of a channel's messages about the requests, while forwarding interrupts."""
         forwarded = 0
         while True:
             if len(interrupts) > forwarded:
@@ -167,7 +174,7 @@ class _Kernel:
                 if not self.manager.is_alive():
                     raise KernelError("KernelDied", "the kernel exited, and its variables were lost") from None
             else:
-                if message["parent_header"].get("msg_id") == request:
+                if message["parent_header"].get("msg_id") in requests:
                     yield message["msg_type"], message["content"]
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 
 from blixard.config.settings import Settings
+from blixard.domain.requirements import Isolation
 from blixard.errors import (
     BlixardError,
     Forbidden,
@@ -41,7 +42,7 @@ from blixard.telemetry import Logger
 PROGRAMS_PORT, CODE_PORT = "49983", "49999"
 TRAFFIC_HEADER = "e2b-traffic-access-token"
 LISTEN_SECONDS, RETRY_SECONDS = 15.0, 0.1
-"""How long a request that may have resumed a sandbox waits for its start command to listen."""
+"""How long a request that may have resumed a sandbox waits for its server to listen."""
 _CODE_PATHS = ("/execute", "/contexts")
 _TOKENS = {PROGRAMS_PORT: (TokenKind.PROGRAMS, "x-access-token"), CODE_PORT: (TokenKind.CODE, TRAFFIC_HEADER)}
 Handler = Callable[..., Awaitable[Response]]
@@ -54,10 +55,11 @@ class E2bApplication:
 
     def __init__(self, context: ApiContext, settings: Settings, domain: str) -> None:
         hosts = settings.server.e2b_hosts
+        self._isolation = Isolation(settings.server.e2b_isolation)
         self._context = context
         self._tokens = AccessTokens(context.plane)
         self._host_filter = SandboxHostFilter(context.plane.sandboxes, hosts, lifecycle.TAG)
-        self._builds = templates.TemplateBuilds(hosts)
+        self._builds = templates.TemplateBuilds(hosts, self._isolation)
         self._control = _compile_routes(
             _control_routes(lifecycle.Lifecycle(self._tokens, settings, domain), self._builds)
         )
@@ -102,7 +104,7 @@ class E2bApplication:
         access = await self._tokens.open(token, kind, sandbox)
         directory = await self._host_filter.apply(access.namespace, sandbox)
         request = E2bRequest(scope, receive, self._make_link(scope, access), sandbox, directory=directory)
-        check_user(request)
+        check_user(request, is_root=self._isolation is Isolation.MAXIMUM)
         return await _dispatch(self._sandbox_routes[port], request)
 
     async def _forward(self, scope: HTTPScope, receive: Receive, sandbox: str, port: str) -> Response:
@@ -119,11 +121,13 @@ class E2bApplication:
             raise Forbidden("the ports of this sandbox are private", hint=f"send the header {TRAFFIC_HEADER}")
         host = lifecycle.get_host_mask(view).replace("${PORT}", str(number)).encode()
         headers = [
-            (name, host if host and name == b"host" else value)
+            (b"Host", host) if host and name == b"host" else (name, value)
             for name, value in scope["headers"]
             if name != TRAFFIC_HEADER.encode()
         ]
-        may_be_starting = view.auto_resume and TemplateContext.of(view.image).start
+        may_be_starting = view.auto_resume and (
+            view.isolation is Isolation.MAXIMUM or TemplateContext.of(view.image).start
+        )
         retries = round(LISTEN_SECONDS / RETRY_SECONDS) if may_be_starting else 0
         while True:
             connection = sandboxes.connect_port(namespace, sandbox, number, tag=lifecycle.TAG)

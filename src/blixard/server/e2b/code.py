@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import binascii
 import codecs
 import contextlib
@@ -11,6 +12,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
+from typing import NoReturn
 
 import msgspec
 
@@ -36,10 +38,12 @@ from blixard.errors import (
     SandboxEnded,
     SandboxNotFound,
 )
-from blixard.protocol.boxes import ProgramOutput, StartProgramRequest
+from blixard.protocol.boxes import ProgramOutput, SandboxState, StartProgramRequest
 from blixard.protocol.cells import DEFAULT_CONTEXT, RunCellRequest
 from blixard.server.api.http.response import Response, StreamingResponse, json_response
-from blixard.server.e2b.programs import FIRST_OUTPUT_SECONDS, absolute_path, break_stream, was_stopped
+from blixard.server.api.operation import get_exchange
+from blixard.server.api.waits import ClientDisconnected
+from blixard.server.e2b.programs import FIRST_OUTPUT_SECONDS, absolute_path, was_stopped
 from blixard.server.e2b.request import E2bRequest
 from blixard.server.e2b.template_context import HOME
 
@@ -56,6 +60,7 @@ MAX_COUNTED = 10_000
 """Maximum number of contexts with an execution count. Beyond it, all counts are reset."""
 GRACE_SECONDS = 5.0
 """Grace period for an interrupted cell before its interpreter is terminated."""
+STOP_SECONDS = 10.0
 STREAMS = {1: "stdout", 2: "stderr"}
 FIELDS = {
     "text/plain": "text",
@@ -201,6 +206,17 @@ async def _list_kernels(request: E2bRequest) -> list[str]:
     return sorted(filter(_LANGUAGE.fullmatch, output.text(1).split()))
 
 
+async def break_stream(request: E2bRequest) -> NoReturn:
+    """Drop the connection once the sandbox has stopped. Clients then check its health, and report it as killed."""
+    with contextlib.suppress(BlixardError, TimeoutError):
+        async with asyncio.timeout(STOP_SECONDS):
+            while (await request.sandboxes.get(request.sandbox)).state is SandboxState.RUNNING:  # noqa: ASYNC110 -- the state is in another process
+                await asyncio.sleep(0.05)
+    if (connection := get_exchange(request.scope).connection) is not None:
+        connection.abort()
+    raise ClientDisconnected
+
+
 class CellPort:
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -295,7 +311,8 @@ class CellPort:
             yield encode_line("number_of_executions", execution_count=self._counts[request.sandbox, context.id])
         except BlixardError as error:
             is_finished = True
-            if isinstance(error, SandboxEnded | SandboxNotFound):
+            if isinstance(error, Conflict | SandboxNotFound) and not request.is_stopping:  # deleted or paused
+                variables = {}
                 await break_stream(request)
             yield encode_line("error", name=type(error).__name__, value=error.message, traceback=error.hint or "")
         finally:

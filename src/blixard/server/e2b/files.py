@@ -24,7 +24,14 @@ from blixard.errors import (
     NotSupportedHere,
     Unavailable,
 )
-from blixard.protocol.boxes import PathQuery, ProgramOutput, ProgramState, StartProgramRequest, WriteFileRequest
+from blixard.protocol.boxes import (
+    PathQuery,
+    ProgramOutput,
+    ProgramState,
+    SandboxState,
+    StartProgramRequest,
+    WriteFileRequest,
+)
 from blixard.protocol.routes import READ_SANDBOX_FILE, WRITE_SANDBOX_FILE
 from blixard.server.api.http.bodies import read_chunks
 from blixard.server.api.http.response import Response, StreamingResponse, json_response
@@ -219,7 +226,9 @@ async def _stream_events(request: E2bRequest, output: ProgramOutput, lines: Even
 
 async def _stop_watch(request: E2bRequest, program: str) -> None:
     try:
-        await request.sandboxes.signal(request.sandbox, program, 9)
+        # A signal would resume a VM, and with it the code that its timeout has stopped.
+        if (await request.sandboxes.get(request.sandbox)).state is not SandboxState.PAUSED:
+            await request.sandboxes.signal(request.sandbox, program, 9)
     except BlixardError:  # The watcher has already exited with its sandbox.
         return
 

@@ -47,6 +47,8 @@ PUBLIC_TAG = f"{TAG}.public"
 """Tag of sandboxes whose ports are open to anyone who knows the host name."""
 _TEMPLATE, _METADATA, _RETENTION = f"{TAG}.template=", f"{TAG}.metadata.", f"{TAG}.retention="
 _HOST_MASK = f"{TAG}.host="
+_REBOOT = f"{TAG}.reboot"
+"""Tag of sandboxes that do not resume their processes after a timeout."""
 ENVD_VERSION = "0.6.4"
 """The version of envd, E2B's sandbox agent, whose calls are all supported. Clients then avoid newer calls."""
 ABANDONED_KEEP_SECONDS = 3600.0
@@ -79,6 +81,7 @@ class NewSandboxRequest(msgspec.Struct, frozen=True, kw_only=True):
     cpus: float | None = msgspec.field(name="cpuCount", default=None)
     memory_mb: int | None = msgspec.field(name="memoryMB", default=None)
     auto_pause: bool | None = msgspec.field(name="autoPause", default=None)
+    auto_pause_memory: bool | None = msgspec.field(name="autoPauseMemory", default=None)
     auto_resume: AutoResume | None = msgspec.field(name="autoResume", default=None)
     retention: Annotated[int, msgspec.Meta(ge=0)] | None = msgspec.field(name="pausedRetentionSeconds", default=None)
     internet: bool | None = msgspec.field(name="allow_internet_access", default=None)
@@ -130,6 +133,7 @@ def build_tags(params: NewSandboxRequest) -> tuple[str, ...]:
     retention = () if params.retention is None else (f"{_RETENTION}{min(params.retention, int(DEFAULT_KEEP_SECONDS))}",)
     mask = (params.network or {}).get("maskRequestHost")
     options = (*[PUBLIC_TAG] * is_public, *[_HOST_MASK + quote(str(mask), "${}:[]")] * bool(mask))
+    options += (_REBOOT,) * (params.auto_pause_memory is False)
     return TAG, *options, _TEMPLATE + quote(params.template, _SAFE), *retention, *pairs
 
 
@@ -168,7 +172,7 @@ class Lifecycle:
     def __init__(self, tokens: AccessTokens, settings: Settings, domain: str) -> None:
         self._tokens = tokens
         self._hosts = settings.server.e2b_hosts
-        self._isolation = Isolation.STANDARD
+        self._isolation = Isolation(settings.server.e2b_isolation)
         self._limits = settings.sandbox
         self._domain = domain
 
@@ -182,7 +186,7 @@ class Lifecycle:
         check_network(params.network or {}, has_hosts=bool(hosts))
         if (params.retention or 0) > DEFAULT_KEEP_SECONDS:
             warn_once("pausedRetentionSeconds", "paused sandboxes are retained for at most one week")
-        if params.auto_pause:
+        if params.auto_pause and params.auto_pause_memory is not False:
             _warn_about_memory(self._isolation)
         context, needs_setup = TemplateContext.of(image), image is not None and has_saved_home(image)
         start = {STARTUP_VARIABLE: startup.START_SCRIPT} if context.start or context.ready else {}
@@ -277,6 +281,9 @@ class Lifecycle:
         """Resume a sandbox, and let it run for at least the given time."""
         view = await find(request, sandbox)
         seconds = clamp_timeout((await request.read(TimeoutRequest)).timeout)
+        if view.timed_out and _REBOOT in view.tags and view.isolation is Isolation.MAXIMUM:
+            await request.sandboxes.resume(view.id)  # only a running sandbox can discard its memory
+            await request.sandboxes.pause(view.id, keep_memory=False)
         if seconds > view.idle_timeout:
             await _set_timeout(request, view.id, seconds)
         if view.pauses_at is None or view.pauses_at < dt.datetime.now(dt.UTC) + dt.timedelta(seconds=seconds):
@@ -411,7 +418,9 @@ async def end(request: E2bRequest, sandbox: str) -> Response:
 
 async def snapshot(request: E2bRequest, sandbox: str) -> Response:
     view, params = await find(request, sandbox), await request.read(SnapshotRequest)
-    if params.memory:
+    if params.memory is False and view.isolation is Isolation.MAXIMUM:
+        raise NotSupportedHere("a snapshot of a VM includes its memory", hint="omit the mode")
+    if params.memory and view.isolation is not Isolation.MAXIMUM:
         raise NotSupportedHere("snapshots contain only files, not memory", hint="omit the mode")
     named = await request.sandboxes.snapshot(view.id, params.name or new_id("snapshot"))
     return json_response(describe_snapshot(named.name), 201)
@@ -428,8 +437,8 @@ async def pause(request: E2bRequest, sandbox: str) -> Response:
     view = await find(request, sandbox)
     if view.state is SandboxState.PAUSED:
         raise Conflict("the sandbox is already paused")
-    if (await request.read(SnapshotRequest)).memory is not False:
+    if keep_memory := (await request.read(SnapshotRequest)).memory is not False:
         _warn_about_memory(view.isolation)
     await request.sandboxes.extend(view.id, keep=retention_seconds(view.tags, DEFAULT_KEEP_SECONDS))
-    await request.sandboxes.pause(view.id)
+    await request.sandboxes.pause(view.id, keep_memory=keep_memory)
     return Response(204)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import binascii
-import contextlib
 import posixpath
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Annotated, NoReturn, Self, TypeVar
+from typing import Annotated, Self, TypeVar
 
 import msgspec
 
@@ -20,14 +18,11 @@ from blixard.protocol.boxes import (
     ProgramOutput,
     ProgramState,
     ProgramView,
-    SandboxState,
     StartProgramRequest,
     TerminalSize,
 )
 from blixard.server.api.http.bodies import check_media_type, decode, read_body, read_chunks
 from blixard.server.api.http.response import Response, StreamingResponse, json_response
-from blixard.server.api.operation import get_exchange
-from blixard.server.api.waits import ClientDisconnected
 from blixard.server.e2b.errors import end_of_stream
 from blixard.server.e2b.frames import STREAM_TYPE, EnvelopeReader, encode_frame
 from blixard.server.e2b.request import BODY_HINT, MAX_BODY_BYTES, WAIT_SECONDS, E2bRequest
@@ -43,7 +38,16 @@ A nonzero wait also means that it is not a background program, which would keep 
 """
 LINGER_SECONDS = 30.0
 """Longest wait for the output of ``command &`` after the shell has exited. E2B waits until the command times out."""
-STOP_SECONDS = 10.0
+_STOPPED = encode_frame(
+    {
+        "error": {
+            "code": "unavailable",
+            "message": "the sandbox was killed or reached its end of life, or it was paused",
+        }
+    },
+    is_last=True,
+)
+"""Clients use these words for a reset HTTP/2 stream, but do not recognize a closed HTTP/1.1 connection."""
 SIGNALS = {"SIGNAL_SIGKILL": 9, "SIGNAL_SIGTERM": 15}
 STREAMS = {1: "stdout", 2: "stderr"}
 
@@ -189,9 +193,6 @@ async def follow(request: E2bRequest, process: ProcessSelector, output: ProgramO
             for part in output.parts:
                 stream = "pty" if process.is_terminal else STREAMS.get(part.stream, "stdout")
                 events += encode_frame({"event": {"data": {stream: base64.b64encode(part.data).decode()}}})
-            if output.is_last and was_stopped(output.program):
-                yield events
-                await break_stream(request)
             if output.is_last:
                 yield events + _exit_events(output.program)
                 return
@@ -209,8 +210,8 @@ async def follow(request: E2bRequest, process: ProcessSelector, output: ProgramO
                 keepalive,
             )
             events = b""
-    except (SandboxEnded, SandboxNotFound):
-        await break_stream(request)
+    except (Conflict, SandboxNotFound):  # deleted, or paused with its memory
+        yield _STOPPED
     except BlixardError as error:
         yield encode_frame(end_of_stream(error), is_last=True)
 
@@ -220,19 +221,10 @@ def was_stopped(program: ProgramView) -> bool:
     return (program.problem or "").startswith("the sandbox stopped")
 
 
-async def break_stream(request: E2bRequest) -> NoReturn:
-    """Drop the connection once the sandbox has stopped. Clients then check its health, and report it as killed."""
-    with contextlib.suppress(BlixardError, TimeoutError):
-        async with asyncio.timeout(STOP_SECONDS):
-            while (await request.sandboxes.get(request.sandbox)).state is SandboxState.RUNNING:  # noqa: ASYNC110 -- the state is in another process
-                await asyncio.sleep(0.05)
-    if (connection := get_exchange(request.scope).connection) is not None:
-        connection.abort()
-    raise ClientDisconnected
-
-
 def _exit_events(program: ProgramView) -> bytes:
     """Return the final events for a program that has exited."""
+    if was_stopped(program):
+        return _STOPPED
     if program.timed_out:
         problem = {"code": "deadline_exceeded", "message": program.problem or "the program timed out"}
         return encode_frame({"error": problem}, is_last=True)

@@ -96,7 +96,7 @@ class StepTranslator:
         """Return the command of a step. Its first line appears in progress and errors."""
         user = _check_user(user or self.context.user)
         home = _HOMES.get(user) or f"$(grep -m1 '^{user}:' /etc/passwd | cut -d: -f6)"
-        check = f'[ -n "$HOME" ] || {{ echo "the template has no user {user}" >&2; exit 1; }}'
+        check = f'[ -n "$HOME" ] || {{ echo "the template has no user {user}" >&2; exit 1; }}; mkdir -p "$HOME"'
         return f"# {' '.join(title.split()):60.60}\nexport HOME={home}\n{check}\n{self.context.wrap(script)}"
 
 

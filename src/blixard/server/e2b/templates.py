@@ -19,6 +19,7 @@ from blixard.client.async_client import AsyncClient
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX
 from blixard.domain.image import Image, check_image, format_requirements, parse_requirements
 from blixard.domain.network.host import credential_names
+from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import KIB, MAX_TAGS
 from blixard.errors import BlixardError, Conflict, InvalidRequest, LimitExceeded, NotFound, NotSupportedHere
 from blixard.server.api.http.asgi import HTTPScope, Receive
@@ -119,7 +120,8 @@ async def list_snapshots(request: E2bRequest) -> Response:
 class TemplateBuilds:
     """Builds templates in jobs, and keeps their status in memory. Build commands may reach ``hosts``."""
 
-    def __init__(self, hosts: tuple[str, ...]) -> None:
+    def __init__(self, hosts: tuple[str, ...], isolation: Isolation) -> None:
+        self._isolation = isolation
         self._hosts = tuple(host for host in hosts if not credential_names((host,)))
         self._builds = defaultdict[str, dict[str, _Build]](dict)
         """The builds of each API key by id, oldest first."""
@@ -186,7 +188,9 @@ class TemplateBuilds:
         return Response(202)
 
     async def _build(self, request: E2bRequest, build: _Build, image: Image) -> None:
-        built = await AsyncClient(request.link).images.build(build.images[0], image, build.log)
+        built = await AsyncClient(request.link).images.build(
+            build.images[0], image, build.log, isolation=self._isolation
+        )
         await copy_image(request, built, build.images[1:])
 
     async def status(self, request: E2bRequest, build_id: str) -> Response:
@@ -215,6 +219,8 @@ def _list_differences(image: Image, context: TemplateContext) -> Iterator[str]:
         yield "sudo, curl and git are added only if the base's package mirror is in server.e2b_hosts"
     elif context.directory not in ("", HOME):
         yield f"the working directory requires a base image; commands start in {HOME}"
+    if context.work_mount == "/work":
+        yield "the files that steps put in /work are lost; choose another working directory"
     if context.user not in ("user", "root"):
         yield f"the user {context.user} selects only the home directory of steps; a sandbox has a single user"
     if context.start:

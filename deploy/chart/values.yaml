@@ -15,7 +15,7 @@ server:
   storage: 10Gi
   storageClass: ""  # must be a block device or a local disk, not NFS
   names: []  # more names for a cluster's certificates
-  sandboxes: false  # whether persistent sandboxes can run in the server's container
+  sandboxes: false  # whether persistent sandboxes can run in a single server's container
   env: []  # settings, such as {name: BLIXARD_LOG__LEVEL, value: debug}
   resources:
     requests: {cpu: 250m, memory: 512Mi}

@@ -25,6 +25,7 @@ from blixard.server.api.http.listeners import bind_tcp
 from blixard.server.api.node_startup import respond_while_starting
 from tests.cluster.addresses import pick_host
 from tests.cluster.operator import Machine, program
+from tests.support.processes import run
 from tests.unit.server.api.harness import SPEC
 from tests.waiting import PATIENCE, until_async
 
@@ -55,12 +56,15 @@ class Peers:
         cluster = {**self.shared, "address": node.host, **changes}
         return Formation(Settings(cluster=cluster, storage={"data_dir": node.data_dir}), SystemClock())
 
-    async def start(self, *nodes):
+    def environment(self, node):
         declared = f'[{{"name": "owner", "role": "owner", "file": "{self.token}"}}]'
+        cluster = {f"BLIXARD_CLUSTER__{key.upper()}": str(value) for key, value in self.shared.items()}
+        own = {"BLIXARD_CLUSTER__ADDRESS": node.host, "BLIXARD_SERVER__DECLARED_TOKENS": declared}
+        return os.environ | cluster | own
+
+    async def start(self, *nodes):
         for node in nodes:
-            cluster = {f"BLIXARD_CLUSTER__{key.upper()}": str(value) for key, value in self.shared.items()}
-            own = {"BLIXARD_CLUSTER__ADDRESS": node.host, "BLIXARD_SERVER__DECLARED_TOKENS": declared}
-            await node.spawn(program(node.data_dir, "serve", "--no-worker"), env=os.environ | cluster | own)
+            await node.spawn(program(node.data_dir, "serve", "--no-worker"), env=self.environment(node))
 
     async def call(self, node, path, body=None):
         """Send a request under the name in ``cluster.names``. Return None if there is no response."""
@@ -161,6 +165,15 @@ async def test_creation_needs_proof_from_every_peer(peers, tmp_path):
     }.items():
         with pytest.raises(ConfigError, match=message):
             peers.formation(first, **changes).check_member(identity)
+
+
+async def test_a_waiting_node_stays_empty_and_stops_cleanly(peers):
+    await peers.start(node := peers.nodes[0])
+    await until_async(lambda: "no peer is running" in node.log)
+    for command in (["status"], ["run", "--", "true"]):
+        assert "has not joined" in (await run(program(node.data_dir, *command), env=peers.environment(node)))[2]
+    assert await node.stop() == 0
+    peers.formation(node).check_empty()
 
 
 async def test_invalid_setups(peers, tmp_path):

@@ -3,6 +3,7 @@
 {{- $cluster := include "blixard.isCluster" . }}
 {{- $scheme := include "blixard.scheme" . }}
 {{- $labels := include "blixard.labels" (list . "server") }}
+{{- if and $cluster $server.sandboxes }}{{ fail "server.sandboxes needs a single server" }}{{ end }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- if and .spec.replicas (ne (gt (int .spec.replicas) 1) (eq $cluster "true")) }}
 {{- fail "server.replicas cannot change between a single server and a cluster; install a new release" }}

@@ -92,6 +92,7 @@ def test_only_sandboxes_exceed_the_restricted_standard(kubernetes):
     [
         ("image=", 1, "deploy/Dockerfile"),
         ("server.replicas=2", 1, "1, 3, 5"),
+        ("server.replicas=3,server.sandboxes=true", 1, "single server"),
         ("workers.default.slot=1", 1, "'slot' not allowed"),
         ("workers.default.maxReplicas=3", 1, "needs queues"),
         ("workers.default.minReplicas=3", 1, "exceeds"),

@@ -51,7 +51,14 @@ def wait_for_cluster(release):
 
 
 def test_one_server(host, image):
-    release = Release(host, image=image, workers=AUTOSCALED | {"trusted": {"sandboxes": False, "queues": ["trusted"]}})
+    workers = AUTOSCALED | {"trusted": {"sandboxes": False, "queues": ["trusted"]}}
+    release = Release(host, image=image, server={"sandboxes": True}, workers=workers)
+    release.blixard("sandbox", "create", "notes")
+    release.blixard("sandbox", "exec", "notes", "--", "touch", "kept")
+    release.delete(*release.servers)
+    release.start(*release.servers)
+    release.wait_until_ready(*release.servers)
+    assert release.blixard("sandbox", "exec", "notes", "--", "ls") == "kept"
     assert release.blixard(*SANDBOXED) == "/work"
     assert release.blixard("run", "--queue=trusted", "--isolation=minimal", "--", "id", "-u") == "10001"
     release.delete(*release.workers)

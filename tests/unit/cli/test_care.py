@@ -186,6 +186,7 @@ def test_a_key_for_clients_of_e2b_looks_like_theirs_and_may_submit(shell: Shell)
         (["token", "create", "x"], "either a role or scopes must be specified"),
         (["token", "create", "x", "--scope", "all"], "'all' is not one of"),
         (["token", "create", "x", "--scope", "read", "--expires", "soon"], "--expires: 'soon'"),
+        (["token", "generate", "--file", "."], "is a directory"),
         (["token", "revoke", "nope"], "token 'nope' not found"),
         (["config", "shw"], "no such command"),
         (["sandbox", "exec", "report", "cat", "sales.csv"], "sandbox exec NAME -- ls -l"),

@@ -101,6 +101,8 @@ def generate(
     if not file:
         print_line(new_secret())
     for path in file or ():
+        if not path.name:
+            raise InvalidRequest(f"{path} is a directory", field="--file")
         try:
             write_private(path, f"{new_secret()}\n".encode(), replace=False)
             result = "created"

@@ -100,12 +100,13 @@ def test_a_worker_without_a_server_pauses_and_commits_later(tmp_path):
 
 def test_a_killed_worker_resumes_from_its_files(fleet, box):
     holder = fleet.holder(box)
-    with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(box.commands.run, "echo once >> runs; sleep 1000")
+    with ThreadPoolExecutor(1) as pool, connect(f"{fleet.url},{fleet.url}") as failing_over:
+        request = StartProgramRequest(id="once", argv=("sh", "-c", "echo once >> runs; sleep 1000"), wait=PATIENCE)
+        done = pool.submit(failing_over.sandboxes.start, box.id, request)
         until(lambda: box.commands.run("cat runs").stdout)
         holder.stop()
         holder.start()
-        assert isinstance(done.exception(), errors.Unavailable | errors.NotFound)
+        assert isinstance(done.exception(), errors.WorkerError)
     assert box.resume(rollback=True).worker == holder.name
     assert box.commands.run("cat file runs").stdout == "newonce\n"
 

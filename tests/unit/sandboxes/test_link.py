@@ -2,13 +2,17 @@
 
 import asyncio
 import socket
+import ssl
 
 import pytest
 
 from blixard.execution.vm.guest.protocol import WINDOW_BYTES, FrameKind
+from blixard.protocol.transport.connections import make_ssl_context
 from blixard.sandboxes.fleet import link as module
+from blixard.sandboxes.fleet.dialing import Dialer
 from blixard.sandboxes.fleet.link import FRAME_BYTES, Link, Tasks
 from tests.seeds import seeded
+from tests.support.certificates import make_certificate
 
 
 @pytest.fixture
@@ -59,3 +63,25 @@ async def test_a_silent_peer_is_dropped(monkeypatch):
         await link.run(None, Tasks())
     with pytest.raises(ConnectionResetError):
         await stream.read()
+
+
+async def test_dialing_through_a_proxy_with_tls(tmp_path, monkeypatch):
+    make_certificate(tmp_path / "cert", tmp_path / "key")
+    tls, heads = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH), []
+    tls.load_cert_chain(tmp_path / "cert", tmp_path / "key")
+
+    async def serve(reader, writer):
+        heads.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        await writer.start_tls(tls)
+        heads.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
+        writer.transport.abort()
+
+    async with await asyncio.start_server(serve, "127.0.0.1") as proxy:
+        address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        monkeypatch.setattr("blixard.sandboxes.fleet.dialing.find_proxy", lambda *_: f"http://a:b@{address}")
+        dialer = Dialer(headers={"Authorization": "token"}, tls=make_ssl_context(tmp_path / "cert"), use_proxies=True)
+        await (await dialer.dial(f"https://{address}/link")).run(None, Tasks())
+    assert heads[0].startswith(f"CONNECT {address} ".encode())
+    assert [(b"Basic YTpi" in head, b"token" in head) for head in heads] == [(True, False), (False, True)]

@@ -23,6 +23,7 @@ from blixard.errors import (
     SandboxNotFound,
     SessionExpired,
     Unavailable,
+    WorkerError,
 )
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.protocol import boxes, cells
@@ -264,7 +265,7 @@ class Fleet:
                     session, link = worker.session, await self.links.reach(worker)
                 # A call cannot have had an effect unless it made the sandbox dirty or began a run.
                 if sent_to and row.run != sent_run and (sent_to != session or not is_repeatable):
-                    raise _interrupted_error(row)
+                    raise _interrupted_error(row, call, is_repeatable=is_repeatable)
                 if link is not None:
                     return await _exchange(link, call)
                 problem = "it is not connected"
@@ -328,8 +329,11 @@ def _wakes(record: SandboxRecord, call: HostCall | PortCall) -> bool:
     return call.may_wake and call.route not in _NEVER_WAKE and (has_memory or call.route not in _ABOUT_PROGRAMS)
 
 
-def _interrupted_error(row: SandboxRow) -> Unavailable:
-    return Unavailable(
+def _interrupted_error(row: SandboxRow, call: HostCall | PortCall, *, is_repeatable: bool) -> BlixardError:
+    # After ``Unavailable``, a client of a cluster sends the call to the next node, which would run the code again.
+    runs_code = isinstance(call, HostCall) and call.route in (boxes.START_PROGRAM.name, cells.RUN_CELL.name)
+    kind = WorkerError if runs_code or not is_repeatable else Unavailable
+    return kind(
         f"the connection to worker {row.worker} was lost during this call, which may have taken effect",
         hint="check its effect, and try again",
     )

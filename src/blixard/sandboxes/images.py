@@ -117,10 +117,7 @@ class SandboxImages:
         try:
             complete = await self._provider.pin(msgspec.structs.replace(request, needs_python=True), report)
         except (ImageBuildFailed, ImageUnavailable) as error:  # commands and files work without Python
-            if record.in_vm and isinstance(error, ImageUnavailable):  # A VM would keep this problem.
-                self._provider.unpin(mounted)
-                raise
-            return mounted, ContextPython(problem=error.message)
+            return mounted, ContextPython(problem=error.message, is_temporary=isinstance(error, ImageUnavailable))
         except BaseException:
             self._provider.unpin(mounted)
             raise

@@ -42,6 +42,8 @@ class ContextPython(msgspec.Struct, frozen=True):
     executable: str = ""
     path: str = ""
     problem: str | None = None
+    is_temporary: bool = False
+    """Whether another build may solve the problem."""
 
 
 class StartProgram(msgspec.Struct, frozen=True, tag="start", array_like=True):

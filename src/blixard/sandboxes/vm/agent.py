@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from blixard.domain.job_io.report_line import REPORT_VARIABLE
 from blixard.execution.backends.sandbox import kernel
 from blixard.execution.vm.guest.runner import DAEMON_GROUP
 from blixard.sandboxes import keeper, messages
@@ -28,6 +29,7 @@ def keep(arguments: str) -> None:
     fields, mounts, pip = msgspec.json.decode(arguments)
     python = None if fields is None else messages.ContextPython(**fields)
     random.seed()
+    del os.environ[REPORT_VARIABLE]
     site.setquit()  # The guest's Python starts without `site`.
     site.sethelper()
     if pip is not None:

@@ -24,10 +24,10 @@ class KeptImage(msgspec.Struct, frozen=True):
 
 
 def find_image(directory: Path) -> KeptImage | None:
-    """Return the image in a VM's directory, unless its runtime is from another release."""
+    """Return the image in a VM's directory, unless its runtime is from another release or was unavailable."""
     with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
         kept = msgspec.json.decode((directory / _RECORD).read_bytes(), type=KeptImage)
-        return kept if kept.release == blixard.__version__ else None
+        return kept if kept.release == blixard.__version__ and not kept.python.is_temporary else None
     return None
 
 

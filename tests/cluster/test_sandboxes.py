@@ -7,6 +7,7 @@ import pytest
 
 from blixard import Sandbox
 from tests.support.fleet import clustered_fleet
+from tests.support.microvm import vm_variables
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(400)
@@ -44,3 +45,15 @@ def test_a_stopping_node_hands_its_sandboxes_over(tmp_path):
         (holder,) = [node for node in fleet.cluster.nodes if (node.data_dir / "worker-boxes" / box.id).exists()]
         assert fleet.run(holder.stop()) == 0
         assert box.files.read("file") == "kept"
+
+
+def test_a_vm_keeps_its_variables_without_its_worker_and_the_leader(tmp_path):
+    with clustered_fleet(tmp_path) as fleet:
+        first = fleet.add_worker("one", env=vm_variables(tmp_path / "vm-one"))
+        box = Sandbox.create(client=fleet.client, isolation="maximum")
+        box.run_code("x = 42")
+        box.pause()
+        fleet.add_worker("two", env=vm_variables(tmp_path / "vm-two"))
+        first.stop()
+        fleet.run(fleet.run(fleet.cluster.find_leader()).kill())
+        assert (box.run_code("x").text, box.info().worker) == ("42", "two")

@@ -66,6 +66,10 @@ def vm_settings(directory, uid=None):
     return {"directory": str(directory), "default_memory": 256 << 20, "pool": 0}
 
 
+def vm_variables(directory):
+    return {f"BLIXARD_VM__{name.upper()}": str(value) for name, value in vm_settings(directory).items()}
+
+
 def busybox_layout(directory):
     """Write a base with only the guest's static BusyBox, and thus without Python or a C library."""
     default_image()

@@ -41,6 +41,8 @@ class HostFactory(Protocol):
 
     def create_vm_settings(self, home: WorkerHome) -> BackendSettings: ...
 
+    def describe_vm_compatibility(self) -> str: ...
+
 
 @contextlib.asynccontextmanager
 async def open_host(

@@ -52,6 +52,16 @@ def test_cells(create, move, isolation):
     assert (bool(result.fresh), result.error is None) == (isolation == "standard", isolation == "maximum")
 
 
+@pytest.mark.release
+def test_memory_is_discarded_after_a_pause(create, move):
+    box = create()
+    box.run_code("x = 6")
+    box.pause()
+    box.pause(keep_memory=False)
+    move(box)
+    assert box.run_code("x").fresh
+
+
 def test_files_survive_pauses(create, move, tmp_path):
     large = seeded().randbytes(5 * MIB)
     (tmp_path / "input").write_bytes(large[: 2 * MIB])

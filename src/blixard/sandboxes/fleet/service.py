@@ -141,6 +141,9 @@ class Fleet:
             row = await self.rows.update(row.id, lambda row: row.record.extend(body, allowed))
         if isinstance(query, boxes.ResumeQuery) and query.rollback:
             await self._roll_back(row.id)
+        if isinstance(query, boxes.PauseQuery) and not query.keep_memory and row.record.compatibility:
+            # Only the end of a run replaces the checkpoint that has the memory.
+            await self._forward(row, msgspec.structs.replace(call, route=boxes.RESUME_SANDBOX.name, query=encode({})))
         is_repeatable = call.route not in (boxes.SIGNAL_PROGRAM.name, boxes.REMOVE_SANDBOX_FILE.name) and not (
             isinstance(body, boxes.GiveInputRequest) and body.at is None
         )

@@ -10,8 +10,10 @@ import os
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
+import blixard
 from blixard.core.services.clock import SystemClock
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.domain.requirements import Isolation
 from blixard.errors import BlixardError, ConfigError, Conflict, NotFound
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
@@ -113,6 +115,9 @@ async def open_sandbox_worker(
                 open_host(factory, Holder, copies, lock, RemoteStore(gateway, data_dir))
             )
         host.capacity, host.tasks = config.sandboxes, Tasks()
+        if hardware := await asyncio.to_thread(factory.describe_vm_compatibility):
+            host.isolations += (Isolation.MAXIMUM,)
+            host.compatibility = f"Blixard {blixard.__version__}, {hardware}"
         stack.push_async_callback(host.tasks.cancel)
         host.tasks.start(host.watch())
         yield SandboxWorker(host, config, secret)

@@ -16,7 +16,7 @@ from blixard.execution.backends.findings import ProbeCache, file_stamp
 from blixard.execution.backends.sandbox.known_host import fingerprint
 from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.disks import NO_DISKS, VmDisks
-from blixard.execution.vm.hypervisor.accelerator import describe_host
+from blixard.execution.vm.hypervisor.accelerator import check_kvm_device, describe_host
 from blixard.execution.vm.hypervisor.confinement import Confinement, Program
 from blixard.execution.vm.hypervisor.contract import Accelerator, HypervisorInfo, Machine, MachineShape, Template
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, copy_data, create_memory, seal_memory
@@ -178,9 +178,16 @@ class BaseHypervisor(ABC):
             await finish_in_thread(discard_suspended, saved)
             return await self._restore(launch, memory, state)
 
+    def describe_compatibility(self) -> str:
+        """Return a value that hosts share if they can probably restore each other's VMs. This does not probe KVM."""
+        self._get_confinement()
+        return self._describe(is_emulated=bool(check_kvm_device()))
+
     def _describe_hardware(self, shape: MachineShape) -> str:
         """Describe what a running guest depends on. Unlike a template's key, this is the same on similar hosts."""
-        is_emulated = self._get_accelerator(shape) is Accelerator.TCG
+        return self._describe(is_emulated=self._get_accelerator(shape) is Accelerator.TCG)
+
+    def _describe(self, *, is_emulated: bool) -> str:
         processor = "an emulated CPU" if is_emulated else describe_host(self._version).get("processor")
         return f"{self.program.title} {self._version} (machine {self.definition_version}) on {processor}"
 

@@ -33,7 +33,7 @@ GATHER_SECONDS = 0.005
 HIDDEN_VARIABLES = ("BLIXARD_JOB_ID", "BLIXARD_ATTEMPT", OUTPUT_VARIABLE)
 
 
-def keep(image_python: dict[str, str] | None = None) -> None:
+def keep(image_python: dict[str, Any] | None = None) -> None:  # The values are decoded JSON.
     """Serve the host until it disconnects or stops the agent. A sandbox with an image passes a ``ContextPython``."""
     python = None if image_python is None else messages.ContextPython(**image_python)
     prepare_environment(python)

@@ -25,7 +25,9 @@ NAVIGATION = {
     "Operations": how_to(
         "dashboard workers tokens-and-tls teams sign-in service containers cluster backup upgrade uninstall"
     ),
-    "Integrations": how_to("web installed-apps executor from-celery triggers webhooks events object-store"),
+    "Integrations": how_to(
+        "web installed-apps middleware named-jobs executor from-celery triggers webhooks events object-store"
+    ),
     "Reference": ["docs/reference/*", "CONFIGURATION"],
     "Project": ["PROMISES", "CHANGELOG", "SECURITY", "CONTRIBUTING", "docs/architecture", "tests/**"],
     "Design notes": ["src/**"],

@@ -80,7 +80,21 @@ def test_a_function_runs_in_the_namespace_that_the_variable_names(tmp_path: Path
 
 OWN = frozenset(
     {
-        *("run", "submit", "transaction", "map", "mcp", "serve", "worker", "vms", "vm", "config", "image", "doctor"),
+        *(
+            "run",
+            "submit",
+            "transaction",
+            "deploy",
+            "map",
+            "mcp",
+            "serve",
+            "worker",
+            "vms",
+            "vm",
+            "config",
+            "image",
+            "doctor",
+        ),
         *("backup", "restore", "verify", "uninstall", "version", "login", "logout"),
     }
 )

@@ -35,6 +35,7 @@ LINES = [
     f"schedule add {SECRET} --cron '0 3 * * *' -- echo {SECRET}",
     *(f"schedule {act} schedule-a" for act in ("pause", "resume", "backfill --since 2d --dry-run")),
     "schedule sync words.py",
+    "deploy words.py",
     f"trigger add {SECRET} --from github -- echo {SECRET}",
     *(f"trigger {act} trigger-a" for act in ("deliveries", "pause", "resume")),
     f"sandbox create {SECRET}",

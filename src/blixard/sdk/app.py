@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
     from blixard.client.blocking import Client
     from blixard.job.context import JobContext
+    from blixard.protocol.jobs.functions import Deployment
     from blixard.protocol.schedules import ScheduleView
     from blixard.sdk.async_sandbox import AsyncSandbox
+    from blixard.sdk.deployment import DeployedFunction
     from blixard.sdk.sandbox import Sandbox
     from blixard.sdk.sandbox_requests import SandboxOptions
     from blixard.sdk.submitting.timing import Moment
@@ -236,6 +238,24 @@ class App:
             return await sync_schedules(self.name, self.scheduled, client, prune=prune)
 
         return self.client.call(lambda client: self.connection.retry_with_uploads(lambda: sync(client)))
+
+    def deploy(self, *, prune: bool = False) -> Deployment:
+        """Store the app's functions, so that other programs can submit them by name, and call ``sync_schedules``.
+
+        They atomically replace the app's earlier functions. Requires the ``admin`` scope.
+        """
+        from blixard.sdk.deployment import deploy_app
+
+        async def deploy(client: AsyncClient) -> Deployment:
+            return await deploy_app(self.name, list(self.functions.values()), self.scheduled, client, prune=prune)
+
+        return self.client.call(lambda client: self.connection.retry_with_uploads(lambda: deploy(client)))
+
+    def function(self, name: str) -> DeployedFunction:
+        """Return a reference to a deployed function of any app in the namespace, such as ``"shop.summarize"``."""
+        from blixard.sdk.deployment import DeployedFunction
+
+        return DeployedFunction(self.connection, name, {})
 
     def transaction(self) -> AbstractContextManager[Transaction]:
         """Return a context manager that submits the block's jobs atomically on exit, or none of them if it raises.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import get_type_hints
 
 import blixard.client
-from blixard.client import images, limits, sandboxes, schedules, secrets, triggers, webhooks
+from blixard.client import functions, images, limits, sandboxes, schedules, secrets, triggers, webhooks
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client
 from blixard.protocol import routes
@@ -25,7 +25,7 @@ ONLY_BLOCKING = {"ask", "begin", "call", "call_async", "close", "finish", "start
 """How a blocking client lends its event loop."""
 CALLS = {
     name: kind
-    for module in (images, sandboxes, limits, schedules, secrets, triggers, webhooks)
+    for module in (functions, images, sandboxes, limits, schedules, secrets, triggers, webhooks)
     for name, kind in vars(module).items()
 }
 

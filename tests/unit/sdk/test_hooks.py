@@ -101,6 +101,7 @@ def in_transaction():
         lambda: read.submit(read.submit()).result(),
         lambda: app.handle(app.client.rerun(read.submit().id)).result(),
         in_transaction,
+        lambda: app.deploy() and app.function("hooks.read").options(delay=60).submit().result(),
     ],
 )
 def test_hooks_run_in_the_submitting_thread(submit):

@@ -16,6 +16,7 @@ from blixard.domain.clock import Clock
 
 if TYPE_CHECKING:
     from blixard.core.services.alerts import AlertService
+    from blixard.core.services.automation.functions import FunctionService
     from blixard.core.services.automation.schedules import ScheduleService
     from blixard.core.services.automation.triggers import TriggerService
     from blixard.core.services.automation.webhooks import WebhookService
@@ -147,6 +148,12 @@ class ControlPlane:
         from blixard.core.services.teams.secrets import SecretService
 
         return SecretService(self._core.repositories.secrets, self.keys, self.clock)
+
+    @cached_property
+    def functions(self) -> FunctionService:
+        from blixard.core.services.automation.functions import FunctionService
+
+        return FunctionService(self._core, self.submissions)
 
     @cached_property
     def images(self) -> ImageService:

@@ -161,6 +161,10 @@ MAX_DELIVERIES = 100_000
 """Deliveries remembered per trigger, for up to 90 days, to prevent duplicate jobs."""
 MAX_EVENT_FOLLOWERS = 1_000
 """Event stream connections per server."""
+MAX_FUNCTIONS = 1_000
+"""Deployed functions in one namespace."""
+MAX_PARAMETERS_BYTES = 8 * KIB
+"""Size of a deployed function's parameter list as JSON, which is about 100 parameters."""
 MAX_IMAGES = 1_000
 """Named images per namespace."""
 MAX_SCHEDULES = 10_000

@@ -59,7 +59,7 @@ def check_signature(
     function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object], hint: str | None = None
 ) -> None:
     """Raise ``InvalidRequest``, with ``hint``, if the arguments do not match the function's signature."""
-    signature = _cached_signature(function)
+    signature = find_signature(function)
     try:
         if signature is not None:
             signature.bind(*args, **kwargs)
@@ -81,7 +81,7 @@ def check_no_handles(values: Iterable[object]) -> None:
 
 
 @functools.lru_cache(maxsize=1024)
-def _cached_signature(function: Callable[..., object]) -> inspect.Signature | None:
+def find_signature(function: Callable[..., object]) -> inspect.Signature | None:
     """Return the function's signature, or None if it has none.
 
     ``__wrapped__`` is not followed, since a decorator may accept different arguments.

@@ -457,9 +457,9 @@ class SubmissionService:
         jobs = [item for item in ids if not is_batch_id(item)]
         return found.union(await self._dependencies.get_states(namespace, jobs)) if jobs else found
 
-    async def check(self, namespace: str, request: SubmitRequest) -> None:
-        """Raise what ``submit_with_writes`` would raise for this request, without storing anything."""
-        await self._check(namespace, request, is_recurring=True)
+    async def check(self, namespace: str, request: SubmitRequest, *, is_recurring: bool = True) -> None:
+        """Raise what ``submit_with_writes`` (if recurring) or ``submit`` would raise, without storing anything."""
+        await self._check(namespace, request, is_recurring=is_recurring)
 
     async def submit_with_writes(
         self,

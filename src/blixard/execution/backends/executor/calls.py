@@ -118,6 +118,7 @@ class FunctionCaller:
             outcome.error is None
             or outcome.error.traceback is None
             or sys.excepthook in (_SYSTEM_HOOK, sys.__excepthook__)
+            or vars(error).get("__blixard_reported__")  # by middleware
         ):
             return outcome
         _call_excepthook(

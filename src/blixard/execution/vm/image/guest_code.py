@@ -17,6 +17,8 @@ IMPORTED_BY_JOBS = (
     *sorted(set(blixard.HOMES.values())),
     *("blixard.client.blocking", "blixard.client.opening", "blixard.sdk.replay.run", "blixard.sdk.submitting.timing"),
     "blixard.sdk.submitting.plain_pickle",
+    "blixard.integrations",
+    "blixard.sdk.deployment",
 )
 """Client modules that a job may import. A guest submits jobs only as a workflow, so their lazy imports are omitted."""
 LIBRARY = "guest/lib"

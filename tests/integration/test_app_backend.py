@@ -157,6 +157,14 @@ async def test_an_unknown_function_fails_after_ten_minutes(tmp_path):
     assert (last.kind, last.error.type, last.error.retryable) == ("failed", "FunctionNotFound", False)
 
 
+async def test_a_hanging_import_is_killed(tmp_path, monkeypatch):
+    monkeypatch.setattr("blixard.execution.backends.installed.process.START_SECONDS", 0.1)
+    (tmp_path / "shop.py").write_text("import signal; signal.pause()")
+    with pytest.raises(ConfigError, match="did not start within"):
+        async with started(tmp_path):
+            pass
+
+
 async def test_bad_jobs(tmp_path):
     pickled = b'{"arguments": [[null], {}], "results": [[[0, 0], "pickle", "gARLAS4="]]}'
     async with started(tmp_path) as backend:

@@ -195,6 +195,7 @@ def test_a_failed_start_exits_with_the_traceback(project, command):
     project.deploy("import blixard\n1 / 0\n")
     assert project.work(command=command).wait(PATIENCE) == 2
     assert 'shop.py", line 2' in project.log
+    assert "importlib" not in project.log
 
 
 def test_a_later_failure_pauses_claims(project):

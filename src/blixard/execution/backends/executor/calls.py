@@ -48,6 +48,7 @@ _INTERNAL_PREFIXES = (
     os.path.dirname(os.path.abspath(steps.__file__)) + os.sep,
     os.path.dirname(os.path.abspath(asyncio.__file__)) + os.sep,
     os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(steps.__file__))), "sdk", "replay", ""),
+    os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(steps.__file__))), "sdk", "installed", ""),
     os.path.abspath(importlib.__file__),
     "<frozen importlib",
 )

@@ -230,6 +230,7 @@ class AppBackend(AttemptBackend[TaskAttempt]):
     def _tick(self) -> None:
         self._timer = None
         for process in self._list_processes():
+            process.check_start()
             process.report_starts()
             if len(process.attempts) > process.limit and self._loop.time() - process.active_at > TICK_SECONDS:
                 self._reclaim(process)

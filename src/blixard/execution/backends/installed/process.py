@@ -8,6 +8,7 @@ import itertools
 import os
 import subprocess
 import sys
+import time
 from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
@@ -83,7 +84,13 @@ class AppProcess:
         self._channel.setblocking(False)
         self._loop.add_reader(self._channel.fileno(), self.receive)
         self._loop.add_reader(self._control.fileno(), self._read_control)
-        self._deadline = self._loop.call_later(START_SECONDS, self.kill, f"did not start within {START_SECONDS:g} s")
+        self._spawned_at = time.monotonic()
+        self._deadline: asyncio.TimerHandle | None = None
+
+    def check_start(self) -> None:
+        """Kill the process if its import or lifespan hangs."""
+        if not self.is_ready and time.monotonic() - self._spawned_at > START_SECONDS:
+            self.kill(f"did not start within {START_SECONDS:g} s")
 
     def run(self, task: bytes, attempts: Sequence[TaskAttempt]) -> None:
         """Queue attempts of one spec in the process."""
@@ -156,7 +163,6 @@ class AppProcess:
     def _handle_packet(self, packet: bytes) -> None:
         tag = packet[:1]
         if tag == READY_TAG:
-            self._deadline.cancel()
             self.active_at = self._loop.time()
             self._listener.on_ready(self, packet[1:].decode())
         elif tag == messages.FAILURE_TAG:
@@ -201,7 +207,8 @@ class AppProcess:
         self.is_retiring, self.problem = True, self.problem or "was killed"
         self.receive()
         self._listener.on_exit(self)
-        self._deadline.cancel()
+        if self._deadline is not None:
+            self._deadline.cancel()
         self._loop.remove_reader(self._control.fileno())
         self._loop.remove_reader(self._channel.fileno())
         self._loop.remove_writer(self._channel.fileno())

@@ -19,6 +19,7 @@ NOT_FOR_CLIENTS = {
     "greeting": "for a machine that joins a cluster: blixard.core.cluster.joining",
     "join_cluster": "for a machine that joins a cluster: blixard.core.cluster.joining",
     "deliver": "for webhooks of other programs",
+    "demand": "for autoscalers",
     "metrics": "for what collects metrics, as text of its own",
 }
 ONLY_BLOCKING = {"ask", "begin", "call", "call_async", "close", "finish", "start", "stop"}

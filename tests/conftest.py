@@ -19,13 +19,7 @@ from tests.cache import CACHE
 from tests.seeds import CHOSEN
 
 pytest.register_assert_rewrite("tests.support")
-pytest_plugins = [
-    "tests.tier_selection",
-    "tests.longest_first",
-    "tests.network_relay",
-    "tests.migrated_store",
-    "tests.without_sandboxes",
-]
+pytest_plugins = ["tests.tier_selection", "tests.longest_first", "tests.network_relay", "tests.migrated_store"]
 
 # A shell makes background commands ignore SIGINT, and nohup makes them ignore SIGHUP. Child processes would inherit
 # that.

@@ -39,7 +39,6 @@ def places(site: Site) -> list[str]:
         "schedules",
         "schedules/hourly",
         "triggers",
-        "functions",
         "triggers/deploy",
         "limits/api",
         "sandboxes",

@@ -33,7 +33,6 @@ IN_DATA = (
         "blixard.db*",
         "blobs",
         "boxes",
-        "worker-boxes",
         "blobs.moved-*",
         "cluster.json",
         "known-host",

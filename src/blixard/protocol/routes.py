@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from blixard.protocol.images import *
     from blixard.protocol.job_problems import *
     from blixard.protocol.jobs import *
-    from blixard.protocol.jobs.functions import *
     from blixard.protocol.jobs.routes import *
     from blixard.protocol.limits import *
     from blixard.protocol.namespaces import *
@@ -66,7 +65,6 @@ _MODULES = (
     ),
     "ports",
     "images",
-    "jobs.functions",
 )
 """The modules that define routes, with the most frequently used first."""
 

@@ -123,7 +123,8 @@ def _received_arguments(
 
 
 def _function_name(function: JobFunction[..., Any]) -> str:
-    return function.template.get_function_name()
+    template = function.template
+    return template.connection.bundler.bundle_function(template.function, include=template.options.include).function
 
 
 def _bind(function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, object]:

@@ -26,9 +26,7 @@ class ImageService:
         self._secrets = secrets
         self._clock = core.clock
 
-    async def put(
-        self, namespace: str, name: str, request: PutImageRequest, *, sandbox: str | None = None
-    ) -> NamedImage:
+    async def put(self, namespace: str, name: str, request: PutImageRequest) -> NamedImage:
         """Store or replace an image. Raises ``InvalidRequest``, ``LimitExceeded`` or ``BlobNotFound``."""
         check_image_name(name, field="name")
         check_image(request)
@@ -42,7 +40,7 @@ class ImageService:
         await self._secrets.check_exist(namespace, request.secrets)
         for digest in request.blobs():
             await self._blob_access.ensure(namespace, digest)
-        stored = StoredImage(name, body.decode(), self._clock.now(), sandbox)
+        stored = StoredImage(name, body.decode(), self._clock.now())
         if not await self._images.put(namespace, stored, max_count=MAX_IMAGES):
             raise LimitExceeded(
                 f"the namespace already has {MAX_IMAGES} named images (MAX_IMAGES)",
@@ -106,5 +104,4 @@ def _image_view(stored: StoredImage) -> NamedImage:
         installed=request.installed,
         size=request.size,
         created_at=to_datetime(stored.created_at),
-        sandbox=stored.sandbox,
     )

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from blixard.errors import BlixardError, Conflict, InternalError, LimitExceeded, MachineLost, NotFound, VmNotFound
-from blixard.execution.backends.sandbox.plan import HOST_NAME
 from blixard.execution.vm.agent_link import GuestNetwork, new_identity
 from blixard.execution.vm.hypervisor.contract import Hypervisor, Machine, Template
 from blixard.execution.vm.lease import VmLease
@@ -38,7 +37,6 @@ from blixard.execution.vm.messages import (
     StartMachine,
     StopMachine,
     Succeeded,
-    SuspendVm,
     VmAssigned,
 )
 from blixard.execution.vm.policy import VmShape
@@ -78,10 +76,6 @@ class Guest:
         self.stop_cause = ""
         self.is_ready = False
         self.is_paused = False
-        self.system_disk = Path()
-        """The disk of the guest image that the VM was cloned with."""
-        self.suspension = asyncio.Lock()
-        """Held while the VM is being suspended, which delays its cleanup."""
         self.control = asyncio.Lock()
         """Held while the VM is being paused, resumed or saved. Resuming it during a snapshot could corrupt it."""
 
@@ -113,7 +107,6 @@ class Lease:
         self.pid = 0 if guest.machine is None else guest.machine.pid
         self.link = link
         self.lost = guest.lost
-        self.system_disk = guest.system_disk
 
 
 WarmUp = Callable[[VmLease], Awaitable[None]]
@@ -183,7 +176,7 @@ class VmPool:
                 self._spawn(self._ping(guest, message.timeout), f"ping {vm_id}")
             case MeasureMachine(vm_id=vm_id) if guest := self._guests.get(vm_id):
                 return self._measure(guest)
-            case VmAssigned() | ReachVm() | PauseVm() | ResumeVm() | SnapshotVm() | SuspendVm() | PrepareShape():
+            case VmAssigned() | ReachVm() | PauseVm() | ResumeVm() | SnapshotVm() | PrepareShape():
                 return self._handle_command(message)
         return []
 
@@ -194,7 +187,7 @@ class VmPool:
     # Commands with a result
 
     def _handle_command(
-        self, message: VmAssigned | ReachVm | PauseVm | ResumeVm | SnapshotVm | SuspendVm | PrepareShape
+        self, message: VmAssigned | ReachVm | PauseVm | ResumeVm | SnapshotVm | PrepareShape
     ) -> list[Message]:
         match message:
             case VmAssigned() | ReachVm():
@@ -203,8 +196,6 @@ class VmPool:
                 work: Coroutine[object, object, None] = self._pause_or_resume(message)
             case SnapshotVm():
                 work = self._snapshot(message)
-            case SuspendVm():
-                work = self._suspend(message)
             case PrepareShape():
                 work = self._prepare(message)
         self._spawn(self._report_errors(message.ticket, work), f"{type(message).__name__} {message.ticket}")
@@ -275,9 +266,6 @@ class VmPool:
 
     async def _save(self, guest: Guest) -> tuple[str, VmShape]:
         machine, _ = guest.require_running()
-        if guest.shape.disks.state is not None:
-            hint = "to copy a sandbox, use `blixard sandbox fork` or `blixard sandbox snapshot`"
-            raise Conflict(f"virtual machine {guest.id!r} has a writable disk, which copies cannot share", hint=hint)
         if len(self._snapshots) >= MAX_SNAPSHOTS:
             raise LimitExceeded(
                 f"the limit of {MAX_SNAPSHOTS} snapshots has been reached (MAX_SNAPSHOTS)",
@@ -289,16 +277,6 @@ class VmPool:
         self._snapshots[name] = (template, guest.shape)
         await self._set_clock(guest)
         return name, guest.shape
-
-    async def _suspend(self, message: SuspendVm) -> None:
-        guest = self._find(message.vm_id)
-        async with guest.control, guest.suspension:
-            machine, link = guest.require_running()
-            guest.stop("the VM was suspended")
-            await link.quiesce()
-            await link.close()
-            await self._hypervisor.suspend(machine)
-        self._emit(Succeeded(ticket=message.ticket))
 
     async def _prepare(self, message: PrepareShape) -> None:
         template = await self._templates.get(message.shape)
@@ -318,8 +296,7 @@ class VmPool:
             guest.is_ready = True
             self._emit(MachineReady(vm_id=guest.id))
             cause = await self._wait_for_exit(guest)
-            async with guest.suspension:
-                kind = EndKind.STOPPED if guest.stopping.is_set() else EndKind.FAILED
+            kind = EndKind.STOPPED if guest.stopping.is_set() else EndKind.FAILED
         except _Stopped:
             kind, cause = EndKind.STOPPED, guest.stop_cause
         except (BlixardError, OSError) as failure:
@@ -353,14 +330,10 @@ class VmPool:
         Each resource is stored on ``guest``, so that ``_clean_up`` can clean up.
         """
         guest.directory.mkdir(mode=0o700)
-        disks = guest.shape.disks
-        source = await (self._templates.resolve(guest.shape) if disks.system else self._get_template(guest))
+        template = await self._get_template(guest)
         try:
             async with asyncio.timeout(self._start_timeout):
-                if isinstance(source, Template):
-                    guest.machine = await self._clone(guest, source)
-                else:
-                    guest.machine = await self._hypervisor.restore(guest.id, source, guest.directory, disks)
+                guest.machine = await self._clone(guest, template)
                 guest.link = await self._connect(guest.machine, self._start_timeout)
                 await self._reseed(guest)
                 if guest.needs_warm_up and self._warm_up is not None:
@@ -370,23 +343,19 @@ class VmPool:
 
     async def _clone(self, guest: Guest, template: Template) -> Machine:
         try:
-            machine = await self._hypervisor.clone(guest.id, template, guest.directory, guest.shape.disks)
+            return await self._hypervisor.clone(guest.id, template, guest.directory)
         except NotFound:  # the template is missing or corrupt: recreate it and retry once
             if guest.template:
                 raise
             self._templates.evict(template)
-            template = await self._templates.get(guest.shape)
-            machine = await self._hypervisor.clone(guest.id, template, guest.directory, guest.shape.disks)
-        guest.system_disk = template.shape.image.root
-        return machine
+            return await self._hypervisor.clone(guest.id, await self._templates.get(guest.shape), guest.directory)
 
     async def _get_template(self, guest: Guest) -> Template:
         return self._snapshots[guest.template][0] if guest.template else await self._templates.get(guest.shape)
 
     async def _reseed(self, guest: Guest) -> None:
         assert guest.link is not None
-        name = HOST_NAME if guest.shape.disks.state else guest.id  # The name must not change under running programs.
-        await guest.link.reseed(new_identity(name, GUEST_NETWORK if guest.shape.network else None), RESEED_SECONDS)
+        await guest.link.reseed(new_identity(guest.id, GUEST_NETWORK if guest.shape.network else None), RESEED_SECONDS)
 
     async def _reseed_again(self, guest: Guest) -> None:
         try:

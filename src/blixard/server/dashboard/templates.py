@@ -23,7 +23,6 @@ MENU = (
         ("batches", "Batches"),
         ("schedules", "Schedules"),
         ("triggers", "Triggers"),
-        ("functions", "Functions"),
         ("queues", "Queues"),
     ),
     (

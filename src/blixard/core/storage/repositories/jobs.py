@@ -123,9 +123,7 @@ def arguments_text(arguments: msgspec.Raw) -> str:
     return str(arguments, "utf-8")
 
 
-_get_options = attrgetter(
-    "priority", "run_at", "delay", "arguments_blob", "inputs", "after", "results", "unique", "headers"
-)
+_get_options = attrgetter("priority", "run_at", "delay", "arguments_blob", "inputs", "after", "results", "unique")
 _DEFAULT_OPTIONS = _get_options(NewJob())
 
 
@@ -149,7 +147,6 @@ def _to_row(job_id: str, job: NewJob, now: int) -> tuple[object, ...]:
         arguments_text(job.arguments),
         job.arguments_blob,
         encode_inputs(job),
-        encode(job.headers) if job.headers else None,
     )
 
 

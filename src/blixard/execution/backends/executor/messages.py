@@ -63,7 +63,6 @@ class ExecutorCall(msgspec.Struct, frozen=True, array_like=True):
     arguments: bytes
     inputs: tuple[InputPlacement, ...] = ()
     scheduled_for: str = ""
-    headers: dict[str, str] | None = None
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True):

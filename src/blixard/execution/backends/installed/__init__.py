@@ -1,1 +1,0 @@
-"""The backend of installed apps. See DESIGN.md."""

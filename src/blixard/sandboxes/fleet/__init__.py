@@ -1,1 +1,0 @@
-"""Persistent sandboxes on workers: their rows, the links to the workers, and checkpoints."""

@@ -1,1 +1,0 @@
-"""What cells offer beyond plain Python: magics, display hooks, structured results and other languages."""

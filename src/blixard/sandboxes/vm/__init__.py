@@ -1,1 +1,0 @@
-"""Persistent sandboxes with maximum isolation."""

@@ -1,1 +1,0 @@
-"""A Django app that ``django_rig.py`` copies into new projects, as ``shop``."""

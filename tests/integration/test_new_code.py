@@ -165,7 +165,9 @@ def test_a_pipeline_of_commands_goes_on_after_its_cause_is_gone(run: Run, tmp_pa
     assert run("wait", "middle").returncode == 1
     (tmp_path / "there").touch()
     assert "2 jobs would run again" in run("retry", "--pipeline", "--dry-run").stderr
+    assert run("queue", "pause", "default").returncode == 0  # A worker could claim the job before its state is read.
     said = run("retry", "--pipeline", "last")
+    assert run("queue", "resume", "default").returncode == 0
     assert said.stdout.splitlines() == ["middle\tpending\ttest", "last\tblocked\ttrue"]
     assert "2 jobs run again\n" in said.stderr
     assert run("wait", "last").returncode == 0

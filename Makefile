@@ -3,10 +3,11 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-host demo check format test test-integration test-browser test-vm test-kvm test-cluster test-faults \
-	counterparts test-slow test-all test-release stress soak bench docs site reference dist lock clean
+	counterparts test-deploy test-slow test-all test-release stress soak bench docs site reference dist lock clean
 MAKEFLAGS += --no-print-directory
 DEV = venv="$$(scripts/venv dev)"; export PATH="$$venv/bin:$$PATH";
 SEED ?= random
+TEST_DEPLOY = scripts/test --cases all deploy -- -n 0
 CI_VERSIONS = 3.14
 RELEASE_VERSIONS = 3.12 3.13 lowest newest
 
@@ -57,6 +58,9 @@ counterparts: ## Test with third-party programs and the newest Python
 	@scripts/test counterparts -- $(ARGS)
 	@$(if $(ARGS),,scripts/test-versions $(CI_VERSIONS))
 
+test-deploy: ## Test the image, the Compose file and the Helm chart; needs Podman, cargo and root; not in CI
+	@$(TEST_DEPLOY) $(ARGS)
+
 # Tiers that mostly wait share a session with another, so that the cores stay busy.
 SLOW_TIERS = integration+browser+vm cluster+faults alone counterparts
 
@@ -68,7 +72,7 @@ test-all: ## Run every tier except those of `make test-release` and `make test-k
 
 test-release: ## Run the repetitions and matrix cells that CI leaves out; needs cargo and root
 	@scripts/test --cases release default+$(SLOW_TIERS) -- $(ARGS) || failed=1; \
-		$(if $(ARGS),,scripts/test-versions $(RELEASE_VERSIONS);) exit $${failed:-0}
+		$(if $(ARGS),,$(TEST_DEPLOY) || failed=1; scripts/test-versions $(RELEASE_VERSIONS);) exit $${failed:-0}
 
 stress: ## Repeat the changed test files ten times beside two busy loops; BASE=… selects the commit to compare with
 	@scripts/stress $(ARGS)

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from benches import images, maps, queues, server
+from benches import images, maps, persistent, queues, server, vm_sandboxes
 from benches.environments import ROOT
 from benches.harness import Bench
 from benches.results import replace_block, report
@@ -30,6 +30,7 @@ PAGE = ROOT / "docs/reference/measurements.md"
 MAX_BUSY_PERCENT = 10
 SECTIONS: dict[str, Callable[[Bench], str]] = {
     "queues": queues.measure_queues,
+    "apps": queues.measure_apps,
     "sandboxes": maps.measure_sandboxes,
     "files": maps.measure_files,
     "fits": maps.measure_fits,
@@ -39,8 +40,10 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "workers": server.measure_workers,
     "images": images.measure_images,
     "dashboard": server.measure_dashboard,
+    "persistent": persistent.measure_persistent,
     "failover": server.measure_failover,
     "vms": server.measure_vms,
+    "vm-sandboxes": vm_sandboxes.measure_vm_sandboxes,
 }
 """Each function measures a section and returns its tables."""
 

@@ -9,7 +9,7 @@ import json
 import os
 import shutil
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benches import environments
@@ -74,7 +74,7 @@ QUEUES = {
 }
 
 
-def measure_queue(bench: Bench, queue: Queue, turns: Iterator[int]) -> Figures | None:
+def measure_queue(bench: Bench, queue: Queue, turns: Iterator[int], concurrency: int = 0) -> Figures | None:
     if next(turns) % 2 and queue.jobs < JOBS:
         return None
     venv = queue.install()
@@ -82,6 +82,7 @@ def measure_queue(bench: Bench, queue: Queue, turns: Iterator[int]) -> Figures |
         directory = bench.new_directory()
         env = {
             "BENCH_STORE": url,
+            "BENCH_CONCURRENCY": str(concurrency),
             "BENCH_RUN_LOG": str(directory / "runs"),
             "BLIXARD_STORAGE__DATA_DIR": str(directory / "worker"),
             "PATH": f"{venv / 'bin'}:{os.environ['PATH']}",
@@ -120,3 +121,34 @@ def measure_queues(bench: Bench) -> str:
         ),
     )
     return f"{comparison}\n\n{ratios}"
+
+
+def measure_apps(bench: Bench) -> str:
+    installed = replace(QUEUES["Blixard"], module="installed")
+    slow = {"Installed app": installed, "PGQueuer": QUEUES["PGQueuer"]}
+    noop = {"Installed": installed, "Uploaded": QUEUES["Blixard"]}
+    for queue in slow.values():
+        queue.install()
+    measure = functools.partial(measure_queue, bench, turns=itertools.repeat(0))
+    cases = {
+        name: functools.partial(measure, replace(queue, jobs=2_000), concurrency=500) for name, queue in slow.items()
+    }
+    cases |= {name: functools.partial(measure, queue) for name, queue in noop.items()}
+    results = bench.measure(cases, turns=5, seconds=120)
+    units = {"peak": "", "MiB": "MiB", "running s": "s", "s": "s"}
+    waiting = format_table(
+        ["2,000 one-second jobs", "At a time", "Memory", "From the first job", "With start-up", "Ratio to PGQueuer"],
+        *(
+            [name, *(results.value(name, *unit) for unit in units.items()), results.ratio(name, "PGQueuer", "s")]
+            for name in slow
+        ),
+    )
+    rates = ("throughput/s", "drain/s")
+    draining = format_table(
+        ["No-op jobs", "Throughput, jobs/s", "Drain, jobs/s", "Ratio to uploaded"],
+        *(
+            [name, *(results.value(name, rate) for rate in rates), results.ratio(name, "Uploaded", "drain/s")]
+            for name in noop
+        ),
+    )
+    return f"{waiting}\n\n{draining}"

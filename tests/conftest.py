@@ -19,7 +19,13 @@ from tests.cache import CACHE
 from tests.seeds import CHOSEN
 
 pytest.register_assert_rewrite("tests.support")
-pytest_plugins = ["tests.tier_selection", "tests.longest_first", "tests.network_relay", "tests.migrated_store"]
+pytest_plugins = [
+    "tests.tier_selection",
+    "tests.longest_first",
+    "tests.network_relay",
+    "tests.migrated_store",
+    "tests.without_sandboxes",
+]
 
 # A shell makes background commands ignore SIGINT, and nohup makes them ignore SIGHUP. Child processes would inherit
 # that.

@@ -17,10 +17,13 @@ OUTER_GUEST_MARKER = Path("/opt/blixard/outer-guest")
 """Exists only in the emulated machine of ``make test-kvm``."""
 
 PACKAGES = {
+    "aardvark-dns": "/usr/lib/podman/aardvark-dns",
     "apache2-bin": "apache2",
+    "binutils-mingw-w64-x86-64": "x86_64-w64-mingw32-ld",
     "bubblewrap": "bwrap",
     "busybox-static": "busybox",
     "caddy": "caddy",
+    "catatonit": "catatonit",
     "chromium": "chromium",
     "curl": "curl",
     "debian-archive-keyring": "/usr/share/keyrings/debian-archive-keyring.gpg",
@@ -31,19 +34,25 @@ PACKAGES = {
     "git": "git",
     "haproxy": "haproxy",
     "iproute2": "ip",
+    "iptables": "iptables",
     "linux-libc-dev": "/usr/include/asm-generic/unistd.h",
     "mmdebstrap": "mmdebstrap",
+    "netavark": "/usr/lib/podman/netavark",
     "nftables": "nft",
     "nginx-light": "nginx",
     "nodejs": "/usr/bin/node",
     "openssh-client": "ssh-agent",
+    "podman": "podman",
     "procps": "ps",
     "qemu-system-x86": "qemu-system-x86_64",
+    "runc": "runc",
     "skopeo": "skopeo",
     "strace": "strace",
     "systemd": "systemd-analyze",
     "uidmap": "newuidmap",
     "umoci": "umoci",
+    "wine": "wine",
+    "wine64": "/usr/lib/wine/wine64",
 }
 """Debian packages, each with a program or file that shows that it is installed."""
 _VM_PACKAGES = ("qemu-system-x86", "bubblewrap", "mmdebstrap", "e2fsprogs", "debian-archive-keyring", "procps")
@@ -91,7 +100,7 @@ TIERS = {
     ),
     "integration": Tier(
         "all other programs, the examples in the docs, and earlier releases",
-        ("integration", *_TOO_SLOW_FOR_DEFAULT),
+        ("integration", "conformance/sandboxes", *_TOO_SLOW_FOR_DEFAULT),
         marked_in=("conformance", "integration", "unit"),
         packages=("git", "iproute2", "linux-libc-dev", "procps", "strace", "systemd"),
         prepare=(_WASM, _PREVIOUS),
@@ -100,7 +109,13 @@ TIERS = {
     "vm": Tier(
         "virtual machines",
         ("vm", "unit/execution/vm/image/test_ext4.py"),
-        marked_in=("conformance/backends", "conformance/hypervisor", "integration", "unit/execution/vm"),
+        marked_in=(
+            "conformance/backends",
+            "conformance/hypervisor",
+            "conformance/sandboxes",
+            "integration",
+            "unit/execution/vm",
+        ),
         packages=_VM_PACKAGES if IS_ROOT else (*_VM_PACKAGES, "fakeroot", "uidmap"),
         prepare=(_WASM, _VM),
     ),
@@ -114,6 +129,7 @@ TIERS = {
         "clusters and their replicated store",
         ("cluster", "unit/test_node_directory.py", "unit/core/cluster/test_founding.py"),
         marked_in=(
+            "conformance/sandboxes",
             "conformance/services",
             "dashboard/test_actions.py",
             "conformance/storage",
@@ -121,12 +137,16 @@ TIERS = {
             "unit/cli",
             "unit/core/cluster",
         ),
-        packages=("chromium", "iproute2", "nftables"),
-        prepare=(_BINDING, _PREVIOUS),
+        packages=("chromium", "iproute2", "nftables", *_VM_PACKAGES),
+        prepare=(_BINDING, _PREVIOUS, _VM),
         needs_cargo=True,
         needs_root=True,
     ),
-    "faults": Tier("servers and workers that are killed or paused, and two teams on one server", ("faults", "team")),
+    "faults": Tier(
+        "servers and workers that are killed or paused, and two teams on one server",
+        ("faults", "team"),
+        prepare=(_PREVIOUS,),
+    ),
     "alone": Tier(
         "tests that need idle cores: a cluster under full load, CPU shares and latencies",
         ("cluster/jobs/test_job_faults.py",),
@@ -143,9 +163,22 @@ TIERS = {
             *("apache2-bin", "caddy", "chromium", "curl", "default-jre-headless", "git", "haproxy", "nginx-light"),
             *("nodejs", "openssh-client"),
             *("busybox-static", "debian-archive-keyring", "docker-registry", "mmdebstrap", "skopeo", "uidmap", "umoci"),
+            *(name for name in _VM_PACKAGES if name not in ("debian-archive-keyring", "mmdebstrap")),
         ),
         prepare=(_BINDING, "tests.counterparts.install"),
         needs_cargo=True,
+    ),
+    "deploy": Tier(
+        "the image, the Compose file, the Helm chart, the security profiles and the Windows client",
+        ("counterparts/deploy",),
+        packages=(
+            *("aardvark-dns", "catatonit", "iproute2", "iptables", "netavark", "podman", "runc"),
+            *("binutils-mingw-w64-x86-64", "qemu-system-x86", "wine", "wine64"),
+            *("curl", "debian-archive-keyring", "git", "mmdebstrap"),
+        ),
+        prepare=(_BINDING, "tests.counterparts.deploy.image"),
+        needs_cargo=True,
+        needs_root=True,
     ),
 }
 
@@ -201,8 +234,10 @@ def unmet_requirements(name: str) -> list[str]:
         unmet.append(f"the Debian packages {', '.join(packages)}: run `sudo make setup-host TIERS={name}`")
     if TIERS[name].needs_cargo and not shutil.which("cargo"):
         unmet.append("cargo, to build the cluster's store: install Rust, see https://rustup.rs")
-    if name == "counterparts" and not shutil.which("micromamba"):
-        unmet.append("micromamba, to install the CPU build of torch: see https://mamba.readthedocs.io")
+    if name in {"counterparts", "deploy"} and not shutil.which("micromamba"):
+        unmet.append("micromamba, to install packages of conda-forge: see https://mamba.readthedocs.io")
+    if name == "deploy" and not Path("/sys/fs/cgroup/memory").is_dir():
+        unmet.append("cgroup v1, to give Podman a subtree: boot with systemd.unified_cgroup_hierarchy=0")
     if TIERS[name].needs_root and not IS_ROOT:
         unmet.append("root, to create network namespaces and firewall rules: run it as root")
     if TIERS[name].needs_outer_guest and not OUTER_GUEST_MARKER.exists():

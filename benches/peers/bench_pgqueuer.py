@@ -11,10 +11,10 @@ from pgqueuer import PgQueuer
 from pgqueuer.db import AsyncpgDriver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
-from run_log import record
+from run_log import CONCURRENCY, record, record_slowly
 
 URL = os.environ["BENCH_STORE"]
-WORKERS = [["python", __file__]] * 2
+WORKERS = [["python", __file__]] * (1 if CONCURRENCY else 2)
 runner = asyncio.Runner()
 
 
@@ -48,9 +48,9 @@ async def work() -> None:
 
     @queue.entrypoint("noop")
     async def noop(job: Job) -> None:
-        record(int(job.payload))
+        await record_slowly(int(job.payload)) if CONCURRENCY else record(int(job.payload))
 
-    await queue.run(batch_size=50)
+    await queue.run(batch_size=50, max_concurrent_tasks=CONCURRENCY or None)
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ The queue's store is at ``BENCH_STORE``. The module has:
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import importlib
 import json
@@ -23,12 +24,12 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
-from run_log import RECORD
+from run_log import CONCURRENCY, RECORD
 
 LOG = Path(os.environ["BENCH_RUN_LOG"])
 WARM_UP = 10
 BATCH = 1_000
-LATENCY_JOBS = 15
+LATENCY_JOBS = 0 if CONCURRENCY else 15
 IDLE_SECONDS = 0.02
 
 
@@ -56,6 +57,15 @@ def read_log() -> list[tuple[int, float]]:
     return list(RECORD.iter_unpack(LOG.read_bytes()))
 
 
+def measure_memory(pid: int) -> float:
+    """Return the proportional set size of a process and its descendants, in MiB."""
+    fields = Path(f"/proc/{pid}/smaps_rollup").read_text().split()
+    children = (
+        int(child) for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()
+    )
+    return int(fields[fields.index("Pss:") + 1]) / 1024 + sum(map(measure_memory, children))
+
+
 def drain(
     queue: ModuleType, count: int, start_workers: Callable[[], list[subprocess.Popen[bytes]]]
 ) -> dict[str, float]:
@@ -70,6 +80,10 @@ def drain(
 
     wait_for(count)
     ended, first = time.monotonic(), min(at for _, at in read_log())
+    if CONCURRENCY:
+        starts = sorted(at for _, at in read_log())
+        peak = max(bisect.bisect(starts, at + 0.99) - index for index, at in enumerate(starts))
+        return {"s": ended - started, "running s": ended - first, "peak": peak, "MiB": measure_memory(workers[0].pid)}
     submitted = {}
     for number in range(count, count + LATENCY_JOBS):
         time.sleep(IDLE_SECONDS)

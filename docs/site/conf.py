@@ -22,8 +22,12 @@ NAVIGATION = {
         "retries dead-letters later schedules workflows unique limits inside-a-job steps streams artifacts testing"
     ),
     "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms firecracker"),
-    "Operations": how_to("dashboard workers tokens-and-tls teams sign-in service cluster backup upgrade uninstall"),
-    "Integrations": how_to("web executor from-celery triggers webhooks events object-store"),
+    "Operations": how_to(
+        "dashboard workers tokens-and-tls teams sign-in service containers cluster backup upgrade uninstall"
+    ),
+    "Integrations": how_to(
+        "web installed-apps middleware named-jobs executor from-celery triggers webhooks events object-store"
+    ),
     "Reference": ["docs/reference/*", "CONFIGURATION"],
     "Project": ["PROMISES", "CHANGELOG", "SECURITY", "CONTRIBUTING", "docs/architecture", "tests/**"],
     "Design notes": ["src/**"],

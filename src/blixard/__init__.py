@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from blixard.protocol.events import EventFilter
     from blixard.protocol.history import HistoryRange
     from blixard.protocol.jobs import GraphRequest, InputPart, JobFilter, OpenBatchRequest, SignalRequest, SubmitRequest
+    from blixard.protocol.jobs.functions import FunctionCall, FunctionDefinition, FunctionParameter
     from blixard.protocol.route import AccessRole, Scope
     from blixard.protocol.schedules import BackfillRequest
     from blixard.protocol.tokens import CreateTokenRequest
@@ -105,6 +106,9 @@ __all__ = [
     "EventType",
     "Executor",
     "FilesNotKept",
+    "FunctionCall",
+    "FunctionDefinition",
+    "FunctionParameter",
     "FunctionPayload",
     "Grants",
     "GraphRequest",
@@ -202,6 +206,9 @@ HOMES = {
     "EventType": "blixard.domain.event",
     "Executor": "blixard.sdk.executor",
     "FilesNotKept": "blixard.sdk.losses",
+    "FunctionCall": "blixard.protocol.jobs.functions",
+    "FunctionDefinition": "blixard.protocol.jobs.functions",
+    "FunctionParameter": "blixard.protocol.jobs.functions",
     "FunctionPayload": "blixard.domain.payload",
     "Grants": "blixard.domain.grants",
     "GraphRequest": "blixard.protocol.jobs",

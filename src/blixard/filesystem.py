@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO
 
 from blixard.errors import ConfigError, StoreFull, StoreUnavailable, is_disk_full
+from blixard.platforms import IS_WINDOWS
 
 MIN_OPEN_BYTES = 64 * 1024
 """Free space needed to open a database, in addition to the database file."""
@@ -186,6 +187,24 @@ def sync_path(path: Path) -> None:
         os.close(descriptor)
 
 
+def remove_group_access(path: Path) -> None:
+    """Make one of Blixard's own files private again, if possible, after Kubernetes' ``fsGroup`` added g+rw."""
+    with contextlib.suppress(OSError):
+        if (mode := path.stat().st_mode) & 0o060 == 0o060:
+            path.chmod(mode & 0o707)
+
+
+def is_exposed(path: Path) -> bool:
+    """Return whether other users can access a secret file. Raises ``OSError``.
+
+    Mounted secrets usually belong to root, so mode 0440 is accepted, and so is any file on a read-only tmpfs.
+    """
+    mode = path.stat().st_mode & 0o777
+    if not mode & 0o077 or mode == 0o440:
+        return False
+    return not (os.statvfs(path).f_flag & os.ST_RDONLY and filesystem_type(path, _read_mounts()) == "tmpfs")
+
+
 def write_private(path: Path, content: bytes, *, replace: bool = True) -> None:
     """Atomically and durably write a file that only its owner can read.
 
@@ -193,7 +212,7 @@ def write_private(path: Path, content: bytes, *, replace: bool = True) -> None:
     """
     fresh = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
-        with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+        with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
@@ -201,6 +220,7 @@ def write_private(path: Path, content: bytes, *, replace: bool = True) -> None:
             fresh.replace(path)
         else:
             os.link(fresh, path)  # unlike a rename, a link never replaces a file
-        sync_path(path.parent)
+        if not IS_WINDOWS:  # Windows cannot open a directory.
+            sync_path(path.parent)
     finally:
         fresh.unlink(missing_ok=True)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
+import sys
 import time
 from pathlib import Path
 
 from blixard.errors import Conflict
+
+if sys.platform != "win32":  # Clients import this module, but take no locks.
+    import fcntl
 
 PROBE_TRIES = 20
 PROBE_INTERVAL = 0.01

@@ -95,7 +95,7 @@ async def test_a_new_cluster_says_where_the_files_of_sandboxes_stay(machines: li
     place = said.partition("files of report are in ")[2].splitlines()[0]
     assert place.startswith(f"{one.data_dir}/boxes/box_")
     await two.serve()
-    assert "persistent sandboxes are not available in a cluster" in await two.call("sandbox", "list", code=2)
+    assert await two.ask("sandbox", "list") == []
 
 
 async def test_a_new_node_says_how_to_look_at_it_and_what_to_do_when_its_port_is_taken(machines: list[Machine]) -> None:

@@ -13,6 +13,7 @@ from blixard.domain.payload import FunctionPayload, ScriptPayload
 from blixard.domain.spec import JobSpec
 from blixard.execution.bundling.archive import pack
 from tests.integration.serve_rig import running
+from tests.support.microvm import vm_settings
 from tests.waiting import PATIENCE
 
 UID = 4321 if os.geteuid() == 0 else None
@@ -83,12 +84,13 @@ class Site:
         return self.result(self.call(image, "evaluate", expression, **options))
 
 
-def start_site(index, uid, **settings):
+def start_site(index, uid, *, has_vms=False, **settings):
     with tempfile.TemporaryDirectory() as name:
         data = Path(name)
         if uid is not None:
             os.chown(data, uid, uid)
-        others = {"images": {"index": index, **settings}, "vm": {"skip": True}, "worker": {"slots": 1}}
+        vm = vm_settings(data / "vm", uid) | {"default_memory": 512 << 20} if has_vms else {"skip": True}
+        others = {"images": {"index": index, **settings}, "vm": vm, "worker": {"slots": 1}}
         with (
             running(data, worker=True, others=others, uid=uid) as server,
             Client(lambda: open_client(server=server.url)) as client,

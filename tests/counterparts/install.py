@@ -14,6 +14,7 @@ from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 
+from blixard.execution.vm.image.debian import MIRROR
 from tests.cache import CACHE
 
 HERE = Path(__file__).parent
@@ -58,8 +59,8 @@ def install_mcp_clients(directory: Path) -> None:
     npm_install(directory)
 
 
-def install_libraries(directory: Path) -> None:
-    """Take torch from conda-forge, since its build on PyPI needs several gigabytes of CUDA libraries."""
+def install_conda_environment(directory: Path) -> None:
+    """For what PyPI lacks: a newer Python, PostgreSQL, and torch without several gigabytes of CUDA libraries."""
     environment, channel = directory / "env", ("--override-channels", "--channel", "conda-forge")
     run("micromamba", "create", "-qy", "--prefix", environment, *channel, "--file", directory / "conda.txt")
     pip = (find_uv(), "pip", "install", "--quiet", "--system-certs", "--compile-bytecode")
@@ -106,17 +107,59 @@ def install_base_images(directory: Path) -> None:
     run("chmod", "-R", "a+rX", directory)
 
 
+def install_deploy_tools(directory: Path) -> None:
+    channel = ("--override-channels", "--channel", "conda-forge")
+    run("micromamba", "create", "-qy", "--prefix", directory / "env", *channel, "--file", directory / "conda.txt")
+
+
+def install_deploy_base(directory: Path) -> None:
+    """Create a stand-in for the bases of ``deploy/Dockerfile``, which already has the packages that it installs."""
+    excluded = (f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man"))
+    packages = "--include=ca-certificates,passwd,procps,python3-venv,tini"
+    offline = '--customize-hook=: >"$1/etc/apt/sources.list"'
+    run("mmdebstrap", "--variant=apt", packages, offline, *excluded, "trixie", "base.tar", MIRROR, cwd=directory)
+
+
+def install_windows_python(directory: Path) -> None:
+    options = (
+        "--platform=win-64",
+        "--override-channels",
+        "--channel",
+        "conda-forge",
+        "--file",
+        directory / "conda.txt",
+    )
+    run("micromamba", "create", "-qy", "--prefix", directory / "env", *options)
+    library = ("--shared", "--entry=0", "-o", "env/bcryptprimitives.dll", "bcryptprimitives.def")
+    run("x86_64-w64-mingw32-ld", *library, cwd=directory)
+
+
+def install_apparmor_guest(directory: Path) -> None:
+    packages = "--include=apparmor,base-files,busybox-static,linux-image-cloud-amd64,python3-msgspec"
+    run("mmdebstrap", "--variant=extract", packages, "trixie", "system", MIRROR, cwd=directory)
+    for unused in ("usr/lib/modules", "usr/share/doc", "usr/share/locale", "var"):
+        shutil.rmtree(directory / "system" / unused)
+
+
+ON_DEMAND = {
+    "apparmor_guest": install_apparmor_guest,
+    "deploy_base": install_deploy_base,
+    "deploy_tools": install_deploy_tools,
+    "windows_python": install_windows_python,
+}
+"""Only ``make test-deploy`` needs these."""
 INSTALLERS: dict[str, Callable[[Path], None]] = {
     "base_images": install_base_images,
     "e2b_clients": install_e2b_clients,
     "identity_provider": npm_install,
     "installers": install_python_packages,
-    "libraries": install_libraries,
+    "libraries": install_conda_environment,
     "mcp_clients": install_mcp_clients,
     "object_store": install_python_packages,
     "package_index": install_python_packages,
     "polars_wheels": download_wheels,
     "prometheus": install_prometheus,
+    "wagtail_packages": install_conda_environment,
     "webhook_senders": install_python_packages,
 }
 """Each is called with a copy of the folder of that name, if there is one, whose files pin the versions."""
@@ -136,9 +179,17 @@ def install(name: str) -> Path:
             directory.mkdir()
             if pins:
                 shutil.copytree(HERE / name, directory, dirs_exist_ok=True)
-            INSTALLERS[name](directory)
+            (INSTALLERS | ON_DEMAND)[name](directory)
             (directory / "ready").touch()
     return directory
+
+
+def install_with_dependencies(name: str) -> Path:
+    """Return the interpreter of a conda environment, after adding this checkout's dependencies to it."""
+    python, root = install(name) / "env/bin/python", HERE.parents[1]
+    needs = ("-r", root / "pyproject.toml", "-c", root / "scripts/constraints.txt")
+    run(find_uv(), "pip", "install", "--quiet", "--system-certs", "--python", python, *needs)
+    return python
 
 
 if __name__ == "__main__":

@@ -67,6 +67,11 @@ def test_a_step_that_cannot_be_applied_is_refused(check, registry):
     check("newest", "refusals", f"{registry.tokens}/public/debian:13")
 
 
+@pytest.mark.timeout(300)
+def test_tags(check):
+    check("newest", "tags")
+
+
 def test_builds_and_uploads_are_limited_and_belong_to_their_key(port):
     key = port.key()
     created = [port.http.post("/v3/templates", headers=key, json={"name": "many"}) for _ in range(MAX_BUILDS + 1)]

@@ -107,12 +107,12 @@ async def test_a_source_build_leaves_no_fifo_and_nothing_that_cannot_be_measured
     assert (hidden.stat().st_mode & 0o700, list(hidden.iterdir())) == (0o700, [])
 
 
-async def test_maximum_isolation_installs_only_wheels(tmp_path, index):
+async def test_maximum_isolation_builds_no_source_on_the_host(tmp_path, index):
     async with open_cache(tmp_path, index) as images:
-        await pin(images, "one", wheels_only=True)
+        await pin(images, "one", in_vm=True)
         with pytest.raises(ImageBuildFailed) as raised:
-            await pin(images, "odd", wheels_only=True)
-    assert "maximum isolation" in raised.value.hint
+            await pin(images, "odd", in_vm=True)
+    assert "must be built in a virtual machine" in raised.value.message
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:{}/x-1-py3-none-any.whl", "git+http://127.0.0.1:{}/x"])

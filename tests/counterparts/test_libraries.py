@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from blixard.execution.backends.fork_safety import TESTED
-from tests.counterparts.install import find_uv, install
+from tests.counterparts.install import install_with_dependencies
 from tests.counterparts.library_cases import CASES
 from tests.counterparts.library_driver import JOBS, MODES
 from tests.release import cells
@@ -42,10 +42,7 @@ def job():
 @pytest.fixture(scope="module")
 def python():
     """An interpreter with the libraries and with this checkout's dependencies."""
-    python = install("libraries") / "env/bin/python"
-    needs = ["-r", ROOT / "pyproject.toml", "-c", ROOT / "scripts/constraints.txt"]
-    subprocess.run([find_uv(), "pip", "install", "--quiet", "--system-certs", "--python", python, *needs], check=True)
-    return python
+    return install_with_dependencies("libraries")
 
 
 def run_plain(python, directory, network):

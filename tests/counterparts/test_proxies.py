@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 from pathlib import Path
 
 import httpx
@@ -16,6 +18,7 @@ from blixard.protocol.transport.proxies import find_proxy
 from tests.counterparts.nginx_rig import nginx
 from tests.ports import refusing_port
 from tests.support.live_api import Live, live
+from tests.support.processes import run
 from tests.unit.server.api.harness import SPEC
 
 __all__ = ["live"]
@@ -94,3 +97,15 @@ async def test_the_proxy_of_the_environment_is_used_but_not_for_this_machine(
                 await client.health()
             assert "NO_PROXY" in (caught.value.hint or "")
     find_proxy.cache_clear()
+
+
+async def test_the_cli_works_below_a_path(live):
+    token = (await live.api.token("admin"))["Authorization"].removeprefix("Bearer ")
+    with nginx({"proxy": f"location /blixard/ {{ proxy_pass http://127.0.0.1:{live.port}/; }}"}) as ports:
+        environment = os.environ | {
+            "BLIXARD_SERVER": f"http://127.0.0.1:{ports['proxy']}/blixard",
+            "BLIXARD_TOKEN": token,
+        }
+        code, job, error = await run([sys.executable, "-m", "blixard", "submit", "--", "true"], env=environment)
+        assert code == 0, error
+        assert "cancelled" in (await run([sys.executable, "-m", "blixard", "cancel", job.strip()], env=environment))[1]

@@ -73,14 +73,18 @@ def build(tmp_path, indexes, monkeypatch):
 )
 async def test_files_cannot_force_a_source_build(build, files):
     with pytest.raises(ImageBuildFailed) as raised:
-        await build(files, wheels_only=True)
-    assert "only wheels" in raised.value.hint, raised.value
+        await build(files, in_vm=True)
+    assert "must be built in a virtual machine" in raised.value.message, raised.value
 
 
-async def test_a_failed_guard_is_detected(build, monkeypatch):
+async def test_a_failed_guard_is_detected(build, indexes, monkeypatch):
     monkeypatch.setattr(uv_runner, "_BUILDS", "cache/renamed")
+    with pytest.raises(ImageBuildFailed, match="must be built in a virtual machine"):
+        await build({"pyproject.toml": PROJECT.format("alpha")}, in_vm=True)
     with pytest.raises(ImageBuildFailed, match="this version of uv"):
-        await build({"pyproject.toml": PROJECT.format("alpha")}, wheels_only=True)
+        await build(
+            {"pyproject.toml": PROJECT.format("corp")}, Image(index=indexes[1], secrets=list(SECRETS)), secrets=SECRETS
+        )
 
 
 async def test_a_secret_serves_its_index_and_no_pth_file_runs(build, indexes):

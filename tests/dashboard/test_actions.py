@@ -27,8 +27,8 @@ from tests.dashboard.watching import barriers, open_tab
 from tests.integration.serve_rig import running
 from tests.waiting import until
 
-PUSHED_ELSEWHERE = ("cluster/tokens", "people/somebody")
-"""One needs a cluster, and one an identity provider."""
+PUSHED_ELSEWHERE = ("cluster/tokens", "people/somebody", "sandboxes/some/rollback")
+"""One needs a cluster, one an identity provider, and one a lost worker."""
 GONE = "gone"
 MOST_TABS = 150
 WANT = """element => {

@@ -39,6 +39,7 @@ def places(site: Site) -> list[str]:
         "schedules",
         "schedules/hourly",
         "triggers",
+        "functions",
         "triggers/deploy",
         "limits/api",
         "sandboxes",

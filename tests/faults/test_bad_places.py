@@ -35,7 +35,7 @@ def test_a_data_directory_that_cannot_be_written_is_one_clear_error(tmp_path: Pa
     (tmp_path / "list").write_text("1\n")
     place = tmp_path / "data"
     place.mkdir()
-    script = f'mount -t tmpfs -o ro none "$1" && exec "$2" --data-dir "$1" {command}'
+    script = f'mount -t tmpfs -o ro none "$1" && BLIXARD_LOG__FORMAT=text exec "$2" --data-dir "$1" {command}'
     words = [*NAMESPACE, "sh", "-c", script, "sh", str(place), PROGRAM]
     done = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE, check=False, cwd=tmp_path)
     assert (done.returncode, done.stdout) == (125, ""), done.stderr

@@ -12,7 +12,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import re
 import shlex
@@ -21,7 +20,6 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import get_type_hints
 
@@ -35,7 +33,7 @@ from blixard.domain.rules import limits
 from blixard.domain.state_machine import JobState
 from blixard.sdk.options import OptionArguments
 from tests.integration.data_dirs import make_data_dir
-from tests.support.manual import FENCE
+from tests.support.manual import Example, blocks, examples, matches
 from tests.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[2]
@@ -46,63 +44,7 @@ TIER_OF_PAGE = {
     ROOT / "docs/how-to/cluster.md": (pytest.mark.cluster, pytest.mark.release),
 }
 LINK = re.compile(r"\]\((?P<target>[^)#:\s]+)(?:#[^)]*)?\)")
-COMMAND = re.compile(r"^\$ (?P<command>.*?)(?:  # exit code (?P<code>\d+)|  # .*)?$")
 LANGUAGES = {"console", "json", "python", "text", "toml", ""}
-MASKS = {
-    r"(?<=[a-z]_)(?:[0-9a-z]{26}|[0-9a-f]{24}|[0-9a-f]{32})(?![0-9a-z])": "<id>",
-    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:\d\d)?": "<time>",
-    r"(?<![\w.])\d+(?:\.\d+)? ?(?:ms|s|min|m|h|d)\b(?: \d+ (?:s|min|h)\b)?": "<duration>",
-    r'(?<="duration":) ?\d+\.\d+': "<duration>",
-    rf"\b(?:myhost|{re.escape(socket.gethostname())})-\d+\b": "<worker>",
-    r"(?<=\S)[ \t]+": " ",
-}
-
-
-@dataclasses.dataclass(frozen=True)
-class Example:
-    command: str
-    exit_code: int
-    expected: str
-
-
-def blocks(page: Path) -> list[tuple[str, str, str]]:
-    """Return language, file name and body of every fenced block."""
-    found = []
-    for match in FENCE.finditer(page.read_text()):
-        language, _, name = match["info"].strip().partition(" ")
-        found.append((language, name, match["body"]))
-    return found
-
-
-def examples(body: str) -> Iterator[Example]:
-    """Yield the commands of a console block. What a here-document holds belongs to its command."""
-    parts = re.split(r"^(?=\$ )", body, flags=re.MULTILINE)
-    for part in filter(None, parts):
-        first, _, rest = part.partition("\n")
-        match = COMMAND.match(first)
-        assert match, f"a console block begins with '$ ': {first!r}"
-        command = match["command"]
-        if here := re.search(r"<<'?(\w+)'?", command):
-            text, end, rest = rest.partition(f"{here[1]}\n")
-            command = f"{command}\n{text}{end}"
-        yield Example(command, int(match["code"] or 0), rest)
-
-
-def mask(text: str) -> str:
-    """Replace the values that differ between runs with placeholders."""
-    for pattern, placeholder in MASKS.items():
-        text = re.sub(pattern, placeholder, text)
-    return text
-
-
-def matches(expected: str, output: str) -> bool:
-    # Unmasked text is compared too, because "..." can stand for a part of a value that would be masked.
-    return _matches(expected, output) or _matches(mask(expected), mask(output))
-
-
-def _matches(expected: str, output: str) -> bool:
-    pattern = ".*".join(re.escape(piece) for piece in expected.strip().split("..."))
-    return re.fullmatch(pattern, output.strip(), re.DOTALL) is not None
 
 
 class Shell:
@@ -199,6 +141,7 @@ class Shell:
     ],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
+@pytest.mark.sandboxed
 def test_the_examples_of_a_page_do_what_it_says(page: Path, tmp_path: Path, port: int) -> None:
     shell = Shell(tmp_path, port)
     try:

@@ -221,7 +221,7 @@ def test_a_client_that_speaks_another_format_or_newer_calls_is_told(
 ) -> None:
     answer = port.http.post("/v9/sandboxes", headers=key, json={})
     assert (answer.status_code, "is not supported" in answer.json()["message"]) == (501, True)
-    assert port.http.get(f"/sandboxes/{box['E2b-Sandbox-Id']}/metrics", headers=key).status_code == 501
+    assert port.http.get(f"/sandboxes/{box['E2b-Sandbox-Id']}/logs", headers=key).status_code == 501
     binary = {**box, "Content-Type": "application/proto"}
     answer = port.http.post("/filesystem.Filesystem/Stat", headers=binary, content=b"\x0a\x01/")
     assert (answer.status_code, answer.json()["code"]) == (415, "invalid_argument")

@@ -6,11 +6,13 @@ import json
 import tempfile
 from pathlib import Path
 
+import httpx
 import pytest
 
 from blixard import Sandbox
 from blixard.domain.rules.limits import MIB
 from blixard.errors import LimitExceeded
+from blixard.sandboxes.notebook.results import MAX_SAVED_IMAGES
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
 from blixard.server.e2b.lifecycle import full_id
 from tests.integration.serve_rig import running
@@ -164,3 +166,108 @@ def test_an_upload_counts_what_commands_have_written(port, box):
     assert upload(port, box, b"x", "small").status_code == 200
     port.run(box, f"head -c {15 * MIB} /dev/urandom >own")
     assert upload(port, box, b"x" * (10 * MIB)).status_code == 400
+
+
+def execute(port, box, code, **fields):
+    response = port.http.post("/execute", headers=box, json={"code": code, **fields})
+    return [json.loads(line) for line in response.raise_for_status().iter_lines()][:-1]
+
+
+def test_the_timeout_stops_a_busy_command_and_keeps_files(port, key):
+    box = port.create(key)
+    upload(port, box, b"kept")
+    port.http.post(f"/sandboxes/{box['E2b-Sandbox-Id']}/timeout", headers=key, json={"timeout": 1})
+    assert "sandbox was killed" in port.run(box, "while :; do :; done")[-1]["error"]["message"]
+    until(lambda: port.http.get("/health", headers=box).status_code == 502)
+    assert port.http.get("/files", headers=box, params={"path": "big"}).text == "kept"
+
+
+def test_killing_a_sandbox_breaks_the_stream_of_a_cell(port, key, box):
+    with port.http.stream("POST", "/execute", headers=box, json={"code": "print()\n!sleep 600"}) as response:
+        next(lines := response.iter_lines())
+        port.http.delete(f"/sandboxes/{box['E2b-Sandbox-Id']}", headers=key)
+        with pytest.raises(httpx.RemoteProtocolError):
+            list(lines)
+
+
+def test_a_private_port_resumes_its_sandbox_only_with_the_token(port, key):
+    box = port.create(key, autoResume={"enabled": True}, network={"allowPublicTraffic": False})
+    path, target = f"/sandboxes/{box['E2b-Sandbox-Id']}", {**box, "E2b-Sandbox-Port": "8000"}
+    port.http.post(f"{path}/pause", headers=key)
+    for headers, expected in (
+        ({**target, "E2B-Traffic-Access-Token": ""}, (403, "paused")),
+        (target, (502, "running")),
+    ):
+        assert (
+            port.http.get("/", headers=headers).status_code,
+            port.http.get(path, headers=key).json()["state"],
+        ) == expected
+
+
+def test_masked_host(port, key):
+    box = port.create(key, network={"maskRequestHost": "app:${PORT}"})
+    execute(port, box, "from wsgiref.simple_server import *; server = make_server('127.0.0.1', 8000, demo_app)")
+    execute(port, box, "import threading; threading.Thread(target=server.handle_request).start()")
+    assert "HTTP_HOST = 'app:8000'" in port.http.get("/", headers={**box, "E2b-Sandbox-Port": "8000"}).text
+
+
+def test_metadata_and_links_survive_a_snapshot(port, key, box):
+    assert upload(port, {**box, "X-Metadata-A": "b" * 5000}, b"").status_code == 400
+    assert upload(port, {**box, "X-Metadata-Kind": "draft"}, b"").json()[0]["metadata"] == {"kind": "draft"}
+    port.run(box, "ln -s big link")
+    snapshot = port.http.post(f"/sandboxes/{box['E2b-Sandbox-Id']}/snapshots", headers=key, json={"name": "a"}).json()
+    copy = port.create(key, templateID="a")
+    file, link = port.http.post("/filesystem.Filesystem/ListDir", headers=copy, json={}).json()["entries"]
+    assert (file["metadata"], file["owner"], link["symlinkTarget"]) == ({"kind": "draft"}, "user", "/home/user/big")
+    for source, expected in ((box, [snapshot]), (copy, [])):
+        assert (
+            port.http.get("/snapshots", headers=key, params={"sandboxID": source["E2b-Sandbox-Id"]}).json() == expected
+        )
+
+
+def test_a_polled_watcher_is_current(port, box):
+    def call(name, body):
+        return port.http.post(f"/filesystem.Filesystem/{name}", headers=box, json=body).json()
+
+    assert call("CreateWatcher", {"path": "missing"})["code"] == "not_found"
+    watcher = call("CreateWatcher", {"includeEntry": True})
+    upload(port, box, b"12")
+    assert [event["entry"]["size"] for event in call("GetWatcherEvents", watcher)["events"]] == ["2"] * 3
+
+
+def test_metrics(port, key, box):
+    upload(port, box, bytes(MIB))
+    path = f"/sandboxes/{box['E2b-Sandbox-Id']}/metrics"
+    (sample,) = port.http.get(path, headers=key).json()
+    assert (sample["diskUsed"] // MIB, sample["diskTotal"] // MIB, sample["memUsed"] > MIB) == (1, 20, True)
+    assert port.http.get(path, headers=key, params={"end": 1}).json() == []
+
+
+def test_shown_and_saved_images(port, box):
+    code = """
+        import PIL.Image
+        image = PIL.Image.new("L", (1, 1))
+        image.show()
+        for _ in range(50):
+            image.save("a.png")
+    """
+    assert ["png" in line for line in execute(port, box, code)] == [True] * (1 + MAX_SAVED_IMAGES)
+
+
+def test_jupyter_kernel(port, box):
+    def run(code, **fields):
+        return execute(port, box, code, language="python3", **fields)[-1]
+
+    missing = port.http.post("/execute", headers=box, json={"code": "1", "language": "cobol"})
+    assert (missing.status_code, "no Jupyter kernel for 'cobol'" in missing.text) == (501, True)
+    assert [context["language"] for context in port.http.get("/contexts", headers=box).json()] == ["python"]
+    assert run("import os, time; os.environ['A']", env_vars={"A": 'a"b'})["text"] == 'a"b'
+    slow = {"code": "print(flush=True); time.sleep(600)", "language": "python3"}
+    with port.http.stream("POST", "/execute", headers=box, json=slow) as response:
+        next(response.iter_lines())
+    assert run("os.environ['A']")["name"] == "KeyError"
+    assert run("os._exit(0)")["name"] == "KernelDied"
+    assert "variables of this context were lost" in run("pass")["text"]
+    pid = run("import os; os.getpid()")["text"]
+    run("os.kill(os.getppid(), 9); import time; time.sleep(600)")
+    until(lambda: not text(port.run(box, f"cat /proc/{pid}/cmdline")))

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from blixard.cli.shell.job_shell import rerun_command
+from blixard.cli.shell.job_sandbox import rerun_command
 from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Payload
 from blixard.domain.spec import JobSpec
 from blixard.protocol.bulk import Recipe

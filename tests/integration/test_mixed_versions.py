@@ -79,9 +79,9 @@ class Site:
         until(lambda: server.poll() is not None or answers(self.port + 1), "the server listens")
         assert (self.get("health/live")["version"] == previous_release.VERSION) == (release == "old")
 
-    def work(self, release):
+    def work(self, release, *options):
         before = len(self.get("workers"))
-        self._processes.start(["blixard", "worker", "--slots", "4"], **self._options(release))
+        self._processes.start(["blixard", "worker", *(options or ("--slots", "4"))], **self._options(release))
         until(lambda: len(self.get("workers")) > before, "the worker has registered")
 
     def run(self, release, *command, fails=False, local=False):
@@ -150,19 +150,38 @@ def test_new_features_wait_for_a_new_worker(site):
     tick = site.get("jobs")["jobs"][0]["id"]
     flow = site.run("new", "python", "flows.py", "flow.submit({'cleanup': True})")
     image = site.run(*submit, "--requirements", "project/pyproject.toml", "--extra", "fast", "--", "true")
+    traced = site.run("new", "python", "flows.py", "app.on_submit(lambda h: h.update(a='b')) and write.submit()")
     ordinary = site.run("new", "python", "flows.py", "read.options(input=[write.submit()]).submit()")
     site.run("new", "blixard", "wait", ordinary)
     assert site.get(f"jobs/{ordinary}")["result"] == "passed"
-    for job in (tick, flow, image):
+    for job in (tick, flow, image, traced):
         assert not site.get(f"jobs/{job}")["attempts"]
         assert "Blixard version" in str(site.get(f"jobs/{job}/why"))
     site.work("new")
-    site.run("old", "blixard", "wait", tick, flow, image)
+    site.run("old", "blixard", "wait", tick, flow, image, traced)
     assert site.get(f"jobs/{flow}")["result"] == 42
     assert site.run("old", "blixard", "logs", tick) == "2021-01-01T00:00:00Z"
     for listing in ("jobs", "events", "status", "workers"):
         site.run("old", "blixard", listing)
     assert "unknown field `requirements`" in site.run("old", "blixard", "job", image, fails=True)
+
+
+@pytest.mark.parametrize("server", ["new", pytest.param("old", marks=pytest.mark.release)])
+def test_installed_apps(site, server):
+    (site.home / "shop.py").write_text(WORKFLOW.replace('"mixed"', '"shop", installed=True'))
+    site.serve(server)
+    site.work(*(["old"] if server == "new" else ["new", "--app", "shop:app"]))
+    job = site.run("new", "python", "shop.py", "double.submit(2)", fails=server == "old")
+    ordinary = site.run("old", "blixard", "submit", "--isolation", "minimal", "--", "true")
+    if server == "old":
+        assert "upgrade" in job
+        assert site.get(f"jobs/{ordinary}/why")["reasons"][0]["code"] == "no_fitting_worker"
+        return
+    site.run("old", "blixard", "wait", ordinary)
+    assert not site.get(f"jobs/{job}")["attempts"]
+    site.work("new", "--app", "shop:app")
+    site.run("old", "blixard", "wait", job)
+    site.run("old", "blixard", "workers")
 
 
 def test_an_old_server_refuses_new_features(site):

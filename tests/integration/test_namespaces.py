@@ -80,7 +80,21 @@ def test_a_function_runs_in_the_namespace_that_the_variable_names(tmp_path: Path
 
 OWN = frozenset(
     {
-        *("run", "submit", "transaction", "map", "mcp", "serve", "worker", "vms", "vm", "config", "image", "doctor"),
+        *(
+            "run",
+            "submit",
+            "transaction",
+            "deploy",
+            "map",
+            "mcp",
+            "serve",
+            "worker",
+            "vms",
+            "vm",
+            "config",
+            "image",
+            "doctor",
+        ),
         *("backup", "restore", "verify", "uninstall", "version", "login", "logout"),
     }
 )
@@ -180,6 +194,7 @@ def test_no_tool_of_an_agent_opens_another_namespace(stranger: Path, say: Say, m
         "create_sandbox": {"name": "shared"},
         "list_sandboxes": {},
         "pause_sandbox": {"sandbox": "shared"},
+        "roll_back_sandbox": {"sandbox": "shared"},
         "stop_sandbox": {"sandbox": "shared"},
         "submit_job": {"command": "true", "after": ["job-a"]},
         "list_jobs": {},

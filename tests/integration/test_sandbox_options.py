@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import shlex
@@ -11,14 +12,16 @@ import sys
 import threading
 from pathlib import Path
 
+import httpx
 import pytest
 
 from blixard import App, Client, EventFilter, EventType, JobFilter, LimitRule, Sandbox, errors
-from blixard.domain.identifiers.ids import TURN_TAG
-from blixard.protocol.boxes import SandboxState
+from blixard.domain.identifiers.ids import TURN_TAG, new_id
+from blixard.protocol.boxes import CreateSandboxRequest, SandboxState
 from blixard.protocol.events import StreamEvent
 from tests.integration.terminal_rig import PROGRAM
 from tests.support.package_index import index
+from tests.support.sandboxes import fetch
 from tests.waiting import until
 
 __all__ = ["index"]
@@ -64,8 +67,8 @@ def test_input_files_are_copied(client: Client, tmp_path: Path) -> None:
 
 def test_what_only_jobs_can_have_is_refused_in_clear_words(client: Client) -> None:
     for options, reason in (
-        ({"isolation": "maximum"}, "support only standard isolation, not maximum"),
-        ({"isolation": "minimal"}, "support only standard isolation, not minimal"),
+        ({"isolation": "maximum", "allow_write": ["/var/tmp"]}, "cannot write to the host"),
+        ({"isolation": "minimal"}, "support only standard and maximum isolation, not minimal"),
         ({"image": "debian"}, "there is no image 'debian'"),
         ({"retries": 3}, "do not support the option 'retries'"),
         ({"labels": {"zone": "a"}}, "lacks the label zone=a"),
@@ -242,3 +245,22 @@ def test_what_ran_before_a_pause_stays_known(client: Client) -> None:
     said = [client.sandboxes.output(box.id, program.id).parts[-1].data for program in programs]
     assert said == [b"0\n", b"0\n", b"1\n", b"1\n", b"2\n", b"2\n", b"3\n"]
     box.kill()
+
+
+def test_a_deadline_stops_a_busy_program_and_keeps_files(client):
+    request = CreateSandboxRequest(id=new_id("box"), files={"a": b"kept"}, pause_after=2)
+    assert client.sandboxes.create(request).pauses_at is not None
+    box = Sandbox.connect(request.id, client=client)
+    assert box.commands.run("while :; do :; done").problem == "the sandbox stopped"
+    until(lambda: box.info().timed_out)
+    assert not box.resume().timed_out
+    assert box.files.read("a") == "kept"
+
+
+@pytest.mark.parametrize("auto_resume", [False, True])
+def test_a_port_request_resumes_on_request(client, auto_resume):
+    made = client.sandboxes.create(CreateSandboxRequest(id=new_id("box"), auto_resume=auto_resume))
+    client.sandboxes.pause(made.id)
+    with contextlib.suppress(httpx.TransportError):
+        fetch(client.sandboxes.link_port(made.id, 8000).url)
+    assert client.sandboxes.get(made.id).state == ("running" if auto_resume else "paused")

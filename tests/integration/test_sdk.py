@@ -79,7 +79,7 @@ def test_a_job_runs_and_returns_its_value(app: App) -> None:
     assert add(2, b=3) == 5
 
 
-@pytest.mark.parametrize("isolation", ["minimal", "standard"])
+@pytest.mark.parametrize("isolation", ["minimal", pytest.param("standard", marks=pytest.mark.sandboxed)])
 def test_whoever_takes_a_result_is_warned_once_of_each_file_that_is_lost(
     app: App, isolation: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,6 +103,7 @@ def test_whoever_takes_a_result_is_warned_once_of_each_file_that_is_lost(
     assert (lost.job, lost.files, handle.detail().error) == ("suite.write_beside_output", ("a.csv",), None)
 
 
+@pytest.mark.sandboxed
 def test_without_options_a_job_runs_in_the_sandbox(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP", "mine")
     see = app.job(jobs.see)
@@ -114,6 +115,7 @@ def test_without_options_a_job_runs_in_the_sandbox(app: App, monkeypatch: pytest
     assert see.options(env={"SHOP": "open"}).submit(__file__).result(timeout=PATIENCE)["variable"] == "open"
 
 
+@pytest.mark.sandboxed
 def test_a_failing_job_shows_its_own_traceback_and_no_frame_of_ours(app: App) -> None:
     for isolation in ("minimal", "standard"):
         handle = app.job(isolation=isolation)(jobs.fail).submit("bread")
@@ -222,6 +224,7 @@ def test_a_map_of_thousands(app: App) -> None:
     assert sorted(add.map(range(500), ordered=False)) == list(range(1, 501))
 
 
+@pytest.mark.sandboxed
 def test_a_map_in_the_sandbox(app: App) -> None:
     assert list(app.job(jobs.add).map(range(10))) == list(range(1, 11))
 
@@ -308,6 +311,7 @@ def test_threads_share_an_app(app: App) -> None:
     assert found == [[number + 1, number + 1, number + 2] for number in range(16)]
 
 
+@pytest.mark.sandboxed
 def test_a_grant_that_is_missing_is_named(app: App, tmp_path_factory: pytest.TempPathFactory) -> None:
     directory = Path("/var/tmp") / tmp_path_factory.mktemp("shop").name
     directory.mkdir()

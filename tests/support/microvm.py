@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import shutil
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,8 +13,10 @@ import psutil
 import pytest
 
 from blixard.execution.backends.contract import BackendSettings
+from tests import oci_files
 from tests.conformance.backends.harness import BackendHarness, Rig
 from tests.conformance.backends.harness_microvm import HARNESSES
+from tests.vm.leaser import CACHE, default_image, share_finding
 
 BY_NAME = {harness.name: harness for harness in HARNESSES}
 
@@ -43,3 +47,32 @@ def machines() -> list[psutil.Process]:
             if "qemu" in process.name() and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(process)
     return found
+
+
+def vm_settings(directory, uid=None):
+    """Return the ``vm`` settings for small VMs from the tests' cache. Another user gets a copy of the guest image."""
+    image = default_image()
+    directory.mkdir()
+    if uid is None:
+        share_finding(directory)
+        for name in ("images", "templates"):
+            (CACHE / name).mkdir(exist_ok=True)
+            (directory / name).symlink_to(CACHE / name)
+    else:
+        shutil.copytree(image.directory, directory / "images" / image.digest)
+        (directory / "images/names.json").write_text(f'{{"default": "{image.digest}"}}')
+        for path in (directory, *directory.rglob("*")):
+            os.chown(path, uid, uid)
+    return {"directory": str(directory), "default_memory": 256 << 20, "pool": 0}
+
+
+def vm_variables(directory):
+    return {f"BLIXARD_VM__{name.upper()}": str(value) for name, value in vm_settings(directory).items()}
+
+
+def busybox_layout(directory):
+    """Write a base with only the guest's static BusyBox, and thus without Python or a C library."""
+    default_image()
+    program = next(CACHE.glob("images/parts/*/busybox")).read_bytes()
+    entries = oci_files.file("bin/busybox", program, 0o755), oci_files.symlink("bin/sh", "busybox")
+    return oci_files.tag(directory, latest=oci_files.add_image(directory, oci_files.layer(*entries), env=["FROM=base"]))

@@ -7,6 +7,8 @@ SECRET = "classified"
 TRIED: dict[str, tuple[str, ...]] = {
     "schedule": ("schedule list", "schedule show schedule-a", "schedule run schedule-a", "schedule remove schedule-a"),
     "sandbox": ("sandbox list --json", "sandbox show agent.shared", "sandbox delete agent.shared"),
+    "functions": ("functions",),
+    "undeploy": ("undeploy words",),
     "jobs": ("jobs", "jobs --json"),
     "maps": ("maps", "maps --json"),
     "problems": ("problems",),

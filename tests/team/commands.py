@@ -35,6 +35,7 @@ LINES = [
     f"schedule add {SECRET} --cron '0 3 * * *' -- echo {SECRET}",
     *(f"schedule {act} schedule-a" for act in ("pause", "resume", "backfill --since 2d --dry-run")),
     "schedule sync words.py",
+    "deploy words.py",
     f"trigger add {SECRET} --from github -- echo {SECRET}",
     *(f"trigger {act} trigger-a" for act in ("deliveries", "pause", "resume")),
     f"sandbox create {SECRET}",
@@ -74,7 +75,7 @@ NOT_TRIED: Mapping[str, frozenset[str]] = {
     ),
     "is `secret set` with the Docker login of whoever runs the tests": frozenset({"secret import-docker"}),
     "looks only at the machine where it is typed": frozenset(
-        {"vms", "config show", "image list", "image prune", "doctor", "uninstall", "version"}
+        {"vms", "config show", "image list", "image prune", "doctor", "uninstall", "version", "token generate"}
         | {f"{group}{act}" for group in ("", "cluster ") for act in ("backup", "restore", "verify")}
     ),
 }

@@ -23,7 +23,17 @@ INTRUSIONS = 0.15
 TRIES = 6
 UNKNOWN = "nobody-has-this"
 ASKED_ELSEWHERE = frozenset(
-    {"register", "goodbye", "sync", "worker_artifacts", "worker_call", "worker_logs", "deliver", "connect_sandbox_port"}
+    {
+        "register",
+        "goodbye",
+        "sync",
+        "worker_artifacts",
+        "worker_call",
+        "worker_logs",
+        "worker_link",
+        "deliver",
+        "connect_sandbox_port",
+    }
 )
 """Neither a worker's life nor a signed message is made of random requests, and a connection to a port is not one
 request.
@@ -47,6 +57,7 @@ MAKES = {
     "put_schedule": "schedule",
     "put_trigger": "trigger",
     "put_image": "image",
+    "deploy": "app",
 }
 
 
@@ -96,6 +107,11 @@ def _create_sandbox(team: Team, _: Body) -> Body:
     }
 
 
+def _deploy(team: Team, _: Body) -> Body:
+    team.remember("function", name := team.new_name("function"))
+    return {"functions": [{"spec": spec_of(team, name=name, payload={"kind": "function", "function": "os:getpid"})}]}
+
+
 def _open_batch(team: Team, _: Body) -> Body:
     name = team.new_name("batch")
     return {"name": name, "identity": hashlib.sha256(name.encode()).hexdigest(), "total": 3}
@@ -130,6 +146,8 @@ BODIES: dict[str, Callable[[Team, Body], Body]] = {
     "submit": _submit,
     "submit_graph": _submit_graph,
     "open_batch": _open_batch,
+    "deploy": _deploy,
+    "submit_function": lambda team, _: {"id": team.new_name("job"), "headers": {"team": team.mark}},
     "create_sandbox": _create_sandbox,
     "fork_sandbox": lambda team, _: {"id": new_id("box"), "name": team.new_name("box")},
     "snapshot_sandbox": lambda team, _: {"image": team.new_name("image").lower()},

@@ -51,6 +51,8 @@ class WorkerVisit:
         name = f"{self.team.mark}-worker"
         await self._ask(routes.REGISTER, {"name": name, "session": session, "offer": offer})
         self.team.remember("session", session)
+        upgrade = {"Connection": "Upgrade", "Upgrade": routes.LINK_PROTOCOL}
+        await self.team.ask("worker_link", "GET", routes.WORKER_LINK.url(session=session), headers=upgrade)
         for number in range(1, MOST_SYNCS + 1):
             wanted = {"session": session, "number": number, "want": 1, "wait": 2, **ROOM}
             told = await self._ask(routes.SYNC, wanted, session)

@@ -23,6 +23,7 @@ import msgspec
 
 from blixard.domain.requirements import VmMode
 from blixard.execution.vm.agent_link import AgentLink, connect, new_identity
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
 from blixard.execution.vm.hypervisor.accelerator import CACHE_FILE
 from blixard.execution.vm.hypervisor.contract import Machine, MachineShape, Template
 from blixard.execution.vm.hypervisor.qemu import QemuHypervisor
@@ -78,15 +79,15 @@ class DirectLeaser:
                 self.idle.remove(lease)
                 return lease
         template = await self.template(need)
-        lease = await self.clone(template)
+        lease = await self.clone(template, need.disks)
         lease.need = need
         return lease
 
-    async def clone(self, template: Template) -> DirectLease:
+    async def clone(self, template: Template, disks: VmDisks = NO_DISKS) -> DirectLease:
         machine_id = f"vm-{os.getpid()}-{next(_numbers)}"
         directory = self.directory / machine_id
         directory.mkdir(mode=0o700)
-        machine = await self.hypervisor.clone(machine_id, template, directory)
+        machine = await self.hypervisor.clone(machine_id, template, directory, disks)
         try:
             link = await connect(machine)
             await link.reseed(new_identity(machine_id))

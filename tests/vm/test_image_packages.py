@@ -1,7 +1,8 @@
-"""A virtual machine gets the packages of an image, which a sandbox on the host has built."""
+"""A virtual machine gets the packages and the base of an image as disks."""
 
 import functools
 import json
+import platform
 import threading
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -10,14 +11,20 @@ import msgspec
 import pytest
 
 from blixard.client.lock_files import load_image
-from blixard.config.settings import ImageSettings
+from blixard.config.settings import ImageSettings, Settings
 from blixard.domain.image import Image
 from blixard.domain.payload import CommandPayload
 from blixard.errors import ImageBuildFailed
 from blixard.execution.images.cache import ImageCache
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.worker.job_images import get_guest_image
-from tests.support.microvm import service  # noqa: F401 -- a fixture
+from blixard.infrastructure import ProductionInfrastructureFactory
+from tests.support.microvm import (
+    busybox_layout,
+    machines,
+    service,  # noqa: F401 -- a fixture
+    vm_settings,
+)
 from tests.wheels import make_wheel
 
 JOB = """
@@ -45,7 +52,7 @@ async def test_a_function_and_its_commands_find_the_packages(service, index):  #
     cache = ImageCache(service.root / "images", ImageSettings(), service.settings)
     for executes in (False, True):
         image = get_guest_image(Image(packages=("greeting", *["msgspec"] * executes), index=index))
-        mounted = await cache.pin(ImageRequest(namespace="default", image=image), lambda *_: None)
+        mounted = await cache.pin(ImageRequest(namespace="default", image=image, in_vm=True), lambda *_: None)
         outcome, _ = await service.run(msgspec.structs.replace(service.function(JOB), image=mounted))
         cache.unpin(mounted)
         assert outcome.error is None
@@ -60,7 +67,7 @@ async def test_a_console_script_finds_the_projects_code(service, index, tmp_path
     (tmp_path / "pyproject.toml").write_text(project)
     image, blob = load_image(get_guest_image(Image(lock=tmp_path / "pyproject.toml", index=index)))
     (tmp_path / "blob").write_bytes(blob)
-    request = ImageRequest(namespace="default", image=image, lock=tmp_path / "blob", wheels_only=True)
+    request = ImageRequest(namespace="default", image=image, lock=tmp_path / "blob", in_vm=True)
     cache = ImageCache(service.root / "images", ImageSettings(), service.settings)
     mounted = await cache.pin(request, lambda *_: None)
     call = service.function("def job(): return 7")
@@ -68,6 +75,28 @@ async def test_a_console_script_finds_the_projects_code(service, index, tmp_path
     outcome, _ = await service.run(msgspec.structs.replace(call, spec=spec, arguments=b"[]", image=mounted))
     cache.unpin(mounted)
     assert outcome.exit_code == 7
+
+
+async def test_a_base_is_built_and_run_in_vms(service, tmp_path):  # noqa: F811 -- the fixture
+    settings = Settings.model_validate({"storage": {"data_dir": tmp_path}, "vm": vm_settings(tmp_path / "vm")})
+    get_vms = ProductionInfrastructureFactory(settings).create_vm_service
+    cache = ImageCache(service.root / "images", ImageSettings(), service.settings, get_vms)
+    commands = ["uname -r > /kernel; id -u >> /kernel", "chown 7:7 /kernel; chmod 4755 /kernel"]
+    image = Image(base=busybox_layout(tmp_path / "base"), commands=commands)
+    try:
+        mounted = await cache.pin(ImageRequest(namespace="default", image=image, in_vm=True), lambda *_: None)
+        assert machines() == []
+    finally:
+        await cache.close()
+    call = service.function("")
+    script = "uname -r; cat /kernel; stat -c %u:%a /kernel /bin/busybox; id -un; echo $FROM; touch /x || touch x /tmp/x"
+    spec = msgspec.structs.replace(call.spec, payload=CommandPayload(argv=("sh", "-c", f"{script}; test -e x")))
+    outcome, seen = await service.run(msgspec.structs.replace(call, spec=spec, arguments=b"[]", image=mounted))
+    cache.unpin(mounted)
+    assert outcome.error is None
+    kernel, *rest = seen.stdout.split()
+    assert kernel != platform.release()
+    assert rest == [kernel, "0", "7:4755", "0:755", "job", "base"]
 
 
 def test_another_python_is_refused():

@@ -174,7 +174,7 @@ async def test_nothing_of_a_job_is_left_in_a_machine_that_serves_on(service: Rig
     )
     look = (
         "find / -xdev -name LEFT; find /tmp /var/tmp /dev/shm /run -name LEFT; ps -u 1000 -o pid= | wc -l; "
-        "ls /run/blixard | grep -vcx work"
+        "ls /run/blixard | grep -vcxE 'work|etc|image'"
     )
     for _ in range(3):
         outcome, heard = await service.run(service.program(source))

@@ -21,6 +21,7 @@ from blixard.cli.invocation import Invocation
 from blixard.core.services.cluster import MIN_FREE_BYTES
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.errors import BlixardError, NotSupportedHere
+from blixard.platforms import IS_LINUX, USE_A_SERVER
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import E2bUse, TokenView
 
@@ -71,6 +72,8 @@ def run_checks(invocation: Invocation) -> list[CheckResult]:
         ("E2B keys", lambda: _check_e2b_keys(invocation)),
         ("clock", _check_clock),
     ]
+    if not IS_LINUX:  # only a client
+        checks = [(name, check) for name, check in checks if name in {"python", "server", "clock"}]
     return [finding for name, check in checks for finding in _run_guarded(name, check)]
 
 
@@ -329,6 +332,10 @@ def _check_server(invocation: Invocation) -> Iterator[CheckResult]:
     from blixard.client.embedded import is_served
 
     settings = invocation.config.settings
+    if not settings.server.url and not IS_LINUX:
+        found = "not configured, and jobs run only on Linux"
+        yield CheckResult(check="server", status=Status.MISSING, found=found, fix=USE_A_SERVER, essential=True)
+        return
     if not settings.server.url and not is_served(settings.storage.data_dir):
         yield CheckResult(
             check="server", status=Status.OK, found="not configured: jobs run in the local data directory"

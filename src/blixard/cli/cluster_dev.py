@@ -58,6 +58,13 @@ class DevNode(msgspec.Struct, frozen=True, kw_only=True):
     pid: int
 
 
+def _format_log_line(line: str) -> str:
+    with contextlib.suppress(msgspec.DecodeError):
+        entry = msgspec.json.decode(line, type=dict[str, object])
+        return "; ".join(str(value) for key in ("event", "error", "hint") if (value := entry.get(key)))
+    return line.strip()
+
+
 class _NodeProcess:
     """One `blixard serve` process."""
 
@@ -124,7 +131,9 @@ class _NodeProcess:
 
     def log_tail(self) -> str:
         with contextlib.suppress(OSError), self._log.open(errors="replace") as log:
-            return " / ".join(line.strip() for line in deque(log, LOG_TAIL_LINES) if line.strip()) or "no output"
+            return (
+                " / ".join(_format_log_line(line) for line in deque(log, LOG_TAIL_LINES) if line.strip()) or "no output"
+            )
         return "no output"
 
     def send(self, number: signal.Signals) -> None:

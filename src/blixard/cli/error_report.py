@@ -64,6 +64,8 @@ def report(error: BaseException, invocation: Invocation, argv: Sequence[str] = (
         return int(error.code or 0)
     if isinstance(error, BrokenPipeError | OutputClosed):
         return BROKEN_PIPE
+    if invocation.logs_json:
+        return _log_error(error)
     if isinstance(error, BlixardError):
         typography = typography_hint(argv) if isinstance(error, CallerError) else None
         # A job's error message already includes its hint.
@@ -75,6 +77,17 @@ def report(error: BaseException, invocation: Invocation, argv: Sequence[str] = (
     if (usage := _print_usage_error(error, argv)) is not None:
         return usage
     return _report_bug(error, invocation)
+
+
+def _log_error(error: BaseException) -> int:
+    from blixard.telemetry import Logger
+
+    if isinstance(error, BlixardError):
+        Logger(__name__).error(str(error), hint=error.hint)
+        return get_exit_code(error)
+    message, hint, code = _describe_unexpected(error)
+    Logger(__name__).error(message, hint=hint, exc_info=None if isinstance(error, OSError) else error)
+    return code
 
 
 def _print_traceback(error: BaseException) -> None:
@@ -170,37 +183,30 @@ def _report_bug(error: BaseException, invocation: Invocation) -> int:
     if invocation.verbose:
         _print_traceback(error)
         return OURS
+    message, hint, code = _describe_unexpected(error)
+    show_error(message, hint)
+    return code
+
+
+def _describe_unexpected(error: BaseException) -> tuple[str, str | None, int]:
+    """Return the message, hint and exit code for an exception that is not a ``BlixardError``."""
     from blixard.execution.backends.shortage import explain_thread_error
 
     if (shortage := explain_thread_error(error)) is not None:
-        show_error(shortage.message, shortage.hint)
-        return OURS
+        return shortage.message, shortage.hint, OURS
     if isinstance(error, UnicodeEncodeError):  # from an argument, an environment variable or a file name
-        show_error(
-            f"{error.object[:80]!r} is not UTF-8 text",
-            "jobs accept only UTF-8 text; if this is a file name, rename the file",
-        )
-        return USAGE
+        hint = "jobs accept only UTF-8 text; if this is a file name, rename the file"
+        return f"{error.object[:80]!r} is not UTF-8 text", hint, USAGE
     if isinstance(error, PermissionError) and error.filename:
-        show_error(
-            f"{error.filename}: permission denied", "run the command as the owner of the path, or choose another path"
-        )
-        return USAGE
+        hint = "run the command as the owner of the path, or choose another path"
+        return f"{error.filename}: permission denied", hint, USAGE
     if isinstance(error, OSError) and error.errno == errno.EROFS and error.filename:
-        show_error(
-            f"{error.filename}: {error.strerror}",
-            "choose another path; run `blixard config show` to list the configured directories",
-        )
-        return USAGE
+        hint = "choose another path; run `blixard config show` to list the configured directories"
+        return f"{error.filename}: {error.strerror}", hint, USAGE
     if isinstance(error, FileNotFoundError) and error.filename is None:  # Only getcwd() omits the filename.
-        show_error("the current directory was deleted", "change to an existing directory with `cd`")
-        return USAGE
+        return "the current directory was deleted", "change to an existing directory with `cd`", USAGE
     if isinstance(error, OSError) and error.strerror:
         where = f"{error.filename}: " if error.filename else ""
-        show_error(f"{where}{error.strerror}", "use --verbose for a traceback")
-        return OURS
-    show_error(
-        f"unexpected {type(error).__name__}: {error}",
-        "this is a bug in Blixard; set BLIXARD_DEBUG=1 for a traceback",
-    )
-    return OURS
+        return f"{where}{error.strerror}", "use --verbose for a traceback", OURS
+    hint = "this is a bug in Blixard; set BLIXARD_DEBUG=1 for a traceback"
+    return f"unexpected {type(error).__name__}: {error}", hint, OURS

@@ -7,6 +7,7 @@ import signal
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 
+from blixard.cli.console import handle_signals
 from blixard.cli.streams import SIGNALS, exit_immediately
 
 
@@ -35,17 +36,9 @@ def catch_signals() -> Iterator[Interrupt]:
     the block raises ``KeyboardInterrupt`` for SIGINT and ``SystemExit`` otherwise, so that clients close without
     waiting for jobs.
     """
-    loop = asyncio.get_running_loop()
     interrupt = Interrupt()
-    wanted = [signal.Signals[name] for name in SIGNALS]
-    numbers = [number for number in wanted if signal.getsignal(number) is not signal.SIG_IGN]
-    for number in numbers:
-        loop.add_signal_handler(number, interrupt.receive, number)
-    try:
+    with handle_signals(SIGNALS, interrupt.receive):
         yield interrupt
-    finally:
-        for number in numbers:
-            loop.remove_signal_handler(number)
     if interrupt.exit_code:
         raise KeyboardInterrupt if interrupt.exit_code == 128 + signal.SIGINT else SystemExit(interrupt.exit_code)
 

@@ -33,6 +33,8 @@ class Invocation:
         """Whether this is a shell completion request, which must not block."""
         self.wants_all_help = False
         """Whether help lists every command and option rather than only the common ones."""
+        self.logs_json = False
+        """Whether standard error is a log that must contain only JSON lines."""
 
     def set_global_options(
         self,
@@ -87,7 +89,7 @@ class Invocation:
         ``expects`` is the isolation level of the Python job, or of the command if ``is_command`` is true. For
         ``is_simple`` and ``is_map``, see ``WorkerProgramConfig``.
         """
-        if self._connect is None and not self.is_served:
+        if self._connect is None and sys.platform == "linux" and not self.is_served:
             from blixard.execution.worker.processes.prefork import prefork_worker
 
             prefork_worker(expects, is_command=is_command, is_simple=is_simple, is_map=is_map)

@@ -33,6 +33,7 @@ IN_DATA = (
         "blixard.db*",
         "blobs",
         "boxes",
+        "worker-boxes",
         "blobs.moved-*",
         "cluster.json",
         "known-host",

@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -14,8 +15,10 @@ from blixard.cli.output import note, prompt
 from blixard.domain.requirements import JobRequirements
 from blixard.domain.vm import VmView
 from blixard.errors import Conflict, ServerUnreachable, VmNotFound
-from blixard.execution.vm.control import ControlClient
-from blixard.execution.vm.owner import CONTROL, live_owners
+from blixard.platforms import IS_LINUX
+
+if TYPE_CHECKING:
+    from blixard.execution.vm.control import ControlClient
 
 RESPONSE_TIMEOUT = 10.0
 
@@ -34,6 +37,9 @@ def vm_directory(invocation: Invocation) -> Path:
 
 async def find_vms(directory: Path) -> list[LocalVm]:
     """Return the VMs of all workers that use this directory, oldest first, skipping workers that have exited."""
+    from blixard.execution.vm.control import ControlClient  # Imported lazily: it needs Linux.
+    from blixard.execution.vm.owner import CONTROL, live_owners
+
     clients = [ControlClient(owner / CONTROL) for owner in live_owners(directory / "run")]
     responses = await asyncio.gather(*(_list_vms(client) for client in clients))
     found = [LocalVm(vm, client) for client, vms in zip(clients, responses, strict=True) for vm in vms]
@@ -75,12 +81,12 @@ def ensure_image(invocation: Invocation, requirements: JobRequirements) -> bool:
     This applies only in embedded mode; a server's worker builds the image on demand. The user is asked only on a
     terminal.
     """
+    if invocation.is_served or not IS_LINUX:
+        return True
     from blixard.execution.vm.image.store import ImageStore
     from blixard.infrastructure import find_missing_for_vms
 
     settings = invocation.config.settings
-    if invocation.is_served:
-        return True
     store = ImageStore(vm_directory(invocation) / "images")
     name = requirements.image or settings.vm.image
     if name in store.names() or name != "default" or find_missing_for_vms(settings):

@@ -19,8 +19,12 @@ def main() -> NoReturn:
     """Run the command line and exit. After Ctrl-C, exit with SIGINT so that an enclosing shell loop stops too."""
     # Imported modules never become garbage, and repeated GC passes over them take a quarter of the startup time.
     gc.set_threshold(GC_THRESHOLD)
-    # An ignored SIGCHLD is inherited from the parent, and would hide the exit status of child processes.
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    if sys.platform == "win32":
+        from blixard.cli.console import enable_escape_sequences
+
+        enable_escape_sequences()
+    else:  # An ignored SIGCHLD is inherited from the parent, and would hide the exit status of child processes.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     invocation = Invocation()
     code = _flush(run_command_line(sys.argv[1:], invocation))
     gc.freeze()  # Skip the collection at exit, which takes a fifth of a short command's run time.

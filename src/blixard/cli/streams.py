@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import sys
@@ -37,6 +38,8 @@ def _write(stream: TextIO, data: bytes) -> None:
     except BrokenPipeError as error:
         raise OutputClosed from error
     except OSError as error:
+        if sys.platform == "win32" and error.errno == errno.EINVAL:  # how Windows reports a broken pipe
+            raise OutputClosed from error
         error.filename = "standard output" if stream is sys.stdout else "standard error"
         raise
 

@@ -13,6 +13,7 @@ from blixard.client.single_job import SingleJobCalls
 from blixard.protocol.events import EventFilter, StreamEvent
 
 if TYPE_CHECKING:
+    from blixard.client.functions import FunctionCalls
     from blixard.client.images import ImageCalls
     from blixard.client.limits import LimitCalls, QueueCalls
     from blixard.client.sandboxes import SandboxCalls
@@ -69,6 +70,12 @@ class AsyncClient(JobCalls, SingleJobCalls, OperatorCalls):
         from blixard.client.secrets import SecretCalls
 
         return SecretCalls(self._link)
+
+    @property
+    def functions(self) -> FunctionCalls:
+        from blixard.client.functions import FunctionCalls
+
+        return FunctionCalls(self._link)
 
     @property
     def images(self) -> ImageCalls:

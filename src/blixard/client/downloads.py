@@ -12,6 +12,7 @@ from typing import Literal
 from blixard.client.async_client import AsyncClient
 from blixard.domain.artifact import Artifact, check_artifact_name
 from blixard.errors import InvalidRequest, StoreUnavailable
+from blixard.platforms import check_download_name
 from blixard.protocol.transport.file_bodies import open_file
 
 
@@ -58,7 +59,7 @@ async def _write(client: AsyncClient, artifact: Artifact, path: Path, mode: Lite
 def artifact_path(directory: Path, artifact: Artifact) -> Path:
     """Return an artifact's path under ``directory``. Raises ``InvalidRequest`` if its name would escape it."""
     check_artifact_name(artifact.name)
-    return directory.joinpath(*artifact.name.split("/"))
+    return directory.joinpath(*check_download_name(artifact.name).split("/"))
 
 
 def write_error(target: Path, error: OSError) -> InvalidRequest:

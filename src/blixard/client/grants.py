@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import os
+import posixpath
 from collections.abc import Sequence
 from pathlib import Path
 
 from blixard.domain.grants import Grants
 from blixard.errors import InvalidRequest
+from blixard.platforms import IS_WINDOWS, to_posix
 
 
 def find_working_directory(*paths: str) -> str | None:
     """Return the current directory if a relative path has no mount path, so that it also resolves inside the job."""
-    relative = [path for path in paths if not path.startswith(("/", "~"))]
+    relative = [path for path in paths if not to_posix(path).startswith(("/", "~"))]
     return str(Path.cwd()) if any(split_grant(path)[1] is None for path in relative) else None
 
 
@@ -21,13 +23,19 @@ def split_grant(text: str) -> tuple[str, str | None]:
     path, _, mount_path = text.rpartition(":")
     if not path or not mount_path.startswith("/") or os.path.lexists(os.path.expanduser(text)):  # noqa: PTH111 -- see absolute()
         return text, None
-    return path, os.path.normpath(mount_path)
+    return path, posixpath.normpath(mount_path)
 
 
 def make_absolute(text: str) -> str:
     """Make the host path of PATH or PATH:PLACE absolute, without resolving symlinks."""
-    path, mount_path = split_grant(text)
-    path = os.path.abspath(os.path.expanduser(path))  # noqa: PTH100, PTH111 -- resolve() follows symlinks
+    path, mount_path = split_grant(to_posix(text))
+    if path.startswith("/"):
+        path = posixpath.normpath(path)
+    elif IS_WINDOWS:
+        hint = "grant an absolute path on the worker, such as /data, or upload local files as inputs"
+        raise InvalidRequest(f"{text} is a path on this computer, which workers cannot access", hint=hint)
+    else:
+        path = os.path.abspath(os.path.expanduser(path))  # noqa: PTH100, PTH111 -- resolve() follows symlinks
     return path if mount_path is None else f"{path}:{mount_path}"
 
 

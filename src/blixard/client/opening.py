@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from blixard.client.links.link import ClientMode
 from blixard.errors import InvalidRequest
+from blixard.platforms import require_linux
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -49,6 +50,7 @@ def create_client(
         from blixard.client.http import HttpClient
 
         return HttpClient(_server_address(settings, mode, notify, wait_for_start=wait_for_start))
+    require_linux("no server is configured, and embedded mode")
     from blixard.client.embedded import EmbeddedClient
 
     return EmbeddedClient(settings, notify=notify, mode=mode)
@@ -64,6 +66,7 @@ def _server_address(
     return ServerAddress(
         url=server.url,
         token=server.token,
+        token_file=None if server.token else server.token_file,
         namespace=server.namespace,
         ca_file=server.ca_file,
         retry_window=server.patience,
@@ -81,18 +84,20 @@ def make_overrides(
     return {"server.url": server, "server.token": token, "storage.data_dir": directory}
 
 
-def make_client_factory(overrides: Mapping[str, object]) -> Callable[[], AsyncClient]:
+def make_client_factory(overrides: Mapping[str, object], patience: float | None = None) -> Callable[[], AsyncClient]:
     """Return a client factory for the current configuration, with the overrides that are not None applied.
 
-    Raises ``ConfigError`` if the configuration is invalid.
+    ``patience`` replaces the default of ``server.patience``. Raises ``ConfigError`` if the configuration is invalid.
     """
-    return functools.partial(create_client, _load_with_overrides(overrides))
+    return functools.partial(create_client, _load_with_overrides(overrides, patience))
 
 
-def _load_with_overrides(overrides: Mapping[str, object]) -> Settings:
+def _load_with_overrides(overrides: Mapping[str, object], patience: float | None = None) -> Settings:
     from blixard.config import AppConfig
 
     config = AppConfig.load_with_layers(overrides)
+    if patience is not None and "server.patience" not in config.origins:
+        config = AppConfig.load_with_layers({**overrides, "server.patience": patience})
     config.check_token()
     settings = config.settings
     _check_outside_job(settings, is_default=overrides.get("storage.data_dir") is None)

@@ -11,6 +11,7 @@ import msgspec
 from blixard.domain.outcome import AttemptError, NotKept, OutcomeKind
 from blixard.domain.state_machine import JobState
 from blixard.errors import BlixardError, BlobNotFound
+from blixard.platforms import IS_LINUX
 from blixard.protocol.jobs import JobResult
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ def describe_error(error: AttemptError) -> str:
 def _exit_reason(code: int | None) -> str:
     if code is None:
         return ""
-    if code > 128:
+    if code > 128 and IS_LINUX:  # Other systems number their signals differently.
         try:
             return f": killed by {signal.Signals(code - 128).name}"
         except ValueError:

@@ -11,6 +11,7 @@ import msgspec
 from blixard.client.calls import BlockingGroup, Calls, blocking
 from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import check_id, new_id
+from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import KIB, MIB
 from blixard.errors import BlixardError
 from blixard.protocol import routes
@@ -23,9 +24,11 @@ from blixard.protocol.boxes import (
     GiveInputRequest,
     OutputQuery,
     PathQuery,
+    PauseQuery,
     ProgramOutput,
     ProgramSignalRequest,
     ProgramView,
+    ResumeQuery,
     SandboxesQuery,
     SandboxState,
     SandboxView,
@@ -61,7 +64,7 @@ class SandboxCalls(Calls):
 
     async def create(self, request: CreateSandboxRequest) -> SandboxView:
         """Create and start a sandbox. Raises ``Conflict`` if the name is in use."""
-        wait = START_SECONDS if request.image is None else IMAGE_SECONDS
+        wait = START_SECONDS if request.image is None and request.isolation is Isolation.STANDARD else IMAGE_SECONDS
         return await self._link.call(routes.CREATE_SANDBOX, request, wait=wait)
 
     async def snapshot(self, sandbox: str, image: str) -> NamedImage:
@@ -70,19 +73,22 @@ class SandboxCalls(Calls):
         return await self._link.call(routes.SNAPSHOT_SANDBOX, request, wait=IMAGE_SECONDS, sandbox=check_id(sandbox))
 
     async def fork(self, sandbox: str, name: str | None = None, *, temporary: bool = False) -> SandboxView:
-        """Create and start a sandbox with the options and files of another, but without its processes."""
+        """Create and start a sandbox with the options and files of another, and in a VM with its processes."""
         request = ForkSandboxRequest(id=new_id("box"), name=name, temporary=temporary)
         return await self._link.call(routes.FORK_SANDBOX, request, wait=IMAGE_SECONDS, sandbox=check_id(sandbox))
 
     async def get(self, sandbox: str) -> SandboxView:
         return await self._link.call(routes.SANDBOX, sandbox=check_id(sandbox))
 
-    async def pause(self, sandbox: str) -> SandboxView:
-        """Terminate the sandbox's processes, keeping its files."""
-        return await self._link.call(routes.PAUSE_SANDBOX, sandbox=check_id(sandbox))
+    async def pause(self, sandbox: str, *, keep_memory: bool = True) -> SandboxView:
+        """Stop the sandbox, keeping its files. With maximum isolation and ``keep_memory``, also keep its processes."""
+        query = PauseQuery(keep_memory=keep_memory)
+        return await self._link.call(routes.PAUSE_SANDBOX, query=query, wait=IMAGE_SECONDS, sandbox=check_id(sandbox))
 
-    async def resume(self, sandbox: str) -> SandboxView:
-        return await self._link.call(routes.RESUME_SANDBOX, wait=START_SECONDS, sandbox=check_id(sandbox))
+    async def resume(self, sandbox: str, *, rollback: bool = False) -> SandboxView:
+        """Resume the sandbox. With ``rollback``, use its last checkpoint if its latest files are on a lost worker."""
+        query = ResumeQuery(rollback=rollback)
+        return await self._link.call(routes.RESUME_SANDBOX, query=query, wait=IMAGE_SECONDS, sandbox=check_id(sandbox))
 
     async def end(self, sandbox: str) -> SandboxView:
         """Terminate the sandbox permanently and delete its files."""

@@ -25,6 +25,7 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.text.quantities import format_sizes
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope, check_unique
 from blixard.errors import InvalidRequest, LimitExceeded, NotFound, QuotaExceeded
+from blixard.platforms import to_posix
 from blixard.protocol.jobs import BatchView, SubmitRequest
 
 if TYPE_CHECKING:
@@ -45,8 +46,8 @@ def path_in_job(file: str, *, expands_home: bool = False) -> str:
 
     With ``expands_home``, a leading ``~`` means a home directory, which counts as outside.
     """
-    clean = os.path.normpath(file)
-    is_outside = clean.startswith(("/", "..")) or (expands_home and clean.startswith("~"))
+    clean = to_posix(os.path.normpath(file))
+    is_outside = Path(clean).anchor or clean.startswith("..") or (expands_home and clean.startswith("~"))
     return Path(clean).name if is_outside else clean
 
 

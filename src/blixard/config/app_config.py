@@ -76,7 +76,7 @@ class AppConfig(msgspec.Struct, frozen=True):
         origins, found = {key: entry.source for key, entry in merged.items()}, _discovered_keys(layers, merged)
         server = settings.server
         # A saved login is bound to its URL, so only the origin of the CA file needs checking.
-        if server.url and not server.token and "server.ca_file" not in found:
+        if server.url and not (server.token or server.token_file) and "server.ca_file" not in found:
             from blixard.config.logins import find_login  # Imported lazily: only needed with a server.
 
             token = find_login(server.url, os.environ if environment is None else environment)
@@ -90,6 +90,9 @@ class AppConfig(msgspec.Struct, frozen=True):
         source = self.origins.get("server.token", "")
         if self.settings.server.token and source not in {COMMAND_LINE, LOGIN} and "server.token" not in self.found:
             self.check_destination(f"the token of {source}")
+        if self.settings.server.token_file and not self.settings.server.token:
+            # Even if the same untrusted file sets the path, because it could point to any of the user's tokens.
+            self.check_destination(f"the token in {self.settings.server.token_file}")
 
     def check_destination(self, secret: str) -> None:
         """Raise ``ConfigError`` if the server or CA for ``secret`` is set only by a working-directory file.
@@ -107,6 +110,16 @@ class AppConfig(msgspec.Struct, frozen=True):
                     f"refusing to send {secret} to {server.url}, which is set only by {self.origins[key]}",
                     hint=f"that file may be untrusted; if it is correct, set {variable}={value}",
                 )
+
+    def get_default_isolation(self) -> str:
+        """Return ``sandbox.default_isolation``. Raises ``ConfigError`` if only a working-directory file lowers it."""
+        key, level = "sandbox.default_isolation", self.settings.sandbox.default_isolation
+        if level == "minimal" and key in self.found:
+            raise ConfigError(
+                f"{self.origins[key]}: a file in the working directory cannot turn off sandboxes",
+                hint=f"that file may be untrusted; if it is correct, set {all_keys()[key].variable}={level}",
+            )
+        return level
 
     def sources(self) -> list[SettingSource]:
         """Return every setting in the order of CONFIGURATION.md, with its value and source."""

@@ -27,6 +27,7 @@ COMMAND_LINE = "command line"
 """The source reported for command-line options and Python arguments."""
 _HEADER = re.compile(r"\s*\[\s*(\w+)\s*\]")
 _ASSIGNMENT = re.compile(r"\s*(\w+)\s*=")
+_SERVICE_LINK = re.compile(r"(\w+?)_(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT(?:_\d+_\w+)?)")
 
 
 class SettingEntry(msgspec.Struct, frozen=True):
@@ -193,9 +194,15 @@ def read_environment(environment: Mapping[str, str]) -> Layer:
     foreign = NON_SETTING_VARIABLES | ({_NAMESPACE} if environment.get(_NAMESPACE) == "default" else set())
     ours = sorted(name for name in environment if is_setting_variable(name) and name not in foreign)
     entries = [SettingEntry(by_variable[name], environment[name], name) for name in ours if name in by_variable]
-    unknown = [name for name in ours if name not in by_variable]
+    unknown = [name for name in ours if name not in by_variable and not _is_service_link(name, environment)]
     problems = [*_unknown_variables(unknown, by_variable), *_iter_conflicts(entries)]
     return Layer(tuple(entries), tuple(problems))
+
+
+def _is_service_link(name: str, environment: Mapping[str, str]) -> bool:
+    """Return whether Kubernetes injected this variable for a Service. A lone BLIXARD_SERVER_PORT is still a typo."""
+    match = _SERVICE_LINK.fullmatch(name)
+    return bool(match and (f"{match[1]}_SERVICE_HOST" in environment or environment[name].startswith("tcp://")))
 
 
 def _unknown_variables(unknown: Iterable[str], known: Collection[str]) -> Iterator[str]:

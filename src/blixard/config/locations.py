@@ -29,7 +29,8 @@ def is_setting_variable(variable: str) -> bool:
 
 def user_config_file(environment: Mapping[str, str]) -> str | None:
     """Return the user's configuration file, such as ~/.config/blixard/blixard.toml, or None if there is no home."""
-    directories = (environment.get("XDG_CONFIG_HOME", ""), os.path.join(environment.get("HOME", ""), ".config"))
+    home = environment.get("USERPROFILE" if sys.platform == "win32" else "HOME", "")
+    directories = (environment.get("XDG_CONFIG_HOME", ""), os.path.join(home, ".config"))
     return next(
         (os.path.join(directory, "blixard", OWN_FILE) for directory in directories if os.path.isabs(directory)), None
     )

@@ -18,9 +18,15 @@ def find_private_paths(settings: Settings, environment: Mapping[str, str]) -> tu
     users = user_config_file(environment)
     secrets = [secret for secret in (_TOKEN_PREFIX, settings.secrets.key, settings.login.client_secret) if secret]
     files = (environment.get(CONFIG_FILE, "").strip(), OWN_FILE, *SHARED_FILES)
+    credentials = (
+        *(settings.secrets.key_file, settings.server.tls_key, settings.login.client_secret_file),
+        *(settings.server.token_file, settings.cluster.ca_key),
+        *(Path(token.file) for token in settings.server.declared_tokens),
+    )
     paths = (
         *(settings.storage.data_dir, platform_data_dir(), settings.vm.directory),
-        *(settings.secrets.key_file, settings.server.tls_key, settings.login.client_secret_file),
+        # Kubernetes updates a Secret by pointing `..data` to a new directory, so hide the whole volume.
+        *(file.parent if os.path.lexists(file.parent / "..data") else file for file in credentials if file),
         # Both files may be symlinks into another directory.
         *(users and Path(users).parent, users, logins_file(environment)),
         *(file for file in files if _contains_any(Path(file), secrets)),

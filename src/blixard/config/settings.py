@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+from blixard.config.declared_tokens import DeclaredToken, DeclaredTokens
 from blixard.config.locations import platform_data_dir
 from blixard.config.section import Section, section, setting
 from blixard.config.value_types import (
@@ -41,7 +42,8 @@ class ServerSettings(Section):
     host: str = setting(
         Text("address or host name"),
         default="127.0.0.1",
-        description="Address to listen on. A non-loopback address requires a token (`blixard token create`).",
+        description="Address to listen on. A non-loopback address requires a token (`blixard token create`, or "
+        "declared_tokens).",
     )
     port: int = setting(Integer(0, 65535), default=3020, description="Port to listen on; 0 selects a free port.")
     tls_certificate: Path | None = setting(
@@ -65,6 +67,17 @@ class ServerSettings(Section):
     token: str = setting(
         Text("token", secret=True), default="", description="Token sent to server.url. Short form: BLIXARD_TOKEN."
     )
+    token_file: Path | None = setting(
+        PathType(),
+        default=None,
+        description="File that contains the token, if server.token is empty. It is reread when the token is rejected.",
+    )
+    declared_tokens: tuple[DeclaredToken, ...] = setting(
+        DeclaredTokens(),
+        default=(),
+        description="Tokens that the server accepts, each with a name, role, file and optional namespace. They are "
+        "applied at startup, and removed entries are revoked. As an environment variable: a JSON array.",
+    )
     namespace: str = setting(
         Text("name of a namespace"),
         default="",
@@ -82,7 +95,7 @@ class ServerSettings(Section):
         ),
     )
     shutdown_grace: float = setting(
-        Duration(0, 60 * MINUTE),
+        Duration(0, 7 * DAY),
         default=10.0,
         description="How long a server or worker waits for running jobs at shutdown before they are requeued.",
     )
@@ -96,6 +109,12 @@ class ServerSettings(Section):
     )
     e2b_host: str = setting(
         Text("address or host name"), default="127.0.0.1", description="Address that the E2B-compatible API listens on."
+    )
+    e2b_isolation: Literal["standard", "maximum"] = setting(
+        Choice(("standard", "maximum")),
+        default="standard",
+        description="Isolation of new E2B sandboxes and template builds. With `maximum`, sandboxes have root and keep "
+        "their memory when paused.",
     )
     e2b_hosts: tuple[str, ...] = setting(
         NameList(),
@@ -112,6 +131,35 @@ class ServerSettings(Section):
     def find_conflict(self) -> str:
         if (self.tls_certificate is None) != (self.tls_key is None):
             return "server.tls_certificate and server.tls_key must be set together"
+        return ""
+
+
+class ClusterSettings(Section):
+    """Cluster nodes. With peers, `blixard serve` creates or joins the cluster without `cluster init` or `join`."""
+
+    peers: tuple[str, ...] = setting(
+        NameList(),
+        default=(),
+        description="Host names or IPv4 addresses of all nodes, in the same order everywhere. Each node uses "
+        "server.port and the next two ports.",
+    )
+    address: str = setting(Text("address or host name"), default="", description="This node's entry in peers.")
+    ca_certificate: Path | None = setting(
+        PathType(), default=None, description="Self-signed PEM certificate of a CA that only this cluster uses."
+    )
+    ca_key: Path | None = setting(
+        PathType(), default=None, description="PEM key of that CA, RSA or ECDSA. Whoever has it can join the cluster."
+    )
+    names: tuple[str, ...] = setting(
+        NameList(), default=(), description="Additional names for the node's certificate, such as a load balancer's."
+    )
+
+    def find_conflict(self) -> str:
+        required = (self.peers, self.address, self.ca_certificate, self.ca_key)
+        if any(required) and not all(required):
+            return "cluster.peers, cluster.address, cluster.ca_certificate and cluster.ca_key must be set together"
+        if self.peers and (len(self.peers) < 3 or self.address not in self.peers):
+            return f"cluster.peers must list at least three nodes, including cluster.address ({self.address})"
         return ""
 
 
@@ -149,7 +197,7 @@ class WorkerSettings(Section):
     """Worker capacity. Applies to `blixard worker` and to the workers in `blixard serve` and in embedded mode."""
 
     slots: int = setting(
-        Integer(0, 4096), default=0, description="Number of concurrent jobs; 0 means the number of CPUs."
+        Integer(0, 4096), default=0, description="Number of concurrent jobs; 0 means the number of usable CPUs."
     )
     types: tuple[str, ...] = setting(
         NameList(("process", "wasm", "microvm", "firecracker")),
@@ -175,12 +223,20 @@ class WorkerSettings(Section):
     )
     name: str = setting(Text("name"), default="", description="Display name. Defaults to the host name and process id.")
     cpus: float = setting(
-        Number(0, 4096), default=0.0, description="Total CPUs available to jobs; 0 means all of the host's CPUs."
+        Number(0, 4096),
+        default=0.0,
+        description="Total CPUs available to jobs; 0 means all that the host or container allows.",
     )
     memory: int = setting(
         Size(0, 1024 * TIB),
         default=0,
-        description="Total memory available to jobs; 0 means all of the host's memory.",
+        description="Total memory available to jobs; 0 means all that the host or container allows.",
+    )
+    sandboxes: int = setting(
+        Integer(0, 1000),
+        default=0,
+        description="Number of persistent sandboxes that `blixard worker` runs at a time, besides its jobs. "
+        "On a cluster node's own worker, 0 means 20.",
     )
     prefetch: int = setting(
         Integer(0, 1000),
@@ -191,6 +247,20 @@ class WorkerSettings(Section):
         Duration(0, 60 * MINUTE),
         default=5.0,
         description="Time between SIGTERM and SIGKILL when a job is cancelled or times out; 0 kills it immediately.",
+    )
+    require: tuple[str, ...] = setting(
+        NameList(("standard", "maximum")),
+        default=(),
+        description="Isolation levels that must work, or else the worker exits with the reason. Default: none.",
+    )
+    health_port: int = setting(
+        Integer(0, 65535),
+        default=0,
+        description="Port for the probes `/api/v1/health/live` and `/api/v1/health/ready`; 0 disables them. Workers in "
+        "embedded mode have no probes.",
+    )
+    health_host: str = setting(
+        Text("address or host name"), default="127.0.0.1", description="Address for the probes. In a pod, use 0.0.0.0."
     )
 
 
@@ -226,6 +296,12 @@ class SandboxSettings(Section):
         default="minimal",
         description="Minimum isolation level. The server rejects jobs that request a lower one.",
     )
+    default_isolation: Literal["minimal", "standard"] = setting(
+        Choice(("minimal", "standard")),
+        default="standard",
+        description="Isolation of jobs that request none; `minimal` runs trusted code without a sandbox. Set it where "
+        "the CLI or SDK submits jobs, not on the server.",
+    )
     memory: int = setting(Size(16 * MIB, 1024 * TIB), default=GIB, description="Memory limit per job.")
     processes: int = setting(
         Integer(1, 65536), default=128, description="Maximum number of processes and threads per job."
@@ -237,6 +313,11 @@ class SandboxSettings(Section):
     )
     open_files: int = setting(
         Integer(16, 1_048_576), default=1024, description="Maximum number of open files per job process."
+    )
+    local: bool = setting(
+        Flag(),
+        default=True,
+        description="Whether persistent sandboxes may run on the server's own host when no worker can run them.",
     )
     linger: float = setting(
         Duration(0, 60 * MINUTE),
@@ -505,6 +586,7 @@ class Settings(Section):
     server: ServerSettings = section(default_factory=ServerSettings)
     storage: StorageSettings = section(default_factory=StorageSettings)
     worker: WorkerSettings = section(default_factory=WorkerSettings)
+    cluster: ClusterSettings = section(default_factory=ClusterSettings)
     leases: LeaseSettings = section(default_factory=LeaseSettings)
     maintenance: MaintenanceSettings = section(default_factory=MaintenanceSettings)
     sandbox: SandboxSettings = section(default_factory=SandboxSettings)

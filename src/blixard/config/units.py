@@ -27,8 +27,8 @@ SIZE_UNITS: Mapping[str, Decimal] = {
     "GiB": Decimal(2**30),
     "TiB": Decimal(2**40),
 }
-_SHORT_SIZES = {"K": SIZE_UNITS["KiB"], "M": SIZE_UNITS["MiB"], "G": SIZE_UNITS["GiB"], "T": SIZE_UNITS["TiB"]}
-"""Short unit names as in Docker, systemd and Java. They are accepted as input but never printed."""
+_SHORT_SIZES = {prefix + suffix: SIZE_UNITS[f"{prefix}iB"] for suffix in ("", "i") for prefix in "KMGT"}
+"""Short unit names as in Docker, systemd and Kubernetes. They are accepted as input but never printed."""
 _QUANTITY = re.compile(r"([0-9]{1,30}(?:\.[0-9]{1,30})?)\s*([A-Za-z]*)")
 
 

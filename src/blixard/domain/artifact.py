@@ -18,6 +18,8 @@ OUTPUT = "out"
 """Name of the output directory, inside the working directory."""
 OUTPUT_VARIABLE = "BLIXARD_OUTPUT"
 """Environment variable that holds the path of the output directory."""
+STARTUP_VARIABLE = "BLIXARD_STARTUP"
+"""Environment variable with the path of a shell script that a persistent sandbox runs whenever it starts."""
 UNKNOWN_TYPE = "application/octet-stream"
 
 

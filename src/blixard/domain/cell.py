@@ -8,6 +8,8 @@ import contextlib
 import msgspec
 
 IMAGE_TYPES = ("image/png", "image/jpeg")
+CHART_TYPE, COLUMNS_TYPE = "application/vnd.blixard.chart+json", "application/vnd.blixard.columns+json"
+LANGUAGE_ALIASES = {"js": "javascript", "ts": "typescript"}
 DISPLAY_STREAM = 3
 """Number of the stream that carries these events, separate from stdout and stderr."""
 

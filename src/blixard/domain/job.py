@@ -91,6 +91,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     """The id of the job that submitted this one."""
     result_sources: tuple[ResultSource, ...] = ()
     """The first few arguments that are results of other jobs, for display."""
+    headers: dict[str, str] = {}
 
     @property
     def requirements(self) -> JobRequirements:
@@ -139,3 +140,5 @@ class NewJob(
     results: tuple[ResultArgument, ...] = ()
     """Results of dependencies to substitute into the function's arguments."""
     unique: Unique | None = None
+    headers: dict[str, str] = {}
+    """Context for the job and its children, such as a trace id. A repeated submission keeps the first headers."""

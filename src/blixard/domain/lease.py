@@ -77,8 +77,11 @@ class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """Why the job cannot run, if it cannot. The worker then reports it as failed."""
     unstarted_claims: WireInt = 0
     """Earlier claims that were released before the job started. The job does not see them as attempts."""
+    lost: WireInt = 0
+    """The number of earlier attempts that were lost."""
     scheduled_root: str | None = None
     """The id of the schedule's job from which this job descends."""
+    headers: dict[str, str] | None = None
 
     @property
     def scheduled_for(self) -> str:

@@ -41,6 +41,11 @@ class VmMode(enum.StrEnum):
 STRENGTH = {isolation: strength for strength, isolation in enumerate(Isolation)}
 IMAGE_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,127}")
 """Name or digest of a guest image."""
+DEFAULT_ISOLATION_VARIABLE = "BLIXARD_SANDBOX__DEFAULT_ISOLATION"
+WITHOUT_SANDBOX = (
+    "for trusted code, use minimal isolation, which does not require a sandbox: "
+    f"submit it with {DEFAULT_ISOLATION_VARIABLE}=minimal"
+)
 ANY_VALUE = "*"
 RESOURCE_NAME = re.compile(r"(?!cpus$|memory$|memory_mb$)[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
@@ -71,6 +76,8 @@ class JobRequirements(
     """A named image, which the server replaces with ``JobSpec.image``, or the name or digest of a VM's guest image."""
     vm_mode: VmMode | None = None
     """``service`` requires isolation standard. None means ``ephemeral`` at isolation maximum, and otherwise no VM."""
+    app: str | None = None
+    """The installed app whose workers run the job, in their own processes and without a sandbox."""
 
     @property
     def in_vm(self) -> bool:

@@ -157,10 +157,15 @@ def replace_image(spec: JobSpec, image: Image | str | None) -> JobSpec:
     return msgspec.structs.replace(spec, requirements=requirements, image=None if isinstance(image, str) else image)
 
 
-def make_image_build_spec(name: str, image: Image) -> JobSpec:
+def make_image_build_spec(name: str, image: Image, isolation: Isolation = Isolation.STANDARD) -> JobSpec:
     """Return the spec of the job that builds an image for a name and returns its ``ImagePins``."""
     image = msgspec.structs.replace(image, files=None)
-    return JobSpec(name=f"image build {name}", payload=FunctionPayload(function=PIN_FUNCTION), image=image)
+    return JobSpec(
+        name=f"image build {name}",
+        payload=FunctionPayload(function=PIN_FUNCTION),
+        image=image,
+        requirements=JobRequirements(isolation=isolation),
+    )
 
 
 def check_spec(spec: JobSpec) -> None:
@@ -168,6 +173,7 @@ def check_spec(spec: JobSpec) -> None:
     check_text("name", spec.name)
     check_text("queue", spec.queue)
     _check_payload(spec.payload)
+    _check_app_supported(spec)
     check_requirements(spec.requirements, spec.runtime)
     check_retry_policy(spec.retry)
     check_grants(spec.grants)
@@ -290,6 +296,36 @@ def _check_mounts_supported(spec: JobSpec) -> None:
             )
 
 
+def _check_app_supported(spec: JobSpec) -> None:
+    """Raise ``InvalidRequest`` if a job of an installed app has an option that needs a private process."""
+    needs, grants = spec.requirements, spec.grants
+    if needs.app is None:
+        return
+    check_text("requirements.app", needs.app)
+    for field, option, is_set in (
+        ("payload", "uploaded code", not isinstance(spec.payload, FunctionPayload) or spec.payload.bundle),
+        ("requirements.isolation", f"isolation {needs.isolation}", needs.isolation is not Isolation.MINIMAL),
+        ("requirements.cpus", "cpus", needs.cpus),
+        ("requirements.memory_mb", "memory_mb", needs.memory_mb),
+        ("image", "image", spec.image or needs.image),
+        ("environment", "env", spec.environment),
+        ("grants.read", "allow_read", grants.read),
+        ("grants.write", "allow_write", grants.write),
+        ("grants.hosts", "allow_net", grants.hosts or grants.network),
+        *((name, name, getattr(spec, name)) for name in ("secrets", "warm", "nice", "stdin")),
+    ):
+        if is_set:
+            raise app_option_error(option, field)
+
+
+def app_option_error(option: str, field: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"{option} is not available in an installed app, whose jobs share the application's processes",
+        field=field,
+        hint="remove the option, or declare the function on a second App without installed=True",
+    )
+
+
 def _check_warm_supported(spec: JobSpec) -> None:
     """Raise ``InvalidRequest`` if ``warm`` is set for a job that can never reuse a process."""
     if not spec.warm:
@@ -327,12 +363,6 @@ def _check_image_supported(spec: JobSpec) -> None:
     if needs.isolation is Isolation.MINIMAL and not image.if_missing:
         raise InvalidRequest(
             "an image requires a sandbox", field="image", hint="use standard isolation, or remove the image"
-        )
-    if needs.in_vm and image.base is not None:
-        raise InvalidRequest(
-            "base images are not supported in virtual machines",
-            field="image.base",
-            hint="use standard isolation, or add system packages to a VM image with `blixard image build --package`",
         )
     if needs.in_vm and needs.image is not None and not image.if_missing:
         raise InvalidRequest(

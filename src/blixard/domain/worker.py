@@ -10,6 +10,11 @@ from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.rules.limits import WireInt
 from blixard.domain.values.json_view import JsonView
 
+LIFESPAN_EXIT_SECONDS = 10.0
+"""Time for an idle process of an installed app to exit its lifespan and run its exit handlers."""
+APP_LABEL = "blixard-installed"
+"""Label that names the installed app of a worker or a placement class. Earlier releases could not decode a field."""
+
 
 class SessionState(enum.StrEnum):
     ONLINE = "online"
@@ -36,6 +41,22 @@ class WorkerOffer(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_un
     """Custom resources, such as ``gpu``, and the amount of each that running jobs may hold."""
     submitter: str | None = None
     """For an embedded worker, its process. The worker runs only jobs that this process submitted or waits for."""
+
+    @property
+    def app(self) -> str | None:
+        """The installed app whose jobs the worker runs, to the exclusion of all others."""
+        return self.labels.get(APP_LABEL)
+
+
+class AppOptions(msgspec.Struct, frozen=True):
+    """How a worker runs the installed app ``reference`` (``module:name``). The numbers of jobs are per process."""
+
+    reference: str
+    processes: int = 0
+    """Zero selects one per CPU."""
+    concurrency: int = 1
+    max_jobs: int | None = None
+    reload: bool = False
 
 
 class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -15,9 +15,8 @@ from blixard.domain.rules.limits import MAX_NAME_LENGTH
 from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest
 from blixard.job.calls import warn
+from blixard.job.hooks import find_hooks
 from blixard.job.naming import describe_misnamed, find_name, undecorate
-
-SUBMIT = "submit"
 
 
 class ChildRequests:
@@ -64,6 +63,7 @@ class ChildRequests:
             arguments=msgspec.Raw(write(function, args, kwargs)),
             key=name,
             encoding=Encoding.TYPED if is_typed else Encoding.JSON,
+            headers=find_hooks(function).make_headers(),
         )
 
 

@@ -31,6 +31,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     started_at: int
     timeout: float | None = None
     scheduled_for: str = ""
+    headers: dict[str, str] | None = None
 
 
 class JobContext:
@@ -68,6 +69,11 @@ class JobContext:
     def scheduled_for(self) -> dt.datetime | None:
         """The schedule's tick (UTC, without jitter) that this job or its ancestor runs for, or None."""
         return dt.datetime.fromisoformat(self._info.scheduled_for) if self._info.scheduled_for else None
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """A copy of the headers that the job was submitted with, including those of its parent."""
+        return dict(self._info.headers or ())
 
     @property
     def deadline(self) -> dt.datetime | None:

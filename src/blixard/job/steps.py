@@ -15,13 +15,13 @@ from blixard.domain.step import Pause, StepAnswer, StepKind, StepRecord, check_p
 from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest, WaitTimedOut
 from blixard.job.calls import JobCallSender, run_blocking
-from blixard.job.children import SUBMIT
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
 
 StepBody = Callable[[], Awaitable[bytes | Exception]]
 """Runs a step's function, and returns its result as JSON or its error."""
+SUBMIT = "submit"
 
 
 class JobSuspended(BaseException):

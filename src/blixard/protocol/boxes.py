@@ -43,6 +43,10 @@ class CreateSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unk
     ``inputs`` are initial files from blobs. The sandbox pauses after ``idle_timeout`` seconds without activity and is
     then kept for ``keep`` seconds. A ``temporary`` sandbox is deleted, not paused, when the process that created it
     exits.
+
+    ``pause_after`` is a deadline: the sandbox pauses that many seconds after a client last started a program, sent
+    input, or used a file or port, even if programs are busy. With ``auto_resume``, connecting to a port resumes it.
+    ``work_mount`` is an absolute path at which the working directory is mounted too.
     """
 
     id: str
@@ -64,6 +68,9 @@ class CreateSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unk
     idle_timeout: float = DEFAULT_IDLE_SECONDS
     keep: float = DEFAULT_KEEP_SECONDS
     temporary: bool = False
+    work_mount: str | None = None
+    pause_after: float | None = None
+    auto_resume: bool = False
 
 
 class SnapshotSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -82,18 +89,27 @@ class ForkSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
 
 def check_supported(isolation: Isolation) -> None:
     """Raise ``InvalidRequest`` for an isolation level that persistent sandboxes do not support."""
-    if isolation is not Isolation.STANDARD:
+    if isolation is Isolation.MINIMAL:
         raise InvalidRequest(
-            f"persistent sandboxes support only standard isolation, not {isolation}",
+            f"persistent sandboxes support only standard and maximum isolation, not {isolation}",
             field="isolation",
-            hint="omit the option; only jobs support maximum isolation",
+            hint="omit the option; only jobs support minimal isolation",
         )
+
+
+class PauseQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Without ``keep_memory``, even a sandbox with maximum isolation keeps only its files."""
+
+    keep_memory: bool = True
 
 
 class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     """The status of a persistent sandbox.
 
     ``reason`` explains its state and what happens next. ``programs`` is the number of running programs.
+    ``pauses_at`` is the deadline that ``pause_after`` sets, and ``timed_out`` means that it paused the sandbox.
+    ``worker`` is the worker that last ran it, unless the server's host does, and ``checkpoint_at`` is when that worker
+    last uploaded its files. ``is_stranded`` means that it needs that worker, which is lost, or a rollback.
     """
 
     id: str
@@ -116,6 +132,13 @@ class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     share: Share | None = None
     queue: str = DEFAULT_QUEUE
     image: Image | None = None
+    pause_after: float | None = None
+    pauses_at: dt.datetime | None = None
+    timed_out: bool = False
+    auto_resume: bool = False
+    worker: str | None = None
+    checkpoint_at: dt.datetime | None = None
+    is_stranded: bool = False
 
     def expires_soon(self, now: dt.datetime) -> bool:
         """Return whether the sandbox's files will be deleted within a day unless it is used."""
@@ -142,6 +165,13 @@ class ExtendSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unk
     grants: Grants | None = None
     secrets: tuple[str, ...] | None = None
     drop_revoked: bool = False
+    pause_after: float | None = None
+
+
+class ResumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """With ``rollback``, a sandbox whose latest files are on a lost worker resumes from its last checkpoint."""
+
+    rollback: bool = False
 
 
 class ProgramState(enum.StrEnum):
@@ -365,10 +395,11 @@ DELETE_SANDBOX = Route(
 )
 PAUSE_SANDBOX = Route(
     name="pause_sandbox",
-    summary="Pause a sandbox: terminate its programs and keep its files",
+    summary="Pause a sandbox: keep its files, and with maximum isolation also its programs",
     method="POST",
     path="/sandboxes/{sandbox}/pause",
     request=NOTHING,
+    query=PauseQuery,
     reply=SandboxView,
     scopes=SUBMIT_SCOPE,
 )
@@ -380,6 +411,7 @@ RESUME_SANDBOX = Route(
     request=NOTHING,
     reply=SandboxView,
     scopes=SUBMIT_SCOPE,
+    query=ResumeQuery,
 )
 EXTEND_SANDBOX = Route(
     name="extend_sandbox",

@@ -37,6 +37,8 @@ class NamedImage(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     installed: tuple[str, ...]
     size: int
     created_at: dt.datetime
+    sandbox: str | None = None
+    """The id of the sandbox from which a snapshot was taken."""
 
 
 PUT_IMAGE = Route(

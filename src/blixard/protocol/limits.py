@@ -7,6 +7,7 @@ import datetime as dt
 import msgspec
 
 from blixard.domain.job_limits import LimitRule
+from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.json_view import JsonView
 from blixard.protocol.route import ADMIN_SCOPE, NOTHING, READ_SCOPE, Route
@@ -33,6 +34,19 @@ class QueueView(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaul
     paused_at: dt.datetime | None
     counts: dict[JobState, int]
     limit: LimitRule | None = None
+
+
+class DemandQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The queue whose demand is requested."""
+
+    queue: str = DEFAULT_QUEUE
+
+
+class DemandView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
+    """The number of a queue's jobs that are running or could start now. It excludes those that a limit holds back."""
+
+    queue: str
+    demand: int
 
 
 SET_LIMIT = Route(
@@ -76,6 +90,17 @@ QUEUES = Route(
     reply=list[QueueView],
     served_by="limits.queues",
     scopes=READ_SCOPE,
+)
+DEMAND = Route(
+    name="demand",
+    summary="Count a queue's running and claimable jobs, for autoscalers",
+    method="GET",
+    path="/demand",
+    request=NOTHING,
+    reply=DemandView,
+    served_by="demand.get",
+    scopes=READ_SCOPE,
+    query=DemandQuery,
 )
 PAUSE_QUEUE = Route(
     name="pause_queue",

@@ -151,6 +151,17 @@ WORKER_ARTIFACTS = Route(
     },
     audit_writes=False,
 )
+LINK_PROTOCOL = "blixard-link"
+WORKER_LINK = Route(
+    name="worker_link",
+    summary="Upgrade the connection to the link that carries the calls to a worker's sandboxes",
+    method="GET",
+    path="/workers/{session}/link",
+    request=NOTHING,
+    reply=bytes,
+    scopes=WORKER_SCOPE,
+    status=101,
+)
 GOODBYE = Route(
     name="goodbye",
     summary="Close a worker's session and release its jobs",

@@ -13,15 +13,15 @@ import msgspec
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.requirements import Isolation, check_image_name
 from blixard.domain.rules.limits import MAX_WAIT_SECONDS, MIB
-from blixard.errors import LimitExceeded, NotFound, SandboxNotFound
+from blixard.errors import LimitExceeded, NotFound, SandboxNotFound, StoreUnavailable
 from blixard.protocol import boxes as protocol
 from blixard.protocol import cells
 from blixard.protocol.cells import ContextView, RunCellRequest
 from blixard.protocol.images import NamedImage
 from blixard.protocol.route import Route
-from blixard.sandboxes.host import SandboxHost, sandbox_ended_error
+from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import FORGET_ALL, HostCall, PortCall
-from blixard.sandboxes.records import SandboxRecord, filter_sandboxes
+from blixard.sandboxes.records import SandboxRecord, filter_sandboxes, not_listening_error, sandbox_ended_error
 from blixard.sandboxes.request import check_request
 
 Q = TypeVar("Q")
@@ -53,6 +53,12 @@ class SandboxCall(Generic[Q]):
             raise sandbox_ended_error(record)
         return record
 
+    async def thaw(self) -> None:
+        """Resume a sandbox that is paused with its programs, for a call that concerns them."""
+        if self.request.may_wake and self.host.records.has_memory(self.record):
+            async with self.host.use_run(self.live_record):
+                pass
+
 
 async def create(call: SandboxCall[protocol.CreateSandboxRequest]) -> protocol.SandboxView:
     return call.host.view(await call.host.create(call.request.namespace, call.body, call.request.owner))
@@ -82,7 +88,12 @@ async def purge_namespace(call: SandboxCall[None]) -> None:
 
 async def pause(call: SandboxCall[None]) -> protocol.SandboxView:
     record = call.live_record
-    await call.host.pause(record, "on request")
+    discards_memory = record.in_vm and not call.parse_query(protocol.PauseQuery).keep_memory
+    run = call.host.last_run(record)
+    was_running = run is not None and not run.has_stopped
+    await call.host.pause(record, "on request", immediately=discards_memory)
+    if run is not None and was_running and isinstance(run.save_error, StoreUnavailable):
+        raise run.save_error
     return call.host.view(record)
 
 
@@ -101,14 +112,15 @@ async def extend(call: SandboxCall[protocol.ExtendSandboxRequest]) -> protocol.S
 
 async def snapshot(call: SandboxCall[protocol.SnapshotSandboxRequest]) -> NamedImage:
     name = check_image_name(call.body.image, field="image")
-    return await call.host.job_store.put_image(call.request.namespace, name, await call.host.snapshot(call.live_record))
+    record = call.live_record
+    return await call.host.job_store.put_image(record.namespace, name, await call.host.snapshot(record), record.id)
 
 
 async def fork(call: SandboxCall[protocol.ForkSandboxRequest]) -> protocol.SandboxView:
     request = msgspec.structs.replace(call.live_record.asked, inputs=(), **msgspec.structs.asdict(call.body))
     check_request(request, Isolation.STANDARD)
     if call.host.records.find_by_id(request.id) is None:  # A known id means that the request is a retry.
-        request = msgspec.structs.replace(request, image=await call.host.snapshot(call.live_record))
+        return call.host.view(await call.host.fork(call.live_record, request, call.request.owner))
     return call.host.view(await call.host.create(call.request.namespace, request, call.request.owner))
 
 
@@ -125,12 +137,15 @@ async def list_programs(call: SandboxCall[None]) -> list[protocol.ProgramView]:
 
 async def read_output(call: SandboxCall[None]) -> protocol.ProgramOutput:
     query = call.parse_query(protocol.OutputQuery)
+    if call.host.last_run(call.record) is None:
+        await call.thaw()
     async with call.host.observe_run(call.live_record) as run:
         program = run.program(call.request.parameters["program"])
         return await run.read_output(program, query.after, min(query.wait, MAX_WAIT_SECONDS))
 
 
 async def signal_program(call: SandboxCall[protocol.ProgramSignalRequest]) -> protocol.ProgramView:
+    await call.thaw()
     async with call.host.observe_run(call.live_record) as run:
         program = run.program(call.request.parameters["program"])
         run.send_signal(program, call.body.signal)
@@ -145,17 +160,20 @@ async def run_cell(call: SandboxCall[RunCellRequest]) -> protocol.ProgramOutput:
 
 
 async def list_contexts(call: SandboxCall[None]) -> list[ContextView]:
+    await call.thaw()
     run = call.host.last_run(call.record)
     return [] if run is None or run.has_stopped else run.contexts.views()
 
 
 async def end_context(call: SandboxCall[None]) -> None:
+    await call.thaw()
     run = call.host.last_run(call.live_record)
     if run is not None and not run.has_stopped:
         await run.end_context(call.request.parameters["context"])
 
 
 async def send_input(call: SandboxCall[protocol.GiveInputRequest]) -> protocol.GivenInput:
+    await call.thaw()
     async with call.host.observe_run(call.live_record) as run:
         program = run.program(call.request.parameters["program"])
         return protocol.GivenInput(taken=await run.give_input(program, call.body))
@@ -247,15 +265,15 @@ def _find_for_port(host: SandboxHost, request: PortCall) -> SandboxRecord:
 
 @contextlib.asynccontextmanager
 async def connect_port(host: SandboxHost, request: PortCall) -> AsyncIterator[socket.socket]:
-    """Yield a connection to a port. A paused sandbox is not resumed, because nothing would be listening."""
+    """Yield a connection to a port. A paused sandbox is resumed only if it has ``auto_resume``."""
     record = _find_for_port(host, request)
     if record.ended_at is not None:
         raise sandbox_ended_error(record)
     run = host.last_run(record)
-    if run is None or run.has_stopped:
-        raise NotFound("the sandbox is paused, so no program is listening", hint="start the program again")
+    if (run is None or run.has_stopped) and not record.asked.auto_resume:
+        raise not_listening_error()
     host.add_client(request.owner)
-    async with host.observe_run(record), run.connect_port(request.port) as connected:
+    async with host.use_run(record) as run, run.connect_port(request.port) as connected:
         yield connected
 
 

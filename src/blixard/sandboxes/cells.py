@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import signal
 
+import msgspec
+
 from blixard.domain.cell import Fresh
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.rules.limits import MAX_CELL_CODE_BYTES, MAX_CONTEXTS, MIB
@@ -26,6 +28,13 @@ class _Context:
         self.exited = asyncio.Event()
 
 
+class SavedContexts(msgspec.Struct, frozen=True):
+    """``cells`` has the id of each live context's latest cell. For ``ended``, see ``CellContexts``."""
+
+    cells: dict[str, str]
+    ended: dict[str, str]
+
+
 class CellContexts:
     """The contexts of one run. ``ended`` maps each earlier context to the reason why its interpreter exited."""
 
@@ -33,6 +42,18 @@ class CellContexts:
         self._active: dict[str, _Context] = {}
         self._ended = ended
         """Each entry is kept until the context's next cell."""
+
+    def save(self) -> SavedContexts:
+        return SavedContexts({name: context.last.request.id for name, context in self._active.items()}, self._ended)
+
+    @classmethod
+    def restore(cls, saved: SavedContexts, programs: dict[str, SandboxProgram]) -> CellContexts:
+        contexts = cls(saved.ended)
+        for name, cell in saved.cells.items():
+            # A cell that is no longer in the table has finished, so any finished program can represent it.
+            last = programs.get(cell) or next(program for program in programs.values() if not program.is_running)
+            contexts._active[name] = _Context(last, None)
+        return contexts
 
     def views(self) -> list[ContextView]:
         return [

@@ -250,7 +250,7 @@ def _spawn(command: StartProgram, streams: tuple[int, int, int]) -> int:
         return os.posix_spawnp(
             name,
             command.argv,
-            _build_environment() | command.environment,
+            get_environment() | command.environment,
             file_actions=[(os.POSIX_SPAWN_DUP2, fd, number) for number, fd in enumerate(streams)],
             setpgroup=0,
             setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),
@@ -262,7 +262,7 @@ def _spawn(command: StartProgram, streams: tuple[int, int, int]) -> int:
 
 
 @functools.cache
-def _build_environment() -> dict[str, str]:
+def get_environment() -> dict[str, str]:
     return dict(os.environ)
 
 
@@ -274,7 +274,7 @@ def _start_with_pty(command: StartProgram, size: tuple[int, int]) -> Started:
         process = subprocess.Popen(
             command.argv,
             cwd=command.directory,
-            env=_build_environment() | command.environment,
+            env=get_environment() | command.environment,
             stdin=theirs,
             stdout=theirs,
             stderr=theirs,

@@ -93,6 +93,11 @@ class InterpreterContexts:
         for interpreter in self._interpreters.values():
             interpreter.request_exit()
 
+    def reconfigure(self, command: messages.Reconfigure) -> None:
+        for interpreter in self._interpreters.values():
+            with contextlib.suppress(OSError):  # The interpreter has exited.
+                interpreter.connection.sendall(messages.encode_frame(command))
+
     def signal(self, cell: int, value: int) -> None:
         """Kill the cell's interpreter for SIGKILL, and interrupt the cell for any other signal."""
         for interpreter in self._interpreters.values():

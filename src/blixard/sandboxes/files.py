@@ -26,6 +26,9 @@ MAX_UPLOADS = 16
 """Maximum number of concurrent chunked uploads. Starting another discards the oldest."""
 STALLED_SECONDS = 5.0
 """An upload that is idle for this long is discarded if its space is needed, because its client may be gone."""
+GENERATED_READ_BYTES = 64 * 1024
+"""For files in /proc/sys, the kernel allocates the whole requested size, and rejects large requests."""
+MAX_GENERATED_BYTES = 4 * messages.CHUNK_BYTES
 FIRST_TIME = dt.datetime(2, 1, 1, tzinfo=dt.UTC).timestamp()
 LAST_TIME = dt.datetime(9999, 1, 1, tzinfo=dt.UTC).timestamp()
 """File times are clamped to the range that ``datetime`` can represent in every time zone."""
@@ -149,9 +152,21 @@ def read_chunk(command: messages.ReadChunk) -> messages.FileChunk:
             raise ValueError(f"{command.path!r} is not a file")
         if not command.may_see_processes and status.st_dev == os.stat("/proc").st_dev:
             raise ValueError(f"{command.path!r} can expose secrets, so reading it requires the `submit` scope")
+        if not status.st_blocks and status.st_size <= GENERATED_READ_BYTES:
+            return _read_generated(fd, command)
         return messages.FileChunk(os.pread(fd, messages.CHUNK_BYTES, command.at), status.st_size)
     finally:
         os.close(fd)
+
+
+def _read_generated(fd: int, command: messages.ReadChunk) -> messages.FileChunk:
+    """Read a file that may misreport its size, as those in /proc and /sys do. Only reading it all reveals the size."""
+    data = bytearray()
+    while part := os.read(fd, GENERATED_READ_BYTES):
+        data += part
+        if len(data) > MAX_GENERATED_BYTES:
+            raise ValueError(f"{command.path!r} has more than {MAX_GENERATED_BYTES} bytes; read it with a command")
+    return messages.FileChunk(bytes(data[command.at : command.at + messages.CHUNK_BYTES]), len(data))
 
 
 def remove(command: messages.RemovePath) -> None:

@@ -7,21 +7,21 @@ import contextlib
 import datetime as dt
 import itertools
 import logging
-import os
 import shutil
 import time
 import weakref
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from blixard.domain.event import EventType, SandboxEvent
 from blixard.domain.grants import InputFile
 from blixard.domain.image import Image
-from blixard.domain.quota import RETRY_SECONDS
+from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_RUNNING_SANDBOXES, MIB, MIN_FREE_SANDBOX_BYTES
 from blixard.domain.rules.placement import missing_labels
 from blixard.domain.text.quantities import format_duration, format_size, plural
@@ -32,8 +32,6 @@ from blixard.errors import (
     InvalidRequest,
     LimitExceeded,
     NotFound,
-    QuotaExceeded,
-    SandboxEnded,
     StoreFull,
     StoreUnavailable,
     Unavailable,
@@ -41,10 +39,24 @@ from blixard.errors import (
 from blixard.execution.backends.contract import ExecutionBackend
 from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.images import LOCK, SandboxImages
-from blixard.sandboxes.job_store import JobStoreAccess
-from blixard.sandboxes.records import WRITABLE, SandboxRecord, SandboxRecords
-from blixard.sandboxes.request import check_durations, check_permissions, drop_revoked, get_build_image
+from blixard.sandboxes.job_store import HostStore
+from blixard.sandboxes.messages import VM_SNAPSHOT_MAGIC
+from blixard.sandboxes.records import (
+    PAUSE_ONE,
+    VM,
+    WRITABLE,
+    SandboxRecord,
+    SandboxRecords,
+    disk_usage,
+    quota_error,
+    read_only_error,
+    sandbox_ended_error,
+)
+from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import FREE_SPACE_HINT, KILLED, SandboxRun
+
+if TYPE_CHECKING:
+    from blixard.sandboxes.vm.machines import SandboxMachines
 
 MAX_RETAINED_RUNS = 40
 """Number of sandboxes, including paused ones, whose latest programs can still be queried."""
@@ -56,7 +68,7 @@ QUIET_SECONDS = 60.0
 CLEANUP_SECONDS = 600.0
 BUSY_CPU_FRACTION = 0.01
 """Fraction of a CPU below which programs are considered idle."""
-PAUSE_ONE = "try again later, or pause a sandbox with `blixard sandbox pause`"
+TIMED_OUT = "the sandbox reached its timeout"
 MEASURE_SECONDS = 1.0
 """How long to sample the CPU usage of background programs before pausing their sandbox to admit another."""
 logger = logging.getLogger(__name__)
@@ -69,18 +81,25 @@ class SandboxHost:
     this host's labels. Idle background programs keep a sandbox running for up to ``max_awake`` seconds.
     """
 
+    get_machines: Callable[[], SandboxMachines]
+    """Set by ``open_host``."""
+
     def __init__(
         self,
         records: SandboxRecords,
         backend: ExecutionBackend,
         spools: Path,
         disk: int,
-        job_store: JobStoreAccess,
+        job_store: HostStore,
         labels: Mapping[str, str] = MappingProxyType({}),
         max_awake: float = MAX_RUN_SECONDS,
         *,
         images: SandboxImages,
     ) -> None:
+        self.capacity = MAX_RUNNING_SANDBOXES
+        self.isolations: tuple[Isolation, ...] = (Isolation.STANDARD,)
+        self.compatibility = ""
+        """Equal on hosts that can resume each other's saved memory."""
         self._images = images
         self.records = records
         self.job_store = job_store
@@ -107,7 +126,10 @@ class SandboxHost:
         """Ids of the sandboxes that are waiting for a turn in the job queue."""
         self._sizes: dict[str, int] = {}
         """Each sandbox's last measured disk usage in bytes, plus what was uploaded since."""
+        self._forks: dict[str, Path] = {}
+        """The copied VM from which each fork will start."""
         self._cleaned_at = -CLEANUP_SECONDS
+        self._deadline_changed = asyncio.Event()
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -119,7 +141,7 @@ class SandboxHost:
         if run is None or run.has_stopped:
             return record.view()
         programs = len(run.running)
-        if self._is_unused and not programs:
+        if self._is_unused and not programs and not record.in_vm:
             reason = (
                 f"paused: no client is using it; the next call resumes it with its files ({record.expiry}) and, for a "
                 "few minutes, its variables"
@@ -130,7 +152,7 @@ class SandboxHost:
         if run.calls or run.background:
             rest = "a call is in progress" if run.calls else "background programs are running"
         what = plural(programs, "program") if programs else "no programs"
-        return record.view(programs=programs, reason=f"running: {what}; {rest}")
+        return record.view(programs=programs, reason=f"running: {what}; {rest}", seconds_left=run.seconds_left)
 
     async def create(self, namespace: str, request: CreateSandboxRequest, owner: str) -> SandboxRecord:
         """Create and start a sandbox, leaving nothing behind if that fails. Idempotent for the same id."""
@@ -153,8 +175,9 @@ class SandboxHost:
         if request.temporary and owner:
             self._owners[record.id] = owner
         try:
+            is_restored = await self._restore_vm(record)
             async with self.use_run(record) as run:
-                if isinstance(request.image, Image) and request.image.files is not None:
+                if isinstance(request.image, Image) and request.image.files is not None and not is_restored:
                     archive = InputFile(path=f".{record.id}.tar.gz", digest=request.image.files)
                     await self._upload_file(record, run, archive)
                     await run.unpack(archive.path, self._disk)
@@ -164,12 +187,30 @@ class SandboxHost:
                     await run.write(path, data, at=0, last=True, key=record.id)
                 for file in request.inputs:
                     await self._upload_file(record, run, file)
+                run.extend_deadline()
         except BaseException:
             await self.end(record, "the sandbox failed to start", has_event=False)
             self.records.delete(record)
             raise
         self._add_event(record, EventType.CREATED)
         return record
+
+    async def _restore_vm(self, record: SandboxRecord) -> bool:
+        """Give a new sandbox the VM that it is a copy of, and return whether there is one."""
+        image, directory = record.asked.image, self.records.path(record.id) / VM
+        if (copy := self._forks.get(record.id)) is not None:
+            copy.rename(directory)
+            return True
+        if not isinstance(image, Image) or image.files is None:
+            return False
+        async with self._lock(record):
+            if not (await anext(self.job_store.read_blob(image.files), b"")).startswith(VM_SNAPSHOT_MAGIC):
+                return False
+            if not record.in_vm:
+                hint = 'add --isolation maximum (in Python: isolation="maximum")'
+                raise InvalidRequest("the image is a snapshot of a virtual machine", field="image", hint=hint)
+            await self.get_machines().unpack(record.namespace, image.files, directory)
+        return True
 
     def _check_free_space(self, size: int) -> None:
         """Raise ``StoreFull`` if the disk is too full for a new sandbox.
@@ -193,8 +234,31 @@ class SandboxHost:
             at, before = at + len(before), piece
         await run.write(file.path, before, at=at, last=True, key=record.id)
 
+    async def fork(self, record: SandboxRecord, request: CreateSandboxRequest, owner: str) -> SandboxRecord:
+        """Create a sandbox with the files of another, and in a VM also with its memory."""
+        async with contextlib.AsyncExitStack() as stack:
+            if record.in_vm:
+                await self._check_copy(record)
+                async with self._lock(record):
+                    run = self._runs.get(record.id)
+                    source = self.records.path(record.id) / VM if run is None or run.has_stopped else run
+                    self._forks[request.id] = await stack.enter_async_context(self.get_machines().copy(source))
+                stack.callback(self._forks.pop, request.id, None)
+            image = await (self._share_image(record) if record.in_vm else self.snapshot(record))
+            return await self.create(record.namespace, msgspec.structs.replace(request, image=image), owner)
+
     async def snapshot(self, record: SandboxRecord) -> Image:
-        """Store the sandbox's files as a blob, and return its image with these files."""
+        """Store the sandbox's files, or its whole VM, as a blob, and return its image with that blob."""
+        await self._check_copy(record)
+        async with self.use_run(record) as run, run.packing:
+            if record.in_vm:
+                files = await self.get_machines().pack(run)
+            else:
+                files = await self.job_store.put_blob(record.namespace, run.pack(self._disk))
+        image = None if run.image is None else await self._share_image(record)
+        return msgspec.structs.replace(image or Image(), files=files, if_missing=False)
+
+    async def _check_copy(self, record: SandboxRecord) -> None:
         if record.asked.secrets or record.had_secrets:
             raise InvalidRequest(
                 "a sandbox with secrets, now or in the past, cannot be snapshotted or forked, because its files may "
@@ -202,35 +266,26 @@ class SandboxHost:
                 hint="prepare the files in a sandbox without secrets",
             )
         self._check_free_space(await self._measure(record))
-        async with self.use_run(record) as run, run.packing:
-            files = await self.job_store.put_blob(record.namespace, run.pack(self._disk))
-        if run.image is None or (image := get_build_image(record.asked)) is None:
-            return Image(files=files)
+
+    async def _share_image(self, record: SandboxRecord) -> Image | None:
+        if (image := get_build_image(record.asked)) is None:
+            return None
         if image.lock is not None:
             await self.job_store.put_blob(record.namespace, self.records.path(record.id) / LOCK)
         python = ">=3" if image == Image() else image.python  # An image with only files would use the host's packages.
-        return msgspec.structs.replace(image, files=files, python=python, if_missing=False)
+        return msgspec.structs.replace(image, python=python)
 
     async def extend(self, record: SandboxRecord, request: ExtendSandboxRequest) -> None:
         """Update a sandbox's timeouts and permissions, and restart its timeouts."""
         allowed = await self.job_store.get_allowed(record.namespace) if request.drop_revoked else None
-        old = record.asked
-        idle_timeout = old.idle_timeout if request.idle_timeout is None else request.idle_timeout
-        keep = old.keep if request.keep is None else request.keep
-        check_durations(idle_timeout, keep)
-        grants = old.grants if request.grants is None else request.grants
-        secrets = old.secrets if request.secrets is None else request.secrets
-        new = msgspec.structs.replace(old, idle_timeout=idle_timeout, keep=keep, grants=grants, secrets=secrets)
-        if allowed is not None:
-            new = drop_revoked(new, allowed)
-        check_permissions(new)
-        record.asked, record.had_secrets = new, record.had_secrets or bool(old.secrets)
-        record.extended_at, record.is_warned = dt.datetime.now(dt.UTC), False
+        has_new_permissions = record.extend(request, allowed)
         self.records.save(record)
-        if (new.grants, new.secrets, new.image) != (old.grants, old.secrets, old.image):
+        if has_new_permissions:
             await self.pause(record, "the sandbox's permissions changed")
         if (run := self._runs.get(record.id)) is not None:
             self._record_use(run)
+            run.extend_deadline()
+            self._deadline_changed.set()
 
     def _add_event(self, record: SandboxRecord, kind: EventType, reason: str | None = None) -> None:
         now = time.time_ns() // 1000
@@ -247,6 +302,7 @@ class SandboxHost:
         Raise ``Forbidden`` if the sandbox is paused and ``may_wake`` is false.
         """
         run = await self._ensure_running(record, may_wake=may_wake)
+        run.extend_deadline()
         with self._track_call(run):
             yield run
 
@@ -275,13 +331,16 @@ class SandboxHost:
     async def pause(
         self, record: SandboxRecord, reason: str, *, only_idle: bool = False, immediately: bool = False
     ) -> None:
-        """Terminate all programs and keep the files. Do nothing if the sandbox is already paused.
+        """Terminate all programs, or save them with their VM, and keep the files. Do nothing if already paused.
 
         With ``only_idle``, also do nothing while a call is in progress. With ``immediately``, send SIGKILL without
-        sending SIGTERM first.
+        sending SIGTERM first, even in a VM.
         """
         async with self._lock(record):
             run = self._runs.get(record.id)
+            if immediately and (run is None or run.has_stopped) and self.records.has_memory(record):
+                await self.get_machines().discard_memory(self.records.path(record.id) / VM)
+                self._record_pause(record, record.pause, is_awake=False)
             if run is None or run.has_stopped or (only_idle and run.calls):
                 return
             run.pause = reason
@@ -351,10 +410,7 @@ class SandboxHost:
             if record.ended_at is not None:
                 raise sandbox_ended_error(record)
             if not may_wake:
-                raise Forbidden(
-                    "the sandbox is paused, and a read-only token cannot resume it",
-                    hint="use a token with the `submit` scope, or retry while the sandbox is running",
-                )
+                raise read_only_error()
             if revoked := await self.job_store.find_revoked(record):
                 raise Forbidden(
                     f"the sandbox cannot start: {revoked}",
@@ -364,6 +420,8 @@ class SandboxHost:
             self._starting[record.namespace] += 1
             try:
                 await self._ensure_capacity(record.namespace)
+                if record.in_vm:
+                    await self._ensure_vm_capacity(record)
                 self.records.create_directories(record)
                 run = await self._start(record)
                 if before is not None:
@@ -372,10 +430,14 @@ class SandboxHost:
                 self._runs[record.id] = run
             finally:
                 self._starting[record.namespace] -= 1
-            if record.used_at != record.created_at:
+            if run.restart_reason is not None:
+                self._add_event(record, EventType.RESUMED, f"restarted from its files, because {run.restart_reason}")
+            elif record.used_at != record.created_at:
                 self._add_event(record, EventType.RESUMED)
             self._record_pause(record, KILLED, is_awake=True)  # persists if this process is killed
             self._record_use(run)
+            if record.asked.pause_after is not None:
+                self._deadline_changed.set()
             return run
 
     async def _start(self, record: SandboxRecord) -> SandboxRun:
@@ -388,7 +450,10 @@ class SandboxHost:
                 turn = await self.job_store.acquire_lease(record)
             finally:
                 self._waiting.discard(record.id)
-            run = SandboxRun(record, directory, self._backend, next(self._numbers), secrets, image)
+            if record.in_vm:
+                run = await self.get_machines().create_run(record, directory, next(self._numbers), secrets, image)
+            else:
+                run = SandboxRun(record, directory, self._backend, next(self._numbers), secrets, image)
             await run.start()
         except BaseException:
             self._images.unpin(image)
@@ -409,26 +474,27 @@ class SandboxHost:
 
     def _record_pause(self, record: SandboxRecord, reason: str, *, is_awake: bool) -> None:
         record.pause, record.used_at = reason, dt.datetime.now(dt.UTC)
-        record.is_awake, record.is_warned = is_awake, False
+        record.is_awake, record.is_warned, record.timed_out = is_awake, False, reason.startswith(TIMED_OUT)
+        record.compatibility = (self.compatibility or "local") if self.records.has_memory(record) else ""
         self.records.try_save(record)
 
     def _record_use(self, run: SandboxRun) -> None:
         run.used, run.last_cpu_seconds = time.monotonic(), None
 
     async def _ensure_capacity(self, namespace: str) -> None:
-        """Pause the least recently used idle sandbox if ``MAX_RUNNING_SANDBOXES`` are running.
+        """Pause the least recently used idle sandbox if the host is full.
 
         Prefer one in the same namespace, and otherwise one in the namespace with the most idle sandboxes. Raise
         ``LimitExceeded`` if all are busy.
         """
         await self._enforce_quota(namespace)
         active = self._active_runs()
-        if len(active) + self._starting.total() <= MAX_RUNNING_SANDBOXES:
+        if len(active) + self._starting.total() <= self.capacity:
             return
         idle = await self._find_idle(active)
         if not idle:
             raise LimitExceeded(
-                f"the limit of {MAX_RUNNING_SANDBOXES} running sandboxes is reached, and all of them are busy",
+                f"the limit of {self.capacity} running sandboxes is reached, and all of them are busy",
                 hint=PAUSE_ONE,
             )
         own = [run for run in idle if run.record.namespace == namespace]
@@ -437,6 +503,15 @@ class SandboxHost:
             own = [run for run in idle if run.record.namespace == counts.most_common(1)[0][0]]
         await self._pause_least_recent(own)
 
+    async def _ensure_vm_capacity(self, record: SandboxRecord) -> None:
+        while True:
+            active = [run for run in self._active_runs() if run.record.in_vm]
+            if self.get_machines().has_capacity([record, *(run.record for run in active)]):
+                return
+            if not (idle := await self._find_idle(active)):
+                raise LimitExceeded("busy sandboxes have reached vm.max_vms or vm.memory", hint=PAUSE_ONE)
+            await self._pause_least_recent(idle)
+
     async def _enforce_quota(self, namespace: str) -> None:
         """Pause idle sandboxes until the namespace's quota admits another. Raise ``QuotaExceeded`` if all are busy."""
         if not self._active_runs(namespace):
@@ -444,15 +519,7 @@ class SandboxHost:
         limit = await self.job_store.get_sandbox_quota(namespace)
         while limit is not None and len(active := self._active_runs(namespace)) + self._starting[namespace] > limit:
             if not (idle := await self._find_idle(active)):
-                raise QuotaExceeded(
-                    f"quota exceeded: namespace {namespace} is limited to "
-                    f"{plural(limit, 'running sandbox', 'running sandboxes')}, and all of them are busy",
-                    quota="sandboxes",
-                    used=len(active),
-                    allowed=limit,
-                    retry_after=RETRY_SECONDS,
-                    hint=f"{PAUSE_ONE}; or ask an owner: `blixard quota set {namespace} --sandboxes N`",
-                )
+                raise quota_error(namespace, len(active), limit)
             await self._pause_least_recent(idle)
 
     def _active_runs(self, namespace: str | None = None) -> list[SandboxRun]:
@@ -495,6 +562,7 @@ class SandboxHost:
         """Pause idle sandboxes, enforce disk limits and delete expired sandboxes, until cancelled."""
         while True:
             active = self._active_runs()
+            self._deadline_changed.clear()
             try:
                 self.records.save_pending()
                 if time.monotonic() - self._cleaned_at > CLEANUP_SECONDS:
@@ -504,7 +572,10 @@ class SandboxHost:
             except (OSError, StoreUnavailable) as error:  # for example, the disk became read-only
                 logger.warning("failed to check sandboxes; will retry: %s", error)
             shortest = min((run.record.asked.idle_timeout for run in active), default=CHECK_SECONDS)
-            await asyncio.sleep(min(CHECK_SECONDS, shortest / 4))
+            deadlines = [max(left, 0.1) for run in self._active_runs() if (left := run.seconds_left) is not None]
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(CHECK_SECONDS, shortest / 4, *deadlines)):
+                    await self._deadline_changed.wait()
 
     async def _clean_up(self) -> None:
         """Delete paused sandboxes that have expired, and emit a warning event for those about to expire."""
@@ -536,6 +607,8 @@ class SandboxHost:
             await self.pause(run.record, run.turn.lost)
         elif revoked := await self.job_store.find_revoked(run.record):
             await self.pause(run.record, revoked)
+        elif run.seconds_left == 0 and not (run.packing.locked() or run.record.id in self._creating):
+            await self.pause(run.record, TIMED_OUT)
         elif now - run.since > MAX_RUN_SECONDS:
             await self.pause(run.record, "the sandbox reached the maximum run time of one day")
         elif run.background and now - run.used < self._max_awake:
@@ -596,42 +669,6 @@ class SandboxHost:
     async def _measure(self, record: SandboxRecord, needed: int = 0) -> int:
         """Return the disk usage, including unfinished uploads. Discard stalled ones if ``needed`` bytes do not fit."""
         directory = self.records.path(record.id)
-        size = sum([await asyncio.to_thread(_disk_usage, directory / part) for part in WRITABLE])
+        size = sum([await asyncio.to_thread(disk_usage, directory / part) for part in WRITABLE])
         run = self._runs.get(record.id)
         return size if run is None else size + await run.deleted_bytes(self._disk - size - needed)
-
-
-def sandbox_ended_error(record: SandboxRecord) -> SandboxEnded:
-    name = record.asked.name or record.id
-    return SandboxEnded(
-        f"sandbox {name} has been deleted: {record.end}", hint="create a new one with `blixard sandbox create`"
-    )
-
-
-def _disk_usage(directory: Path) -> int:
-    """Return the disk usage of a directory tree in bytes.
-
-    ``os.fwalk`` is unsuitable because it is recursive, and programs can nest directories beyond the recursion limit.
-    """
-    size, name, parent_fd = 0, str(directory), None
-    levels: list[tuple[int, list[str]]] = []
-    try:
-        while True:
-            with contextlib.suppress(OSError):
-                fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
-                levels.append((fd, []))
-                with os.scandir(fd) as entries:
-                    for entry in entries:
-                        with contextlib.suppress(OSError):
-                            size += entry.stat(follow_symlinks=False).st_blocks * 512
-                            if entry.is_dir(follow_symlinks=False):
-                                levels[-1][1].append(entry.name)
-            while levels and not levels[-1][1]:
-                os.close(levels.pop()[0])
-            if not levels:
-                return size
-            parent_fd = levels[-1][0]
-            name = levels[-1][1].pop()
-    finally:
-        for fd, _ in levels:
-            os.close(fd)

@@ -44,6 +44,8 @@ FORGET_ALL = Route(
     reply=NOTHING,
 )
 """Internal route that only the server calls, when it deletes a namespace."""
+EVICT = "evict_sandbox"
+"""Internal call that asks a worker to pause one idle sandbox of a namespace."""
 
 
 class Attach(msgspec.Struct, frozen=True, tag="stay", array_like=True):

@@ -16,6 +16,7 @@ import json
 import linecache
 import logging
 import os
+import random
 import shlex
 import signal
 import socket
@@ -32,18 +33,22 @@ from blixard.domain.cell import CellError, Shown, encode_event
 from blixard.domain.rules.limits import MAX_CELL_RESULT_BYTES, MAX_IMAGE_PIXELS
 from blixard.execution.backends.executor.calls import format_traceback, safe_str
 from blixard.execution.backends.executor.shutdown import finalize_process
+from blixard.execution.backends.generators import seed_generators
 from blixard.sandboxes.child import raise_oom_score
 from blixard.sandboxes.messages import (
     CellOutput,
     ContextPython,
     ProgramEnded,
+    Reconfigure,
     RunCell,
     decode_command,
     encode_frame,
     take_messages,
 )
-from blixard.sandboxes.notebook_commands import run_magic, translate
-from blixard.sandboxes.notebook_display import IPythonStub
+from blixard.sandboxes.notebook.commands import dedent, run_magic, translate
+from blixard.sandboxes.notebook.display import IPythonStub
+from blixard.sandboxes.notebook.kernels import KernelError, Kernels
+from blixard.sandboxes.notebook.results import ExtraResults, is_instance
 
 PACKAGE_DIR = f"{Path(__file__).parent}{os.sep}"
 AGENT_FD = 3
@@ -111,6 +116,13 @@ def _serve() -> NoReturn:
     os._exit(0)
 
 
+def _reconfigure(command: Reconfigure) -> None:
+    os.environ.update(command.environment)
+    if command.reseed:
+        random.seed()
+        seed_generators()
+
+
 def _renumber_fds(*fds: int) -> None:
     """Renumber these file descriptors from 0 and close all others. Only the first three are inheritable."""
     high = [fcntl.fcntl(fd, fcntl.F_DUPFD, FREE_FD) for fd in fds]
@@ -139,8 +151,12 @@ class Interpreter:
         sys.modules["__main__"] = self._main
         sys.path[:0] = ["", *os.environ.get("PYTHONPATH", "").split(":")]
         builtins.input = _refuse_input
-        builtins.__dict__.update(display=self.display, __magic__=run_magic)
-        sys.meta_path.insert(0, DisplayWatcher(self.display))
+        self._kernels = Kernels(lambda bundle, is_value: self._send_event(Shown(_read_bundle(bundle), is_value)))
+        self._extras = ExtraResults(self.display)
+        builtins.__dict__.update(
+            display=self.display, __magic__=run_magic, __kernel__=self._kernels.run, __extra_results__=self._extras
+        )
+        sys.meta_path[:0] = [DisplayWatcher(self.display), self._extras]
         sys.meta_path.append(IPythonStub(self.display))
         # Functions defined in cells exist only in forked processes, and Python 3.14 no longer defaults to fork.
         # Changing only the default lets user code still choose another start method.
@@ -152,13 +168,17 @@ class Interpreter:
             self._received += data
             for message in take_messages(self._received):
                 command = decode_command(message)
-                if isinstance(command, RunCell):  # anything else is an interrupt for a finished cell
+                if isinstance(command, Reconfigure):
+                    _reconfigure(command)
+                elif isinstance(command, RunCell):  # anything else is an interrupt for a finished cell
                     self._run_cell(command)
+        self._kernels.close()
         finalize_process(self._directory, self._modules)
         _flush()
 
     def _run_cell(self, command: RunCell) -> None:
         self._cell, self._display_budget = command.number, MAX_CELL_RESULT_BYTES
+        self._extras.start_cell()
         succeeded = self._run_interruptibly(lambda: self._run(command.code))
         succeeded = self._run_interruptibly(lambda: self.display(*_open_figures())) and succeeded
         _flush()
@@ -174,6 +194,9 @@ class Interpreter:
             signal.signal(signal.SIGINT, _ignore_sigint)
         except BaseException as error:  # noqa: BLE001 -- becomes the cell's error
             signal.signal(signal.SIGINT, _ignore_sigint)
+            if isinstance(error, KernelError):
+                self._send_event(error.event)
+                return False
             _remove_own_frames(error)
             if isinstance(error, ModuleNotFoundError):
                 error.add_note(
@@ -201,7 +224,7 @@ class Interpreter:
         importlib.invalidate_caches()  # modules may have just been written
         self._cells += 1
         name = f"<cell {self._cells}>"
-        code = io.StringIO(code, newline=None).read()  # normalize newlines, as tracebacks do
+        code = dedent(io.StringIO(code, newline=None).read())  # normalize newlines, as tracebacks do
         linecache.cache[name] = (len(code), None, [f"{agent_fd}\n" for agent_fd in code.split("\n")], name)
         tree = translate(code, name)
         last = tree.body[-1] if tree.body else None
@@ -212,7 +235,7 @@ class Interpreter:
         self._evaluate(tree, name, "exec")
         value = self._evaluate(ast.Expression(last.value), name, "eval")
         if value is not None:
-            self._send_event(Shown(to_mime_bundle(value), is_value=True))
+            self._send_event(Shown(self._describe(value), is_value=True))
 
     def _evaluate(self, tree: ast.Module | ast.Expression, name: str, mode: str) -> Any:  # cells return anything
         flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
@@ -233,7 +256,10 @@ class Interpreter:
         true, each value is a dictionary that maps media types to representations.
         """
         for value in values:
-            self._send_event(Shown(_read_bundle(value) if raw else to_mime_bundle(value)))
+            self._send_event(Shown(_read_bundle(value) if raw else self._describe(value)))
+
+    def _describe(self, value: object) -> dict[str, str]:
+        return to_mime_bundle(value) | self._extras.describe(value)
 
     def _send_event(self, event: Shown | CellError) -> None:
         size = len(encode_event(event))
@@ -306,13 +332,13 @@ def _refuse_input(prompt: object = "") -> str:
 def to_mime_bundle(value: Any) -> dict[str, str]:  # Display methods are duck-typed.
     """Return a value's representations by media type, always including plain text. Errors from ``repr`` propagate."""
     representations = {TEXT: _escape_surrogates(repr(value))}
-    if _is_figure(value):
+    if is_instance(value, "matplotlib.figure", "Figure"):
         return representations | {PNG: base64.b64encode(_render_figure(value)).decode()}
     if isinstance(value, type):
         return representations
     with contextlib.suppress(Exception):  # Fall back to text; some objects claim to have every attribute.
         representations |= _read_bundle(_strip_metadata(value._repr_mimebundle_()))
-    if _is_chart(value) and PNG not in representations:
+    if is_instance(value, "altair", "TopLevelMixin") and PNG not in representations:
         with contextlib.suppress(Exception):  # altair needs vl-convert-python to render
             file = io.BytesIO()
             value.save(file, format="png")
@@ -341,11 +367,6 @@ def _read_bundle(bundle: object) -> dict[str, str]:
         elif isinstance(content, dict | list) and str(media_type).endswith("json"):
             representations[str(media_type)] = json.dumps(content)
     return representations
-
-
-def _is_chart(value: object) -> bool:
-    module = sys.modules.get("altair")
-    return module is not None and isinstance(value, module.TopLevelMixin)
 
 
 def _escape_surrogates(text: str) -> str:
@@ -379,11 +400,6 @@ class DisplayWatcher:
         backend.show = lambda *_, **__: self._display(*_open_figures())
         sys.modules[FIGURE_BACKEND] = backend
         sys.modules["matplotlib"].rcParams["backend"] = f"module://{FIGURE_BACKEND}"
-
-
-def _is_figure(value: object) -> bool:
-    module = sys.modules.get("matplotlib.figure")
-    return module is not None and isinstance(value, module.Figure)
 
 
 def _open_figures() -> list[object]:

@@ -12,6 +12,7 @@ import functools
 import os
 import selectors
 import socket
+import subprocess
 import sys
 import sysconfig
 import time
@@ -19,7 +20,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from blixard.domain.artifact import OUTPUT_VARIABLE
+from blixard.domain.artifact import OUTPUT_VARIABLE, STARTUP_VARIABLE
 from blixard.errors import is_disk_full
 from blixard.execution.backends.sandbox.plan import IMAGE
 from blixard.sandboxes import files, messages, snapshots
@@ -32,19 +33,31 @@ GATHER_SECONDS = 0.005
 HIDDEN_VARIABLES = ("BLIXARD_JOB_ID", "BLIXARD_ATTEMPT", OUTPUT_VARIABLE)
 
 
-def keep(image_python: dict[str, str] | None = None) -> None:
+def keep(image_python: dict[str, Any] | None = None) -> None:  # The values are decoded JSON.
     """Serve the host until it disconnects or stops the agent. A sandbox with an image passes a ``ContextPython``."""
     python = None if image_python is None else messages.ContextPython(**image_python)
-    _prepare_environment(python)
+    prepare_environment(python)
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):  # the descriptor used to list the directory is already closed
             os.set_inheritable(int(name), int(name) <= 2)
     with socket.socket(socket.AF_UNIX) as host:
         host.connect(f"{messages.SOCKET_DIR}/socket")
+        run_startup_script()
         SandboxAgent(host, python).serve()
 
 
-def _prepare_environment(python: messages.ContextPython | None) -> None:
+def run_startup_script() -> None:
+    if os.path.isfile(path := os.environ.get(STARTUP_VARIABLE, "")):
+        with contextlib.suppress(OSError):  # the image has no shell
+            subprocess.run(["/bin/sh", "-c", 'sh "$0" >/dev/null 2>&1 &', path], check=False, start_new_session=True)
+
+
+def _unpack(command: messages.UnpackFiles) -> None:
+    snapshots.unpack(command)
+    run_startup_script()
+
+
+def prepare_environment(python: messages.ContextPython | None) -> None:
     """Hide the job variables, and point pip at the home directory because a virtual environment is read-only here."""
     for name in HIDDEN_VARIABLES:
         os.environ.pop(name, None)
@@ -96,7 +109,7 @@ class SandboxAgent:
             messages.RemovePath: files.remove,
             messages.ListDirectory: files.list_directory,
             messages.PackFiles: snapshots.Packer().pack,
-            messages.UnpackFiles: snapshots.unpack,
+            messages.UnpackFiles: _unpack,
         }
 
     def serve(self) -> None:

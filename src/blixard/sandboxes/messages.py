@@ -28,6 +28,8 @@ SOCKET_DIR = "/run/blixard/door"
 """The directory inside the sandbox that contains the host's socket."""
 IS_OPEN, IS_CLOSED = b"1", b"0"
 """The first byte on a port connection, which indicates whether a program is listening."""
+VM_SNAPSHOT_MAGIC = b"BLIXARD-VM-1\n"
+"""The start of the snapshot of a sandbox in a VM. Other snapshots are gzip files."""
 _LENGTH = struct.Struct("!I")
 
 
@@ -40,6 +42,8 @@ class ContextPython(msgspec.Struct, frozen=True):
     executable: str = ""
     path: str = ""
     problem: str | None = None
+    is_temporary: bool = False
+    """Whether another build may solve the problem."""
 
 
 class StartProgram(msgspec.Struct, frozen=True, tag="start", array_like=True):
@@ -188,6 +192,14 @@ class UnpackFiles(msgspec.Struct, frozen=True, tag="unpack", array_like=True):
     max_bytes: int
 
 
+class Reconfigure(msgspec.Struct, frozen=True, tag="reconfigure", array_like=True):
+    """Update the agent and interpreters of a restored VM. With ``reseed``, it is a copy of another sandbox."""
+
+    number: int
+    environment: dict[str, str]
+    reseed: bool
+
+
 class StopAll(msgspec.Struct, frozen=True, tag="finish", array_like=True):
     """Stop the agent and all programs, which have ``grace`` seconds to exit after SIGTERM."""
 
@@ -213,6 +225,7 @@ AgentCommand = (
     | ConnectPort
     | PackFiles
     | UnpackFiles
+    | Reconfigure
     | StopAll
 )
 

@@ -21,25 +21,21 @@ import msgspec
 import uvloop
 
 from blixard.config.settings import Settings
-from blixard.domain.rules.limits import MIB
 from blixard.errors import BlixardError, Conflict
-from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.packets import short_path
-from blixard.execution.worker.home import WorkerHome
 from blixard.execution.worker.open_files import raise_open_file_limit
 from blixard.infrastructure import ProductionInfrastructureFactory
 from blixard.local_peers import PeerKind, identify_unix_peer, peer_rejected_error
 from blixard.locks import FileLock
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.sandboxes import host_calls
+from blixard.sandboxes.assembly import open_host
 from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.host import CHECK_SECONDS, SandboxHost
-from blixard.sandboxes.images import SandboxImages
 from blixard.sandboxes.job_store import JobStoreAccess
 from blixard.sandboxes.records import SandboxRecords
 from blixard.telemetry import configure_plain_logging
 
-SCRATCH = "scratch"
 FIRST_CLIENT_SECONDS = 20.0
 """Timeout for the first connection from the client that started this process."""
 logger = logging.getLogger(__name__)
@@ -157,27 +153,10 @@ class HostServer:
 
 
 async def serve(settings: Settings, directory: Path, lock: FileLock) -> None:
-    scratch = directory / SCRATCH
-    remove_tree(str(scratch))
-    scratch.mkdir(mode=0o700)
     factory = ProductionInfrastructureFactory(settings)
-    backend = factory.create_sandbox_backend(scratch, lock)
     job_store = JobStoreAccess(factory.create_control_plane, settings.storage.data_dir)
-    images = SandboxImages(lambda: factory.create_images(WorkerHome(lock, scratch, None)), job_store)
-    await backend.start()
-    storing = asyncio.create_task(job_store.run(), name="store events")
-    try:
-        disk = settings.sandbox.disk // MIB * MIB
-        records, awake = SandboxRecords(directory, is_owner=True), settings.sandbox.max_awake
-        host = SandboxHost(records, backend, scratch, disk, job_store, settings.worker.labels, awake, images=images)
+    async with open_host(factory, SandboxHost, SandboxRecords(directory, is_owner=True), lock, job_store) as host:
         await _serve_host(host, directory / host_calls.SOCKET, settings)
-    finally:
-        storing.cancel()
-        await asyncio.gather(storing, return_exceptions=True)
-        await images.close()
-        await job_store.close()
-        await backend.stop()
-        remove_tree(str(scratch))
 
 
 async def _serve_host(host: SandboxHost, path: Path, settings: Settings) -> None:

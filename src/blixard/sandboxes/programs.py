@@ -9,6 +9,9 @@ import struct
 import tempfile
 import time
 from pathlib import Path
+from typing import IO
+
+import msgspec
 
 from blixard.domain.cell import DISPLAY_STREAM, CellEvent, encode_event
 from blixard.domain.job_io.log import MESSAGE_PREFIX
@@ -39,6 +42,19 @@ OUTPUT_CUT = (
     "shown. Redirect that output to a file, or end the command with `wait`\n"
 ).encode()
 _HEAD = struct.Struct("!BI")
+
+
+class SavedProgram(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a program whose VM is saved, except for its output."""
+
+    number: int
+    request: StartProgramRequest
+    view: ProgramView
+    seconds_left: float | None
+    spool: tuple[int, int, int, int]
+    flow_control: tuple[int, int, int]
+    unmasked: dict[OutputStream, bytes]
+    """Output that may be the start of a secret."""
 
 
 class Spool:
@@ -123,6 +139,16 @@ class Spool:
         if not self._file.closed:
             self._file.truncate(0)
 
+    def save(self, file: IO[bytes]) -> tuple[int, int, int, int]:
+        """Append the output to a file, and return the counters that ``restore`` needs."""
+        self._file.seek(0)
+        file.write(self._file.read(self.size - self._start))
+        return self._start, self.size, self._kept, self._display_bytes
+
+    def restore(self, counters: tuple[int, int, int, int], file: IO[bytes]) -> None:
+        self._start, self.size, self._kept, self._display_bytes = counters
+        self._file.write(file.read(self.size - self._start))
+
     def close(self) -> None:
         self._file.close()
 
@@ -153,6 +179,42 @@ class SandboxProgram:
         self._input_offset = 0
         self._window = INPUT_WINDOW - len(request.input)
         self._window_open = asyncio.Event()
+        self.is_frozen = False
+        """Whether it is saved in a paused VM, and continues in the next run."""
+
+    def save(self, output: IO[bytes]) -> SavedProgram:
+        if self._pending_exit_code is not None:
+            self.stop_lingering()
+        unmasked = self._masker.finish()
+        for stream, data in unmasked.items():
+            self._masker.feed(stream, data)
+        return SavedProgram(
+            number=self.number,
+            request=msgspec.structs.replace(self.request, input=b""),
+            view=self.view(),
+            seconds_left=self.request.timeout
+            if self.timer is None
+            else self.timer.when() - asyncio.get_running_loop().time(),
+            spool=self.spool.save(output),
+            flow_control=(self._unread, self._input_offset, self._window),
+            unmasked=unmasked,
+        )
+
+    def restore(self, saved: SavedProgram, output: IO[bytes]) -> None:
+        view = saved.view
+        self.state, self.exit_code, self.timed_out = view.state, view.exit_code, view.timed_out
+        self.problem, self.code, self._started_at = view.problem, view.code, view.started_at
+        self._unread, self._input_offset, self._window = saved.flow_control
+        self.spool.restore(saved.spool, output)
+        self.spool.missing = view.missing_bytes
+        for stream, data in saved.unmasked.items():
+            self._masker.feed(stream, data)
+
+    def freeze(self) -> None:
+        self.is_frozen = True
+        if self.timer is not None:
+            self.timer.cancel()
+        self._notify()
 
     @property
     def is_running(self) -> bool:
@@ -229,7 +291,7 @@ class SandboxProgram:
             self.end(ProgramState.ENDED, self._pending_exit_code)
 
     def end(self, state: ProgramState, exit_code: int | None = None, problem: str | None = None) -> None:
-        if self.is_running:
+        if self.is_running and not self.is_frozen:
             if self.timer is not None:
                 self.timer.cancel()
             held = self._masker.finish()
@@ -266,6 +328,8 @@ class SandboxProgram:
         """Return the output from position ``after``, waiting up to ``wait`` seconds for output or for the exit."""
         self.read_at = time.monotonic()
         if self.is_running and self.spool.size <= after and wait > 0:
+            if self.is_frozen:  # Resuming here would let any waiting client undo a pause.
+                raise Conflict("the sandbox is paused", hint="resume the sandbox, and the program continues")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait):
                     await self._changed.wait()

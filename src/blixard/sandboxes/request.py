@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from blixard.domain.grants import check_input_paths
+from blixard.domain.grants import Grants, check_grants, check_input_paths
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, check_id
 from blixard.domain.image import Image, check_image
 from blixard.domain.payload import FunctionPayload
@@ -14,6 +14,7 @@ from blixard.domain.rules.namespaces import SharedGrants
 from blixard.domain.rules.options import fill_spec
 from blixard.domain.spec import DEFAULT_QUEUE, JobSpec, check_spec
 from blixard.errors import InvalidRequest
+from blixard.execution.backends.sandbox.plan import WORK
 from blixard.protocol.boxes import CreateSandboxRequest, check_supported
 
 AGENT_OUTPUT_BYTES = 64 * KIB
@@ -53,7 +54,9 @@ def check_request(request: CreateSandboxRequest, minimum: Isolation) -> None:
     check_supported(request.isolation)
     if isinstance(request.image, Image):
         check_image(request.image)
-    check_durations(request.idle_timeout, request.keep)
+    check_durations(request)
+    if request.work_mount not in (None, WORK):
+        check_grants(Grants(write=(WORK,), places={WORK: str(request.work_mount)}))
     check_input_paths([file.path for file in request.inputs])
     check_policy(check_permissions(request).requirements, minimum)
 
@@ -62,6 +65,12 @@ def check_permissions(request: CreateSandboxRequest) -> JobSpec:
     """Return the request as a spec. Raise ``InvalidRequest`` if its grants or secrets are invalid for a sandbox."""
     if request.grants.here is not None:
         raise InvalidRequest("a sandbox has its own working directory", field="grants.here", hint="omit it")
+    if request.isolation is Isolation.MAXIMUM and request.grants.write:
+        raise InvalidRequest(
+            "a sandbox with maximum isolation cannot write to the host's files",
+            field="grants.write",
+            hint="grant read access, and copy the results out of the sandbox",
+        )
     spec = to_job_spec(request)
     check_spec(spec)
     return spec
@@ -80,13 +89,14 @@ def needs_lease(request: CreateSandboxRequest) -> bool:
     return bool(request.limits or request.share or request.queue != DEFAULT_QUEUE)
 
 
-def check_durations(idle_timeout: float, keep: float) -> None:
-    """Raise ``InvalidRequest`` if either duration is out of range."""
+def check_durations(request: CreateSandboxRequest) -> None:
+    """Raise ``InvalidRequest`` if a duration is out of range."""
     for field, value, minimum, maximum in (
-        ("idle_timeout", idle_timeout, MIN_IDLE_SECONDS, MAX_TIMEOUT_SECONDS),
-        ("keep", keep, 0.0, MAX_KEEP_SECONDS),
+        ("idle_timeout", request.idle_timeout, MIN_IDLE_SECONDS, MAX_TIMEOUT_SECONDS),
+        ("pause_after", request.pause_after, MIN_IDLE_SECONDS, MAX_TIMEOUT_SECONDS),
+        ("keep", request.keep, 0.0, MAX_KEEP_SECONDS),
     ):
-        if not minimum <= value <= maximum:
+        if value is not None and not minimum <= value <= maximum:
             raise InvalidRequest(
                 f"{field} must be between {minimum:g} and {maximum:g} seconds, got {value:g}", field=field
             )

@@ -13,7 +13,7 @@ import math
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeVar
@@ -31,7 +31,7 @@ from blixard.domain.outcome import Outcome
 from blixard.domain.rules.limits import MAX_PORT_CONNECTIONS, MAX_PROGRAMS, MAX_SHOWN_CODE
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.quantities import format_duration
-from blixard.errors import Conflict, InvalidRequest, LimitExceeded, NotFound, StoreFull, Unavailable
+from blixard.errors import BlixardError, Conflict, InvalidRequest, LimitExceeded, NotFound, StoreFull, Unavailable
 from blixard.execution.backends.contract import Execution, ExecutionBackend, OutputStream, StopReason
 from blixard.execution.backends.masking import Masker
 from blixard.execution.backends.network.package_index import allow_pip
@@ -80,13 +80,14 @@ class SandboxRun:
     """Runs a sandbox and sends commands to its agent.
 
     The secrets in ``granted`` become environment variables. Secrets and proxied credentials are redacted from output.
+    A subclass that starts and stops the sandbox itself has no ``backend``.
     """
 
     def __init__(
         self,
         record: SandboxRecord,
         directory: Path,
-        backend: ExecutionBackend,
+        backend: ExecutionBackend | None,
         number: int,
         granted: GrantedSecrets = NO_SECRETS,
         image: PinnedImage | None = None,
@@ -99,11 +100,15 @@ class SandboxRun:
         self.turn: SandboxLease | None = None
         self.pause: str | None = KILLED
         """The pause reason to record if this run ends now, or None if the sandbox is being deleted."""
+        self.restart_reason: str | None = None
+        """Why this run could not continue from saved memory, if there was any."""
+        self.save_error: BlixardError | None = None
+        """Why its own memory could not be saved."""
         self.calls = 0
         """Number of calls in progress."""
         self._ports = 0
         """Number of open connections to the sandbox's ports."""
-        self.since = self.used = time.monotonic()
+        self.since = self.used = self._called = time.monotonic()
         self.last_cpu_seconds: float | None = None
         """CPU time sampled halfway through the idle timeout, or None if not sampled since the last activity."""
         self.measured = -math.inf
@@ -124,6 +129,15 @@ class SandboxRun:
     @property
     def has_stopped(self) -> bool:
         return self._reader_task is None or self._reader_task.done()
+
+    @property
+    def seconds_left(self) -> float | None:
+        """Time until the deadline that ``pause_after`` sets, if there is one."""
+        seconds = self.record.asked.pause_after
+        return None if seconds is None else max(0.0, self._called + seconds - time.monotonic())
+
+    def extend_deadline(self) -> None:
+        self._called = time.monotonic()
 
     def on_stop(self, callback: Callable[[SandboxRun], None]) -> None:
         """Register ``callback`` to be called once all processes of the run have exited, for any reason."""
@@ -146,6 +160,7 @@ class SandboxRun:
 
         Raise ``InvalidRequest`` if a grant is rejected, and ``Unavailable`` for any other failure.
         """
+        assert self._backend is not None
         spec = self._build_spec()
         if PIP in spec.grants.hosts:
             spec = await asyncio.to_thread(allow_pip, spec)
@@ -190,7 +205,7 @@ class SandboxRun:
         spec = to_job_spec(self.record.asked)
         work, home, socket_dir = (str(self._directory / name) for name in (WORK, HOME, SOCKET_DIR))
         granted = spec.grants
-        extra = extra_mounts(granted)
+        extra = extra_mounts(granted, self.record.asked.work_mount)
         grants = Grants(
             read=(*granted.read, socket_dir),
             write=(*granted.write, work, home, *(str(self._directory / name) for name in extra)),
@@ -211,6 +226,16 @@ class SandboxRun:
         """Handle the agent's untrusted messages until it disconnects, then kill all processes."""
         assert self._execution is not None
         assert self._writer is not None
+        assert self._backend is not None
+        try:
+            await self._handle_messages(reader)
+        finally:
+            self._writer.close()
+            self._backend.interrupt(self._ref, StopReason.KILL)  # The agent may have disconnected without exiting.
+            await self._execution
+            self._on_stopped()
+
+    async def _handle_messages(self, reader: asyncio.StreamReader) -> None:
         try:
             for number in itertools.count(1):
                 length = messages.decode_length(await reader.readexactly(4))
@@ -221,11 +246,6 @@ class SandboxRun:
             pass
         except (ValueError, msgspec.DecodeError) as error:
             logger.warning("stopping the agent of %s after an invalid message: %s", self.record.id, error)
-        finally:
-            self._writer.close()
-            self._backend.interrupt(self._ref, StopReason.KILL)  # The agent may have disconnected without exiting.
-            await self._execution
-            self._on_stopped()
 
     def _on_stopped(self) -> None:
         self.contexts.mark_all_lost()
@@ -271,6 +291,7 @@ class SandboxRun:
         """
         if self._reader_task is None:
             return
+        assert self._backend is not None
         if not self._reader_task.done():
             for program in self.running:
                 program.problem = program.problem or STOPPED
@@ -376,12 +397,12 @@ class SandboxRun:
             program.spool.close()
             del self.programs[program.request.id]
         program = self.programs[request.id] = SandboxProgram(
-            next(self._numbers),
-            request,
-            spools,
-            Masker([*self._secrets.values(), *(key.secret for key in self._keys.values())]),
+            next(self._numbers), request, spools, self._create_masker()
         )
         return program
+
+    def _create_masker(self) -> Masker:
+        return Masker([*self._secrets.values(), *(key.secret for key in self._keys.values())])
 
     async def begin(self, program: SandboxProgram, command: messages.AgentCommand) -> None:
         """Ask the agent to start a program, and unregister the program if that fails."""
@@ -455,6 +476,7 @@ class SandboxRun:
         """Send as much input as the program can accept. Return how many bytes of ``asked.data`` it has in total."""
         if not program.request.interactive and program.request.terminal is None:
             raise Conflict("the program does not accept further input", hint="start the program with interactive=True")
+        self.extend_deadline()
         data, taken = await program.wait_for_input_window(request)
         self._send(messages.WriteInput(0, program.number, data, request.is_last and taken == len(request.data)))
         return taken
@@ -543,11 +565,11 @@ class SandboxRun:
     async def _open_port(self, port: int) -> socket.socket:
         number, loop = next(self._numbers), asyncio.get_running_loop()
         name = f"port-{number}"
-        with _listen(self._directory / SOCKET_DIR, name) as listener:
+        with self._listen(name) as accept:
             await self._request(messages.ConnectPort(number, port, f"{messages.SOCKET_DIR}/{name}"), None)
             try:
                 async with asyncio.timeout(PORT_SECONDS):
-                    connected, _ = await loop.sock_accept(listener)
+                    connected = await accept()
                     try:
                         first = await loop.sock_recv(connected, 1)
                     except BaseException:
@@ -566,6 +588,16 @@ class SandboxRun:
             )
         return connected
 
+    @contextlib.contextmanager
+    def _listen(self, name: str) -> Iterator[Callable[[], Awaitable[socket.socket]]]:
+        """Yield a function that accepts the agent's connection to the socket ``name``."""
+
+        async def accept() -> socket.socket:
+            return (await asyncio.get_running_loop().sock_accept(listener))[0]
+
+        with _listen(self._directory / SOCKET_DIR, name) as listener:
+            yield accept
+
     async def deleted_bytes(self, free: int) -> int:
         """Return the size of unlinked open files (see ``MeasureDeleted``), or 0 if the agent does not reply in time."""
         with contextlib.suppress(TimeoutError, Unavailable, InvalidRequest):
@@ -577,14 +609,20 @@ class SandboxRun:
         return await self._request(messages.MeasureCpuTime(next(self._numbers)), float, MEASURE_SECONDS)
 
 
-def extra_mounts(granted: Grants) -> dict[str, str]:
+def extra_mounts(granted: Grants, work_mount: str | None = None) -> dict[str, str]:
     """Return the ``LINKS`` whose mount paths do not overlap a granted path or the Python installation."""
     taken = (*granted.seen(), *layout.interpreter_directories(), layout.package_directory())
-    return {
+    mounts = {
         name: mount_path
         for name, (_, mount_path) in LINKS.items()
-        if not any(layout.is_subpath(path, mount_path) or layout.is_subpath(mount_path, path) for path in taken)
+        if mount_path
+        and not any(layout.is_subpath(path, mount_path) or layout.is_subpath(mount_path, path) for path in taken)
     }
+    return (
+        mounts
+        if work_mount is None or work_mount in (WORK_INSIDE, *mounts.values())
+        else mounts | {"custom": work_mount}
+    )
 
 
 @contextlib.contextmanager

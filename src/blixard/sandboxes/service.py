@@ -7,14 +7,13 @@ import contextlib
 import datetime as dt
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
-from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
 from blixard.domain.requirements import Isolation
-from blixard.errors import Forbidden, NotFound, NotSupportedHere
+from blixard.errors import Forbidden, NotFound
 from blixard.locks import is_free
 from blixard.protocol.boxes import (
     DELETE_SANDBOX,
@@ -25,6 +24,7 @@ from blixard.protocol.boxes import (
     SANDBOXES,
     CreateSandboxRequest,
     SandboxesQuery,
+    SandboxView,
 )
 from blixard.protocol.route import NoQuery, Route
 
@@ -37,14 +37,14 @@ if TYPE_CHECKING:
     from blixard.sandboxes.host_connection import HostConnection
 
 R = TypeVar("R")
-_MANAGEMENT_ROUTES = frozenset(
+MANAGEMENT_ROUTES = frozenset(
     route.name for route in (SANDBOX, PROGRAMS, PAUSE_SANDBOX, EXTEND_SANDBOX, DELETE_SANDBOX)
 )
 """The routes of a sandbox that run nothing in it."""
 
 
 class HostSandboxService:
-    """The ``SandboxService`` implementation that calls the sandbox host.
+    """Serves the sandboxes of the data directory's own host.
 
     ``settings`` returns the configuration as JSON, and is called if a host has to be started. ``minimum`` is the
     server's minimum isolation.
@@ -87,16 +87,18 @@ class HostSandboxService:
         ``is_served`` means that the call came through a server, so temporary sandboxes are not tied to this process.
         ``may_wake`` allows the call to resume a paused sandbox.
         """
-        directory = self._checked_directory
+        directory = self._directory
         if isinstance(body, CreateSandboxRequest):
             from blixard.sandboxes.request import check_request
 
             check_request(body, self._minimum)
-        if self._minimum is Isolation.MAXIMUM and "sandbox" in parameters and route.name not in _MANAGEMENT_ROUTES:
-            raise Forbidden(
-                "persistent sandboxes have standard isolation, but this server now requires maximum",
-                hint="to use the sandbox or copy its files, lower sandbox.minimum_isolation",
-            )
+        if self._minimum is Isolation.MAXIMUM and "sandbox" in parameters and route.name not in MANAGEMENT_ROUTES:
+            view = await self.call(SANDBOX, namespace, parameters, None, NoQuery(), is_served=is_served, may_wake=False)
+            if view.isolation is not Isolation.MAXIMUM:
+                raise Forbidden(
+                    "the sandbox has standard isolation, but this server now requires maximum",
+                    hint="to use the sandbox or copy its files, lower sandbox.minimum_isolation",
+                )
         if route.name in (SANDBOX.name, SANDBOXES.name, PROGRAMS.name) and is_free(directory / "host.lock"):
             return self._read_records(route, namespace, parameters, query)
         from blixard.sandboxes.host_calls import HostCall, HostCallPool
@@ -122,9 +124,13 @@ class HostSandboxService:
 
         If ``namespace`` is None, the sandbox may be in any namespace but must have the tag ``tag``.
         """
-        directory = self._checked_directory
+        directory = self._directory
         if is_free(directory / "host.lock"):  # no host, so no sandbox is running
-            raise NotFound("the sandbox is paused, so no program is listening", hint="start the program again")
+            from blixard.sandboxes.records import SandboxRecords, not_listening_error
+
+            known = await asyncio.to_thread(SandboxRecords(directory, is_owner=False).list_all, namespace)
+            if not any(record.asked.auto_resume and sandbox in (record.id, record.asked.name) for record in known):
+                raise not_listening_error()
         from blixard.sandboxes.host_calls import PortCall, request_port
 
         connection = self.connection(directory)
@@ -133,6 +139,12 @@ class HostSandboxService:
         owner = "" if is_served else connection.id
         async with request_port(directory, PortCall(namespace, sandbox, port, owner, tag)) as connected:
             yield connected
+
+    async def find_by_id(self, sandbox_id: str) -> tuple[str, SandboxView] | None:
+        from blixard.sandboxes.records import SandboxRecords
+
+        record = SandboxRecords(self._directory, is_owner=False).find_by_id(sandbox_id)
+        return None if record is None else (record.namespace, record.view())
 
     async def link_port(self, namespace: str, sandbox: str, port: int, seconds: float) -> PortLink:
         """In embedded mode, forward a local port to a sandbox port for ``seconds`` or until this service closes."""
@@ -180,17 +192,13 @@ class HostSandboxService:
         return {"sandboxes_due": due}
 
     async def delete_all(self, namespace: str) -> None:
-        """Delete a namespace's sandboxes and their records. Do nothing if there are none, as in a cluster."""
-        if not self._directory.exists() or self._is_cluster_node(self._directory):
+        """Delete a namespace's sandboxes and their records. Do nothing if there are none."""
+        if not self._directory.exists():
             return
         if await self.call(SANDBOXES, namespace, {}, None, SandboxesQuery(), is_served=True, may_wake=False):
             from blixard.sandboxes.host_calls import FORGET_ALL
 
             await self.call(FORGET_ALL, namespace, {}, None, NoQuery(), is_served=True, may_wake=False)
-
-    @staticmethod
-    def _is_cluster_node(directory: Path) -> bool:
-        return (directory.parent / "cluster.json").exists()
 
     async def close(self) -> None:
         """Disconnect from the host (see ``HostConnection.close``) and close forwarded ports. Idempotent."""
@@ -201,20 +209,11 @@ class HostSandboxService:
         if self._connection is not None:
             await self._connection.close()
 
-    @cached_property
-    def _checked_directory(self) -> Path:
-        if self._is_cluster_node(self._directory):
-            raise NotSupportedHere(
-                "persistent sandboxes are not available in a cluster, because each belongs to one host",
-                hint="start a standalone server with its own data directory: blixard --data-dir DIR serve",
-            )
-        return self._directory
-
     def _read_records(self, route: Route[Any, R], namespace: str, parameters: Mapping[str, str], query: object) -> R:
         """Serve a read-only route from the records on disk. Without a host, no sandbox is running."""
         from blixard.sandboxes.records import SandboxRecords, filter_sandboxes
 
-        records = SandboxRecords(self._checked_directory, is_owner=False)
+        records = SandboxRecords(self._directory, is_owner=False)
         if route.name != SANDBOXES.name:
             record = records.find(namespace, parameters["sandbox"])
             return msgspec.convert(record.view() if route.name == SANDBOX.name else [], route.reply)

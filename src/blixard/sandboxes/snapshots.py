@@ -25,6 +25,7 @@ from blixard.sandboxes.files import list_mount_points
 ROOTS = (WORK, HOME)
 MIN_ENTRY_BYTES = 4 * KIB
 """The least that an entry counts toward the size limit, which thus also limits the number of entries."""
+_XATTR = "SCHILY.xattr."
 _GZIP = 31
 """The ``wbits`` value that makes zlib write the gzip format."""
 
@@ -81,6 +82,8 @@ def _pack(max_bytes: int) -> Iterator[bytes]:
             raise ValueError(f"cannot add {path!r} to the snapshot: {error.strerror}") from error
         with file or contextlib.nullcontext():
             entry.mode, entry.mtime = status.st_mode & 0o777, int(status.st_mtime)
+            if entry.isreg() or entry.isdir():
+                entry.pax_headers = _read_xattrs(path)
             size = _add_size(size, entry, max_bytes)
             yield entry.tobuf()
             for at in range(0, entry.size, MIB):
@@ -91,6 +94,14 @@ def _pack(max_bytes: int) -> Iterator[bytes]:
     # Readers ignore what follows the end marker. Random bytes there give each snapshot its own digest, even if
     # another namespace has a sandbox with the same files.
     yield bytes(2 * tarfile.BLOCKSIZE) + os.urandom(16)
+
+
+def _read_xattrs(path: str) -> dict[str, str]:
+    try:
+        names = [name for name in os.listxattr(path) if name.startswith("user.") and "=" not in name]
+        return {_XATTR + name: os.fsdecode(os.getxattr(path, name)) for name in names}
+    except OSError:  # the file system has none
+        return {}
 
 
 def _add_size(size: int, entry: tarfile.TarInfo, max_bytes: int) -> int:
@@ -135,6 +146,10 @@ def _create(archive: tarfile.TarFile, entry: tarfile.TarInfo, path: str, mounted
 
 
 def _set_attributes(path: str, entry: tarfile.TarInfo) -> None:
+    for name, value in entry.pax_headers.items():
+        if name.startswith(f"{_XATTR}user."):
+            with contextlib.suppress(OSError):  # the file system has none
+                os.setxattr(path, name.removeprefix(_XATTR), os.fsencode(value))
     os.chmod(path, entry.mode & 0o777)
     os.utime(path, (entry.mtime, entry.mtime))
 

@@ -10,8 +10,9 @@ import asyncio
 import contextlib
 import logging
 from pathlib import Path
+from typing import Protocol
 
-from blixard.core.services.control_plane import ControlPlane
+from blixard.core.services.clock import SystemClock
 from blixard.domain.identifiers.ids import TURN_TAG, new_id, new_job_id
 from blixard.domain.job import NewJob
 from blixard.domain.lease import AttemptRef, FinishedAttempt, StartedAttempt, SyncReply, SyncRequest
@@ -23,10 +24,12 @@ from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.spec import JobSpec
 from blixard.domain.worker import Registration, WorkerOffer
 from blixard.errors import BlixardError, JobNotFound, Unavailable
-from blixard.execution.worker.gateways.local_gateway import LocalGateway
+from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import SyncLink
 from blixard.locks import FileLock, boot_id
 from blixard.protocol.jobs import SubmitRequest
+from blixard.sandboxes.records import SandboxRecord
+from blixard.sandboxes.request import to_job_spec
 
 LABEL = {"blixard-sandboxes": "yes"}
 """Label that only the sandbox host has."""
@@ -35,11 +38,33 @@ WAIT_SECONDS = 30.0
 logger = logging.getLogger(__name__)
 
 
+class TurnJobs(Protocol):
+    async def submit_turn(self, record: SandboxRecord, job_id: str, submitter: str) -> None: ...
+    async def explain_turn(self, record: SandboxRecord, job_id: str) -> str: ...
+    async def cancel_turn(self, record: SandboxRecord, job_id: str) -> None: ...
+
+
+def build_turn(record: SandboxRecord, job_id: str) -> SubmitRequest:
+    requested = to_job_spec(record.asked)
+    spec = JobSpec(
+        name=f"sandbox {record.asked.name or record.id}",
+        payload=requested.payload,
+        queue=requested.queue,
+        requirements=JobRequirements(labels=LABEL, isolation=record.asked.isolation),
+        retry=RetryPolicy(max_lost=0),
+        expires=2 * WAIT_SECONDS,
+        tags=(TURN_TAG, record.id),
+        limits=requested.limits,
+        share=requested.share,
+    )
+    return SubmitRequest(spec=spec, jobs=[NewJob(id=job_id)])
+
+
 class SandboxLease:
     """A sandbox's turn. ``ref`` is the placeholder job's lease, once claimed. ``lost`` explains a revocation."""
 
-    def __init__(self, turns: SandboxLeaseManager, sandbox_id: str) -> None:
-        self.sandbox_id = sandbox_id
+    def __init__(self, turns: SandboxLeaseManager, record: SandboxRecord) -> None:
+        self.record = record
         self.job_id = new_job_id()
         self.ref: AttemptRef | None = None
         self.granted = asyncio.Event()
@@ -54,11 +79,11 @@ class SandboxLease:
 class SandboxLeaseManager:
     """Manages the turns of one namespace, in a worker session that exists only while there are turns."""
 
-    def __init__(self, plane: ControlPlane, namespace: str, data_dir: Path) -> None:
-        self._plane = plane
-        self._namespace = namespace
+    def __init__(self, jobs: TurnJobs, gateway: WorkerGateway, data_dir: Path) -> None:
+        self._jobs = jobs
+        self._gateway = gateway
         self._data_dir = data_dir
-        self._gateway = LocalGateway(plane, namespace)
+        self._clock = SystemClock()
         self._submitter = new_id("submitter")
         self._turns: dict[str, SandboxLease] = {}
         """Keyed by placeholder job id."""
@@ -68,30 +93,18 @@ class SandboxLeaseManager:
         self._has_expired = False
         self._task: asyncio.Task[None] | None = None
 
-    async def acquire(self, sandbox_id: str, name: str, requested: JobSpec) -> SandboxLease:
+    async def acquire(self, record: SandboxRecord) -> SandboxLease:
         """Wait for a turn. On timeout, raise ``Unavailable`` with the reason for the delay."""
-        turn = SandboxLease(self, sandbox_id)
+        turn = SandboxLease(self, record)
         self._turns[turn.job_id] = turn
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="renew sandbox leases")
-        spec = JobSpec(
-            name=name,
-            payload=requested.payload,
-            queue=requested.queue,
-            requirements=JobRequirements(labels=LABEL),
-            retry=RetryPolicy(max_lost=0),
-            expires=2 * WAIT_SECONDS,
-            tags=(TURN_TAG, sandbox_id),
-            limits=requested.limits,
-            share=requested.share,
-        )
-        request = SubmitRequest(spec=spec, jobs=[NewJob(id=turn.job_id)])
         try:
-            await self._plane.submissions.submit(self._namespace, request, submitter=self._submitter)
+            await self._jobs.submit_turn(record, turn.job_id, self._submitter)
             async with asyncio.timeout(WAIT_SECONDS):
                 await turn.granted.wait()
         except TimeoutError:
-            reason = await self.explain(sandbox_id)
+            reason = await self.explain(record.id)
             await self._cancel(turn)
             raise Unavailable(f"the sandbox is waiting to start: {reason}", hint="try again later") from None
         except BaseException:
@@ -101,16 +114,16 @@ class SandboxLeaseManager:
 
     async def explain(self, sandbox_id: str) -> str | None:
         """Describe what the sandbox is waiting for, or return None if it is not waiting."""
-        for turn in [turn for turn in self._turns.values() if turn.sandbox_id == sandbox_id and turn.ref is None]:
+        for turn in [turn for turn in self._turns.values() if turn.record.id == sandbox_id and turn.ref is None]:
             with contextlib.suppress(JobNotFound):  # the job is still being submitted
-                return (await self._plane.queries.why(self._namespace, turn.job_id)).summary
+                return await self._jobs.explain_turn(turn.record, turn.job_id)
         return None
 
     async def _cancel(self, turn: SandboxLease) -> None:
         turn.end()
         if turn.ref is None:
             with contextlib.suppress(BlixardError):  # the job was never stored, or already finished
-                await self._plane.commands.cancel_job(self._namespace, turn.job_id)
+                await self._jobs.cancel_turn(turn.record, turn.job_id)
 
     def finish(self, turn: SandboxLease) -> None:
         """Report the turn's job as finished. Idempotent."""
@@ -145,7 +158,7 @@ class SandboxLeaseManager:
             lease = (await self._gateway.register(self._build_registration(session))).lease_seconds
             self._has_expired = False
             async with asyncio.TaskGroup() as tasks:
-                link = SyncLink(self._gateway, self._plane.clock, self, tasks)
+                link = SyncLink(self._gateway, self._clock, self, tasks)
                 while not self._has_expired:
                     self._changed.clear()
                     if not self._turns and not self._finished and link.acknowledged_number + 1 == link.next_number:
@@ -160,7 +173,7 @@ class SandboxLeaseManager:
 
     def _build_registration(self, session: str) -> Registration:
         offer = WorkerOffer(
-            capabilities={WorkerType.PROCESS: (Isolation.STANDARD,)},
+            capabilities={WorkerType.PROCESS: (Isolation.STANDARD,), WorkerType.MICROVM: (Isolation.MAXIMUM,)},
             labels=LABEL | WORKER_FEATURE_LABELS,
             cpus=MAX_CPUS,
             memory_mb=MAX_MEMORY_MB,
@@ -193,7 +206,7 @@ class SandboxLeaseManager:
                 self._finished.append(FinishedAttempt(ref=claimed.ref, outcome=outcome))
                 continue
             turn.ref = claimed.ref
-            self._started.append(StartedAttempt(claimed.ref, self._plane.clock.now()))
+            self._started.append(StartedAttempt(claimed.ref, self._clock.now()))
             turn.granted.set()
         for ref in (*reply.cancelled, *reply.lost):
             if (held := self._turns.get(ref.job_id)) is not None:

@@ -5,25 +5,31 @@ from __future__ import annotations
 import datetime as dt
 import inspect
 import os
+import traceback
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from blixard.client.opening import make_overrides
 from blixard.domain.payload import Encoding
+from blixard.domain.requirements import Isolation
 from blixard.errors import InvalidRequest
 from blixard.protocol.boxes import DEFAULT_IDLE_SECONDS, DEFAULT_KEEP_SECONDS
 from blixard.sdk.connection import AppConnection
 from blixard.sdk.function import AsyncGeneratorJobFunction, AsyncJobFunction, GeneratorJobFunction, JobFunction
 from blixard.sdk.handle import JobHandle
+from blixard.sdk.installed.installation import Installation, Lifespan
 from blixard.sdk.options import JobOptions, OptionArguments
 from blixard.sdk.transaction import Transaction, open_transaction
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
     from blixard.client.blocking import Client
+    from blixard.job.context import JobContext
+    from blixard.protocol.jobs.functions import Deployment
     from blixard.protocol.schedules import ScheduleView
     from blixard.sdk.async_sandbox import AsyncSandbox
+    from blixard.sdk.deployment import DeployedFunction
     from blixard.sdk.sandbox import Sandbox
     from blixard.sdk.sandbox_requests import SandboxOptions
     from blixard.sdk.submitting.timing import Moment
@@ -31,6 +37,10 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 Y = TypeVar("Y")
+H = TypeVar("H", bound=Callable[[dict[str, str]], object])
+M = TypeVar("M", bound=Callable[["JobContext"], Iterator[object]])
+INSTALLED_PATIENCE = 5.0
+"""Short enough that a web request reports an outage before its server kills it."""
 
 
 class JobDecorator(Protocol):
@@ -66,6 +76,10 @@ class App:
     ``data_dir``, which defaults to the configured data directory. Alternatively, pass an existing ``client``.
     ``encoding`` is the default encoding of the app's jobs. ``patience`` is how many seconds a call keeps retrying while
     the server is unreachable, and overrides the setting ``server.patience``.
+
+    With ``installed=True``, nothing is uploaded and there is no sandbox: jobs run in long-lived processes of the
+    application, which ``blixard worker --app MODULE:NAME`` starts. Each process enters the synchronous or asynchronous
+    context manager ``lifespan()`` once. ``patience`` then defaults to 5 seconds.
     """
 
     def __init__(
@@ -78,6 +92,8 @@ class App:
         client: Client | None = None,
         encoding: str = Encoding.JSON,
         patience: float | dt.timedelta | None = None,
+        installed: bool = False,
+        lifespan: Lifespan | None = None,
     ) -> None:
         if not name or not name.isprintable():
             raise InvalidRequest("the app name must be a non-empty string of printable characters", field="name")
@@ -87,10 +103,17 @@ class App:
         seconds = patience.total_seconds() if isinstance(patience, dt.timedelta) else patience
         overrides = make_overrides(server, token, data_dir) | {"server.patience": seconds}
         self.connection = AppConnection(name, overrides, client)
-        self.options = JobOptions().changed({"encoding": encoding})
+        if lifespan is not None and not installed:
+            raise InvalidRequest("only an installed app has a lifespan", field="lifespan", hint="add installed=True")
+        self.installation = Installation(lifespan) if installed else None
+        self.connection.default_patience = INSTALLED_PATIENCE if installed else None
+        defaults = JobOptions(app=name, isolation=Isolation.MINIMAL) if installed else JobOptions()
+        self.options = defaults.changed({"encoding": encoding})
         """Default options of the app's jobs."""
         self.scheduled: list[JobFunction[..., Any]] = []  # Return types vary.
         """Functions declared with a schedule."""
+        self.functions: dict[str, JobFunction[..., Any]] = {}
+        """All declared functions, by ``module:qualname``."""
 
     @overload
     def job(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJobFunction[P, R]: ...
@@ -117,11 +140,42 @@ class App:
 
         def declare(target: Callable[P, Any]) -> Any:  # See the overloads for precise types.
             function = _job_function_class(target)(self.connection, target, declared)
+            if hasattr(target, "__qualname__"):
+                self.functions[f"{function.__module__}:{target.__qualname__}"] = function
+            self.connection.hooks.attach(target)
             if declared.schedule is not None:
                 self.scheduled.append(function)
             return function
 
         return declare if function is None else declare(function)
+
+    def on_submit(self, hook: H, /) -> H:
+        """Register a function that adds strings to the headers of each job: ``hook(headers)``.
+
+        It runs in the submitter's thread or task, once per call or map. Headers set to None are omitted.
+        """
+        if not callable(hook) or _job_function_class(hook) is not JobFunction:
+            raise InvalidRequest("a submit hook must be an ordinary function, without async or yield", field="hook")
+        self.connection.hooks.on_submit.append(hook)
+        return hook
+
+    def middleware(self, function: M, /) -> M:
+        """Register a generator function that surrounds each attempt: ``function(job)`` yields once to run the job.
+
+        The first one is outermost. It receives the job's exception at ``yield`` but cannot suppress it, and its own
+        exceptions fail the attempt. Register it at the top level of a module that the jobs import.
+        """
+        if _job_function_class(function) is not GeneratorJobFunction:
+            raise InvalidRequest(
+                "middleware must be a generator function",
+                field="middleware",
+                hint="write `def name(job):` with one `yield`; it also surrounds async jobs",
+            )
+        self.connection.hooks.middleware.append(function)
+        stack = traceback.walk_stack(inspect.currentframe())
+        modules = [frame.f_code.co_filename for frame, _ in stack if frame.f_code.co_name == "<module>"]
+        self.connection.middleware_files.update(modules[:1])
+        return function
 
     def schedule(
         self,
@@ -184,6 +238,24 @@ class App:
             return await sync_schedules(self.name, self.scheduled, client, prune=prune)
 
         return self.client.call(lambda client: self.connection.retry_with_uploads(lambda: sync(client)))
+
+    def deploy(self, *, prune: bool = False) -> Deployment:
+        """Store the app's functions, so that other programs can submit them by name, and call ``sync_schedules``.
+
+        They atomically replace the app's earlier functions. Requires the ``admin`` scope.
+        """
+        from blixard.sdk.deployment import deploy_app
+
+        async def deploy(client: AsyncClient) -> Deployment:
+            return await deploy_app(self.name, list(self.functions.values()), self.scheduled, client, prune=prune)
+
+        return self.client.call(lambda client: self.connection.retry_with_uploads(lambda: deploy(client)))
+
+    def function(self, name: str) -> DeployedFunction:
+        """Return a reference to a deployed function of any app in the namespace, such as ``"shop.summarize"``."""
+        from blixard.sdk.deployment import DeployedFunction
+
+        return DeployedFunction(self.connection, name, {})
 
     def transaction(self) -> AbstractContextManager[Transaction]:
         """Return a context manager that submits the block's jobs atomically on exit, or none of them if it raises.

@@ -16,6 +16,7 @@ from blixard.client.sandboxes import NO_LABELS
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.limits import MAX_FILES_PER_REQUEST, SMALL_FILE_BYTES
 from blixard.errors import InvalidRequest
+from blixard.platforms import check_download_name
 from blixard.protocol.boxes import (
     DEFAULT_IDLE_SECONDS,
     DEFAULT_KEEP_SECONDS,
@@ -308,7 +309,7 @@ def _local_path(target: Path, name: str) -> Path:
 
     Raises ``InvalidRequest`` if it is outside ``target``, since untrusted code may control file names and symlinks.
     """
-    local_path = target / name
+    local_path = target / check_download_name(name)
     if not local_path.resolve().is_relative_to(target.resolve()):
         raise InvalidRequest(f"{local_path} is outside {target}", field="local", hint="copy to a new directory")
     return local_path
@@ -396,11 +397,11 @@ class AsyncSandbox:
     async def info(self) -> SandboxView:
         return await self._sandboxes.get(self.id)
 
-    async def pause(self) -> None:
-        await self._sandboxes.pause(self.id)
+    async def pause(self, *, keep_memory: bool = True) -> None:
+        await self._sandboxes.pause(self.id, keep_memory=keep_memory)
 
-    async def resume(self) -> SandboxView:
-        return await self._sandboxes.resume(self.id)
+    async def resume(self, *, rollback: bool = False) -> SandboxView:
+        return await self._sandboxes.resume(self.id, rollback=rollback)
 
     async def extend(
         self, *, keep: float | None = None, idle_timeout: float | None = None, drop_revoked: bool = False

@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any  # Values are plain JSON.
 
 from blixard.domain.values.typed_calls import CallTypes, get_call_types, write
+from blixard.job.current import current_job
+from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
 
 
@@ -18,7 +20,7 @@ def call_chunk(
 
     An exception in any call fails the job.
     """
-    target = _resolve_function(function)
+    target = _add_middleware(_resolve_function(function))
     values: list[object] = []
     for number, call in enumerate(calls):
         value = target(*call, **kwargs)
@@ -42,6 +44,13 @@ def _write_each(types: CallTypes, values: Iterable[object]) -> list[object]:
 
 async def _write_each_async(types: CallTypes, values: Awaitable[list[object]]) -> list[object]:
     return _write_each(types, await values)
+
+
+def _add_middleware(function: Callable[..., Any]) -> Callable[..., object]:
+    if not (hooks := find_hooks(function)).middleware:
+        return function
+    run = hooks.run_async if inspect.iscoroutinefunction(function) else hooks.run
+    return lambda *args, **kwargs: run(current_job(), lambda: function(*args, **kwargs))
 
 
 def _resolve_function(function: str) -> Callable[..., object]:

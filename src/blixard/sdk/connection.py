@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import threading
@@ -13,7 +14,8 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar
 
 from blixard.client.opening import make_client_factory
 from blixard.domain.image import Image
-from blixard.errors import BlixardError, BlobNotFound
+from blixard.errors import BlixardError, BlobNotFound, ConfigError
+from blixard.job.hooks import Hooks
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -39,6 +41,7 @@ class CallTemplate(Protocol):
 
     function: Callable[..., object]
     options: JobOptions
+    hooks: Hooks
 
     @property
     def name(self) -> str: ...
@@ -116,6 +119,9 @@ class AppConnection:
 
     def __init__(self, name: str, overrides: Mapping[str, object], client: Client | None) -> None:
         self.name = name
+        self.hooks = Hooks()
+        self.middleware_files: set[str] = set()
+        """The files that registered middleware. A job runs it only if it imports them."""
         self._overrides = overrides
         self._client = client
         self._bundler: Bundler | None = None
@@ -125,6 +131,7 @@ class AppConnection:
         self._lock = threading.Lock()
         self._warned: set[str] = set()
         self._searched: set[object] = set()
+        self.default_patience: float | None = None
         self.is_in_process = False
         """Whether jobs share this process's modules, as in ``blixard.testing``."""
 
@@ -132,6 +139,17 @@ class AppConnection:
     def names_store(self) -> bool:
         """Whether the app's code names a server or data directory, which its jobs can then use too."""
         return bool(self._overrides.get("server.url") or self._overrides.get("storage.data_dir"))
+
+    @functools.cached_property
+    def default_isolation(self) -> str:
+        """The value of ``sandbox.default_isolation``. Raises ``ConfigError`` if an untrusted file lowers it."""
+        from blixard.config import AppConfig
+
+        try:
+            config = AppConfig.load_with_layers(self._overrides)
+        except (ConfigError, FileNotFoundError):  # An app with an injected client needs no valid configuration.
+            return "standard"
+        return config.get_default_isolation()
 
     def warn_unbundled(self, bundle: Bundle, spec: JobSpec) -> None:
         """Warn if the job searches for files that it cannot see."""
@@ -158,7 +176,7 @@ class AppConnection:
             if self._client is None:
                 from blixard.client.blocking import Client
 
-                self._client = Client(make_client_factory(self._overrides))
+                self._client = Client(make_client_factory(self._overrides, self.default_patience))
             return self._client
 
     @property

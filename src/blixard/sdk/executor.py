@@ -16,6 +16,8 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast, overload
 
+import msgspec
+
 from blixard.client.async_client import AsyncClient
 from blixard.client.links.direct import main_thread_exited_error
 from blixard.client.results import fetch_result_bytes
@@ -290,7 +292,11 @@ class Executor(concurrent.futures.Executor):
     ) -> JobTemplate:
         check_not_importing(function)
         options = original.template.options if isinstance(original, JobFunction) else self._options
+        if confining := self._explicit & {"isolation", "allow_net"}:  # sandbox.default_isolation must not weaken these
+            options = msgspec.structs.replace(options, explicit=options.explicit | confining)
         template = JobTemplate(self._app.connection, function, options, in_chunks=in_chunks)
+        if isinstance(original, JobFunction):
+            template.hooks = original.template.hooks
         if isinstance(original, JobFunction) and self._explicit:
             reason = "a function declared with @app.job keeps its own options instead of the executor's"
             actual = options.values(self._explicit | {"isolation", "vm_mode", "allow_net"})
@@ -332,12 +338,13 @@ class _Collector:
 
     def store(self, template: JobTemplate, arguments: Sequence[bytes]) -> list[JobFuture[Any]]:
         """Submit one job per item and return their futures in order."""
-        return self._client.call(partial(self._store, template=template, arguments=arguments))
+        headers = template.hooks.make_headers(len(arguments))
+        return self._client.call(partial(self._store, template=template, arguments=arguments, headers=headers))
 
     async def _store(
-        self, client: AsyncClient, template: JobTemplate, arguments: Sequence[bytes]
+        self, client: AsyncClient, template: JobTemplate, arguments: Sequence[bytes], headers: dict[str, str]
     ) -> list[JobFuture[Any]]:
-        ids = await template.submit(client, arguments)
+        ids = await template.submit(client, arguments, headers=headers)
         encoding, function = template.options.encoding, template.function
         handles = [JobHandle[Any](self._client, job_id, encoding, function) for job_id in ids]
         futures = [JobFuture(handle, template.decode, template.function) for handle in handles]

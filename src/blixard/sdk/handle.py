@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast  # Jobs yield arbi
 
 import msgspec
 
-from blixard.client.downloads import download
+from blixard.client.downloads import artifact_path, download
 from blixard.domain.artifact import Artifact
 from blixard.domain.payload import Encoding
 from blixard.domain.state_machine import JobState
@@ -19,9 +19,10 @@ from blixard.domain.values.json_text import require_json
 from blixard.errors import JobFailed
 from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
+from blixard.sdk.connection import current_workflow
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.parent import Parent
-from blixard.sdk.results import fetch_result, inline_result
+from blixard.sdk.results import fetch_result, inline_result, wait_for_app
 from blixard.sdk.submitting.differences import add_globals_hint
 from blixard.sdk.values import decode_result, get_types
 
@@ -64,7 +65,7 @@ class JobArtifact:
         """
         target = Path(path)
         if target.is_dir():
-            target = target / self.name.rpartition("/")[2]
+            target = artifact_path(target, msgspec.structs.replace(self._artifact, name=self.name.rpartition("/")[2]))
 
         async def save(client: AsyncClient) -> None:
             await download(client, self._artifact, target)
@@ -82,8 +83,11 @@ class JobHandle(Parent, Generic[R_co]):
         job_id: str,
         encoding: Encoding = Encoding.JSON,
         function: Callable[..., object] | None = None,
+        *,
+        is_installed: bool = False,
     ) -> None:
         self.client = client
+        self._is_installed = is_installed
         self._encoding = encoding
         self._function = function
         self._result: JobResult | None = None
@@ -118,7 +122,10 @@ class JobHandle(Parent, Generic[R_co]):
         client: AsyncClient,
         timeout: float | None,  # noqa: ASYNC109 - named as in asyncio
     ) -> tuple[JobResult, bytes | None]:
-        end = self._result or await client.result(self.id, timeout=timeout)
+        if self._result is None and self._is_installed and current_workflow() is None:
+            end = await wait_for_app(client, self.id, timeout)
+        else:
+            end = self._result or await client.result(self.id, timeout=timeout)
         try:
             return end, await fetch_result(client, end)
         except JobFailed as error:

@@ -20,6 +20,7 @@ from blixard.client.submission import add_named_image, check_readable, describe_
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.image import Image
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.headers import measure_headers
 from blixard.domain.rules.batch import batch_identity, batch_job_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.domain.spec import encode_spec
@@ -177,6 +178,7 @@ class BatchMap(StoredBatch):
         super().__init__(template, "")
         self._arguments = arguments
         self._resume = resume
+        self._headers = template.hooks.make_headers(len(arguments))
         self._prepared: PreparedSpec
         self._batch: BatchView
         self._remaining = set(range(len(arguments)))
@@ -235,12 +237,13 @@ class BatchMap(StoredBatch):
             await self._submit_remaining(client)
 
     async def _submit_remaining(self, client: AsyncClient) -> None:
+        self._prepared, overhead = self._prepared.with_headers(self._headers), measure_headers(self._headers)
         with translate_error_fields():
             await submit_batch(
                 client,
                 self._prepared.spec,
                 self._batch,
-                lambda index: len(self._arguments[index]),
+                lambda index: len(self._arguments[index]) + overhead,
                 lambda numbers: self._make_jobs(client, numbers),
                 self._notices.report_quota,
             )
@@ -275,6 +278,7 @@ class WindowMap:
         self._template = template
         self._calls = iter(calls)
         self._size = size
+        self._headers = template.hooks.make_headers(None)
         self._index_of: dict[str, int] = {}
         self._submitted = 0
         self._consumed = 0
@@ -310,7 +314,7 @@ class WindowMap:
 
     async def next_page(self, client: AsyncClient, inputs: list[bytes], deadline: Deadline) -> list[FinishedCall]:
         if inputs:
-            ids = await self._template.submit(client, inputs, self._notices.report_quota)
+            ids = await self._template.submit(client, inputs, self._notices.report_quota, self._headers)
             self._index_of.update({job_id: self._submitted + offset for offset, job_id in enumerate(ids)})
             self._submitted += len(ids)
             self._watcher.add(ids)

@@ -124,7 +124,7 @@ class NewCodeRetrier:
                 continue
             _check_functions(current.file, calling)
             files[old] = current.file
-        if not files:
+        if not files and (self._file or (await self._client.recipe(job_id)).spec.requirements.app is None):
             raise next(iter(errors), None) or InvalidRequest(
                 f"job {job_id} has no code to update", field="new_code", hint=f"blixard retry --pipeline {job_id}"
             )

@@ -26,12 +26,20 @@ from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Limit, Share
 from blixard.domain.payload import Encoding, FunctionPayload, Payload
-from blixard.domain.requirements import Isolation, VmMode
+from blixard.domain.requirements import Isolation, JobRequirements, VmMode
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.ignored_options import stored_options
 from blixard.domain.rules.limits import DEFAULT_OUTPUT_BYTES, MAX_AFTER, MAX_START_DELAY_SECONDS
 from blixard.domain.rules.options import OPTIONS, fill_spec
-from blixard.domain.spec import DEFAULT_QUEUE, WHOLE_NUMBERS, JobSpec, Warmth, check_spec, replace_image
+from blixard.domain.spec import (
+    DEFAULT_QUEUE,
+    WHOLE_NUMBERS,
+    JobSpec,
+    Warmth,
+    app_option_error,
+    check_spec,
+    replace_image,
+)
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.sdk.parent import Parent
@@ -144,6 +152,8 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     max_output_bytes: int = DEFAULT_OUTPUT_BYTES
     workflow: bool = False
     cleanup: bool = False
+    app: str | None = None
+    """Not an option: the name of the installed app that declared the function."""
     here: str | None = None
     """Not an option: the value of ``Grants.here``, recorded when the paths were passed."""
     relative_grants: Mapping[str, str] = {}
@@ -242,9 +252,12 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     def spec(self, name: str, payload: Payload) -> JobSpec:
         """Return the validated spec of a job with these options. An image's packages are validated on upload."""
+        if self.app is not None and (option := "input" if self.input else "include" if self.include else None):
+            raise app_option_error(option, option)
         spec = JobSpec(
             name=name if self.name is None else self.name,
             payload=payload,
+            requirements=JobRequirements(app=self.app),
             environment=dict(self.env),
             grants=make_grants(self.allow_read, self.allow_write, here=self.here, **_parse_network(self.allow_net)),
         )
@@ -304,6 +317,7 @@ _CLI_EQUIVALENTS = {
 
 def _check_known(changes: Mapping[str, object]) -> None:
     known = {*JobOptions.__struct_fields__, "retries", "retry_on", "no_retry_on"} - {
+        "app",
         "here",
         "relative_grants",
         "explicit",

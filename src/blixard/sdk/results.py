@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import functools
+import logging
 from typing import cast
 
 import msgspec
@@ -20,15 +21,39 @@ from blixard.errors import (
     JobExpired,
     JobFailed,
     JobTimedOut,
+    WaitTimedOut,
     WorkerLost,
     restore,
 )
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.connection import current_workflow
 
+EXPLAIN_SECONDS = 2.0
 PARENT_ENDED = "ParentEnded"
 """Error type that the store sets on a job that was cancelled because of one of its dependencies."""
 _CLASSES = {OutcomeKind.TIMED_OUT: JobTimedOut, OutcomeKind.EXPIRED: JobExpired}
+
+
+async def wait_for_app(client: AsyncClient, job_id: str, seconds: float | None) -> JobResult:
+    """Like ``client.result``, but warn if the job's installed app has no worker, since waiting does not run it."""
+    first = EXPLAIN_SECONDS if seconds is None else min(seconds, EXPLAIN_SECONDS)
+    hint = None
+    try:
+        return await client.result(job_id, timeout=first)
+    except WaitTimedOut as error:
+        with contextlib.suppress(BlixardError):  # The token may lack read access.
+            reasons = [] if error.__cause__ else (await client.why(job_id)).reasons
+            hint = next((f"{each.text}; {each.unblock}" for each in reasons if each.code == "no_app_worker"), None)
+        if first == seconds:
+            error.hint = error.hint or hint
+            raise
+    if hint:
+        logging.getLogger(__name__).warning("%s is waiting: %s", job_id, hint)
+    try:
+        return await client.result(job_id, timeout=None if seconds is None else seconds - first)
+    except WaitTimedOut as error:
+        message = f"job {job_id!r} did not finish within {seconds:g} s; it was not cancelled"
+        raise WaitTimedOut(message, hint=error.hint) from error.__cause__
 
 
 async def fetch_result(client: AsyncClient, result: JobResult) -> bytes | None:

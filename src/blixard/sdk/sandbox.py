@@ -330,13 +330,16 @@ class Sandbox:
         """Return the sandbox's state, the ``reason`` for that state, and its permissions."""
         return self._client.sandboxes.get(self.id)
 
-    def pause(self) -> None:
-        """Terminate the sandbox's processes, keeping its files."""
-        self._client.sandboxes.pause(self.id)
+    def pause(self, *, keep_memory: bool = True) -> None:
+        """Stop the sandbox, keeping its files. With maximum isolation and ``keep_memory``, also keep its processes."""
+        self._client.sandboxes.pause(self.id, keep_memory=keep_memory)
 
-    def resume(self) -> SandboxView:
-        """Resume a paused sandbox ahead of time, so that the next call does not have to wait for it to start."""
-        return self._client.sandboxes.resume(self.id)
+    def resume(self, *, rollback: bool = False) -> SandboxView:
+        """Resume a paused sandbox ahead of time, so that the next call does not have to wait for it to start.
+
+        If its latest files are on a lost worker, ``rollback`` gives them up and resumes from the last pause.
+        """
+        return self._client.sandboxes.resume(self.id, rollback=rollback)
 
     def extend(
         self, *, keep: float | None = None, idle_timeout: float | None = None, drop_revoked: bool = False
@@ -352,7 +355,7 @@ class Sandbox:
         return self._client.sandboxes.snapshot(self.id, image)
 
     def fork(self, name: str | None = None) -> Self:
-        """Create a sandbox with this one's options and files, but without its processes and variables."""
+        """Create a sandbox with this one's options and files. Maximum isolation also copies processes and variables."""
         return type(self)(self._client, self._client.sandboxes.fork(self.id, name, temporary=name is None))
 
     def kill(self) -> None:

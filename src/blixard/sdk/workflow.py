@@ -11,6 +11,8 @@ from typing import Any, Generic, TypeVar, cast
 from blixard.errors import InvalidRequest
 from blixard.sdk.connection import AppConnection, current_workflow
 from blixard.sdk.handle import JobHandle
+from blixard.sdk.submitting.arguments import BoundCall
+from blixard.sdk.template import JobTemplate
 from blixard.sdk.transaction import open_transaction
 
 R = TypeVar("R")
@@ -55,13 +57,13 @@ class PlannedCall(Pipeline, Generic[R]):
 
     def __init__(
         self,
-        connection: AppConnection,
-        name: str,
+        template: JobTemplate,
         get_submit: Callable[[Handles], Callable[..., JobHandle[R]]],
         args: tuple[object, ...],
         kwargs: dict[str, object],
     ) -> None:
-        super().__init__(connection, name, "a call of")
+        super().__init__(template.connection, template.name, "a call of")
+        self._template = template
         self._get_submit = get_submit
         memo: dict[int, object] = {}
         self._args = [_copy_argument(value, memo) for value in args]
@@ -70,6 +72,11 @@ class PlannedCall(Pipeline, Generic[R]):
     def submit(self) -> JobHandle[R]:
         """Submit the call with its own arguments."""
         return cast("JobHandle[R]", self._submit_atomically(None))
+
+    def bind(self) -> tuple[JobTemplate, BoundCall]:
+        """Encode the call for an outbox. Raises ``InvalidRequest``."""
+        _mark_used([self])
+        return self._template, self._template.bind(self._args, self._kwargs)
 
     def submit_after(self, previous: Previous) -> JobHandle[R]:
         """Submit the call with the results of the previous step as its first argument."""

@@ -8,6 +8,9 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
+from blixard.errors import NotSupportedHere
+from blixard.platforms import IS_WINDOWS
+
 if TYPE_CHECKING:
     from blixard.testing.clock import FakeClock
     from blixard.testing.in_process import inline, submitted
@@ -28,6 +31,8 @@ _LAZY_EXPORTS = {
 
 
 def __getattr__(name: str) -> object:
+    if IS_WINDOWS and name in {"inline", "submitted"}:
+        raise NotSupportedHere(f"blixard.testing.{name} requires Linux or macOS", hint="run these tests in WSL")
     if name in _LAZY_EXPORTS:
         return getattr(importlib.import_module(_LAZY_EXPORTS[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

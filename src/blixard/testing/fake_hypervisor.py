@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from blixard.errors import MachineLost, NotEnoughMemory, NotFound, NotSupportedHere
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
 from blixard.execution.vm.hypervisor.contract import Accelerator, HypervisorInfo, Machine, MachineShape, Template
 
 READ_BYTES = 64 * 1024
@@ -154,6 +155,7 @@ class FakeHypervisor:
     - ``missing``: why the host cannot run VMs, if it cannot.
     - ``faults``: errors to raise once each, keyed by method name.
     - ``machines``: every VM created, oldest first.
+    - ``disks``: the disks of each clone, by its id.
     """
 
     def __init__(self, agent: Agent = unresponsive_agent, *, available: int = 1 << 20, missing: str = "") -> None:
@@ -162,6 +164,7 @@ class FakeHypervisor:
         self.missing = missing
         self.faults: dict[str, list[Exception]] = {}
         self.machines: list[FakeMachine] = []
+        self.disks: dict[str, VmDisks] = {}
         self._saved: dict[Path, tuple[dict[str, object], bytes]] = {}
 
     @property
@@ -177,12 +180,22 @@ class FakeHypervisor:
         self._check("boot", shape)
         return self._add(machine_id, shape, directory, {}, booted=True)
 
-    async def clone(self, machine_id: str, template: Template, directory: Path) -> Machine:
+    async def clone(self, machine_id: str, template: Template, directory: Path, disks: VmDisks = NO_DISKS) -> Machine:
         self._check("clone", template.shape)
         memory = self._read(template.directory)
         if memory is None:
             raise NotFound(f"template not found: {template.directory}", hint="boot and save the machine again")
+        self.disks[machine_id] = disks
         return self._add(machine_id, template.shape, directory, memory, booted=False)
+
+    async def suspend(self, machine: Machine) -> None:
+        await self.save(machine, Path(str(self.disks[machine.id].memory), "suspended"))
+
+    async def restore(self, machine_id: str, shape: MachineShape, directory: Path, disks: VmDisks) -> Machine:
+        saved = Template(key="", shape=shape, directory=Path(str(disks.memory), "suspended"))
+        machine = await self.clone(machine_id, saved, directory, disks)
+        shutil.rmtree(saved.directory)
+        return machine
 
     async def save(self, machine: Machine, template: Path) -> Template:
         assert isinstance(machine, FakeMachine)

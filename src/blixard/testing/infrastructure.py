@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NoReturn
 
 from blixard.client.async_client import AsyncClient
 from blixard.client.links.local_link import LocalLink
@@ -14,7 +15,8 @@ from blixard.core.storage.files.logs import LocalLogStore, LogStore
 from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.requirements import Isolation, WorkerType
-from blixard.domain.worker import WorkerOffer
+from blixard.domain.worker import AppOptions, WorkerOffer
+from blixard.errors import NotSupportedHere
 from blixard.execution.backends.contract import BackendSettings, ExecutionBackend
 from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.manager import VmManager
@@ -100,6 +102,9 @@ class TestInfrastructureFactory:
     def create_vm_service(self) -> VmService:
         return VmService(self.create_vm_manager(), lambda _: self.backend)
 
+    def open_sandbox_worker(self, *_: object, **__: object) -> NoReturn:
+        raise NotSupportedHere("the test infrastructure runs no persistent sandboxes")
+
     def create_home(self, *, is_local: bool) -> WorkerHome:
         del is_local
         return WorkerHome.create(self._directory / "scratch", None)
@@ -120,6 +125,10 @@ class TestInfrastructureFactory:
         options = WorkerOptions(name="test", offer=offer, create_images=FakeImages)
         backends = {type_: self.create_backends(type_, settings) for type_ in types}
         return assemble_worker(gateway, home, backends, options, self.clock)
+
+    def create_app_worker(self, gateway: WorkerGateway, home: WorkerHome, app: AppOptions) -> Worker:
+        del gateway, home
+        raise NotSupportedHere(f"the fake backend cannot import {app.reference}", hint="use blixard.testing.inline")
 
     def create_client(self) -> AsyncClient:
         """Return a client of the shared control plane, which the test opens and closes."""

@@ -181,6 +181,7 @@ def _job_info(call: InlineCall) -> JobInfo:
         started_at=time.time_ns() // 1000,
         timeout=call.spec.timeout,
         scheduled_for=call.scheduled_for,
+        headers=call.headers,
     )
 
 
@@ -266,7 +267,7 @@ def _list_unmodified_files(moment: int, directory: str, names: list[str]) -> lis
 
 def _job_variables(call: InlineCall, output: Path) -> dict[str, str]:
     return {
-        **identity_variables(call.ref.namespace, call.ref.job_id, call.ref.attempt, call.scheduled_for),
+        **identity_variables(call.ref.namespace, call.ref.job_id, call.ref.attempt, call.scheduled_for, call.headers),
         OUTPUT_VARIABLE: str(output),
         **call.spec.environment,
         **call.secrets,

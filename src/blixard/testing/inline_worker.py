@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import itertools
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -18,13 +18,13 @@ from blixard.domain.job_io.job_call import ProgressReport
 from blixard.domain.job_io.workflow_call import ChildSubmission, Suspension, WorkflowCall
 from blixard.domain.lease import AttemptProgress, AttemptRef, ClaimedJob, FinishedAttempt, SyncReply, SyncRequest
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
-from blixard.domain.requirements import Isolation, WorkerType
+from blixard.domain.requirements import Isolation, JobRequirements, WorkerType
 from blixard.domain.rules.limits import MAX_CLAIM, MAX_CPUS, MAX_INLINE_RESULT_BYTES, MAX_LIST_JOBS, MAX_MEMORY_MB
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.domain.step import NEVER, SUSPENDED, StepAnswer, StepKind
-from blixard.domain.worker import Registration, WorkerOffer
+from blixard.domain.worker import APP_LABEL, Registration, WorkerOffer
 from blixard.execution.worker.artifacts import ArtifactShipper
 from blixard.execution.worker.bound_results import bind_results
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
@@ -48,6 +48,7 @@ class InlineCall(msgspec.Struct, frozen=True, kw_only=True):
     inputs: dict[str, bytes]
     secrets: dict[str, str]
     scheduled_for: str = ""
+    headers: dict[str, str] | None = None
 
 
 class InlineResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,7 +122,7 @@ class InlineWorker:
             self._racing.add(call.ref.job_id)
         if kind == WorkflowCall.SUBMIT:
             for children in msgspec.json.decode(payload, type=ChildSubmission).calls:
-                self.expect(children.spec.requirements.labels)
+                self.expect(children.spec.requirements)
         return reply
 
     async def store_artifacts(self, call: InlineCall, output: Path) -> AttemptError | None:
@@ -150,6 +151,7 @@ class InlineWorker:
             ref=claimed.ref,
             spec=spec,
             scheduled_for=claimed.scheduled_for,
+            headers=claimed.headers,
             arguments=await self._load_arguments(claimed),
             inputs={item.path: await blobs.get(item.digest) for item in claimed.inputs},
             secrets={name: reply.secrets.values[name] for name in spec.secrets if name in reply.secrets.values},
@@ -209,8 +211,9 @@ class InlineWorker:
             outcome = msgspec.structs.replace(outcome, result=msgspec.Raw(result))
         return outcome
 
-    def expect(self, labels: Mapping[str, str]) -> None:
-        """Accept jobs that require these labels."""
+    def expect(self, needs: JobRequirements) -> None:
+        """Accept jobs that require these labels and this app."""
+        labels = needs.labels | ({APP_LABEL: needs.app} if needs.app else {})
         key = tuple(sorted(labels.items()))
         self._sessions.setdefault(key, None)
 

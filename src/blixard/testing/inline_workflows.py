@@ -10,6 +10,8 @@ from contextvars import copy_context
 from typing import TypeVar
 
 from blixard.execution.backends.executor.calls import CallOutcome, outcome_from_exception
+from blixard.job.current import TEST_CONTEXT
+from blixard.job.hooks import finish_middleware
 from blixard.job.steps import JobSuspended
 from blixard.sdk.replay.attempt import INLINE_HOST
 
@@ -47,11 +49,13 @@ class WorkflowThread:
 
     def pause(self, *, in_step: bool) -> bool:
         self.is_paused = is_paused = in_step or not self._replay
-        self._to_test.put(outcome_from_exception(JobSuspended(), None))
+        error = JobSuspended() if is_paused else finish_middleware(TEST_CONTEXT.get(), JobSuspended())
+        self._to_test.put(outcome_from_exception(error, None))
         return is_paused and self._resume.get()
 
     def abandon(self, error: BaseException | None) -> None:
-        self._to_test.put(None if error is None else outcome_from_exception(error, None))
+        ending = finish_middleware(TEST_CONTEXT.get(), error or JobSuspended())
+        self._to_test.put(None if error is None else outcome_from_exception(ending, None))
 
     def run_step(self, function: Callable[[], T]) -> T:
         if not self._runs_steps:

@@ -121,6 +121,7 @@ def fake_job(
     name: str = "test",
     timeout: float | None = None,
     scheduled_for: dt.datetime | None = None,
+    headers: dict[str, str] | None = None,
     answers: Mapping[str, CallHandler] | None = None,
 ) -> Iterator[FakeJob]:
     """Within the block, make ``blixard.current_job()`` return a fake job that records its calls to the worker.
@@ -129,7 +130,14 @@ def fake_job(
     """
     tick = "" if scheduled_for is None else scheduled_for.astimezone(dt.UTC).isoformat()
     facts = JobInfo(
-        id=id, attempt=attempt, name=name, namespace="default", started_at=_now(), timeout=timeout, scheduled_for=tick
+        id=id,
+        attempt=attempt,
+        name=name,
+        namespace="default",
+        started_at=_now(),
+        timeout=timeout,
+        scheduled_for=tick,
+        headers=headers,
     )
     job = FakeJob(facts, answers)
     with use_job(job):

@@ -123,8 +123,7 @@ def _received_arguments(
 
 
 def _function_name(function: JobFunction[..., Any]) -> str:
-    template = function.template
-    return template.connection.bundler.bundle_function(template.function, include=template.options.include).function
+    return function.template.get_function_name()
 
 
 def _bind(function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, object]:

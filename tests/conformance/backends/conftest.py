@@ -20,6 +20,7 @@ DEFAULT_TIER = ("process-script", "sandbox-script", "sandbox-command", "wasm-sta
 OTHER_PAYLOADS_IN_CLONES = ("microvm-script", "microvm-wasm")
 """Each job costs seconds under emulation. microvm-command also tests clones, and microvm-service also tests scripts."""
 SPECIFIC = {
+    "app": {Capability.FUNCTIONS, Capability.CALLS, Capability.BULK},
     "microvm-script": set(),
     "microvm-service": {Capability.CALLS},
     "microvm-wasm": {Capability.LINES},
@@ -61,7 +62,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     fitting = [
         pytest.param(harness, marks=list(tier_marks(harness.name, wanted, is_guard=is_guard)), id=harness.name)
         for harness in HARNESSES
-        if wanted <= harness.capabilities and harness.name not in redundant
+        if wanted <= harness.capabilities
+        and harness.name not in redundant
+        and not any(part in metafunc.definition.nodeid for parts in harness.differs.values() for part in parts)
     ]
     metafunc.parametrize("harness", fitting, scope="module")
 

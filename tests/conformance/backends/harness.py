@@ -102,6 +102,8 @@ class BackendHarness:
     encode_arguments: Callable[[Sequence[str]], bytes] = lambda words: json.dumps(words).encode()
     settings: Mapping[str, Any] = field(default_factory=dict)
     """Further fields of BackendSettings."""
+    differs: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """Documented differences from other backends, each with parts of the names of the tests that it rules out."""
 
 
 def load_harnesses() -> list[BackendHarness]:

@@ -672,6 +672,25 @@ async def test_modules_are_not_shared_between_environments(rig: Rig, warm: bool)
         assert json.loads(bytes(outcome.result or b"null")) == environment.get("DATABASE")
 
 
+@pytest.mark.parametrize("warm", [False, True])
+async def test_middleware_sees_each_jobs_own_headers(rig: Rig, warm: bool) -> None:
+    source = """
+import contextvars, os, blixard
+app, seen = blixard.App("test"), contextvars.ContextVar("seen", default=None)
+@app.middleware
+def remember(job):
+    if job.headers:
+        seen.set(job.headers)
+    yield
+@app.job
+def job():
+    return [seen.get(), os.getenv("TRACEPARENT")]
+"""
+    for headers in ({"traceparent": "00-ab"}, {"tracestate": "x" * 8000}, None):
+        outcome, _ = await rig.run(msgspec.structs.replace(rig.function(source, warm=warm), headers=headers))
+        assert json.loads(bytes(outcome.result)) == [headers, (headers or {}).get("traceparent")]
+
+
 @pytest.mark.parametrize("change", ["namespace", "key"])
 async def test_another_namespace_or_key_gets_another_process(rig: Rig, change: str) -> None:
     source = "import uuid\nID = uuid.uuid4().hex\ndef job(): return ID"

@@ -300,3 +300,9 @@ async def test_a_program_sees_its_tick_and_attempt(rig: Rig) -> None:
     tick, ref = "2026-11-01T02:00:00Z", msgspec.structs.replace(job.ref, attempt=2)
     _, heard = await rig.run(msgspec.structs.replace(job, ref=ref, unstarted_claims=1, scheduled_for=tick))
     assert heard.stdout.split() == [tick, "1"]
+
+
+async def test_a_program_sees_its_trace_context(rig: Rig) -> None:
+    job = rig.program("import os; print(os.environ['TRACEPARENT'])")
+    _, heard = await rig.run(msgspec.structs.replace(job, headers={"traceparent": "00-ab"}))
+    assert heard.stdout == "00-ab\n"

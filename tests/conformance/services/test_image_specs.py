@@ -5,7 +5,7 @@ import pytest
 
 from blixard.domain.image import Image
 from blixard.domain.payload import WasmPayload
-from blixard.domain.requirements import Isolation, JobRequirements, VmMode
+from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.schedule import Schedule, Timing
 from blixard.domain.trigger import DeliverySource, Trigger
@@ -69,7 +69,6 @@ async def test_an_image_that_cannot_be_used_is_refused(plane):
         (spec_with(index=INDEX, secrets=("INDEX_PASSWORD",)), InvalidRequest, "INDEX_PASSWORD"),
         (spec_with(files="0" * 64), InvalidRequest, "snapshot"),
         (spec_with(JobRequirements(isolation=Isolation.MINIMAL)), InvalidRequest, "requires a sandbox"),
-        (spec_with(JobRequirements(vm_mode=VmMode.SERVICE), base="debian:13"), InvalidRequest, "base images"),
         (make_spec(image=Image(), payload=WasmPayload(module="0" * 64)), InvalidRequest, "Wasm"),
     ):
         with pytest.raises(error, match=reason):

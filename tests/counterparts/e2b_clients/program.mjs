@@ -56,7 +56,7 @@ const parts = {
     assert.deepEqual([first.text, first.logs.stdout], ['42', ['one\n']])
     assert.equal((await box.runCode('1 / 0')).error.name, 'ZeroDivisionError')
     const context = await box.createCodeContext({ cwd: '/tmp' })
-    assert.equal((await box.runCode('import os; os.getcwd()', { context })).text, "'/tmp'")
+    assert.equal((await box.runCode('import os; os.getcwd()', { context })).text, '/tmp')
     await assert.rejects(box.runCode('while True: pass', { timeoutMs: 1500 }), TimeoutError)
     assert.equal((await box.runCode('x')).text, '20')
   },

@@ -99,7 +99,7 @@ def watching(box: Sandbox) -> None:
     box.commands.run("echo 1 >watched/deep/own; mv watched/deep/own watched/other; rm watched/other")
     seen = [(event.name, str(event.type.value)) for event in watcher.get_new_events()]
     new = [kind for name, kind in seen if name == "new"]
-    assert new == ["create", "write", "write"], seen
+    assert new == ["create", "chmod", "write", "write"], seen
     assert [kind for name, kind in seen if name == "deep/own"] == ["create", "write", "rename"], seen
     assert seen[-1] == ("other", "remove"), seen
     assert watcher.get_new_events() == []
@@ -140,7 +140,7 @@ def code(box: Sandbox) -> None:
     assert failed.error is not None
     assert failed.error.name == "ZeroDivisionError"
     with_variable = box.run_code("os.environ['MODE']", envs={"MODE": "fast"})
-    assert with_variable.text == "'fast'", with_variable
+    assert with_variable.text == "fast", with_variable
     assert box.run_code("os.environ.get('MODE')").text in (None, "None")
     drawn = box.run_code("import matplotlib.pyplot as plt\nplt.plot([1, 3, 2])\nplt.show()")
     assert [bool(result.png) for result in drawn.results] == [True], drawn
@@ -152,7 +152,7 @@ def code(box: Sandbox) -> None:
 def contexts(box: Sandbox) -> None:
     box.run_code("y = 1")
     made = box.create_code_context(cwd="/tmp")
-    assert box.run_code("import os; os.getcwd()", context=made).text == "'/tmp'"
+    assert box.run_code("import os; os.getcwd()", context=made).text == "/tmp"
     assert box.run_code("y", context=made).error.name == "NameError"
     if hasattr(box, "list_code_contexts"):
         assert made.id in [context.id for context in box.list_code_contexts()]
@@ -193,7 +193,7 @@ def life(box: Sandbox) -> None:
     found = Sandbox.list(query=SandboxQuery(metadata={"for": "a test, 100%=all"})).next_items()
     assert [item.sandbox_id for item in found] == [box.sandbox_id]
     assert Sandbox.list(query=SandboxQuery(metadata={"for": "another"})).next_items() == []
-    assert "is not supported" in str(raises(SandboxException, box.get_metrics))
+    assert box.get_metrics()[0].mem_used > 0
     for _ in range(4):
         Sandbox.create(metadata={"for": "paging"})
     pages, killed = Sandbox.list(query=SandboxQuery(metadata={"for": "paging"}), limit=2), []

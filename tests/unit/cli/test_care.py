@@ -38,7 +38,7 @@ from tests.unit.cli.conftest import Shell
 
 PROGRAM = str(Path(sys.executable).parent / "blixard")
 SUBCOMMANDS = [
-    *(["token", "create"], ["token", "list"], ["token", "revoke"], ["config", "show"]),
+    *(["token", "create"], ["token", "generate"], ["token", "list"], ["token", "revoke"], ["config", "show"]),
     *(["webhook", n] for n in ["add", "list", "remove", "test", "resume", "deliveries"]),
     *(["trigger", n] for n in ("add", "list", "show", "deliveries", "rotate", "pause", "resume", "remove")),
     *(["schedule", n] for n in ["add", "list", "show", "pause", "resume", "remove", "run", "backfill", "sync"]),
@@ -186,6 +186,7 @@ def test_a_key_for_clients_of_e2b_looks_like_theirs_and_may_submit(shell: Shell)
         (["token", "create", "x"], "either a role or scopes must be specified"),
         (["token", "create", "x", "--scope", "all"], "'all' is not one of"),
         (["token", "create", "x", "--scope", "read", "--expires", "soon"], "--expires: 'soon'"),
+        (["token", "generate", "--file", "."], "is a directory"),
         (["token", "revoke", "nope"], "token 'nope' not found"),
         (["config", "shw"], "no such command"),
         (["sandbox", "exec", "report", "cat", "sales.csv"], "sandbox exec NAME -- ls -l"),
@@ -333,6 +334,7 @@ def test_doctor_judges_user_namespaces_by_an_attempt(refusal, status, monkeypatc
     (tmp_path / "restricted").write_text("1")
     monkeypatch.setattr("blixard.execution.backends.sandbox.probe._APPARMOR", tmp_path / "restricted")
     monkeypatch.setattr("blixard.execution.backends.sandbox.probe._PROFILE", tmp_path / "no profile")
+    monkeypatch.setattr("blixard.execution.backends.sandbox.profiles.find_engine", lambda: None)
     monkeypatch.setattr(checks, "_read", lambda _: "1")
     monkeypatch.setattr(checks, "_try_user_namespace", lambda: refusal)
     (result,) = checks._check_user_namespaces()

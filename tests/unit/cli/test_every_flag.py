@@ -77,7 +77,7 @@ COMMANDS = {
     f"trigger add push --from github {{}} {FUNCTION}": {"clean-env", "at", *UNIQUE, *AFTER},
     f"submit {{}} {FUNCTION}": {"clean-env"},
     f"submit --isolation minimal {{}} {FUNCTION}": {"clean-env", "allow-host", "key", "vm", "image", *IMAGE},
-    f"submit --isolation maximum {{}} {FUNCTION}": {"clean-env", "warm", "vm", "base", "run", "build-secret"},
+    f"submit --isolation maximum {{}} {FUNCTION}": {"clean-env", "warm", "vm"},
     "submit {} hello.py": {"clean-env", "typed", "warm"},
     "submit {} -- true": {"workflow", "clean-env", "typed", "warm", "include"},
     "submit {} tool.wasm": {"workflow", "typed", "warm", "include", "allow-host", "key", *IMAGE},

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import get_type_hints
 
 import blixard.client
-from blixard.client import images, limits, sandboxes, schedules, secrets, triggers, webhooks
+from blixard.client import functions, images, limits, sandboxes, schedules, secrets, triggers, webhooks
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client
 from blixard.protocol import routes
@@ -19,13 +19,14 @@ NOT_FOR_CLIENTS = {
     "greeting": "for a machine that joins a cluster: blixard.core.cluster.joining",
     "join_cluster": "for a machine that joins a cluster: blixard.core.cluster.joining",
     "deliver": "for webhooks of other programs",
+    "demand": "for autoscalers",
     "metrics": "for what collects metrics, as text of its own",
 }
 ONLY_BLOCKING = {"ask", "begin", "call", "call_async", "close", "finish", "start", "stop"}
 """How a blocking client lends its event loop."""
 CALLS = {
     name: kind
-    for module in (images, sandboxes, limits, schedules, secrets, triggers, webhooks)
+    for module in (functions, images, sandboxes, limits, schedules, secrets, triggers, webhooks)
     for name, kind in vars(module).items()
 }
 

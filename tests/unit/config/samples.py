@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from blixard.config.declared_tokens import DeclaredToken
+
 SAMPLES: dict[str, tuple[str, str, object]] = {
     "server.host": ('"::1"', "::1", "::1"),
     "server.port": ("8080", "8080", 8080),
@@ -12,12 +14,19 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "server.url": ('"https://blixard.example:1"', "https://blixard.example:1", "https://blixard.example:1"),
     "server.ca_file": ('"/t/ca.pem"', "/t/ca.pem", Path("/t/ca.pem")),
     "server.token": ('"blx_secret"', "blx_secret", "blx_secret"),
+    "server.token_file": ('"/t/token"', "/t/token", Path("/t/token")),
+    "server.declared_tokens": (
+        '[{ name = "ci", role = "editor", file = "/t/ci" }]',
+        '[{"name": "ci", "role": "editor", "file": "/t/ci"}]',
+        (DeclaredToken(name="ci", role="editor", file="/t/ci"),),
+    ),
     "server.namespace": ('"data"', "data", "data"),
     "server.patience": ('"5m"', "5m", 300.0),
     "server.shutdown_grace": ('"1m"', "1m", 60.0),
     "server.request_limit": ('"32MiB"', "32MiB", 32 * 2**20),
     "server.e2b_port": ("3022", "3022", 3022),
     "server.e2b_host": ('"127.0.0.2"', "127.0.0.2", "127.0.0.2"),
+    "server.e2b_isolation": ('"maximum"', "maximum", "maximum"),
     "server.e2b_hosts": ('["pip", "a.example:80"]', "pip, a.example:80", ("pip", "a.example:80")),
     "server.trusted_proxies": ('["10.0.0.0/8"]', "10.0.0.0/8", ("10.0.0.0/8",)),
     "storage.data_dir": ('"/t/data"', "/t/data", Path("/t/data")),
@@ -36,15 +45,26 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "worker.memory": ('"8GiB"', "8GiB", 8 * 2**30),
     "worker.prefetch": ("0", "0", 0),
     "worker.grace": ("0.5", "500ms", 0.5),
+    "worker.require": ('["standard"]', "standard", ("standard",)),
+    "worker.health_port": ("3021", "3021", 3021),
+    "worker.health_host": ('"::1"', "::1", "::1"),
+    "cluster.peers": ('["a", "b", "c"]', "a,b,c", ("a", "b", "c")),
+    "cluster.address": ('"a"', "a", "a"),
+    "cluster.ca_certificate": ('"/t/ca.crt"', "/t/ca.crt", Path("/t/ca.crt")),
+    "cluster.ca_key": ('"/t/ca.key"', "/t/ca.key", Path("/t/ca.key")),
+    "cluster.names": ('["jobs"]', "jobs", ("jobs",)),
     "leases.duration": ("3", "3s", 3.0),
     "maintenance.interval": ('"100ms"', "0.1", 0.1),
     "maintenance.prune_interval": ('"10m"', "10m", 600.0),
     "maintenance.batch": ("50", "50", 50),
     "sandbox.minimum_isolation": ('"standard"', "Standard", "standard"),
+    "sandbox.default_isolation": ('"minimal"', "minimal", "minimal"),
     "sandbox.memory": ('"64MiB"', "64MiB", 64 * 2**20),
     "sandbox.processes": ("2", "2", 2),
     "sandbox.disk": ('"2MiB"', "2MiB", 2 * 2**20),
     "sandbox.open_files": ("64", "64", 64),
+    "sandbox.local": ("false", "no", False),
+    "worker.sandboxes": ("2", "2", 2),
     "sandbox.linger": ('"1m"', "60", 60.0),
     "sandbox.max_awake": ('"1h"', "3600", 3600.0),
     "sandbox.domain": ('"boxes.example"', "boxes.example", "boxes.example"),
@@ -94,10 +114,10 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "log.format": ('"json"', "json", "json"),
     "log.audit_file": ('"/t/audit.json"', "/t/audit.json", Path("/t/audit.json")),
 }
-TOGETHER = {
-    "server.tls_certificate": "server.tls_key",
-    "server.tls_key": "server.tls_certificate",
-    "login.issuer": "login.client_id",
-    "login.client_id": "login.issuer",
-}
-"""Keys that are refused without the other."""
+_GROUPS = (
+    {"server.tls_certificate", "server.tls_key"},
+    {"login.issuer", "login.client_id"},
+    {"cluster.peers", "cluster.address", "cluster.ca_certificate", "cluster.ca_key"},
+)
+TOGETHER = {key: sorted(group - {key}) for group in _GROUPS for key in group}
+"""Keys that are refused without the others."""

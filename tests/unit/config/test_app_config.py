@@ -64,7 +64,7 @@ def test_the_samples_cover_every_setting() -> None:
 def test_every_key_can_be_set_in_a_file(key: str, tmp_path: Path) -> None:
     toml, _, expected = SAMPLES[key]
     text = assign(key, toml)
-    if other := TOGETHER.get(key):
+    for other in TOGETHER.get(key, ()):
         text += f"{other.split('.')[1]} = {SAMPLES[other][0]}\n"
     (tmp_path / "config.toml").write_text(text)
     config = load(tmp_path)
@@ -74,7 +74,7 @@ def test_every_key_can_be_set_in_a_file(key: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("key", SAMPLES)
 def test_every_key_can_be_set_by_a_variable(key: str, tmp_path: Path) -> None:
-    names = [name for name in (key, TOGETHER.get(key)) if name]
+    names = [key, *TOGETHER.get(key, ())]
     config = load(tmp_path, **{all_keys()[name].variable: SAMPLES[name][1] for name in names})
     assert value_of(config, key) == SAMPLES[key][2]
     assert source_of(config, key) == all_keys()[key].variable
@@ -87,8 +87,21 @@ def test_what_is_shown_of_a_setting_sets_it_again(key: str, tmp_path: Path) -> N
         assert setting.show(expected) == f'"{MASK}"'
     else:
         (tmp_path / "config.toml").write_text(assign(key, setting.show(expected)))
-        names = {other: SAMPLES[other][2] for other in [TOGETHER.get(key)] if other}
+        names = {other: SAMPLES[other][2] for other in TOGETHER.get(key, ())}
         assert value_of(load_overridden(tmp_path, dict(names)), key) == expected
+
+
+@pytest.mark.parametrize("service", ["BLIXARD", "BLIXARD_SERVER", "BLIXARD_WORKER", "BLIXARD__A"])
+def test_service_links_are_ignored(service, tmp_path):
+    links = {"SERVICE_HOST": "10.0.0.1", "SERVICE_PORT": "80", "SERVICE_PORT_HTTP": "80", "PORT_80_TCP_PORT": "80"}
+    links |= {"PORT": "tcp://10.0.0.1:80", "PORT_80_TCP": "tcp://10.0.0.1:80", "PORT_80_TCP_ADDR": "10.0.0.1"}
+    assert load(tmp_path, **{f"{service}_{name}": value for name, value in links.items()}).settings == Settings()
+    assert "BLIXARD_SERVER__PORT" in complaint(tmp_path, "", BLIXARD_SERVER_PORT="80")
+
+
+def test_shutdown_grace_allows_a_week(tmp_path):
+    assert load(tmp_path, BLIXARD_SERVER__SHUTDOWN_GRACE="7d").settings.server.shutdown_grace == 7 * 86400
+    assert "7d" in complaint(tmp_path, "", BLIXARD_SERVER__SHUTDOWN_GRACE="8d")
 
 
 def test_without_any_layer_the_built_in_defaults_hold(tmp_path: Path) -> None:

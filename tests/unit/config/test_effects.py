@@ -36,13 +36,22 @@ TESTED_ELSEWHERE = {
     "server.ca_file": "tests/integration/test_serve.py::test_it_speaks_https_with_the_files_given",
     "server.url": "tests/integration/test_cli_serve.py::",
     "server.token": "tests/integration/test_cli_serve.py::",
+    "server.token_file": "tests/integration/test_token_files.py::",
+    "server.declared_tokens": "tests/integration/test_token_files.py::",
+    **{key: "tests/cluster/test_formation.py::" for key in all_keys() if key.startswith("cluster.")},
     "server.namespace": "tests/unit/cli/test_namespace.py::test_a_namespace_is_added_used_changed_and_removed",
     "server.patience": "tests/integration/test_cli_serve.py::test_a_run_that_loses_its_server_names_the_job",
     "sandbox.minimum_isolation": (
         "tests/unit/execution/vm/test_vm_service.py::"
         "test_a_submitter_cannot_go_below_the_isolation_that_the_server_demands"
     ),
+    "sandbox.default_isolation": "tests/integration/test_restricted_host.py::test_trusted_code_runs",
+    "worker.require": "tests/integration/test_restricted_host.py::test_require",
+    "worker.health_port": "tests/integration/test_restricted_host.py::test_worker_without_sandboxes",
+    "worker.health_host": "tests/integration/test_restricted_host.py::test_worker_without_sandboxes",
     "vm.hypervisor": "tests/unit/execution/vm/hypervisor/test_firecracker.py::test_a_worker_says_at_its_start",
+    "sandbox.local": "tests/faults/test_sandbox_fleet.py::test_sandboxes_of_the_previous_release_move_to_a_worker",
+    "worker.sandboxes": "tests/faults/test_sandbox_fleet.py::test_a_full_worker_pauses_an_idle_sandbox",
     "sandbox.linger": "tests/integration/test_mcp.py::test_what_nobody_comes_back_to_ends_after_a_time",
     "sandbox.max_awake": (
         "tests/integration/test_sandboxes.py::"
@@ -57,6 +66,7 @@ TESTED_ELSEWHERE = {
     "server.e2b_host": (
         "tests/integration/test_e2b.py::test_the_settings_say_where_it_listens_and_what_its_sandboxes_reach"
     ),
+    "server.e2b_isolation": "tests/vm/test_e2b.py::test_root_and_memory",
     "server.e2b_hosts": (
         "tests/integration/test_e2b.py::test_the_settings_say_where_it_listens_and_what_its_sandboxes_reach"
     ),

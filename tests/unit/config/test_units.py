@@ -50,6 +50,7 @@ def test_a_duration_is_seconds(text: object, seconds: float) -> None:
         ("1.5KiB", 1536),
         ("256m", 2**28),
         ("2G", 2**31),
+        ("2Gi", 2**31),
         ("7", 7),
         (7, 7),
         (7.0, 7),
@@ -71,7 +72,9 @@ def test_a_wrong_duration_says_which_units_exist(bad: object) -> None:
 @pytest.mark.parametrize("bad", ["", "KiB", "10 XB", "-1B", "1e3B", True, None, {}, -1, math.nan, math.inf])
 def test_a_wrong_size_says_which_units_exist(bad: object) -> None:
     with pytest.raises(
-        ValueError, match="units are B, KB, MB, GB, TB, KiB, MiB, GiB, TiB, K, M, G, T, and a bare number means bytes"
+        ValueError,
+        match="units are B, KB, MB, GB, TB, KiB, MiB, GiB, TiB, K, M, G, T, Ki, Mi, Gi, Ti, "
+        "and a bare number means bytes",
     ):
         parse_size(bad)
 

@@ -125,3 +125,12 @@ def test_files_of_any_date_are_listed(seconds: float, year: int) -> None:
     status = SimpleNamespace(st_mtime=seconds, st_mode=0o100644, st_size=1)
     entry = SimpleNamespace(name="file", stat=lambda *, follow_symlinks: status)
     assert files._to_directory_entry(entry).changed_at.astimezone().year == year
+
+
+@pytest.mark.parametrize("path", ["/proc/version", "/proc/sys/kernel/random/boot_id", "/sys/class/net/lo/mtu"])
+def test_generated_files(path, monkeypatch):
+    chunk, content = files.read_chunk(ReadChunk(1, path, 1)), Path(path).read_bytes()
+    assert (chunk.data, chunk.size) == (content[1:], len(content))
+    monkeypatch.setattr(files, "MAX_GENERATED_BYTES", 1)
+    with pytest.raises(ValueError, match="read it with a command"):
+        files.read_chunk(ReadChunk(1, path, 0))

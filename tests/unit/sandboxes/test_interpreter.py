@@ -10,7 +10,7 @@ import pytest
 
 from blixard.domain.cell import Shown, decode_event, encode_event
 from blixard.sandboxes.interpreter import to_mime_bundle
-from blixard.sandboxes.notebook_commands import interpolate, run_magic, translate
+from blixard.sandboxes.notebook.commands import dedent, interpolate, run_magic, translate
 
 
 def test_pip_runs_with_an_interpreter_whose_path_has_blanks(
@@ -68,3 +68,15 @@ class Odd:
 def test_lone_surrogates_are_shown_as_python_writes_them() -> None:
     sent = decode_event(encode_event(Shown(to_mime_bundle(Odd()))))
     assert sent == Shown({"text/plain": r"a\udc80b", "text/html": r"a\udc80b"})
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("\n    if x:\n        y\n    ", "\nif x:\n    y\n"),
+        ("# note\n\tx = '''\ntext'''", "# note\nx = '''\ntext'''"),
+        ("  # note\nif x:\n  y", "  # note\nif x:\n  y"),
+    ],
+)
+def test_dedent(code, expected):
+    assert dedent(code) == expected

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from blixard.execution.backends.files.workspace import remove_tree
-from blixard.sandboxes.host import _disk_usage
+from blixard.sandboxes.records import disk_usage
 
 
 def test_directories_nested_deeper_than_the_stack_are_measured(tmp_path: Path) -> None:
@@ -21,5 +21,5 @@ def test_directories_nested_deeper_than_the_stack_are_measured(tmp_path: Path) -
     with os.fdopen(os.open("file", os.O_WRONLY | os.O_CREAT, dir_fd=above), "wb") as file:
         file.write(b"x" * 1_000_000)
     os.close(above)
-    assert _disk_usage(top) >= 1_000_000
+    assert disk_usage(top) >= 1_000_000
     remove_tree(str(top))

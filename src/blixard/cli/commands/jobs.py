@@ -33,6 +33,7 @@ from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.limits import MAX_LIST_JOBS
 from blixard.domain.state_machine import JobState, StateWord, expand_states
 from blixard.errors import BatchNotFound, BlixardError, InvalidRequest, JobNotFound, NotFound
+from blixard.platforms import require_linux
 from blixard.protocol.bulk import BulkAction
 from blixard.protocol.jobs import JobDetail, JobFilter, JobView, LogEntry
 from blixard.protocol.tree import JobTree
@@ -323,6 +324,7 @@ def rerun(
 
     async def run_with_client(client: AsyncClient) -> int:
         if shell:
+            require_linux("--shell", f"use a sandbox on the server: blixard sandbox create NAME --from-job {job_id}")
             from blixard.cli.shell.job_shell import open_shell
 
             return await open_shell(client, await resolve_id(client, job_id), invocation.config.settings)

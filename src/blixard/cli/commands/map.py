@@ -25,13 +25,12 @@ from blixard.cli.run.mapping import MapRun
 from blixard.cli.run.searches import warn_hidden_files
 from blixard.cli.run.standard_input import find_input
 from blixard.cli.run.submission import (
-    add_image,
     apply_typed_encoding,
     find_bundle,
     get_declaration,
+    make_job_spec,
     make_job_template,
     make_payload,
-    make_spec,
 )
 from blixard.cli.run.target import Target, TargetKind
 from blixard.cli.views.progress import ProgressDisplay, Tally, choose_view, suggest_warm, summarize
@@ -188,8 +187,7 @@ def _prepare(
     if not invocation.quiet:
         warn_ignored_declaration(declaration, options)
         warn_wrong_arguments(target, "each job", "a line of the list")
-    spec = make_spec(payload, options, options.name or target.title, is_remote=invocation.is_remote)
-    spec, lock = add_image(spec, target, options, invocation)
+    spec, lock = make_job_spec(payload, target, declaration, options, invocation)
     if not invocation.quiet and not files:
         warn_hidden_files(target, spec, find_bundle(target, options))
     for warning in () if invocation.quiet else describe_ineffective(spec, has_inputs=files):
@@ -198,7 +196,9 @@ def _prepare(
     if works_here and spec.requirements.isolation is Isolation.MINIMAL and not invocation.quiet:
         note("these jobs share out/ in this directory; write to $BLIXARD_OUTPUT for a separate directory per job")
     with open_input_list(list_name, function) as lines:
-        parts = inputs.fill(lines, with_files=files, isolation=options.isolation, null_terminated=null_terminated)
+        parts = inputs.fill(
+            lines, with_files=files, isolation=spec.requirements.isolation, null_terminated=null_terminated
+        )
         # An image from a script header is already covered by the code, so leave it out of the map's identity.
         explicit = replace_image(spec, None) if spec.image and spec.image.if_missing and not spec.image.lock else spec
         former = None

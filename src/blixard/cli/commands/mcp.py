@@ -18,7 +18,7 @@ from blixard.errors import InvalidRequest
 app = CommandGroup()
 ALLOWED = {
     *("allow_read", "allow_write", "allow_net", "allow_host", "key", "env", "secrets"),
-    *("queue", "limits", "labels", "cpus", "memory_mb", "image"),
+    *("queue", "limits", "labels", "cpus", "memory_mb", "image", "isolation"),
 }
 """Job options that the user can apply to all of an agent's sandboxes and jobs."""
 
@@ -60,10 +60,12 @@ def mcp(
     from blixard.cli.parsing.quantities import parse_seconds, parse_share
     from blixard.cli.run.submission import make_spec
     from blixard.client.blocking import Client
+    from blixard.protocol.boxes import check_supported
     from blixard.server.mcp.server import McpServer
     from blixard.server.mcp.sharing import ABSOLUTE_PATH_HINT, filter_shared, real_path
     from blixard.server.mcp.tools import AgentLimits, Toolset
 
+    check_supported(options.isolation)
     withheld: list[str] = []
     directories = [real_path(path) for path in filter_shared("--share", shared or [], withheld)]
     options = msgspec.structs.replace(

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import os
 import shlex
-import signal
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -36,8 +35,10 @@ from blixard.client.blocking import Client
 from blixard.client.programs import InteractiveProgram, follow_program, run_program
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.payload import FunctionPayload
+from blixard.domain.requirements import Isolation
 from blixard.domain.rules.options import SANDBOX_OPTIONS
 from blixard.errors import BlixardError, ConfigError, InvalidRequest, Unavailable
+from blixard.platforms import IS_WINDOWS, REMOTE_SIGKILL, to_posix
 from blixard.protocol.boxes import (
     ProgramState,
     ProgramView,
@@ -68,7 +69,7 @@ Name = Annotated[str, argument(metavar="NAME", help="Name or id of the sandbox."
 @group.command(
     shape=Shape.SECTIONED,
     help="Create a persistent sandbox. By default, it has no access to host files or the network.\n\n"
-    "Persistent sandboxes always use standard isolation. Other isolation levels are available only to jobs.",
+    "With --isolation maximum, it is a virtual machine in which commands run as root and survive a pause.",
     epilog=examples(
         "sandbox create report --input sales.csv",
         "sandbox create web --allow-host pip --memory 2g",
@@ -133,8 +134,8 @@ def _create(invocation: Invocation, name: str, options: CliJobOptions, idle_time
 
 @group.command(
     help=(
-        "Save a sandbox's image, working directory and home directory as a named image for new sandboxes. Not "
-        "available for sandboxes with secrets."
+        "Save a sandbox's image, working directory and home directory as a named image for new sandboxes. With "
+        "maximum isolation, save its whole disk and its memory. Not available for sandboxes with secrets."
     ),
     epilog=examples("sandbox snapshot report prepared"),
 )
@@ -265,7 +266,7 @@ async def _run_attached(client: AsyncClient, name: str, request: StartProgramReq
     except Unavailable:
         raise  # The server is unreachable, so the program cannot be killed.
     except BaseException:
-        await asyncio.gather(sandboxes.signal(name, request.id, signal.SIGKILL), return_exceptions=True)
+        await asyncio.gather(sandboxes.signal(name, request.id, REMOTE_SIGKILL), return_exceptions=True)
         raise
 
 
@@ -290,10 +291,11 @@ def list_sandboxes(
     found = ctx.obj.call(lambda client: client.sandboxes.list(labels=labels, tag=tag))
     shown = [view for view in found if everything or view.state is not SandboxState.ENDED]
     rows = [(view.name or view.id, str(view.state), format_time(view.used_at), view.reason) for view in shown]
+    has_workers = any(view.worker for view in shown)
     print_list(
         shown,
-        ("NAME", "STATE", "USED", "REASON"),
-        rows,
+        ("NAME", "STATE", "USED", *["WORKER"] * has_workers, "REASON"),
+        [(*row[:-1], *[view.worker or "-"] * has_workers, row[-1]) for row, view in zip(rows, shown, strict=True)],
         as_json=as_json,
         empty="no sandboxes; create one with `blixard sandbox create NAME`",
     )
@@ -330,26 +332,41 @@ def why(ctx: Context, name: Name, as_json: Json = False) -> int:
 
 
 @group.command(
-    help="Pause a sandbox: terminate its processes and keep its files. Idle sandboxes pause automatically.",
+    help="Pause a sandbox and keep its files. Its processes are terminated, unless it has maximum isolation. Idle "
+    "sandboxes pause automatically.",
     epilog=examples("sandbox pause report"),
 )
-def pause(ctx: Context, name: Name, as_json: Json = False) -> int:
-    return print_sandbox_state(ctx.obj.call(lambda client: client.sandboxes.pause(name)), as_json=as_json)
+def pause(
+    ctx: Context,
+    name: Name,
+    discard_memory: Annotated[bool, option("--discard-memory", help="Terminate its processes in any case.")] = False,
+    as_json: Json = False,
+) -> int:
+    return print_sandbox_state(
+        ctx.obj.call(lambda client: client.sandboxes.pause(name, keep_memory=not discard_memory)), as_json=as_json
+    )
 
 
 @group.command(
     help="Resume a paused sandbox. Running a command in a sandbox also resumes it.",
-    epilog=examples("sandbox resume report"),
+    epilog=examples("sandbox resume report", "sandbox resume report --rollback"),
 )
-def resume(ctx: Context, name: Name, as_json: Json = False) -> int:
+def resume(
+    ctx: Context,
+    name: Name,
+    rollback: Annotated[
+        bool, option("--rollback", help="If its worker is lost, discard the changes since its last pause.")
+    ] = False,
+    as_json: Json = False,
+) -> int:
     async def wake(client: AsyncClient) -> tuple[bool, SandboxView]:
         before = await client.sandboxes.get(name)
-        lost_state = before.state is SandboxState.PAUSED and not await client.sandboxes.contexts(name)
-        return lost_state, await client.sandboxes.resume(name)
+        lost_state = before.state is SandboxState.PAUSED and not rollback and not await client.sandboxes.contexts(name)
+        return lost_state, await client.sandboxes.resume(name, rollback=rollback)
 
     lost_state, view = ctx.obj.call(wake)
     print_sandbox_state(view, as_json=as_json)
-    if lost_state and not ctx.obj.quiet:
+    if lost_state and view.isolation is Isolation.STANDARD and not ctx.obj.quiet:
         note("the sandbox's files were kept, but its processes and their variables were lost when it paused")
     if not ctx.obj.is_served and not ctx.obj.quiet:
         note(
@@ -515,7 +532,10 @@ def copy(
 def _parse_copy_args(source: str, target: str) -> tuple[tuple[str, str, str], bool]:
     """Return ``((sandbox name, path in the sandbox, local path), is_upload)``."""
     named = [text.partition(":") for text in (source, target)]
-    is_inside = [bool(colon) and "/" not in name for name, colon, _ in named]
+    # On Windows, a single letter is a drive.
+    is_inside = [
+        bool(colon) and "/" not in to_posix(name) and not (IS_WINDOWS and len(name) == 1) for name, colon, _ in named
+    ]
     if is_inside[0] == is_inside[1]:
         raise InvalidRequest(
             "one path must be in a sandbox (NAME:PATH) and the other must be local",

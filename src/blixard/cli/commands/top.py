@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 import sys
 from collections.abc import Iterator
 from typing import Annotated
@@ -92,24 +91,18 @@ async def _watch(client: AsyncClient, interval: float) -> None:
 @contextlib.contextmanager
 def _read_keystrokes() -> Iterator[tuple[asyncio.Event, asyncio.Event]]:
     """Read keystrokes without echo, and yield two events: one set by `q` and one by a window resize."""
-    import termios
-    import tty
+    from blixard.cli.console import handle_signals, read_input, unbuffered_keys
 
-    loop, ended, resized = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
-    terminal = sys.stdin.fileno()
+    terminal, ended, resized = sys.stdin.fileno(), asyncio.Event(), asyncio.Event()
 
-    def read() -> None:
-        typed = os.read(terminal, 64)
-        if not typed or b"q" in typed.lower():
-            ended.set()
+    async def read() -> None:
+        while (typed := await read_input(terminal, 64)) and b"q" not in typed.lower():
+            pass
+        ended.set()
 
-    before = termios.tcgetattr(terminal)
-    tty.setcbreak(terminal)
-    loop.add_reader(terminal, read)
-    loop.add_signal_handler(signal.SIGWINCH, resized.set)
-    try:
-        yield ended, resized
-    finally:
-        loop.remove_signal_handler(signal.SIGWINCH)
-        loop.remove_reader(terminal)
-        termios.tcsetattr(terminal, termios.TCSADRAIN, before)
+    with unbuffered_keys(terminal, is_raw=False), handle_signals(["SIGWINCH"], lambda _: resized.set()):
+        reading = asyncio.create_task(read(), name="top: read keys")
+        try:
+            yield ended, resized
+        finally:
+            reading.cancel()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
+import sys
 
-from blixard.cli.parsing.grammar import CommandGroup
+from blixard.cli.parsing.grammar import CommandGroup, command_name
 
 _RUN, _INSPECT, _SERVE = "Run jobs", "Inspect and change jobs", "Servers and workers"
 _MONITOR, _ACCESS, _MAINTAIN = "Monitoring and diagnostics", "Users and access", "Maintenance"
@@ -33,6 +35,9 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "why": ("jobs", _INSPECT, "Explain why a job is not running."),
     "serve": ("system.serve", _SERVE, "Run the server with a local worker."),
     "worker": ("system.serve", _SERVE, "Run a worker."),
+    "deploy": ("automation.deploy", _SERVE, "Deploy an app's functions for submission by name."),
+    "undeploy": ("automation.deploy", _SERVE, "Remove an app's deployed functions."),
+    "functions": ("automation.deploy", _SERVE, "List the deployed functions."),
     "workers": ("system.workers", _SERVE, "List, drain and cordon workers."),
     "queue": ("limit", _SERVE, "Pause, resume and limit queues."),
     "limit": ("limit", _SERVE, "Manage concurrency and rate limits."),
@@ -69,6 +74,11 @@ IN_SHORT_HELP = (
     *("serve", "worker", "status", "top", "doctor"),
 )
 """Commands that `blixard --help` shows."""
+LINUX_ONLY = (
+    *("serve", "worker", "vm", "vms", "backup", "restore", "verify"),
+    *(f"cluster {name}" for name in ("setup", "init", "join", "dev", "backup", "restore", "verify")),
+)
+"""Commands and groups that work on this host's store, workers or VMs."""
 
 GLOBAL_OPTIONS = {"--server": "server", "--data-dir": "data_dir", "--config": "config", "--namespace": "namespace"}
 """The global options that take a value, and their parameter names."""
@@ -79,4 +89,19 @@ HELP = "Run jobs in isolated sandboxes from a durable queue."
 def load_group(name: str) -> CommandGroup:
     """Import the module that defines a command and return its declarations."""
     found: CommandGroup = importlib.import_module(f"blixard.cli.commands.{COMMANDS[name][0]}").app
+    if sys.platform != "linux":
+        _guard_commands(found, ())
     return found
+
+
+def _guard_commands(group: CommandGroup, parents: tuple[str, ...]) -> None:
+    """Make the commands that need Linux say so. Their help still works."""
+    from blixard.platforms import require_linux
+
+    for name, inner in group.groups.items():
+        _guard_commands(inner, (*parents, name))
+    for command in group.commands:
+        path = " ".join((*parents, command.name or command_name(command.function)))
+        if path in LINUX_ONLY or path.split()[0] in LINUX_ONLY:
+            wrap = functools.wraps(command.function)
+            command.function = wrap(lambda _path=path, **_: require_linux(f"`blixard {_path}`"))

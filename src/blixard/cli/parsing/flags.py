@@ -18,7 +18,6 @@ from blixard.cli.parsing.quantities import (
     parse_switch,
     parse_unique_items,
 )
-from blixard.domain.requirements import JobRequirements
 from blixard.domain.rules.options import OPTIONS, Form, OptionFlag
 from blixard.domain.spec import WHOLE_NUMBERS
 
@@ -67,7 +66,7 @@ def declare_flags(heading: str | None) -> Iterator[tuple[str, inspect.Parameter]
                 inspect.Parameter(
                     parameter_name(name),
                     inspect.Parameter.KEYWORD_ONLY,
-                    default=None if flag.choices is None else getattr(JobRequirements(), name),
+                    default=None,
                     annotation=Annotated[_value_type(flag), declaration],
                 ),
             )

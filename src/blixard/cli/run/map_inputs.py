@@ -8,6 +8,7 @@ import csv
 import hashlib
 import json
 import os
+import posixpath
 import re
 import shlex
 import tempfile
@@ -23,6 +24,7 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_BLOB_BYTES, MIB
 from blixard.domain.values.converters import WORD
 from blixard.errors import InvalidRequest, LimitExceeded
+from blixard.platforms import read_at, to_posix
 
 READ_BLOCK = 1 * MIB
 SAMPLE_LINES = 20
@@ -48,7 +50,7 @@ class MapInput(msgspec.Struct, frozen=True, array_like=True):
     @property
     def job_path(self) -> str:
         """The file's path in the job's working directory, which the function receives."""
-        return os.path.normpath(self.line)
+        return posixpath.normpath(self.line)
 
     @property
     def input_file(self) -> InputFile | None:
@@ -73,7 +75,7 @@ class MapInputs:
 
     def __getitem__(self, index: int) -> MapInput:
         start, end = self._starts[index], self._starts[index + 1]
-        return self._decoder.decode(os.pread(self._spool.fileno(), end - start, start))
+        return self._decoder.decode(read_at(self._spool.fileno(), end - start, start))
 
     def fill(
         self, lines: BinaryIO, *, with_files: bool, isolation: Isolation, null_terminated: bool = False
@@ -199,12 +201,13 @@ def _read_line(line: bytes, number: int, *, with_files: bool, isolation: Isolati
         )
     if not with_files or not text or not os.path.isfile(text):  # noqa: PTH113 -- Path.is_file fails on long lines
         return MapInput(text)
+    text = to_posix(text)
     _check_job_path(text, number, isolation)
     return MapInput(text, hash_file(Path(text)))
 
 
 def _check_job_path(text: str, number: int, isolation: Isolation) -> None:
-    job_path = os.path.normpath(text)
+    job_path = posixpath.normpath(text)
     if job_path.startswith("/") and isolation is Isolation.MINIMAL:
         raise InvalidRequest(
             f"line {number}: {text} is an absolute path: --files supports absolute paths only in a sandbox",

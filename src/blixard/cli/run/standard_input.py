@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import io
 import os
-import select
 import stat
 import sys
-import termios
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from blixard.cli.console import is_ready, wait_for_input
 from blixard.cli.output import note
 from blixard.cli.run.stdin_sharing import is_read_by_caller
 from blixard.domain.job_io.standard_input import HEARTBEAT_SECONDS
 from blixard.domain.rules.limits import MAX_STDIN_BYTES, MIB
 from blixard.errors import BlixardError, InvalidRequest
-from blixard.execution.backends.readiness import wait_until_ready
+from blixard.platforms import IS_LINUX, IS_WINDOWS, read_at
 from blixard.protocol.jobs import InputPart
+
+if not IS_WINDOWS:
+    import fcntl
+    import termios
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -50,7 +52,7 @@ def find_input(*, requested: bool | None) -> int | None:
     try:
         descriptor = sys.stdin.fileno()
         status = os.fstat(descriptor)
-        is_readable = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
+        is_readable = IS_WINDOWS or fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
     except (OSError, io.UnsupportedOperation):
         return None
     if stat.S_ISDIR(status.st_mode):
@@ -59,7 +61,8 @@ def find_input(*, requested: bool | None) -> int | None:
         return descriptor
     if _is_terminal_or_null(descriptor) or not is_readable:
         return None
-    if not stat.S_ISREG(status.st_mode) and is_read_by_caller(status):
+    # Other systems cannot inspect the caller, so they forward the pipe, as ssh does.
+    if IS_LINUX and not stat.S_ISREG(status.st_mode) and is_read_by_caller(status):
         _warn_if_data_pending(descriptor)
         return None
     return descriptor
@@ -75,11 +78,6 @@ def _warn_if_data_pending(descriptor: int) -> None:
             "standard input is not forwarded to the job, because the calling process also reads it; "
             "use --stdin to forward it, or --no-stdin to hide this message"
         )
-
-
-def is_ready(descriptor: int) -> bool:
-    """Return whether a read would return data or EOF without blocking."""
-    return bool(select.select([descriptor], [], [], 0)[0])
 
 
 class InputSender:
@@ -126,19 +124,15 @@ class InputSender:
     async def _read(self) -> bytes | None:
         """Return the next chunk, empty bytes at EOF, or None if nothing arrived in time."""
         if self._offset is not None:
-            data = await asyncio.to_thread(os.pread, self._descriptor, PART_BYTES, self._offset)
+            data = await asyncio.to_thread(read_at, self._descriptor, PART_BYTES, self._offset)
             self._offset += len(data)
             return data
         try:
             async with asyncio.timeout(HEARTBEAT_SECONDS):
-                await self._wait_until_ready()
+                await wait_for_input(self._descriptor)
         except TimeoutError:
             return None
         return self._read_available()
-
-    async def _wait_until_ready(self) -> None:
-        while not is_ready(self._descriptor):  # Another reader may have consumed the data first.
-            await wait_until_ready(self._descriptor)
 
     def _read_available(self) -> bytes:
         """Return the available data without waiting for more."""

@@ -35,7 +35,7 @@ from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Pa
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_BLOB_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MIB
-from blixard.domain.rules.options import fill_spec
+from blixard.domain.rules.options import apply_default_isolation, fill_spec
 from blixard.domain.spec import JobSpec, check_spec, describe_ineffective
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.domain.values.converters import WORD
@@ -75,8 +75,7 @@ def prepare(target: Target, options: CliJobOptions, invocation: Invocation) -> P
     payload, code = make_payload(target, options)
     declaration = get_declaration(target)
     payload = apply_typed_encoding(payload, declaration, options)
-    spec = make_spec(payload, options, options.name or target.title, is_remote=invocation.is_remote)
-    spec, lock = add_image(spec, target, options, invocation)
+    spec, lock = make_job_spec(payload, target, declaration, options, invocation)
     if isinstance(payload, CommandPayload) and spec.image is not None and spec.image.requirements:
         from blixard.cli.run.images import bundle_projects
 
@@ -96,10 +95,13 @@ def prepare(target: Target, options: CliJobOptions, invocation: Invocation) -> P
     )
 
 
-def add_image(
-    spec: JobSpec, target: Target, options: CliJobOptions, invocation: Invocation
+def make_job_spec(
+    payload: Payload, target: Target, declaration: Declaration, options: CliJobOptions, invocation: Invocation
 ) -> tuple[JobSpec, bytes | None]:
     """Return the spec with the image of the flags or the script's header, and the lock to upload."""
+    spec = make_spec(payload, options, options.name or target.title, is_remote=invocation.is_remote)
+    explicit = {*options.flags, *declaration.options, *["image"] * options.has_image_flags}
+    spec = apply_default_isolation(spec, invocation.config.get_default_isolation(), explicit)
     if spec.requirements.in_vm and spec.requirements.image is not None:
         from blixard.cli.image_records import report_named_image
 

@@ -50,7 +50,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
         """The job's default name."""
         if self.kind is TargetKind.COMMAND and not self.file:
             return str(self.arguments[0]).rpartition("/")[2] or "command"
-        name = self.file.rpartition("/")[2]
+        name = Path(self.file).name
         return f"{name}:{self.member}" if self.member else name
 
 

@@ -12,7 +12,6 @@ import contextlib
 import fcntl
 import os
 import pty
-import shlex
 import signal
 import socket
 import struct
@@ -27,13 +26,14 @@ import msgspec
 
 from blixard.cli.output import note
 from blixard.cli.shell import vm_shell
+from blixard.cli.shell.job_sandbox import check_shell_supported, rerun_command
 from blixard.cli.shell.terminal import raw_terminal, window_size
 from blixard.cli.streams import write_error, write_out
 from blixard.client.async_client import AsyncClient
 from blixard.domain.job_io.job_call import JobCall
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import Outcome
-from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Payload, Runtime, ScriptPayload
+from blixard.domain.payload import CommandPayload, FunctionPayload, Payload, ScriptPayload
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MIB
@@ -51,8 +51,6 @@ if TYPE_CHECKING:
 
 READ_BYTES = 32 * 1024
 CONNECT_SECONDS = 60.0
-MAX_SHOWN_BYTES = 1024
-"""Larger arguments are not printed."""
 PROGRAM = """
 import fcntl, os, shutil, socket, sys, termios
 link = socket.socket(socket.AF_UNIX)
@@ -114,34 +112,6 @@ async def open_shell(client: AsyncClient, job_id: str, settings: Settings) -> in
             return await run_shell(backend, execution, socket_dir / "terminal")
         finally:
             await backend.stop()
-
-
-def check_shell_supported(recipe: Recipe) -> None:
-    """Raise ``NotSupportedHere`` for jobs whose sandbox cannot run a shell."""
-    if recipe.spec.runtime is Runtime.WASM:
-        raise NotSupportedHere(
-            "a Wasm job's sandbox cannot run a shell or any other program",
-            hint=f"run it again with the same inputs (`blixard rerun {recipe.id}`), then inspect its output with "
-            f"`blixard logs` and its files with `blixard artifacts`",
-        )
-
-
-def rerun_command(recipe: Recipe) -> str | None:
-    """Return a command that reruns the job in the shell, or None if its arguments are too large or not JSON."""
-    if recipe.arguments_blob is not None or len(recipe.arguments) > MAX_SHOWN_BYTES:
-        return None
-    arguments = msgspec.json.decode(recipe.arguments)
-    match recipe.spec.payload:
-        case CommandPayload(argv=argv):
-            return shlex.join([*argv, *arguments])
-        case ScriptPayload(path=path):
-            return f'python3 "$PYTHONPATH"/{shlex.join([path, *arguments])}'
-        case FunctionPayload(function=function, encoding=Encoding.JSON):
-            module, _, name = function.partition(":")
-            args, kwargs = arguments
-            args = ", ".join([*map(repr, args), *(f"{key}={value!r}" for key, value in kwargs.items())])
-            return shlex.join(["python3", "-c", f"import {module}; print({module}.{name}({args}))"])
-    return None
 
 
 def _create_backend(spec: JobSpec, settings: Settings, directory: Path) -> ExecutionBackend:

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
-import signal
-import struct
 import sys
-import termios
-import tty
 from collections.abc import Coroutine, Iterator
 from typing import Any, Protocol, TypeVar
+
+from blixard.cli.console import handle_signals, read_input, unbuffered_keys
 
 READ_BYTES = 32 * 1024
 LOST = 125
 INTERRUPTED = 130
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
 T = TypeVar("T")
 
 
@@ -55,60 +52,15 @@ async def attach(program: RemoteProcess, show: Coroutine[Any, Any, T], *, termin
 
 
 async def _feed(program: RemoteProcess) -> None:
-    """Forward standard input. This uses the event loop, because a thread would stay blocked after the program exits."""
-    loop = asyncio.get_running_loop()
-    chunks: asyncio.Queue[bytes] = asyncio.Queue(maxsize=1)
-    fd = sys.stdin.fileno()
-
-    def read() -> None:
-        with contextlib.suppress(BlockingIOError):  # Another process read the data first.
-            chunks.put_nowait(_read(fd))
-            loop.remove_reader(fd)
-
-    try:
-        while True:
-            data = await _next_chunk(loop, fd, read, chunks)
+    with contextlib.suppress(ConnectionError):
+        while data := await read_input(sys.stdin.fileno(), READ_BYTES):
             await program.give(data)
-            if not data:
-                return
-    except ConnectionError:
-        return
-    finally:
-        with contextlib.suppress(ValueError, OSError):
-            loop.remove_reader(fd)
+        await program.give(b"")
 
 
-async def _next_chunk(loop: asyncio.AbstractEventLoop, fd: int, read: object, chunks: asyncio.Queue[bytes]) -> bytes:
-    try:
-        loop.add_reader(fd, read)  # type: ignore[arg-type]  # the callback takes no arguments
-    except (PermissionError, OSError):  # Regular files are always ready and cannot be polled.
-        return _read(fd)
-    return await chunks.get()
-
-
-def _read(fd: int) -> bytes:
-    try:
-        return os.read(fd, READ_BYTES)
-    except BlockingIOError:
-        raise
-    except OSError:  # EIO: this terminal was closed
-        return b""
-
-
-@contextlib.contextmanager
-def raw_terminal() -> Iterator[None]:
+def raw_terminal() -> contextlib.AbstractContextManager[None]:
     """Put the terminal in raw mode for the block, so that every key, including Ctrl-C, reaches the program."""
-    if not sys.stdin.isatty():
-        yield
-        return
-    fd = sys.stdin.fileno()
-    before = termios.tcgetattr(fd)
-    tty.setraw(fd, termios.TCSADRAIN)  # preserves type-ahead
-    try:
-        yield
-    finally:
-        with contextlib.suppress(termios.error):  # the terminal was closed
-            termios.tcsetattr(fd, termios.TCSADRAIN, before)
+    return unbuffered_keys(sys.stdin.fileno(), is_raw=True) if sys.stdin.isatty() else contextlib.nullcontext()
 
 
 @contextlib.contextmanager
@@ -120,7 +72,7 @@ def _forward_signals(program: RemoteProcess, terminal: bool) -> Iterator[None]:
     signalled = False
     watcher = asyncio.current_task()
 
-    def forward(number: signal.Signals) -> None:
+    def forward(number: int) -> None:
         nonlocal signalled
         if signalled and watcher is not None:
             watcher.cancel()
@@ -132,16 +84,11 @@ def _forward_signals(program: RemoteProcess, terminal: bool) -> Iterator[None]:
         tasks.add(task)
         task.add_done_callback(tasks.discard)
 
-    handled = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]  # honors `nohup`
-    for number in handled:
-        loop.add_signal_handler(number, forward, number)
-    if terminal:
-        loop.add_signal_handler(signal.SIGWINCH, lambda: send(program.resize(*window_size())))
+    resizing = handle_signals(["SIGWINCH"] if terminal else [], lambda _: send(program.resize(*window_size())))
     try:
-        yield
+        with handle_signals(SIGNALS, forward), resizing:
+            yield
     finally:
-        for number in (*handled, signal.SIGWINCH):
-            loop.remove_signal_handler(number)
         for task in tasks:
             task.cancel()
 
@@ -154,7 +101,7 @@ async def _ignore_disconnect(call: Coroutine[Any, Any, None]) -> None:
 def window_size() -> tuple[int, int]:
     """Return the terminal's rows and columns, or 24 and 80 if there is no terminal."""
     try:
-        rows, columns, _, _ = struct.unpack("HHHH", fcntl.ioctl(sys.stdout.fileno(), termios.TIOCGWINSZ, b"\0" * 8))
+        columns, rows = os.get_terminal_size(sys.stdout.fileno())
     except OSError:
         return 24, 80
     return (rows, columns) if rows and columns else (24, 80)

@@ -210,6 +210,7 @@ def _iter_fields(job: JobDetail, parent: str | None) -> Iterator[tuple[str, str]
         )
     yield "queue", f"{job.queue}, priority {job.priority}"
     yield "tags", ", ".join(job.tags)
+    yield "headers", ", ".join(f"{name}={_truncate(value)}" for name, value in job.headers.items())
     yield from describe_options(job.spec)
     lost = f", {job.lost} lost due to worker failure" if job.lost else ""
     yield "tries", f"{job.failures} failed of {job.spec.retry.retries + 1}{lost}" if job.attempt else ""
@@ -292,8 +293,10 @@ async def _find_next_step(client: AsyncClient, invocation: Invocation, job_id: s
         # A killed server's worker counts as online until its lease expires.
         if all(reason.code != "not_waited_for" for reason in found.reasons):
             return found.summary if found.state.is_leased else f"{found.state}: {found.summary}"
+    found = await client.why(job_id)
+    if reason := next((reason for reason in found.reasons if reason.code == "no_app_worker"), None):
+        return f"{found.state}: {reason.text}; {reason.unblock}"
     if invocation.is_served:
-        found = await client.why(job_id)
         if any(reason.code == "worker_starts" for reason in found.reasons):
             return f"{found.state}: {found.summary}"
         return f"pending; {no_worker_hint(invocation)}"

@@ -39,6 +39,8 @@ def _iter_fields(view: SandboxView) -> Iterator[tuple[str, str]]:
     yield "state", f"{view.state}: {view.reason.removeprefix(f'{view.state}: ')}"
     yield "isolation", view.isolation
     yield "image", "" if view.image is None else msgspec.json.encode(view.image).decode()
+    yield "worker", view.worker or ""
+    yield "checkpoint", format_time(view.checkpoint_at) if view.checkpoint_at else ""
     yield "queue", view.queue
     yield "needs", describe_requirements(JobRequirements(cpus=view.cpus, memory_mb=view.memory_mb, labels=view.labels))
     yield "limits", describe_limits(view.limits)

@@ -13,7 +13,7 @@ from blixard.core.operations.operation import Call, N, check_parameter
 from blixard.core.operations.table import find_operation
 from blixard.core.services.control_plane import ControlPlane
 from blixard.domain.job import NewJob
-from blixard.domain.requirements import Isolation, WorkerType, select_worker_type
+from blixard.domain.requirements import WITHOUT_SANDBOX, WorkerType, select_worker_type
 from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.limits import MAX_WAIT_SECONDS
 from blixard.domain.state_machine import JobState
@@ -218,13 +218,10 @@ def _check_runnable(view: WhyView) -> None:
     if not any(reason.code == "no_fitting_worker" for reason in view.reasons):
         return
     unfit = "; ".join(reason.text for reason in view.reasons if reason.code == "worker_unfit")
-    without_sandboxes = f"does not support isolation {Isolation.STANDARD}" in unfit
-    otherwise = (
-        "for trusted code, use minimal isolation, which does not require a sandbox"
-        if without_sandboxes
-        else "change the job's requirements"
-    )
-    raise NotSupportedHere(
-        f"job {view.id} cannot run here: {unfit or view.summary}",
-        hint=f"run `blixard doctor` to see what this host or container lacks; {otherwise}; or submit it to a server",
-    )
+    hint = next(reason.unblock for reason in view.reasons if reason.code == "no_fitting_worker")
+    if WITHOUT_SANDBOX not in hint:
+        hint = (
+            "run `blixard doctor` to see what this host or container lacks; change the job's requirements; or submit "
+            "it to a server"
+        )
+    raise NotSupportedHere(f"job {view.id} cannot run here: {unfit or view.summary}", hint=hint)

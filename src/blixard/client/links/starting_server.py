@@ -7,13 +7,15 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from blixard.platforms import IS_LINUX
+
 _LISTENING = b"0A"
 """The TCP_LISTEN state in /proc/net/tcp."""
 
 
 def find_starting_servers() -> list[int]:
     """Return the PIDs of servers that are still starting, or an empty list if /proc is unavailable."""
-    servers = list(_find_servers())
+    servers = list(_find_servers()) if IS_LINUX else []
     listening = _find_listening_inodes() if servers else set()
     return [int(process.name) for process in servers if listening.isdisjoint(_socket_inodes(process))]
 

@@ -24,6 +24,11 @@ def default_ports(http: int) -> tuple[int, int]:
     return http + RAFT_PORT_OFFSET, http + API_PORT_OFFSET
 
 
+def default_listen(host: str) -> str:
+    """Return the address to bind for a node that others reach at ``host``."""
+    return host if host.replace(".", "").isdecimal() else "0.0.0.0"  # noqa: S104 -- a name may resolve to any interface
+
+
 def split_address(address: str, *, field: str) -> tuple[str, int]:
     """Split ``HOST:PORT`` into host and port. Raises ``InvalidRequest`` for a malformed address."""
     host, _, port = address.rpartition(":")

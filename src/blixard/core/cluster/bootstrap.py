@@ -75,6 +75,8 @@ class BootstrapPlan(msgspec.Struct, frozen=True, kw_only=True):
     addresses: NodeAddresses
     source: Path | None = None
     encrypts: bool = False
+    authority: Authority | None = None
+    """The CA of an unattended cluster. Such a cluster gets no admin token, because nobody would see it."""
 
 
 class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,6 +102,11 @@ async def bootstrap_cluster(plan: BootstrapPlan, clock: Clock) -> BootstrapResul
     ``NotSupportedHere``.
     """
     check_plan(plan)
+    return await create_first_node(plan, clock)
+
+
+async def create_first_node(plan: BootstrapPlan, clock: Clock) -> BootstrapResult:
+    """Like ``bootstrap_cluster``, for a caller that has checked the directory and the ports."""
     jobs = 0 if plan.source is None else count_jobs(plan.source)
     make_private_directory(plan.data_dir)
     with _rollback_on_failure(plan):
@@ -200,7 +207,7 @@ def _write_files(plan: BootstrapPlan, clock: Clock) -> tuple[ClusterIdentity, st
     key = make_key()
     request = make_csr(key)
     if identity.tls is not None:
-        authority = make_authority(plan.name, identity.cluster_id, now)
+        authority = plan.authority or make_authority(plan.name, identity.cluster_id, now)
         certificate = sign_node(authority, request, identity.node_id, certificate_hosts(plan.addresses), now)
         write_certificates(plan.data_dir, identity.tls, authority, certificate, key)
     if plan.source is not None and plan.source != plan.data_dir and (plan.source / KEY_FILE).exists():
@@ -255,7 +262,7 @@ async def _store_initial_records(
         join_token = await service.create_join_token(CreateJoinTokenRequest(uses=FIRST_TOKEN_USES))
         tokens = TokenService(TokenRepository(database, STATEMENTS), clock)
         admin = None
-        if identity.tls is not None and not await tokens.has_valid_token():
+        if identity.tls is not None and plan.authority is None and not await tokens.has_valid_token():
             request = CreateTokenRequest(name="made by cluster init", scopes=(Scope.ADMIN,))
             admin = (await tokens.create(DEFAULT_NAMESPACE, request)).secret
     finally:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 import hashlib
+import hmac
 import ipaddress
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,15 +17,15 @@ import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from blixard.core.cluster.addresses import certificate_hosts
 from blixard.core.cluster.identity import ClusterIdentity
 from blixard.core.services.views import to_datetime
 from blixard.domain.clock import Clock
-from blixard.errors import InvalidRequest
-from blixard.filesystem import write_private
+from blixard.errors import ConfigError, InvalidRequest
+from blixard.filesystem import remove_group_access, write_private
 from blixard.telemetry import Logger
 
 VALID_FOR = dt.timedelta(days=3650)
@@ -60,6 +61,33 @@ def make_authority(cluster_name: str, cluster_id: str, now: dt.datetime) -> Auth
         .sign(key, hashes.SHA256())
     )
     return Authority(certificate=_certificate_to_pem(certificate), key=_key_to_pem(key))
+
+
+def load_authority(certificate: Path, key: Path, now: dt.datetime) -> Authority:
+    """Read a CA that the operator provides. Raises ``ConfigError`` if nodes could not use it."""
+    try:
+        root, private = x509.load_pem_x509_certificate(certificate.read_bytes()), _load_key(key.read_text())
+        root.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+        if not root.extensions.get_extension_for_class(x509.BasicConstraints).value.ca or root.issuer != root.subject:
+            reason = "the certificate is not that of a root CA"
+        elif root.public_key() != private.public_key():
+            reason = "the key does not match the certificate"
+        elif root.not_valid_after_utc <= now:
+            reason = "the certificate has expired"
+        else:
+            return Authority(certificate=_certificate_to_pem(root), key=_key_to_pem(private))
+    except (OSError, TypeError, ValueError, x509.ExtensionNotFound) as error:
+        reason = str(error)
+    raise ConfigError(
+        f"cluster.ca_certificate and cluster.ca_key cannot be used: {reason}",
+        hint="create a CA: openssl req -x509 -newkey rsa:3072 -nodes -days 3650 -subj /CN=blixard "
+        "-addext keyUsage=keyCertSign -out ca.crt -keyout ca.key",
+    )
+
+
+def derive_secret(authority: Authority, purpose: str) -> str:
+    """Return a secret that only the holders of the CA's key can compute."""
+    return hmac.new(authority.key.encode(), f"blixard {purpose}".encode(), "sha256").hexdigest()
 
 
 def make_key() -> str:
@@ -126,7 +154,7 @@ def fingerprint(certificate: str) -> str:
         raise InvalidRequest(f"the node returned an invalid certificate: {error}") from error
 
 
-Key = ec.EllipticCurvePrivateKey
+Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 PublicKey = ec.EllipticCurvePublicKey
 
 
@@ -183,7 +211,8 @@ def _parse_csr(request: str) -> PublicKey:
 
 def _load_key(key: str) -> Key:
     loaded = serialization.load_pem_private_key(key.encode(), password=None)
-    assert isinstance(loaded, ec.EllipticCurvePrivateKey)
+    if not isinstance(loaded, Key):
+        raise TypeError("the key is neither ECDSA nor RSA")
     return loaded
 
 
@@ -200,8 +229,14 @@ def _certificate_to_pem(certificate: x509.Certificate) -> str:
 _log = Logger("blixard.cluster")
 
 
-def renew_certificate(identity: ClusterIdentity, data_dir: Path, clock: Clock) -> None:
-    """Reissue the node's certificate if it lacks an Authority Key Identifier.
+def _has_names(certificate: str, names: Sequence[str]) -> bool:
+    extensions = x509.load_pem_x509_certificate(certificate.encode()).extensions
+    listed = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return all(_general_name(name) in listed for name in names)
+
+
+def renew_certificate(identity: ClusterIdentity, data_dir: Path, clock: Clock, names: Sequence[str] = ()) -> None:
+    """Reissue the node's certificate if it lacks one of ``names`` or an Authority Key Identifier.
 
     Call this before anything reads the certificate. The node keeps its key, and its peers accept both certificates. On
     error, a warning is logged and the old certificate stays in place.
@@ -210,16 +245,17 @@ def renew_certificate(identity: ClusterIdentity, data_dir: Path, clock: Clock) -
     if tls is None:
         return
     certificate = data_dir / tls.certificate
+    for key in (tls.key, tls.authority_key):
+        remove_group_access(data_dir / key)
     try:
-        if has_authority_key_id(certificate.read_text()):
+        if has_authority_key_id(current := certificate.read_text()) and _has_names(current, names):
             return
         authority = Authority(
             certificate=(data_dir / tls.authority).read_text(), key=(data_dir / tls.authority_key).read_text()
         )
         request = make_csr((data_dir / tls.key).read_text())
-        renewed = sign_node(
-            authority, request, identity.node_id, certificate_hosts(identity.local_node), to_datetime(clock.now())
-        )
+        hosts = [*certificate_hosts(identity.local_node), *names]
+        renewed = sign_node(authority, request, identity.node_id, hosts, to_datetime(clock.now()))
         write_private(certificate, renewed.encode())
     except (OSError, ValueError) as error:
-        _log.warning("could not renew the node's certificate; Python 3.13 and newer will reject it", error=str(error))
+        _log.warning("could not renew the node's certificate; some clients will reject it", error=str(error))

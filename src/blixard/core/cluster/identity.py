@@ -13,7 +13,7 @@ import msgspec
 
 from blixard.core.storage.hiqlite.settings import Member, NodeSettings, TlsFiles
 from blixard.errors import ConfigError, Conflict, StoreUnavailable
-from blixard.filesystem import make_private_directory, write_private
+from blixard.filesystem import make_private_directory, remove_group_access, write_private
 from blixard.protocol.cluster import NodeAddresses
 
 FILE_NAME = "cluster.json"
@@ -90,6 +90,7 @@ def load_identity(data_dir: Path) -> ClusterIdentity | None:
     path = data_dir / FILE_NAME
     try:
         content = path.read_bytes()
+        remove_group_access(path)
         mode = path.stat().st_mode
     except (FileNotFoundError, NotADirectoryError):
         return None

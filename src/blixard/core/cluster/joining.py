@@ -55,6 +55,11 @@ def join_cluster(plan: JoinPlan, clock: Clock, *, version: str = "") -> ClusterI
     ``ServerUnreachable``. The directory does not become a node's on error.
     """
     check_plan(plan)
+    return create_joined_node(plan, clock, version=version)
+
+
+def create_joined_node(plan: JoinPlan, clock: Clock, *, version: str = "") -> ClusterIdentity:
+    """Like ``join_cluster``, for a caller that has checked the directory and the ports."""
     authority = _fetch_authority(plan.token)
     make_private_directory(plan.data_dir)
     key = _load_or_create_key(plan.data_dir)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hmac
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,10 +13,10 @@ import msgspec
 
 from blixard import __version__
 from blixard.core.cluster.addresses import all_loopback, certificate_hosts, check_node
-from blixard.core.cluster.certificates import Authority, fingerprint, key_digest, sign_node
+from blixard.core.cluster.certificates import Authority, derive_secret, fingerprint, key_digest, sign_node
 from blixard.core.cluster.compatibility import check_clocks, check_same_version
 from blixard.core.cluster.identity import STORE_NAME, ClusterIdentity, save_identity, store_settings
-from blixard.core.cluster.join_token import JoinToken, hash_secret, make_secret
+from blixard.core.cluster.join_token import JoinToken, hash_secret, make_secret, parse_token
 from blixard.core.cluster.peers import NodeDatabase, query_errors, query_peers
 from blixard.core.cluster.start_checks import check_start
 from blixard.core.cluster.status import ClusterSnapshot, NodeReport, build_cluster_view, quorum_size
@@ -48,16 +49,27 @@ _TOKEN_HINT = "create a new one with `blixard cluster token` on any node"  # noq
 
 
 class NodeClusterService(ClusterService):
-    """The cluster service of one node. ``version`` defaults to the running Blixard's."""
+    """The cluster service of one node. ``version`` defaults to the running Blixard's.
+
+    If ``is_unattended`` is true, a host that has the CA's key can join without a join token.
+    """
 
     def __init__(
-        self, identity: ClusterIdentity, data_dir: Path, database: NodeDatabase, clock: Clock, *, version: str = ""
+        self,
+        identity: ClusterIdentity,
+        data_dir: Path,
+        database: NodeDatabase,
+        clock: Clock,
+        *,
+        version: str = "",
+        is_unattended: bool = False,
     ) -> None:
         super().__init__(data_dir)
         self._identity = identity
         self._directory = data_dir
         self._database = database
         self._clock = clock
+        self._is_unattended = is_unattended
         self._version = version or __version__
         self._registry = ClusterRepository(database, STATEMENTS)
         self._admitting = asyncio.Lock()
@@ -155,7 +167,7 @@ class NodeClusterService(ClusterService):
         )
 
     async def admit(self, request: routes.JoinRequest) -> routes.JoinReply:
-        token = await self._check_token(request.secret)
+        token = None if self._proves_authority(request.secret) else await self._check_token(request.secret)
         check_same_version(self._version, request.version)
         check_clocks(to_datetime(self._clock.now()), request.now)
         addresses = routes.NodeAddresses(id=request.node_id or 0, raft=request.raft, api=request.api, http=request.http)
@@ -163,9 +175,34 @@ class NodeClusterService(ClusterService):
         self._check_encryption(addresses)
         key = key_digest(request.request)
         async with self._admitting:
-            node = await self._admit(request, addresses, key, token)
+            if token is None:
+                node = await self._admit_peer(request, addresses, key)
+            else:
+                node = await self._admit(request, addresses, key, token)
         await self.save_nodes()
         return await asyncio.to_thread(self._build_join_reply, node, request, await self._registry.nodes())
+
+    def _proves_authority(self, secret: str) -> bool:
+        return self._is_unattended and hmac.compare_digest(
+            secret.encode(), derive_secret(self._read_authority(), "join").encode()
+        )
+
+    async def _admit_peer(
+        self, request: routes.JoinRequest, addresses: routes.NodeAddresses, key: str
+    ) -> routes.NodeAddresses:
+        """Admit a host that has the CA's key. It replaces an unreachable member at its address, whose data is lost."""
+        for node in await self._registry.all_nodes():
+            if node.is_removed or node.addresses.http != addresses.http:
+                continue
+            if node.key == key:  # a retry
+                return node.addresses
+            if await query_peers(store_settings(self._identity, self._directory), [(node.id, node.addresses.api)]):
+                raise Conflict(f"node {node.id} is still running at {addresses.http}")
+            await self.remove(node.id, leave_two=True)
+        _check_conflicts(await self._registry.all_nodes(), addresses, key)  # before a token is stored for each retry
+        secret = parse_token((await self.create_join_token(routes.CreateJoinTokenRequest())).token).secret
+        request = msgspec.structs.replace(request, secret=secret)
+        return await self._admit(request, addresses, key, await self._check_token(secret))
 
     async def _check_token(self, secret: str) -> StoredJoinToken:
         token = await self._registry.find_token(hash_secret(secret))
@@ -225,7 +262,7 @@ class NodeClusterService(ClusterService):
         )
         if identity.tls is None:
             return reply
-        authority = Authority(certificate=self._read("authority"), key=self._read("authority_key"))
+        authority = self._read_authority()
         now = to_datetime(self._clock.now())
         return msgspec.structs.replace(
             reply,
@@ -233,6 +270,9 @@ class NodeClusterService(ClusterService):
             authority_key=authority.key,
             certificate=sign_node(authority, request.request, node.id, certificate_hosts(node), now),
         )
+
+    def _read_authority(self) -> Authority:
+        return Authority(certificate=self._read("authority"), key=self._read("authority_key"))
 
     def _read_keys(self) -> str:
         path = self._directory / KEY_FILE

@@ -65,11 +65,11 @@ async def _fetch_greetings(
     tls = identity.tls
     verify = True if tls is None else make_ssl_context(data_dir / tls.authority)
     async with ShortHttpClient(REQUEST_TIMEOUT, verify) as client:
-        greetings = await asyncio.gather(*(_fetch_greeting(client, identity.get_node_url(node)) for node in others))
+        greetings = await asyncio.gather(*(fetch_greeting(client, identity.get_node_url(node)) for node in others))
     return [(node, greeting) for node, greeting in zip(others, greetings, strict=True) if greeting is not None]
 
 
-async def _fetch_greeting(client: ShortHttpClient, url: str) -> Greeting | None:
+async def fetch_greeting(client: ShortHttpClient, url: str) -> Greeting | None:
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT):
             response = await client.request(url + routes.GREETING.url())

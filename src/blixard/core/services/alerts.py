@@ -24,6 +24,7 @@ from blixard.protocol.webhooks import WebhookState
 
 BLOCKING_CODES = {
     "no_workers",
+    "no_app_worker",
     "not_waited_for",
     "no_fitting_worker",
     "cordoned",

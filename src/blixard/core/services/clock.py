@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 import time
 
-_BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""``CLOCK_BOOTTIME`` is Linux-only. The fallback does not count time spent in system suspend."""
+from blixard.platforms import IS_LINUX
+
 MAX_STEP_SECONDS = 2.0
 
 
@@ -18,7 +18,7 @@ class SystemClock:
         return time.monotonic()
 
     def boottime(self) -> float:
-        return time.clock_gettime(_BOOTTIME)
+        return time.clock_gettime(time.CLOCK_BOOTTIME) if IS_LINUX else time.monotonic()
 
     def random(self) -> float:
         return random.random()  # noqa: S311 -- used for retry jitter, not for security

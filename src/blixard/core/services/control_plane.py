@@ -16,10 +16,12 @@ from blixard.domain.clock import Clock
 
 if TYPE_CHECKING:
     from blixard.core.services.alerts import AlertService
+    from blixard.core.services.automation.functions import FunctionService
     from blixard.core.services.automation.schedules import ScheduleService
     from blixard.core.services.automation.triggers import TriggerService
     from blixard.core.services.automation.webhooks import WebhookService
     from blixard.core.services.dispatch.adoption import AdoptionService
+    from blixard.core.services.dispatch.demand import DemandService
     from blixard.core.services.dispatch.shared_hosts import SharedHostPolicy
     from blixard.core.services.dispatch.workers import WorkerService
     from blixard.core.services.event_stream import EventStreamService
@@ -69,6 +71,7 @@ class ControlPlane:
         self.blobs = core.blobs
         self.log_store = core.logs
         self.limits = core.limits
+        self.sandbox_rows = core.repositories.sandboxes
         self.changes = core.changes
         self.clock = core.clock
         self.cluster = core.cluster
@@ -145,6 +148,12 @@ class ControlPlane:
         from blixard.core.services.teams.secrets import SecretService
 
         return SecretService(self._core.repositories.secrets, self.keys, self.clock)
+
+    @cached_property
+    def functions(self) -> FunctionService:
+        from blixard.core.services.automation.functions import FunctionService
+
+        return FunctionService(self._core, self.submissions)
 
     @cached_property
     def images(self) -> ImageService:
@@ -224,6 +233,12 @@ class ControlPlane:
 
     async def _delete_sandboxes(self, namespace: str) -> None:
         await self.sandboxes.delete_all(namespace)
+
+    @cached_property
+    def demand(self) -> DemandService:
+        from blixard.core.services.dispatch.demand import DemandService
+
+        return DemandService(self._core)
 
     @cached_property
     def adoption(self) -> AdoptionService:
@@ -382,8 +397,8 @@ class ControlPlane:
     @cached_property
     def sandboxes(self) -> SandboxService:
         if self.shared_plane is not None:
-            return self.shared_plane.sandboxes.for_blocking_thread()
-        created = self._core.config.make_sandboxes()
+            return self.shared_plane.sandboxes.for_blocking_thread(self)
+        created = self._core.config.make_sandboxes(self)
         # Another thread may create the service concurrently. Keep the first instance.
         first: SandboxService = self.__dict__.setdefault("sandboxes", created)
         return first

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -60,8 +60,8 @@ class ControlPlaneConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Retention of audit log entries, in seconds."""
     audit_file: Path | None = None
     """File that receives a copy of the audit log."""
-    make_sandboxes: Callable[[], SandboxService] = NoSandboxes
-    """Factory for the persistent sandbox service, called on first use."""
+    make_sandboxes: Callable[[Any], SandboxService] = NoSandboxes  # Importing ControlPlane would be circular.
+    """Factory for the persistent sandbox service, called with the control plane on first use."""
 
 
 class Core(msgspec.Struct, frozen=True):

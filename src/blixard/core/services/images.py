@@ -26,7 +26,9 @@ class ImageService:
         self._secrets = secrets
         self._clock = core.clock
 
-    async def put(self, namespace: str, name: str, request: PutImageRequest) -> NamedImage:
+    async def put(
+        self, namespace: str, name: str, request: PutImageRequest, *, sandbox: str | None = None
+    ) -> NamedImage:
         """Store or replace an image. Raises ``InvalidRequest``, ``LimitExceeded`` or ``BlobNotFound``."""
         check_image_name(name, field="name")
         check_image(request)
@@ -40,7 +42,7 @@ class ImageService:
         await self._secrets.check_exist(namespace, request.secrets)
         for digest in request.blobs():
             await self._blob_access.ensure(namespace, digest)
-        stored = StoredImage(name, body.decode(), self._clock.now())
+        stored = StoredImage(name, body.decode(), self._clock.now(), sandbox)
         if not await self._images.put(namespace, stored, max_count=MAX_IMAGES):
             raise LimitExceeded(
                 f"the namespace already has {MAX_IMAGES} named images (MAX_IMAGES)",
@@ -104,4 +106,5 @@ def _image_view(stored: StoredImage) -> NamedImage:
         installed=request.installed,
         size=request.size,
         created_at=to_datetime(stored.created_at),
+        sandbox=stored.sandbox,
     )

@@ -7,12 +7,16 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 from blixard.errors import NotSupportedHere
 
 if TYPE_CHECKING:
+    import asyncio
     import socket
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Callable, Mapping
     from contextlib import AbstractAsyncContextManager
 
+    from blixard.protocol.boxes import SandboxView
     from blixard.protocol.ports import PortLink
     from blixard.protocol.route import Route
+
+    LinkHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 R = TypeVar("R")
 
@@ -20,8 +24,8 @@ R = TypeVar("R")
 class SandboxService(Protocol):
     """What the control plane and its callers need from the persistent sandboxes of a data directory."""
 
-    def for_blocking_thread(self) -> SandboxService:
-        """Return a service for a thread that blocks on each reply. Close it before this one."""
+    def for_blocking_thread(self, plane: Any) -> SandboxService:  # Importing ControlPlane would be circular.
+        """Return a service for the control plane of a thread that blocks on each reply. Close it before this one."""
 
     async def call(
         self,
@@ -41,8 +45,17 @@ class SandboxService(Protocol):
     ) -> AbstractAsyncContextManager[socket.socket]:
         """Connect to a port of a running sandbox."""
 
+    async def find_by_id(self, sandbox_id: str) -> tuple[str, SandboxView] | None:
+        """Return a sandbox's namespace and its stored view, in which a running sandbox may appear as paused."""
+
     async def link_port(self, namespace: str, sandbox: str, port: int, seconds: float) -> PortLink:
         """Forward a local port to a port of a sandbox."""
+
+    def accept_worker(self, namespace: str, session: str, check_session: Callable[[], Awaitable[str]]) -> LinkHandler:
+        """Return the function that serves a worker's link. ``check_session`` returns its name while it is alive."""
+
+    def accept_peer(self, session: str) -> LinkHandler:
+        """Return the function that forwards another node's streams to a worker that is linked to this node."""
 
     async def reopen(self) -> None:
         """Reconnect to the sandboxes that a killed server left running."""
@@ -60,7 +73,16 @@ class SandboxService(Protocol):
 class NoSandboxes:
     """The service of a control plane without sandboxes: requests fail, and maintenance has nothing to do."""
 
-    def for_blocking_thread(self) -> NoSandboxes:
+    def __init__(self, plane: object = None) -> None:
+        pass
+
+    def accept_worker(self, *_: object, **__: object) -> NoReturn:
+        _raise_unsupported()
+
+    def accept_peer(self, *_: object, **__: object) -> NoReturn:
+        _raise_unsupported()
+
+    def for_blocking_thread(self, *_: object, **__: object) -> NoSandboxes:
         return self
 
     async def call(self, *_: object, **__: object) -> NoReturn:
@@ -71,6 +93,9 @@ class NoSandboxes:
 
     async def link_port(self, *_: object, **__: object) -> NoReturn:
         _raise_unsupported()
+
+    async def find_by_id(self, sandbox_id: str) -> None:
+        pass
 
     async def reopen(self) -> None:
         pass

@@ -123,6 +123,7 @@ def job_detail(job: Job, attempts: list[EndedAttempt], parents: list[ParentJob],
         result_blob=job.result_blob,
         not_kept=job.not_kept,
         attempts=views,
+        headers=job.headers,
         steps=[step_view(step) for step in steps],
         after=[ParentView(job=p.id, on=p.on, state=p.state, settled=p.settled) for p in parents],
     )

@@ -10,6 +10,7 @@ import base64
 import binascii
 import fcntl
 import hashlib
+import hmac
 import os
 import secrets
 import threading
@@ -17,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from blixard.errors import ConfigError
-from blixard.filesystem import make_private_directory, write_private
+from blixard.filesystem import is_exposed, make_private_directory, remove_group_access, write_private
 
 KEY_BYTES = 32
 NONCE_BYTES = 12
@@ -47,6 +48,10 @@ class KeyRing:
         nonce = os.urandom(NONCE_BYTES)
         sealed = nonce + AESGCM(self._keys[self.current]).encrypt(nonce, value, purpose.encode())
         return f"{self.current}.{base64.b64encode(sealed).decode()}"
+
+    def sign(self, text: str) -> str:
+        """Return an HMAC with a key that is derived from the current one."""
+        return hmac.digest(hmac.digest(self._keys[self.current], b"signing", "sha256"), text.encode(), "sha256").hex()
 
     def check(self, name: str) -> None:
         """Raise ``ConfigError`` unless the key with this id is known."""
@@ -109,6 +114,8 @@ class KeySource:
             return [secrets.token_bytes(KEY_BYTES)]
         if self._may_create and not (self._path.exists() and self._path.stat().st_size):
             create_key_file(self._path)
+        elif self._may_create:
+            remove_group_access(self._path)
         return _read_keys(_read_file(self._path), str(self._path))
 
 
@@ -148,7 +155,7 @@ def _write_if_empty(path: Path, key: bytes) -> None:
 
 def _read_file(path: Path) -> str:
     try:
-        if path.stat().st_mode & 0o077:
+        if is_exposed(path):
             raise ConfigError(f"the key file {path} is readable by other users", hint=f"chmod 600 {path}")
         return path.read_text(encoding="ascii")
     except (OSError, UnicodeDecodeError) as error:

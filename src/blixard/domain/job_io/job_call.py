@@ -64,6 +64,7 @@ class ChildRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     arguments: msgspec.Raw
     key: str
     encoding: Encoding = Encoding.JSON
+    headers: dict[str, str] = {}
 
 
 class YieldedValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

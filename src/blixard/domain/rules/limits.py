@@ -15,6 +15,8 @@ MAX_ID_LENGTH = 255
 MAX_NAME_LENGTH = 255
 MAX_ARGUMENTS_BYTES = 1 * MIB
 """Size of one job's encoded arguments. Larger input must be uploaded as a blob."""
+MAX_JOB_HEADERS_BYTES = 8 * KIB
+"""Size of one job's headers as JSON. They are stored with each job and each of its children."""
 MAX_INLINE_ARGUMENTS_BYTES = 64 * KIB
 """The client uploads larger arguments as a blob."""
 MAX_INLINE_RESULT_BYTES = 64 * KIB
@@ -159,6 +161,10 @@ MAX_DELIVERIES = 100_000
 """Deliveries remembered per trigger, for up to 90 days, to prevent duplicate jobs."""
 MAX_EVENT_FOLLOWERS = 1_000
 """Event stream connections per server."""
+MAX_FUNCTIONS = 1_000
+"""Deployed functions in one namespace."""
+MAX_PARAMETERS_BYTES = 8 * KIB
+"""Size of a deployed function's parameter list as JSON, which is about 100 parameters."""
 MAX_IMAGES = 1_000
 """Named images per namespace."""
 MAX_SCHEDULES = 10_000

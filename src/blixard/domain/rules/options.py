@@ -8,7 +8,7 @@ docs/reference/sdk.md are all derived from this table. Only the argument types a
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import NamedTuple, cast
 
@@ -16,7 +16,7 @@ import msgspec
 
 from blixard.domain.image import Image
 from blixard.domain.payload import Encoding
-from blixard.domain.requirements import Isolation, JobRequirements, VmMode
+from blixard.domain.requirements import DEFAULT_ISOLATION_VARIABLE, Isolation, JobRequirements, VmMode
 from blixard.domain.spec import WHOLE_NUMBERS, JobSpec, replace_image
 from blixard.domain.unique import UniquePolicy
 
@@ -113,7 +113,7 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             flag=OptionFlag(
                 Form.CHOICE,
                 "LEVEL",
-                "Isolation level: minimal, standard or maximum.",
+                "Isolation level: minimal, standard or maximum. Default: standard (sandbox.default_isolation).",
                 choices=Isolation,
             ),
         ),
@@ -497,6 +497,17 @@ def fill_spec(spec: JobSpec, options: Mapping[str, object]) -> JobSpec:
     return msgspec.structs.replace(
         spec, requirements=msgspec.structs.replace(spec.requirements, **requirements), **spec_fields
     )
+
+
+def apply_default_isolation(spec: JobSpec, default: str, explicit: Collection[str]) -> JobSpec:
+    """Apply ``sandbox.default_isolation``, unless an option in ``explicit`` sets a level or relies on a sandbox."""
+    if default != Isolation.MINIMAL or any(name in explicit for name in ("isolation", "vm_mode", "image")):
+        return spec
+    if spec.grants.hosts or spec.grants.places or ("allow_net" in explicit and not spec.grants.network):
+        return spec
+    if spec.workflow:  # It builds the specs of its children on a worker, without the submitter's settings.
+        spec = msgspec.structs.replace(spec, environment=spec.environment | {DEFAULT_ISOLATION_VARIABLE: default})
+    return fill_spec(spec, {"isolation": Isolation.MINIMAL})
 
 
 def read_spec(spec: JobSpec) -> dict[str, object]:

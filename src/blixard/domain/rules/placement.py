@@ -15,7 +15,7 @@ from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MIB
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.quantities import format_sizes
-from blixard.domain.worker import WorkerOffer
+from blixard.domain.worker import APP_LABEL, WorkerOffer
 
 _encoder = msgspec.json.Encoder(order="sorted")
 LAST_FIELDS: dict[type[msgspec.Struct], str] = {
@@ -41,14 +41,16 @@ def _feature_label(field: str) -> str:
 
 
 IMAGE_LABEL = _feature_label("image")
-_WHEELS_ONLY = _feature_label("wheels-only")
+_VM_BUILDS = _feature_label("vm-builds")
+_HEADERS = _feature_label("headers")
 _JOURNAL_LABEL = "blixard-workflow-journal"
 _TICKS, _TICK_VARIABLE = _feature_label("scheduled-for"), "BLIXARD_SCHEDULED_FOR"
 FEATURES: Mapping[str, str] = {
     _TICKS: _TICK_VARIABLE,
+    _HEADERS: "job headers",
     _JOURNAL_LABEL: "workflows from release 0.4",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
-    _WHEELS_ONLY: "building images safely for virtual machines",
+    _VM_BUILDS: "building images safely for virtual machines",
     _TYPED_VALUES: "encoding='typed'",
     **{_feature_label(field): f"the option {field}" for kind in LAST_FIELDS for field in find_newer_fields(kind)},
 }
@@ -60,6 +62,8 @@ SHARED, WANTS_OWN = "blixard-shared", "blixard-wants-own"
 """Labels for workers that serve all namespaces, and for jobs that such workers must not claim."""
 NO_VM_NETWORK, WANTS_VM_NETWORK = "blixard-no-vm-network", "blixard-wants-vm-network"
 """Labels for workers whose VMs have no network interface, and for jobs that need one."""
+NO_SANDBOX = "blixard-no-sandbox"
+"""Label for workers without sandboxes, with the value "cause; fix". Older servers would reject a new field."""
 EXCLUDING = frozenset({WANTS_OWN, WANTS_VM_NETWORK})
 """Job labels that exclude some workers instead of requiring a label, so that older workers still match."""
 WORKER_FEATURE_LABELS = dict.fromkeys(FEATURES, "yes")
@@ -93,6 +97,11 @@ class PlacementClass(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the namespace has a quota."""
 
     @property
+    def app(self) -> str | None:
+        """The installed app whose workers run the jobs."""
+        return self.labels.get(APP_LABEL) if self.isolation is Isolation.MINIMAL else None
+
+    @property
     def is_sized(self) -> bool:
         return bool(self.cpus or self.memory_mb or self.resources)
 
@@ -124,7 +133,7 @@ class FreeCapacity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def class_key(
-    namespace: str, spec: JobSpec, submitter: str, *, wants_own: bool = False
+    namespace: str, spec: JobSpec, submitter: str, *, wants_own: bool = False, has_headers: bool = False
 ) -> dict[str, str | int | float]:
     """Return the columns that identify a spec's placement class, with structured values as canonical JSON.
 
@@ -133,8 +142,12 @@ def class_key(
     requirements = spec.requirements
     worker_type = select_worker_type(spec.runtime, requirements.isolation, requirements.vm_mode)
     labels = requirements.labels | _required_features(spec) | ({WANTS_OWN: "yes"} if wants_own else {})
+    if has_headers:
+        labels[_HEADERS] = "yes"
     if spec.grants.network and worker_type is WorkerType.MICROVM:
         labels[WANTS_VM_NETWORK] = "yes"
+    if requirements.app is not None:  # The worker of an embedded client cannot run it.
+        labels[APP_LABEL], submitter = requirements.app, ""
     return {
         "namespace": namespace,
         "queue": spec.queue,
@@ -166,7 +179,7 @@ def _required_features(spec: JobSpec) -> dict[str, str]:
     if spec.workflow:
         labels.append(_JOURNAL_LABEL)
     if spec.image is not None and spec.requirements.in_vm:
-        labels.append(_WHEELS_ONLY)
+        labels.append(_VM_BUILDS)
     return dict.fromkeys(labels, "yes")
 
 
@@ -194,14 +207,25 @@ def missing_labels(labels: Mapping[str, str], offer: WorkerOffer) -> list[str]:
     ]
 
 
+def find_sandbox_obstacle(needs: PlacementClass, offer: WorkerOffer) -> tuple[str, str]:
+    """Return why the worker cannot create the sandbox that these jobs need, and the fix. Both may be empty."""
+    is_missing = needs.isolation not in offer.capabilities.get(needs.worker_type, (needs.isolation,))
+    cause, _, fix = (offer.labels.get(NO_SANDBOX, "") if is_missing else "").partition("; ")
+    return cause, fix
+
+
 def list_mismatches(needs: PlacementClass, offer: WorkerOffer) -> list[str]:
     """Return every reason why the worker cannot run jobs of this class, formatted for display."""
+    if needs.app != offer.app:
+        return [f"it runs only the app {offer.app}" if offer.app else f"it does not run the app {needs.app}"]
     reasons = []
     isolations = offer.capabilities.get(needs.worker_type)
     if isolations is None:
         reasons.append(f"it is not a {needs.worker_type} worker")
-    elif needs.isolation not in isolations:
-        reasons.append(f"its host does not support isolation {needs.isolation} for {needs.worker_type} jobs")
+    elif needs.isolation not in isolations and offer.app is None:
+        text = f"its host does not support isolation {needs.isolation} for {needs.worker_type} jobs"
+        cause, _ = find_sandbox_obstacle(needs, offer)
+        reasons.append(f"{text} ({cause})" if cause else text)
     if offer.queues and needs.queue not in offer.queues:
         reasons.append(f"it does not serve queue {needs.queue!r}")
     reasons += [_describe_missing_label(label) for label in missing_labels(needs.labels, offer)]

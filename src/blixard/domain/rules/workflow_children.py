@@ -85,6 +85,14 @@ def resolve_child_spec(parent: JobSpec, priority: int, spec: JobSpec, jobs: Sequ
         raise excess_permission_error(spec.name, f"priority {highest}", f"priority={highest}")
     for wanted, option in _find_excess(parent, spec):
         raise excess_permission_error(spec.name, wanted, option)
+    if spec.requirements.app is not None:
+        return msgspec.structs.replace(spec, share=parent.share)
+    if parent.requirements.app is not None:
+        raise InvalidRequest(
+            f"{spec.name} needs uploaded code, which the workflow of an installed app does not have",
+            field="function",
+            hint="submit it from a child job of the installed app",
+        )
     payload = msgspec.structs.replace(spec.payload, bundle=bundle)
     # An image declared in a script header is part of the code, which the child shares.
     has_header = parent.image is not None and parent.image.if_missing and spec.requirements.image is None

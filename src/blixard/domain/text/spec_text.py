@@ -154,7 +154,8 @@ def describe_share(share: Share | None) -> str:
 
 
 def describe_requirements(requirements: JobRequirements) -> str:
-    parts = [f"{requirements.cpus:g} cpus"] if requirements.cpus else []
+    parts = [f"installed app {requirements.app}"] if requirements.app else []
+    parts += [f"{requirements.cpus:g} cpus"] if requirements.cpus else []
     parts += [format_size(requirements.memory_mb * MIB)] if requirements.memory_mb else []
     parts += [f"{amount} {name}" for name, amount in requirements.resources.items()]
     parts += [f"label {name}={value}" for name, value in requirements.labels.items()]

@@ -23,6 +23,7 @@ from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError
 from blixard.execution.backends.sandbox.plan import ImagePython
 from blixard.execution.backends.slots import Slots
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
 
 
 class OutputStream(enum.StrEnum):
@@ -46,6 +47,8 @@ class MountedImage(msgspec.Struct, frozen=True, kw_only=True):
     """The Python that runs a function or script. If None, it runs in the worker's Python."""
     unmet_dependencies: tuple[str, ...] = ()
     """The build's warnings about missing or conflicting packages."""
+    disks: VmDisks = NO_DISKS
+    """What a VM gets instead of the directories."""
 
 
 class Execution(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,7 +85,9 @@ class Execution(msgspec.Struct, frozen=True, kw_only=True):
     """Memory cap for a job whose spec sets no limit. It applies even if the settings allow more."""
     image: MountedImage | None = None
     unstarted_claims: int = 0
+    lost: int = 0
     scheduled_for: str = ""
+    headers: dict[str, str] | None = None
 
     @property
     def attempt(self) -> int:

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from blixard.execution.backends.contract import Execution
 
 TICK_VARIABLE = "BLIXARD_SCHEDULED_FOR"
+TRACE_VARIABLES = {"TRACEPARENT": "traceparent", "TRACESTATE": "tracestate"}
+"""The variables that carry W3C trace context to a program, and the headers that they come from."""
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -58,14 +60,20 @@ def replace_environment(variables: Mapping[str, str]) -> None:
         time.tzset()  # libc read TZ before the fork
 
 
-def identity_variables(namespace: str, job_id: str, attempt: int, scheduled_for: str) -> dict[str, str]:
+def identity_variables(
+    namespace: str, job_id: str, attempt: int, scheduled_for: str, headers: Mapping[str, str] | None
+) -> dict[str, str]:
     """Return the variables that identify an attempt."""
     variables = {"BLIXARD_JOB_ID": job_id, "BLIXARD_ATTEMPT": str(attempt), "BLIXARD_NAMESPACE": namespace}
+    if headers:
+        variables |= {variable: headers[name] for variable, name in TRACE_VARIABLES.items() if name in headers}
     return variables | {TICK_VARIABLE: scheduled_for} if scheduled_for else variables
 
 
 def job_variables(execution: Execution, report_path: str = "") -> dict[str, str]:
     """Return the variables that identify the job and locate the pipe on which a command reports to its worker."""
     ref = execution.ref
-    variables = identity_variables(ref.namespace, ref.job_id, execution.attempt, execution.scheduled_for)
+    variables = identity_variables(
+        ref.namespace, ref.job_id, execution.attempt, execution.scheduled_for, execution.headers
+    )
     return variables | {REPORT_VARIABLE: report_path} if report_path else variables

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 
 from blixard.execution.backends.executor.messages import JOIN, LENGTH_BYTES, NUMBER_BYTES, CallResult, decode_result
 from blixard.execution.backends.packets import InvalidPacket, send_packet
+from blixard.execution.backends.zygote.kernel import count_unread
 
 _ALL_BYTES = 64 * 1024
 """More than the capacity of either pipe."""
@@ -53,6 +54,10 @@ class Pipeline:
         except BlockingIOError:
             return set()
         return {int.from_bytes(data[i : i + NUMBER_BYTES], "little") for i in range(0, len(data), NUMBER_BYTES)}
+
+    def count_tickets(self) -> int:
+        """Return the number of calls that have not started."""
+        return count_unread(self._tickets) // NUMBER_BYTES
 
     def poll(self) -> int:
         """Read the journal and return the call number of the latest pending result, or 0 if there is none.

@@ -58,7 +58,13 @@ def build_executor_call(number: int, execution: Execution, *, places_inputs: boo
     """
     inputs = list_input_placements(resolve_access(execution, unsandboxed=True)) if places_inputs else ()
     return ExecutorCall(
-        number, execution.ref.job_id, execution.attempt, execution.arguments, inputs, execution.scheduled_for
+        number,
+        execution.ref.job_id,
+        execution.attempt,
+        execution.arguments,
+        inputs,
+        execution.scheduled_for,
+        execution.headers,
     )
 
 

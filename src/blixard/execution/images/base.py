@@ -17,7 +17,6 @@ from blixard.domain.network.offline import has_network_error
 from blixard.domain.network.registry import LocalImage, RegistryImage, parse_base
 from blixard.domain.payload import FunctionPayload
 from blixard.errors import ImageBuildFailed, InvalidRequest
-from blixard.execution.backends.contract import MountedImage
 from blixard.execution.backends.environment import SYSTEM_PATH
 from blixard.execution.backends.network.package_index import read_pip_config
 from blixard.execution.backends.sandbox.plan import GENERATED
@@ -26,6 +25,7 @@ from blixard.execution.images.layout import INDEX, ImageConfig, find_cpu_level
 from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import LAYERS, ImageDirectory
 from blixard.execution.images.unpack import BaseFindings
+from blixard.execution.images.vm_disks import open_system
 
 _SOURCE, _ROOT = f"{GENERATED}/source", f"{GENERATED}/root"
 _CONFIG = f"{GENERATED}/defaults"
@@ -108,8 +108,14 @@ async def prepare_base(build: Build, *, resolves: bool) -> BaseImage:
     variables = {"PATH": SYSTEM_PATH, **config.environment}
     environment = {name: value for name, value in variables.items() if name not in _OWN_VARIABLES}
     await _run_commands(build, environment)
-    result = await build.run("preparing the base", _ADAPT, arguments=(_ROOT, environment["PATH"]), write=write)
-    base = BaseImage(reference, environment, msgspec.json.decode(result, type=str | None))
+    if build.in_vm and build.image.commands:  # Their changes are on the VM's disk, and the guest adds the jobs' user.
+        find = ("/bin/sh", "-c", "command -v python3 || :")
+        result = await build.run("finding Python", find, image=await open_system(build, environment))
+        python = result.decode(errors="replace").strip() or None
+    else:
+        result = await build.run("preparing the base", _ADAPT, arguments=(_ROOT, environment["PATH"]), write=write)
+        python = msgspec.json.decode(result, type=str | None)
+    base = BaseImage(reference, environment, python)
     await _check_files(build, base)
     return base
 
@@ -121,8 +127,8 @@ async def _check_files(build: Build, base: BaseImage) -> None:
     findings = msgspec.json.decode(result, type=BaseFindings)
     for note in findings.notes:
         build.note(note)
-    if findings.has_user_site and base.python is not None:
-        image = MountedImage(root=str(build.root), is_writable=True, environment=base.environment)
+    if (findings.has_user_site or (build.in_vm and build.image.commands)) and base.python is not None:
+        image = await open_system(build, base.environment)
         try:
             await build.run("moving them", (base.python, "-c", _MERGE_USER_SITE), image=image)
         except StepFailed as error:
@@ -173,7 +179,7 @@ async def _run_commands(build: Build, environment: dict[str, str]) -> None:
     pip_config = await asyncio.to_thread(_write_pip_config, build)
     read = {**build.index.files, pip_config: f"{_CONFIG}/pip/pip.conf"}
     environment = environment | {"XDG_CONFIG_DIRS": f"{_CONFIG}:{environment.get('XDG_CONFIG_DIRS', '/etc/xdg')}"}
-    image = MountedImage(root=str(build.root), is_writable=True, environment=environment)
+    image = await open_system(build, environment)
     for number, command in enumerate(commands, 1):
         what = f"command {number} of {len(commands)} ({' '.join(command.split())[:60]})"
         build.report(f"running {what}")

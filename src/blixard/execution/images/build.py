@@ -32,6 +32,7 @@ from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.execution.backends.sandbox.plan import VENV, ImagePython
 from blixard.execution.backends.sandbox.wrappers import WRAPPERS
 from blixard.execution.images.base import get_base_stamp, prepare_base
+from blixard.execution.images.build_vm import BuildVm, OpenVms
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.images.interpreters import HostPython, worker_python
 from blixard.execution.images.packages import PackageInstaller
@@ -39,6 +40,7 @@ from blixard.execution.images.project_files import read_dependency_files
 from blixard.execution.images.runtime import add_runtime, check_python, runtime_name, runtime_path
 from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import FILES, ROOT, UV, BuiltImage, ImageDirectory, measure_tree, sanitize_tree
+from blixard.execution.images.vm_disks import add_disks, open_system, replace_with_disks
 from blixard.execution.images.worker_indexes import describe_worker_indexes
 
 BUILDER_VERSION = 1
@@ -59,25 +61,27 @@ class ImageTarget(msgspec.Struct, frozen=True):
 class JobImageBuilder:
     """Builds images into ``directory``, one at a time for each namespace among all processes."""
 
-    def __init__(self, directory: ImageDirectory, settings: ImageSettings, backend: BackendSettings) -> None:
+    def __init__(
+        self, directory: ImageDirectory, settings: ImageSettings, backend: BackendSettings, open_vms: OpenVms
+    ) -> None:
+        self._open_vms = open_vms
         self._directory = directory
         self._settings = settings
         self._backend_settings = backend
 
     def get_target(self, request: ImageRequest, python: HostPython | None) -> ImageTarget:
         image = request.image
-        if request.wheels_only and image.base is not None:  # Its commands and its Python would run on this kernel.
-            raise ImageBuildFailed("base images are not supported with maximum isolation")
         content = msgspec.structs.replace(image, python=None, files=None, if_missing=False)
         index = None if image.index else self._settings.index or describe_worker_indexes()
         key = msgspec.json.encode([BUILDER_VERSION, content, python, index, image.base and get_base_stamp(image.base)])
-        return ImageTarget(hashlib.sha256(key + b"wheels" * request.wheels_only).hexdigest()[:32], python)
+        return ImageTarget(hashlib.sha256(key + b"vm" * request.in_vm).hexdigest()[:32], python)
 
     def mount(self, built: BuiltImage, python: HostPython | None, *, needs_python: bool) -> MountedImage | None:
         """Describe a built image to a backend. Return None if it lacks the runtime."""
         path = self._directory.get_path(built.namespace, built.key)
         environment, start = built.environment, None
-        if needs_python:
+        needs_runtime = needs_python and not (built.in_vm and built.base is None)
+        if needs_runtime:
             if not (path / FILES / runtime_name()).exists():
                 return None
             paths = filter(None, (runtime_path(), environment.get("PYTHONPATH")))
@@ -86,7 +90,7 @@ class JobImageBuilder:
             has_same_msgspec = built.packages.get("msgspec", msgspec.__version__) == msgspec.__version__
             may_switch = python == worker_python() and has_same_msgspec
             start = ImagePython(built.executable, environment, built.site_packages if may_switch else None)
-        return MountedImage(
+        mounted = MountedImage(
             files=str(path / FILES),
             root=None if built.base is None else str(path / ROOT),
             interpreter=_prefix_to_mount(python),
@@ -94,6 +98,7 @@ class JobImageBuilder:
             python=start,
             unmet_dependencies=built.unmet_dependencies,
         )
+        return add_disks(mounted, built, runtime_name() * needs_runtime) if built.in_vm else mounted
 
     async def build(
         self, request: ImageRequest, target: ImageTarget, report: Callable[[str], None], *, resolves: bool
@@ -107,8 +112,10 @@ class JobImageBuilder:
             stack.push_async_callback(asyncio.to_thread, remove_tree, str(staging))
             backend = self._create_backend(lock.fd)
             stack.push_async_callback(backend.stop)
+            vm = BuildVm(self._open_vms, backend.settings, request.namespace, request.memory_mb)
+            stack.push_async_callback(vm.stop)
             files = await asyncio.to_thread(read_dependency_files, request)
-            build = Build(request, files, self._settings, staging, backend, report)
+            build = Build(request, files, self._settings, staging, backend, vm, report)
             work = asyncio.create_task(self._build(build, request, target, resolves=resolves))
             stack.push_async_callback(lambda: asyncio.gather(work, return_exceptions=True))
             stack.callback(work.cancel)
@@ -169,7 +176,7 @@ class JobImageBuilder:
         lines = await asyncio.to_thread(_read_requirements, request)
         (build.directory / FILES).mkdir()
         (build.directory / FILES).chmod(0o755)
-        built = BuiltImage(namespace=request.cache_name, key=target.key, image=image)
+        built = BuiltImage(namespace=request.cache_name, key=target.key, image=image, in_vm=request.in_vm)
         if python is None:
             built, lock = await _assemble_base(build, built, lines, resolves=resolves)
         else:
@@ -178,6 +185,8 @@ class JobImageBuilder:
             installer = PackageInstaller(build, python.executable, MountedImage(interpreter=_prefix_to_mount(python)))
             built, lock = await _install(installer, built, lines, resolves=resolves)
             await asyncio.to_thread(sanitize_tree, build.directory / FILES)
+        if request.in_vm:
+            await replace_with_disks(build)
         size = await asyncio.to_thread(measure_tree, build.directory / FILES, build.root)
         self._check_size(size)
         built = msgspec.structs.replace(built, size=size, unmet_dependencies=tuple(build.unmet_dependencies))
@@ -201,8 +210,9 @@ class JobImageBuilder:
         assert mounted is not None
         executable = built.executable if python is None else python.executable
         installer = PackageInstaller(build, executable, msgspec.structs.replace(mounted, files=None))
-        if python is None and find_credentials(build.secrets, "INDEX")[1]:
+        if python is None and (built.in_vm or find_credentials(build.secrets, "INDEX")[1]):
             # uv runs the target interpreter, which would expose the password to .pth files in the base image.
+            # A finished image's VM has no uv.
             installer = PackageInstaller(build, worker_python().executable, MountedImage())
         size = await add_runtime(build, installer, built, mounted, is_own_python=python == worker_python())
         await asyncio.to_thread(self._directory.update, msgspec.structs.replace(built, size=built.size + size))
@@ -218,7 +228,7 @@ async def _assemble_base(
     )
     lock = None
     if base.python is not None:
-        system = MountedImage(root=str(build.root), is_writable=True, environment=base.environment)
+        system = await open_system(build, base.environment)
         try:
             built, lock = await _install(PackageInstaller(build, base.python, system), built, lines, resolves=resolves)
         except StepFailed:

@@ -7,7 +7,9 @@ import contextlib
 import logging
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -23,6 +25,10 @@ from blixard.execution.images.project_files import read_dependency_files
 from blixard.execution.images.runtime import MIN_PYTHON, runtime_name
 from blixard.execution.images.steps import DISK_FULL, MAX_SHOWN_CHARACTERS
 from blixard.execution.images.store import ImageDirectory, mark_used
+from blixard.execution.vm.service import VmService
+
+if TYPE_CHECKING:
+    from blixard.execution.vm.manager import VmManager
 
 FAILURE_SECONDS = 60.0
 """How long a failed build answers for all jobs with its image."""
@@ -53,12 +59,20 @@ class _Pin(msgspec.Struct):
 
 
 class ImageCache:
-    """Implements ``ImageProvider`` with the images in ``path``."""
+    """Implements ``ImageProvider`` with the images in ``path``. ``get_vms`` is called when a build needs a VM."""
 
-    def __init__(self, path: Path, settings: ImageSettings, backend: BackendSettings) -> None:
+    def __init__(
+        self,
+        path: Path,
+        settings: ImageSettings,
+        backend: BackendSettings,
+        get_vms: Callable[[], VmService] = VmService.unavailable,
+    ) -> None:
+        self._get_vms = get_vms
+        self._vms: VmService | None = None
         self._directory = ImageDirectory(path)
         self._settings = settings
-        self._builder = JobImageBuilder(self._directory, settings, backend)
+        self._builder = JobImageBuilder(self._directory, settings, backend, self._open_vms)
         self._targets: dict[tuple[Image, bool], tuple[float, ImageTarget | None]] = {}
         """Where each image is, and until when that is assumed. None means that the worker's Python suffices."""
         self._pins: dict[str | None, _Pin] = {}
@@ -77,7 +91,7 @@ class ImageCache:
         return None
 
     def pin_ready(self, request: ImageRequest) -> tuple[bool, MountedImage | None]:
-        until, target = self._targets.get((request.image, request.wheels_only), (0.0, None))
+        until, target = self._targets.get((request.image, request.in_vm), (0.0, None))
         if time.monotonic() >= until:
             return False, None
         mounted = None if target is None else self._open(request, target)
@@ -104,9 +118,15 @@ class ImageCache:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        if self._vms is not None:
+            await self._vms.close(self)
+
+    async def _open_vms(self) -> VmManager:
+        self._vms = self._vms or self._get_vms()
+        return await self._vms.open(self)
 
     async def _find_target(self, request: ImageRequest) -> ImageTarget | None:
-        name = request.image, request.wheels_only
+        name = request.image, request.in_vm
         until, target = self._targets.get(name, (0.0, None))
         if time.monotonic() >= until:
             target = await asyncio.to_thread(self._locate, request)

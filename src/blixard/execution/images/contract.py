@@ -25,8 +25,10 @@ class ImageRequest(msgspec.Struct, frozen=True, kw_only=True):
     needs_python: bool = False
     """Whether it must be able to run functions and scripts."""
     namespace_created_at: int = 0
-    wheels_only: bool = False
-    """Whether the build must run no code from the image, because the job may run code only in a virtual machine."""
+    in_vm: bool = False
+    """Whether the job runs in a virtual machine. The build then runs the image's code only in one, too."""
+    memory_mb: int | None = None
+    """The job's memory limit, which a build in a VM also gets if it is above the default."""
     on_note: Callable[[str], None] | None = None
     """Receives the warnings of a build for which the job has waited."""
 

@@ -128,7 +128,7 @@ class PackageInstallation:
             with contextlib.suppress(StepFailed):  # The installation reports it, unless the base has what is missing.
                 self._origins |= _ORIGIN.findall(await self._compile(locked, "--emit-index-annotation", *options))
         await self._install(*options, *self._constrain(locked), *(f"--requirements={each}" for each in self._sources))
-        if self._is_hashed and not self._build.wheels_only:
+        if self._is_hashed and not self._build.in_vm:
             for finding in await self._uv.check_dependencies():
                 message = f"requirements with hashes are installed without their dependencies: the {finding}"
                 self._build.unmet_dependencies.append(message[:MAX_SHOWN_CHARACTERS])

@@ -15,11 +15,14 @@ from blixard.domain.image import RequirementLine
 from blixard.domain.payload import ELSEWHERE
 from blixard.errors import ImageBuildFailed
 from blixard.execution.backends.contract import MountedImage
-from blixard.execution.backends.sandbox.plan import CODE, VENV
+from blixard.execution.backends.sandbox.plan import CODE, IMAGE, VENV
 from blixard.execution.images.installation import PackageInstallation
 from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import FILES
 from blixard.execution.images.uv_runner import UvRunner, needs_source_build
+from blixard.execution.images.vm_disks import GUEST_EXECUTABLE, open_system
+
+_WHEELS_ONLY = "a build with an index password installs only wheels, since a setup.py could read the password"
 
 # This runs in the image's Python, which may be older than any that Blixard supports.
 _COMPILE = r"""
@@ -29,7 +32,7 @@ options, sources = {"quiet": 2}, []
 if sys.argv[2:]:
     with open(site + "/_blixard_projects.pth", "x") as file:
         print(*sys.argv[2:], sep="\n", file=file)
-if sys.flags.no_site:  # not a base: a copy in a VM has other timestamps
+if sys.flags.no_site:  # not a base, so the sources never change
     options["invalidation_mode"] = py_compile.PycInvalidationMode.UNCHECKED_HASH
 else:  # bases omit the standard library's bytecode
     import asyncio, dataclasses, decimal, logging, multiprocessing, pathlib, pickle, tempfile, uuid
@@ -75,7 +78,10 @@ class PackageInstaller:
         With ``resolves``, also return a lock with their versions.
         """
         uv, lock = await self._install(lines, resolves=resolves)
-        files = {} if self._has_base else {self._take_environment(uv): VENV}
+        if uv.in_vm and (lines or self._build.files):
+            remove = f"import shutil; shutil.rmtree('{IMAGE}/cache', True)"
+            await self._build.run("removing uv's cache", [self._python, "-I", "-S", "-c", remove], image=self._system)
+        files = {} if self._has_base or uv.in_vm else {self._take_environment(uv): VENV}
         self._build.report("compiling packages")
         # Disable `site`, so that no .pth file can run and modify the cache through hard links.
         python = [self._python, "-I", *["-S"] * (not self._has_base), "-c", _COMPILE, VENV]
@@ -119,7 +125,7 @@ class PackageInstaller:
 
         # Reading pip's configuration takes about as long as starting the first sandboxes.
         _, has_guard = await asyncio.gather(asyncio.to_thread(_read_index, build), prepare())
-        hint = _explain_wheels_only(build)
+        hint = _WHEELS_ONLY if build.index.logins else None
         # Plain requirements cannot override --no-build. It is not the default, since it may select older versions.
         options = ["--no-build"] if hint and build.files is None else []
         if hint and not (has_guard or options):
@@ -136,6 +142,8 @@ class PackageInstaller:
                     message = f"{package[1]} must be built from source" if package else error.message
                     raise ImageBuildFailed(message, hint=hint) from error
             build.report("building packages from source")
+        if build.in_vm and not self._has_base:
+            self._python, self._system = GUEST_EXECUTABLE, await open_system(build, {})
         uv = UvRunner(build, self._python, self._system, is_guarded=False)
         await uv.prepare()
         return uv, await PackageInstallation(build, uv, lines, ()).run(resolves=resolves)
@@ -144,11 +152,3 @@ class PackageInstaller:
 def _read_index(build: Build) -> None:
     with contextlib.suppress(ImageBuildFailed):  # The next access raises it again, once no step is running.
         build.find_hosts()
-
-
-def _explain_wheels_only(build: Build) -> str | None:
-    if build.wheels_only:
-        return "maximum isolation and vm_mode allow only wheels, as builds run outside VMs; build one with `pip wheel`"
-    if build.index.logins:
-        return "a build with an index password installs only wheels, since a setup.py could read the password"
-    return None

@@ -24,6 +24,7 @@ from blixard.execution.backends.sandbox.plan import IMAGE
 from blixard.execution.images.packages import PackageInstaller
 from blixard.execution.images.steps import Build
 from blixard.execution.images.store import BuiltImage, measure_tree, rename_durably, sanitize_tree
+from blixard.execution.images.vm_disks import pack_runtime
 
 MIN_PYTHON, MIN_MSGSPEC = "3.11", "0.19"
 MAX_RUNTIMES = 4
@@ -36,6 +37,14 @@ import blixard, blixard.execution.backends.executor.image, blixard.protocol.tran
 for name in blixard.__all__:
     getattr(blixard, name)
 """
+_UNCHECK_BYTECODE = f"""
+import blixard.sandboxes.interpreter, glob
+for path in glob.glob("{_PLACE}/**/*.pyc", recursive=True):
+    with open(path, "r+b") as file:
+        file.seek(4)
+        file.write(bytes([1]))
+"""
+"""A VM compiles copies of the sources, so the timestamps in its bytecode would not match."""
 
 
 @functools.cache
@@ -83,8 +92,10 @@ async def add_runtime(
         if not is_compatible and "msgspec" not in built.packages:
             await installer.install_into(runtime, f"msgspec>={MIN_MSGSPEC}", built.python)
         # The import compiles exactly the modules that jobs need.
-        python = [built.executable, "-I", "-c", _IMPORT]
+        python = [built.executable, "-I", "-c", _IMPORT + _UNCHECK_BYTECODE * build.in_vm]
         await build.run("loading Blixard in the image's Python", python, write={runtime: _PLACE}, image=mounted)
+    if build.in_vm:
+        runtime = await pack_runtime(build, runtime, runtime_name())
     return await asyncio.to_thread(_publish, runtime, Path(mounted.files) / runtime_name())
 
 
@@ -92,7 +103,11 @@ def _copy_packages(build: Build, runtime: Path, names: list[str]) -> None:
     for name in names:
         spec = importlib.util.find_spec(name)
         assert spec is not None
-        shutil.copytree(Path(str(spec.origin)).parent, runtime / name)
+        shutil.copytree(
+            Path(str(spec.origin)).parent,
+            runtime / name,
+            ignore=shutil.ignore_patterns("__pycache__") if build.in_vm else None,
+        )
     for path in runtime.rglob("*"):
         build.chown_to_sandbox_user(path)
         if path.is_dir():

@@ -1,4 +1,4 @@
-"""Run the steps of a build, each in its own sandbox."""
+"""Run the steps of a build, each in its own sandbox, or in the build's VM."""
 
 from __future__ import annotations
 
@@ -25,9 +25,11 @@ from blixard.errors import ImageBuildFailed, ImageUnavailable
 from blixard.execution.backends.contract import Execution, ExecutionBackend, MountedImage, OutputStream
 from blixard.execution.backends.masking import Masker
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
+from blixard.execution.images.build_vm import BuildVm
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.images.index import BuildIndex, find_index
 from blixard.execution.images.store import ROOT
+from blixard.execution.vm.disks import NO_DISKS
 
 MAX_STEP_OUTPUT_BYTES = 256 * KIB
 """How much of the end of a step's output is kept."""
@@ -62,13 +64,15 @@ class Build:
         settings: ImageSettings,
         directory: Path,
         backend: ExecutionBackend,
+        vm: BuildVm,
         report: Callable[[str], None],
     ) -> None:
         self.namespace = request.namespace
         self.image = request.image
         self.files = files
         self.secrets = request.secrets
-        self.wheels_only = request.wheels_only
+        self.in_vm = request.in_vm
+        self.vm = vm
         self.note = request.on_note or (lambda _: None)
         """Shows a warning to the jobs that wait for the build."""
         self.unmet_dependencies: list[str] = []
@@ -130,8 +134,12 @@ class Build:
         )
         passwords = [value for name, value in environment.items() if name.endswith("_PASSWORD")]
         observer = _StepObserver(Masker([*self.secrets.values(), *passwords]))
-        await self._backend.start()
-        outcome = await self._backend.execute(execution, observer)
+        if image is not None and image.disks != NO_DISKS:
+            outcome = await self.vm.execute(execution, observer)
+        else:
+            assert not (self.in_vm and image and image.root), "the base's programs must not run on this kernel"
+            await self._backend.start()
+            outcome = await self._backend.execute(execution, observer)
         if outcome.kind is OutcomeKind.COMPLETED:
             return bytes(outcome.result or b"null") if payload is program else observer.stdout
         output = observer.masked.decode(errors="replace")

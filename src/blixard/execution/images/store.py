@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import fcntl
 import os
 import stat
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +18,9 @@ from blixard.errors import Conflict
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.filesystem import sync_path, write_private
 from blixard.locks import FileLock
+
+if sys.platform != "win32":  # Clients import this module, but take no locks.
+    import fcntl
 
 FILES, ROOT = "files", "root"
 """The parts of an image's directory that sandboxes see: its Python packages, and its base."""
@@ -47,6 +50,8 @@ class BuiltImage(msgspec.Struct, frozen=True, kw_only=True):
     packages: dict[str, str] = {}
     """The installed versions, by normalized name."""
     unmet_dependencies: tuple[str, ...] = ()
+    in_vm: bool = False
+    """Whether its files are disks for virtual machines."""
     size: int = 0
     used_at: int = 0
     """When a job last used it, in microseconds since the epoch. Set only by ``ImageDirectory.list``."""

@@ -23,6 +23,7 @@ from blixard.execution.backends.sandbox.plan import IMAGE, VENV
 from blixard.execution.images.project_files import format_toml, write_dependency_files
 from blixard.execution.images.steps import SHOWN_LINES, Build, StepFailed
 from blixard.execution.images.store import UV
+from blixard.execution.images.vm_disks import GUEST_UV
 
 _PROGRAM, _GENERATED = "/run/blixard/uv", "/run/blixard/generated"
 _BUILDS = "cache/builds-v0"
@@ -75,6 +76,8 @@ class UvRunner:
         environment = {name: value for name, value in system.environment.items() if name not in _OVERRIDING}
         self.system = msgspec.structs.replace(system, environment=environment)
         self.has_base = system.root is not None
+        self.in_vm = system.disks.state is not None
+        """Whether uv and its workspace are on the disks of the build's VM."""
         private = Path(tempfile.mkdtemp(dir=build.directory))
         self._generated, self._project, self._empty = (
             build.make_directory(private / name) for name in ("generated", "project", "empty")
@@ -137,7 +140,8 @@ class UvRunner:
             await self.run("checking uv", *command, "--editable", probe)
         except StepFailed as error:
             if _BUILD_BLOCKED.search(error.output):
-                marker.write_text(version)
+                if not self.in_vm:  # Nothing in a VM vouches for builds on the host.
+                    marker.write_text(version)
                 return True
         return False
 
@@ -157,7 +161,9 @@ class UvRunner:
         self, what: str, *arguments: str, is_online: bool = False, write: Mapping[Path, str] = MappingProxyType({})
     ) -> str:
         """Run uv and return its output. Only an online step has settings, passwords and network access."""
-        read, environment = {Path(find_uv_bin()): _PROGRAM, self._generated: _GENERATED}, _ENVIRONMENT
+        read, environment = {self._generated: _GENERATED}, _ENVIRONMENT
+        if not self.in_vm:
+            read, write = read | {Path(find_uv_bin()): _PROGRAM}, {self._workspace: IMAGE, **write}
         hosts: tuple[str, ...] = ()
         if is_online:
             index = await asyncio.to_thread(lambda: self._build.index)
@@ -173,9 +179,13 @@ class UvRunner:
         try:
             output = await self._build.run(
                 what,
-                [_PROGRAM, *(() if is_online else ("--no-config", "--offline")), *arguments],
+                [
+                    GUEST_UV if self.in_vm else _PROGRAM,
+                    *(() if is_online else ("--no-config", "--offline")),
+                    *arguments,
+                ],
                 read=read,
-                write={self._workspace: IMAGE, self._project: PROJECT, **write},
+                write={self._project: PROJECT, **write},
                 hosts=hosts,
                 environment=environment,
                 image=self.system,

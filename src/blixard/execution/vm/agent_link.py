@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import msgspec
 
 from blixard.errors import MachineLost, WrongPhase
+from blixard.execution.backends.sandbox.plan import ImagePython
 from blixard.execution.vm.guest.protocol import (
     CHUNK_BYTES,
     INBOX,
@@ -43,7 +44,7 @@ MAX_UNSENT_BYTES = 8 * 1024 * 1024
 """Maximum size of the write buffer. A guest that falls further behind is considered lost."""
 INBOX_MIN_BYTES = 64 * 1024
 """Smaller payloads are just as fast over the serial port."""
-MAX_CHANNELS = 192
+MAX_CHANNELS = 320
 """Maximum number of open channels."""
 _RESIZE = struct.Struct("<HH")
 _encode = msgspec.json.encode
@@ -117,7 +118,7 @@ class JobOrder(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag=
 
     If ``entry`` is ``command``, the guest executes ``argv``; ``python`` and ``wasm`` read their request from the
     packets that follow. The job starts when the file stream ends. That stream's ``code/`` is mounted at /bundle, and
-    its ``work/`` is the working directory.
+    its ``work/`` is the working directory. ``daemon`` calls the function ``argv[0]`` in the background, and exits.
     """
 
     entry: str
@@ -129,6 +130,10 @@ class JobOrder(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag=
     """Maximum bytes of stdout and stderr to send in total. The excess is only counted."""
     output: bool = False
     """Whether the guest sends back the files in the job's output directory."""
+    disks: tuple[str, ...] = ()
+    """The names of the ``DISKS`` that the VM has."""
+    python: ImagePython | None = None
+    as_root: bool = False
 
 
 class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="program"):
@@ -151,6 +156,9 @@ class ListenOrder(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", t
 
 class AcceptOrder(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="accept"):
     """A request to accept and relay the next connection. The first byte of stdout is the index of its listener."""
+
+    path: str = ""
+    """A Unix socket to create for this connection, instead of using those of the ``ListenOrder``."""
 
 
 Order = JobOrder | ProgramOrder | ListenOrder | AcceptOrder
@@ -423,6 +431,17 @@ class AgentLink:
 
     async def status(self, seconds: float = RESPONSE_TIMEOUT) -> GuestStatus:
         return await self._request("status", GuestStatus, seconds)
+
+    async def quiesce(self, seconds: float = RESPONSE_TIMEOUT) -> None:
+        """Flush the guest's disks and close all channels, so that no frame is in transit. Raises ``MachineLost``."""
+        channels = list(self._channels.values())
+        for channel in reversed(channels):
+            channel.kill()
+        if channels:
+            await asyncio.wait([channel.closed for channel in channels], timeout=seconds)
+        await self._request("sync", _Reply, seconds)
+        if self._channels:
+            raise MachineLost(f"the guest did not close its connections within {seconds:g} s")
 
     async def shut_down(self, seconds: float = RESPONSE_TIMEOUT) -> None:
         """Tell the guest to power off, and wait for its acknowledgment."""

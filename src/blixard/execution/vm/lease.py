@@ -9,6 +9,7 @@ import msgspec
 
 from blixard.domain.requirements import VmMode
 from blixard.errors import NotEnoughMemory
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
 
 if TYPE_CHECKING:
     from blixard.execution.vm.agent_link import AgentLink
@@ -28,6 +29,7 @@ class VmRequirements(msgspec.Struct, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
     job_id: str = ""
     """Shown in VM listings."""
+    disks: VmDisks = NO_DISKS
 
 
 class TooLarge(NotEnoughMemory):

@@ -34,6 +34,7 @@ from blixard.execution.vm.messages import (
     StartServiceVm,
     StartSpare,
     StopVm,
+    SuspendVm,
 )
 from blixard.execution.vm.monitor import ResourceMonitor
 from blixard.execution.vm.owner import CONTROL, OwnerDirectory, clean_up_dead_owners
@@ -160,7 +161,7 @@ class VmManager:
 
     # Jobs
 
-    async def acquire(self, need: VmRequirements, *, vm_id: str | None = None) -> VmLease:
+    async def acquire(self, need: VmRequirements, *, vm_id: str | None = None) -> Lease:
         """See ``VmLeaser``. ``vm_id`` selects a specific service VM; ``Conflict`` is raised if it is not free."""
         if need.image == DEFAULT_IMAGE:
             need = msgspec.structs.replace(need, image=self.config.image)
@@ -200,6 +201,10 @@ class VmManager:
     async def snapshot_vm(self, vm_id: str) -> str:
         """Snapshot a VM and return the snapshot's name. It is kept until this manager stops."""
         return cast("str", await self._request(lambda ticket: SnapshotVm(ticket=ticket, vm_id=vm_id)))
+
+    async def suspend_vm(self, vm_id: str) -> None:
+        """Save a VM's memory next to its disks, and stop it. Raises the errors of ``Hypervisor.suspend``."""
+        await self._request(lambda ticket: SuspendVm(ticket=ticket, vm_id=vm_id))
 
     async def fork_vm(self, source: str) -> str:
         """Start a copy of a VM or snapshot for manual use, never for jobs. Return its id once it is ready."""

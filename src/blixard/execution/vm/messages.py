@@ -119,6 +119,12 @@ class SnapshotVm(Command, frozen=True, kw_only=True):
     then_fork: bool = False
 
 
+class SuspendVm(Command, frozen=True, kw_only=True):
+    """Save a VM to the directory ``memory`` of its disks. It stops even if that fails."""
+
+    vm_id: str
+
+
 class ReachVm(Command, frozen=True, kw_only=True):
     """Get the connection to a VM's agent, to run a program alongside its job."""
 
@@ -313,7 +319,7 @@ READERS: dict[type[Message], tuple[Reader, ...]] = {
         (RouteJob, AbandonRoute, ReturnVm, StartServiceVm, StartSpare, StopVm, StopRouting), (Reader.ROUTER,)
     ),
     **dict.fromkeys((StartMachine, ReseedMachine, StopMachine, PingMachine, MeasureMachine), (Reader.POOL,)),
-    **dict.fromkeys((VmAssigned, PauseVm, ResumeVm, SnapshotVm, ReachVm, PrepareShape), (Reader.POOL,)),
+    **dict.fromkeys((VmAssigned, PauseVm, ResumeVm, SnapshotVm, SuspendVm, ReachVm, PrepareShape), (Reader.POOL,)),
     CheckNow: (Reader.HEALTH,),
     Tick: (*_OBSERVERS, Reader.ROUTER),
     VmStateChanged: _OBSERVERS,

@@ -9,6 +9,7 @@ import msgspec
 
 from blixard.domain.requirements import VmMode
 from blixard.errors import NotSupportedHere
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
 from blixard.execution.vm.lease import DEFAULT_IMAGE, VmRequirements
 
 MEMORY_SIZES_MB = (128, 256, 384, *(size for n in range(9, 16) for size in (1 << n, 3 << n - 1)), 65536)
@@ -27,6 +28,7 @@ class VmShape(msgspec.Struct, frozen=True, kw_only=True):
     memory_mb: int = 512
     vcpus: int = 1
     network: bool = False
+    disks: VmDisks = NO_DISKS
 
 
 class RoutingRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,6 +99,7 @@ def select_shape(need: VmRequirements) -> VmShape:
         memory_mb=_round_up("MB of memory", MEMORY_SIZES_MB, need.memory_mb),
         vcpus=_round_up("virtual CPUs", VCPU_SIZES, need.vcpus),
         network=need.network,
+        disks=need.disks,
     )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from blixard.errors import BlixardError, Conflict, InternalError, LimitExceeded, MachineLost, NotFound, VmNotFound
+from blixard.execution.backends.sandbox.plan import HOST_NAME
 from blixard.execution.vm.agent_link import GuestNetwork, new_identity
 from blixard.execution.vm.hypervisor.contract import Hypervisor, Machine, Template
 from blixard.execution.vm.lease import VmLease
@@ -37,6 +38,7 @@ from blixard.execution.vm.messages import (
     StartMachine,
     StopMachine,
     Succeeded,
+    SuspendVm,
     VmAssigned,
 )
 from blixard.execution.vm.policy import VmShape
@@ -76,6 +78,10 @@ class Guest:
         self.stop_cause = ""
         self.is_ready = False
         self.is_paused = False
+        self.system_disk = Path()
+        """The disk of the guest image that the VM was cloned with."""
+        self.suspension = asyncio.Lock()
+        """Held while the VM is being suspended, which delays its cleanup."""
         self.control = asyncio.Lock()
         """Held while the VM is being paused, resumed or saved. Resuming it during a snapshot could corrupt it."""
 
@@ -107,6 +113,7 @@ class Lease:
         self.pid = 0 if guest.machine is None else guest.machine.pid
         self.link = link
         self.lost = guest.lost
+        self.system_disk = guest.system_disk
 
 
 WarmUp = Callable[[VmLease], Awaitable[None]]
@@ -176,7 +183,7 @@ class VmPool:
                 self._spawn(self._ping(guest, message.timeout), f"ping {vm_id}")
             case MeasureMachine(vm_id=vm_id) if guest := self._guests.get(vm_id):
                 return self._measure(guest)
-            case VmAssigned() | ReachVm() | PauseVm() | ResumeVm() | SnapshotVm() | PrepareShape():
+            case VmAssigned() | ReachVm() | PauseVm() | ResumeVm() | SnapshotVm() | SuspendVm() | PrepareShape():
                 return self._handle_command(message)
         return []
 
@@ -187,7 +194,7 @@ class VmPool:
     # Commands with a result
 
     def _handle_command(
-        self, message: VmAssigned | ReachVm | PauseVm | ResumeVm | SnapshotVm | PrepareShape
+        self, message: VmAssigned | ReachVm | PauseVm | ResumeVm | SnapshotVm | SuspendVm | PrepareShape
     ) -> list[Message]:
         match message:
             case VmAssigned() | ReachVm():
@@ -196,6 +203,8 @@ class VmPool:
                 work: Coroutine[object, object, None] = self._pause_or_resume(message)
             case SnapshotVm():
                 work = self._snapshot(message)
+            case SuspendVm():
+                work = self._suspend(message)
             case PrepareShape():
                 work = self._prepare(message)
         self._spawn(self._report_errors(message.ticket, work), f"{type(message).__name__} {message.ticket}")
@@ -266,6 +275,9 @@ class VmPool:
 
     async def _save(self, guest: Guest) -> tuple[str, VmShape]:
         machine, _ = guest.require_running()
+        if guest.shape.disks.state is not None:
+            hint = "to copy a sandbox, use `blixard sandbox fork` or `blixard sandbox snapshot`"
+            raise Conflict(f"virtual machine {guest.id!r} has a writable disk, which copies cannot share", hint=hint)
         if len(self._snapshots) >= MAX_SNAPSHOTS:
             raise LimitExceeded(
                 f"the limit of {MAX_SNAPSHOTS} snapshots has been reached (MAX_SNAPSHOTS)",
@@ -277,6 +289,16 @@ class VmPool:
         self._snapshots[name] = (template, guest.shape)
         await self._set_clock(guest)
         return name, guest.shape
+
+    async def _suspend(self, message: SuspendVm) -> None:
+        guest = self._find(message.vm_id)
+        async with guest.control, guest.suspension:
+            machine, link = guest.require_running()
+            guest.stop("the VM was suspended")
+            await link.quiesce()
+            await link.close()
+            await self._hypervisor.suspend(machine)
+        self._emit(Succeeded(ticket=message.ticket))
 
     async def _prepare(self, message: PrepareShape) -> None:
         template = await self._templates.get(message.shape)
@@ -296,7 +318,8 @@ class VmPool:
             guest.is_ready = True
             self._emit(MachineReady(vm_id=guest.id))
             cause = await self._wait_for_exit(guest)
-            kind = EndKind.STOPPED if guest.stopping.is_set() else EndKind.FAILED
+            async with guest.suspension:
+                kind = EndKind.STOPPED if guest.stopping.is_set() else EndKind.FAILED
         except _Stopped:
             kind, cause = EndKind.STOPPED, guest.stop_cause
         except (BlixardError, OSError) as failure:
@@ -330,10 +353,14 @@ class VmPool:
         Each resource is stored on ``guest``, so that ``_clean_up`` can clean up.
         """
         guest.directory.mkdir(mode=0o700)
-        template = await self._get_template(guest)
+        disks = guest.shape.disks
+        source = await (self._templates.resolve(guest.shape) if disks.system else self._get_template(guest))
         try:
             async with asyncio.timeout(self._start_timeout):
-                guest.machine = await self._clone(guest, template)
+                if isinstance(source, Template):
+                    guest.machine = await self._clone(guest, source)
+                else:
+                    guest.machine = await self._hypervisor.restore(guest.id, source, guest.directory, disks)
                 guest.link = await self._connect(guest.machine, self._start_timeout)
                 await self._reseed(guest)
                 if guest.needs_warm_up and self._warm_up is not None:
@@ -343,19 +370,23 @@ class VmPool:
 
     async def _clone(self, guest: Guest, template: Template) -> Machine:
         try:
-            return await self._hypervisor.clone(guest.id, template, guest.directory)
+            machine = await self._hypervisor.clone(guest.id, template, guest.directory, guest.shape.disks)
         except NotFound:  # the template is missing or corrupt: recreate it and retry once
             if guest.template:
                 raise
             self._templates.evict(template)
-            return await self._hypervisor.clone(guest.id, await self._templates.get(guest.shape), guest.directory)
+            template = await self._templates.get(guest.shape)
+            machine = await self._hypervisor.clone(guest.id, template, guest.directory, guest.shape.disks)
+        guest.system_disk = template.shape.image.root
+        return machine
 
     async def _get_template(self, guest: Guest) -> Template:
         return self._snapshots[guest.template][0] if guest.template else await self._templates.get(guest.shape)
 
     async def _reseed(self, guest: Guest) -> None:
         assert guest.link is not None
-        await guest.link.reseed(new_identity(guest.id, GUEST_NETWORK if guest.shape.network else None), RESEED_SECONDS)
+        name = HOST_NAME if guest.shape.disks.state else guest.id  # The name must not change under running programs.
+        await guest.link.reseed(new_identity(name, GUEST_NETWORK if guest.shape.network else None), RESEED_SECONDS)
 
     async def _reseed_again(self, guest: Guest) -> None:
         try:

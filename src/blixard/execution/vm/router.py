@@ -20,6 +20,7 @@ from blixard.errors import (
     VmNotFound,
     VmUnavailable,
 )
+from blixard.execution.vm.disks import NO_DISKS
 from blixard.execution.vm.lease import TooLarge, VmRequirements
 from blixard.execution.vm.messages import (
     AbandonRoute,
@@ -231,7 +232,7 @@ class VmRouter:
             raise Unavailable(f"{MAX_WAITING} jobs are already waiting for a virtual machine (MAX_WAITING)")
         shape, mode = select_shape(request.need), select_mode(request.need, self._rules)
         self._check_size(shape)
-        if mode is VmMode.EPHEMERAL:
+        if mode is VmMode.EPHEMERAL and shape.disks.state is None:  # A state disk belongs to one VM.
             self._wanted = shape
             self._pool_suspended = False
         return PendingRequest(request, shape, mode)
@@ -249,7 +250,9 @@ class VmRouter:
         vm = self._find_by_ticket(ticket)
         if vm is None:
             return
-        if vm.state is VmState.STARTING and not vm.was_ready and vm.mode is VmMode.EPHEMERAL:
+        if vm.shape.disks.state is not None:
+            self._finish_job(vm, broken=False)
+        elif vm.state is VmState.STARTING and not vm.was_ready and vm.mode is VmMode.EPHEMERAL:
             vm.holder, vm.pending, vm.namespace, vm.labels = (
                 None,
                 None,
@@ -330,7 +333,8 @@ class VmRouter:
         return False
 
     def _can_start(self, pending: PendingRequest) -> bool:
-        is_allowed = pending.mode is VmMode.EPHEMERAL or self._rules.auto_create
+        # A service VM that was started ahead cannot have the disks of a job's image.
+        is_allowed = pending.mode is VmMode.EPHEMERAL or self._rules.auto_create or pending.shape.disks != NO_DISKS
         return is_allowed and (pending.shape not in self._broken or pending.shape in self._trial)
 
     def _check_satisfiable(self, pending: PendingRequest) -> None:

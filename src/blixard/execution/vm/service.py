@@ -27,14 +27,22 @@ class VmService:
     """Wraps a ``VmManager``. Without one, methods raise ``VmUnavailable``, except queries with an empty result.
 
     ``make_backend`` creates the backend that runs jobs on a leaser's VMs; this service starts and stops it.
+    ``is_borrowed`` means that the caller stops the manager.
     """
 
     def __init__(
-        self, vm_manager: VmManager | None, make_backend: MakeBackend | None = None, *, reason: str = ""
+        self,
+        vm_manager: VmManager | None,
+        make_backend: MakeBackend | None = None,
+        *,
+        reason: str = "",
+        is_borrowed: bool = False,
     ) -> None:
         self._manager = vm_manager
         self._make_backend = make_backend
         self._backend: ExecutionBackend | None = None
+        self.is_borrowed = is_borrowed
+        self._users: set[object] = set()
         self.reason = reason
         """A user-facing explanation of why there is no manager."""
 
@@ -64,6 +72,20 @@ class VmService:
         if self._backend is not None:
             await self._backend.stop()
         await manager.shutdown()
+
+    async def open(self, user: object) -> VmManager:
+        """Return the started manager, which a worker's jobs, builds and sandboxes share. Idempotent for each user."""
+        manager = self.vm_manager
+        self._users.add(user)
+        await manager.start()
+        return manager
+
+    async def close(self, user: object) -> None:
+        """Undo ``open``, and shut down after the last user. Idempotent."""
+        if user in self._users:
+            self._users.remove(user)
+            if not self._users and not self.is_borrowed:
+                await self.shutdown()
 
     async def recover_vms(self) -> int:
         """Kill the VMs of dead managers in this directory. Return the number of such managers."""

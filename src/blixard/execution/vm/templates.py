@@ -10,8 +10,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+import msgspec
+
 from blixard.domain.identifiers.ids import new_id
 from blixard.errors import Conflict, MachineLost, NotSupportedHere
+from blixard.execution.vm.disks import NO_DISKS
 from blixard.execution.vm.hypervisor.contract import Hypervisor, Machine, MachineShape, Template
 from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.policy import VmShape
@@ -68,12 +71,16 @@ class TemplateCache:
         Raises ``ImageNotFound``, ``NotSupportedHere``, ``NotEnoughMemory`` or ``MachineLost``.
         """
         image = await self._images.open(shape.image)
-        key = (shape, image.digest)
+        key = (msgspec.structs.replace(shape, disks=NO_DISKS), image.digest)
         future = self._futures.get(key)
         if future is None or (future.done() and not _has_succeeded(future)):
             future = self._futures[key] = asyncio.get_running_loop().create_future()
             self._spawn(self._fill(future, shape, image), f"template of {shape.image}")
         return await asyncio.shield(future)
+
+    async def resolve(self, shape: VmShape) -> MachineShape:
+        """Return the shape with its guest image, without creating a template."""
+        return _with_image(shape, await self._images.open(shape.image))
 
     def evict(self, template: Template) -> None:
         """Evict a template that failed to clone, so that its files are checked again before the next use."""
@@ -98,7 +105,7 @@ class TemplateCache:
             raise NotSupportedHere(
                 f"virtual machines cannot run on this host: {info.missing}", hint="see `blixard doctor`"
             )
-        machine = MachineShape(image=image, memory_mb=shape.memory_mb, vcpus=shape.vcpus, network=shape.network)
+        machine = _with_image(shape, image)
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         found = await asyncio.to_thread(self._hypervisor.find_template, machine, self._directory)
         if found is not None:
@@ -138,6 +145,10 @@ class TemplateCache:
             yield
         finally:
             lock.release()  # keep the file: waiting processes already have it open
+
+
+def _with_image(shape: VmShape, image: GuestImage) -> MachineShape:
+    return MachineShape(image=image, memory_mb=shape.memory_mb, vcpus=shape.vcpus, network=shape.network)
 
 
 def _has_succeeded(future: asyncio.Future[Template]) -> bool:

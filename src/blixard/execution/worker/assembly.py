@@ -55,6 +55,17 @@ def probe_backends(backends: dict[WorkerType, dict[Isolation, ExecutionBackend]]
         list(pool.map(lambda backend: backend.info(), distinct))
 
 
+def check_required(isolation: Isolation, backends: dict[WorkerType, dict[Isolation, ExecutionBackend]]) -> None:
+    """Raise ``NotSupportedHere`` unless the level works. Service VMs count as standard only on a VM worker."""
+    found = {type_: levels[isolation].info() for type_, levels in backends.items() if isolation in levels}
+    if len(found) > 1:
+        found.pop(WorkerType.MICROVM, None)
+    reasons = [info.missing[isolation] for info in found.values() if isolation not in info.isolations]
+    if reasons or not found:
+        cause, _, fix = (reasons[0] if reasons else "worker.types excludes it").partition("; ")
+        raise NotSupportedHere(f"the required isolation {isolation} is unavailable: {cause}", hint=fix or None)
+
+
 def check_usable(worker_type: WorkerType, backends: dict[Isolation, ExecutionBackend]) -> None:
     if any(isolation in backend.info().isolations for isolation, backend in backends.items()):
         return

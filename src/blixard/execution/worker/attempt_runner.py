@@ -100,7 +100,9 @@ class AttemptRunner:
                     unsized_mb=held.resolved.unsized_mb,
                     image=held.image,
                     unstarted_claims=claim.unstarted_claims,
+                    lost=claim.lost,
                     scheduled_for=claim.scheduled_for,
+                    headers=claim.headers,
                 ),
                 held,
             )
@@ -210,7 +212,9 @@ class AttemptRunner:
             unsized_mb=held.resolved.unsized_mb,
             image=held.image,
             unstarted_claims=claim.unstarted_claims,
+            lost=claim.lost,
             scheduled_for=claim.scheduled_for,
+            headers=claim.headers,
         )
         held.phase = AttemptPhase.EXECUTING
         try:

@@ -83,8 +83,9 @@ def _image_request(held: HeldAttempt) -> ImageRequest:
         image=get_guest_image(spec.image) if spec.requirements.in_vm else spec.image,
         lock=held.blobs.get(spec.image.lock or ""),
         secrets=held.build_secrets,
-        needs_python=spec.runtime is Runtime.PYTHON and not (_is_pinning(held) or spec.requirements.in_vm),
-        wheels_only=spec.requirements.in_vm,
+        needs_python=spec.runtime is Runtime.PYTHON and not _is_pinning(held),
+        in_vm=spec.requirements.in_vm,
+        memory_mb=spec.requirements.memory_mb,
     )
 
 
@@ -94,11 +95,13 @@ def get_guest_image(image: Image) -> Image:
 
     from blixard.execution.vm.image.spec import DEFAULT_SUITE, GUEST_PYTHON
 
+    if image.base is not None:
+        return image
     python = GUEST_PYTHON[DEFAULT_SUITE]
     if image.python is not None and python not in SpecifierSet(python_range(image.python)):
         raise ImageBuildFailed(
             f"virtual machines have Python {python}, and the image requires {image.python}",
-            hint=f"use Python {python}, or standard isolation",
+            hint=f"use Python {python}, or a base such as python:3.13-slim",
         )
     return msgspec.structs.replace(image, python=python)
 

@@ -14,18 +14,20 @@ from blixard.errors import BlixardError
 from blixard.execution.backends.contract import BackendInfo, BackendSettings, Execution, ExecutionObserver, StopReason
 from blixard.execution.backends.microvm import MicroVmBackend
 from blixard.execution.backends.outcomes import refused_outcome
-from blixard.execution.vm.manager import VmManager
+from blixard.execution.vm.service import VmService
 
 VM_ISOLATIONS = (Isolation.STANDARD, Isolation.MAXIMUM)
 logger = logging.getLogger(__name__)
 
 
 class OwnedVmBackend(MicroVmBackend):
-    """A microVM backend that starts and stops its own manager. Service VMs boot concurrently with the first jobs."""
+    """A microVM backend that opens and closes its VM service. Service VMs boot concurrently with the first jobs."""
 
-    def __init__(self, settings: BackendSettings, manager: VmManager) -> None:
-        super().__init__(settings, manager)
-        self.manager = manager
+    def __init__(self, settings: BackendSettings, vms: VmService) -> None:
+        """Raises ``VmUnavailable`` if the service has no manager."""
+        super().__init__(settings, vms.vm_manager)
+        self.manager = vms.vm_manager
+        self._service = vms
         self._starter: asyncio.Task[None] | None = None
         self._expects_job = False
 
@@ -33,11 +35,11 @@ class OwnedVmBackend(MicroVmBackend):
         self._expects_job = True
 
     async def start(self) -> None:
-        await self.manager.start()
+        await self._service.open(self)
         if self._expects_job:
             await self.manager.expect_job()
         await super().start()
-        if self._starter is None and self.manager.config.service_vms:
+        if self._starter is None and self.manager.config.service_vms and not self._service.is_borrowed:
             self._starter = asyncio.create_task(self._start_service_vms(), name="start service machines")
 
     async def stop(self) -> None:
@@ -45,7 +47,7 @@ class OwnedVmBackend(MicroVmBackend):
             self._starter.cancel()
             await asyncio.gather(self._starter, return_exceptions=True)
         await super().stop()
-        await self.manager.shutdown()
+        await self._service.close(self)
 
     async def _start_service_vms(self) -> None:
         try:

@@ -34,5 +34,8 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     grace_seconds: float = DEFAULT_GRACE_SECONDS
     host: str = ""
     interpreter: str = ""
+    health_address: tuple[str, int] | None = None
+    can_claim: Callable[[], bool] = lambda: True
+    """Returns False while the worker cannot start jobs."""
     create_images: Callable[[], ImageProvider] = _reject_images
     """Called for the first job with an image."""

@@ -6,7 +6,7 @@ import asyncio
 import enum
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from blixard.core.services.clock import MAX_STEP_SECONDS
 from blixard.domain.clock import Clock
@@ -56,6 +56,13 @@ class SessionEnd(enum.Enum):
     """The server asked the worker to drain, and all its jobs have finished."""
     LAPSED = enum.auto()
     """The server did not respond for a full lease period, so the worker killed its jobs."""
+
+
+class SessionCompanion(Protocol):
+    """Work besides jobs that relies on the session's lease: persistent sandboxes."""
+
+    async def serve(self, session: str, is_leased: Callable[[], bool], draining: asyncio.Event) -> None:
+        """Run until ``draining`` is set and the work is handed over. Cancelled if the session ends first."""
 
 
 class Session:
@@ -114,9 +121,11 @@ class Session:
         self._stopping = False
         self._ending: SessionEnd | None = None
         self._over = asyncio.Event()
+        self._draining = asyncio.Event()
+        self._companion: asyncio.Task[None] | None = None
         self._timers: list[asyncio.TimerHandle] = []
 
-    async def run(self) -> SessionEnd:
+    async def run(self, companion: SessionCompanion | None = None) -> SessionEnd:
         """Run until the session is lost, or until it is stopped and all claimed jobs have been reported."""
         try:
             async with self._tasks:
@@ -125,12 +134,17 @@ class Session:
                     self._tasks.create_task(self._logs.run(), name="ship output"),
                     self._tasks.create_task(self._watch_lease(), name="watch the lease"),
                 ]
+                if companion is not None:
+                    serving = companion.serve(self.id, lambda: self._lease_left() > 0, self._draining)
+                    self._companion = self._tasks.create_task(serving, name="serve sandboxes")
+                    self._companion.add_done_callback(lambda _: self._check_finished())
                 try:
                     self._maybe_sync()
                     await self._over.wait()
                 finally:
                     for helper in helpers:
                         helper.cancel()
+                    self._cancel_companion()
                     self._link.close()
                     self._attempts.drop_all()
                     await self._attempts.wait_until_idle()
@@ -328,18 +342,29 @@ class Session:
     # Shutdown
 
     def _check_finished(self) -> None:
-        if self._ending is not None and not self._attempts and not self._reporting:
+        if self._ending is None:
+            return
+        self._draining.set()
+        if not self._attempts and not self._reporting and (self._companion is None or self._companion.done()):
             self._over.set()
+
+    def _cancel_companion(self) -> None:
+        if self._companion is not None and not self._companion.cancelling():
+            self._companion.cancel()
+
+    def _lease_left(self) -> float:
+        return self._link.renewed_at + self._lease_seconds - self._clock.boottime()
 
     def _call_later(self, seconds: float, action: Callable[[], None]) -> None:
         self._timers.append(asyncio.get_running_loop().call_later(seconds, action))
 
     async def _watch_lease(self) -> None:
-        while (left := self._link.renewed_at + self._lease_seconds - self._clock.boottime()) > 0:  # noqa: ASYNC110 -- a deadline
+        while (left := self._lease_left()) > 0:  # noqa: ASYNC110 -- a deadline
             await asyncio.sleep(min(left, self._lease_seconds / 10, MAX_STEP_SECONDS / 2))
         logger.warning("session %s received no response for %g s; killing its jobs", self.id, self._lease_seconds)
         if self._ending is None:
             self._ending = SessionEnd.LAPSED
+        self._cancel_companion()
         self._attempts.is_draining = True
         self._attempts.stop_all(StopReason.KILL)
         self._check_finished()

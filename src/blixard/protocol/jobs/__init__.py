@@ -168,6 +168,7 @@ class JobDetail(JobView, frozen=True, kw_only=True, omit_defaults=True):
     steps: list[StepView] = []
     after: list[ParentView] = []
     """The job's dependencies, at most 1,000."""
+    headers: dict[str, str] = {}
 
 
 class AttemptView(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -29,6 +29,7 @@ from blixard.domain.state_machine import JobState
 from blixard.errors import BlixardError, InvalidRequest
 from blixard.job.context import JobContext, get_calls
 from blixard.job.current import exit_job
+from blixard.job.hooks import finish_middleware
 from blixard.job.steps import JobSuspended
 from blixard.protocol.jobs import JobResult
 
@@ -188,7 +189,7 @@ class Attempt:
     def suspend(self, journal_length: int, *, in_step: bool) -> None:
         """End the attempt without unwinding the code. Returns only under ``inline``, in the next attempt."""
         if self.host is None:
-            exit_job(JobSuspended())
+            exit_job(finish_middleware(self.job, JobSuspended()))
         if not self.host.pause(in_step=in_step):
             self._halt()
         page = self.call(WorkflowCall.JOURNAL, journal_length, JournalPage)
@@ -205,7 +206,7 @@ class Attempt:
             if not self.is_in_code:
                 raise error
             if self.host is None:
-                exit_job(error)
+                exit_job(finish_middleware(self.job, error))
             self.host.abandon(error)
             self._halt()
 

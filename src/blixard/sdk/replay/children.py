@@ -99,8 +99,8 @@ class Children:
     def plan(self, template: CallTemplate, call: BoundCall) -> str:
         job = call.apply_dependencies(template.options.model())
         key, job_id = self._identify("call", template, job, [call.arguments])
-        arguments = msgspec.Raw(bytes(call.arguments))
-        self._planned[job_id] = template, msgspec.structs.replace(job, id=key, arguments=arguments)
+        arguments, headers = msgspec.Raw(bytes(call.arguments)), self._attempt.job.headers | job.headers
+        self._planned[job_id] = template, msgspec.structs.replace(job, id=key, arguments=arguments, headers=headers)
         return job_id
 
     async def submit(self, ids: Sequence[str]) -> None:
@@ -168,7 +168,8 @@ class Children:
         return batch
 
     def _send_map(self, template: CallTemplate, arguments: Sequence[bytes], key: str, first: int, new: str) -> None:
-        calls, model = self._specs.make(template), template.options.model()
+        headers = self._attempt.job.headers | template.hooks.make_headers(len(arguments))
+        calls, model = self._specs.make(template), msgspec.structs.replace(template.options.model(), headers=headers)
         batch = batch_id(map_identity(self._attempt.workflow.scope, key), 1)
 
         async def send(start: int, offset: int, jobs: Sequence[NewJob]) -> None:

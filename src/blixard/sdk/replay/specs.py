@@ -15,8 +15,9 @@ from blixard.domain.image import Image
 from blixard.domain.job_io.workflow_call import ChildCalls, WorkflowState
 from blixard.domain.network.host import PIP
 from blixard.domain.payload import FunctionPayload
-from blixard.domain.requirements import Isolation
+from blixard.domain.requirements import DEFAULT_ISOLATION_VARIABLE, Isolation
 from blixard.domain.rules.limits import MAX_JOB_CALL_BYTES
+from blixard.domain.rules.options import apply_default_isolation
 from blixard.domain.rules.workflow_children import check_supported, excess_permission_error
 from blixard.errors import InvalidRequest
 from blixard.job.children import import_path
@@ -53,6 +54,8 @@ class ChildSpecs:
         options = msgspec.structs.replace(options, allow_read=read, allow_write=write, here=here, image=image)
         payload = FunctionPayload(function=self.get_function_name(template), encoding=options.encoding)
         spec = self._inherit_isolation(options).spec(template.name, payload)
+        if self._workflow.isolation is Isolation.MINIMAL and options.app is None:
+            spec = apply_default_isolation(spec, os.environ.get(DEFAULT_ISOLATION_VARIABLE, ""), options.explicit)
         template.warn_ineffective(spec, has_inputs=bool(options.input))
         return ChildCalls(spec, [], lock)
 
@@ -88,7 +91,7 @@ class ChildSpecs:
     def _inherit_isolation(self, options: JobOptions) -> JobOptions:
         """Give a child that chooses no isolation that of its workflow, if the default would be weaker."""
         workflow = self._workflow
-        if workflow.isolation is Isolation.MINIMAL or options.explicit & {"isolation", "vm_mode"}:
+        if workflow.isolation is Isolation.MINIMAL or options.app or options.explicit & {"isolation", "vm_mode"}:
             return options
         return msgspec.structs.replace(options, isolation=workflow.isolation, vm_mode=workflow.vm_mode)
 

@@ -28,12 +28,15 @@ class BoundCall(msgspec.Struct, frozen=True):
 
     arguments: bytes
     results: tuple[ResultArgument, ...] = ()
+    headers: dict[str, str] = {}
 
     def apply_dependencies(self, model: NewJob) -> NewJob:
-        """Return ``model`` with a dependency on each job whose result is an argument.
+        """Return ``model`` with the headers, and a dependency on each job whose result is an argument.
 
         Raises ``InvalidRequest`` if ``after`` conflicts with one, and ``LimitExceeded`` if there are too many.
         """
+        if self.headers:
+            model = msgspec.structs.replace(model, headers=self.headers)
         if not self.results:
             return model
         after = {item.job: item for item in model.after}
@@ -56,7 +59,7 @@ def check_signature(
     function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object], hint: str | None = None
 ) -> None:
     """Raise ``InvalidRequest``, with ``hint``, if the arguments do not match the function's signature."""
-    signature = _cached_signature(function)
+    signature = find_signature(function)
     try:
         if signature is not None:
             signature.bind(*args, **kwargs)
@@ -78,7 +81,7 @@ def check_no_handles(values: Iterable[object]) -> None:
 
 
 @functools.lru_cache(maxsize=1024)
-def _cached_signature(function: Callable[..., object]) -> inspect.Signature | None:
+def find_signature(function: Callable[..., object]) -> inspect.Signature | None:
     """Return the function's signature, or None if it has none.
 
     ``__wrapped__`` is not followed, since a decorator may accept different arguments.

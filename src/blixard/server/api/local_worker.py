@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Sequence
 
-from blixard.execution.worker.processes.program_config import EXIT_DRAINED, WorkerProgramConfig
+from blixard.config.settings import Settings
+from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.domain.worker import LIFESPAN_EXIT_SECONDS, AppOptions
+from blixard.errors import ConfigError
+from blixard.execution.worker.processes.program_config import (
+    EXIT_DRAINED,
+    EXIT_MISUSED,
+    WorkerProgramConfig,
+    build_program_config,
+)
 from blixard.execution.worker.processes.respawner import COMMAND, WorkerRespawner
 from blixard.telemetry import Logger
 
@@ -41,3 +51,26 @@ class LocalWorker(WorkerRespawner):
         why = {"error": self._stderr_tail.decode()} if self._stderr_tail else {}
         _log.warning("the local worker exited; restarting it", exit_code=code, pause=pause, **why)
         return pause
+
+
+class LocalAppWorker(LocalWorker):
+    """The second worker of ``blixard serve --app``."""
+
+    def __init__(self, settings: Settings, socket: str, app: AppOptions) -> None:
+        server = settings.server.model_copy(update={"url": ""})
+        worker = settings.worker.model_copy(update={"health_port": 0})  # The first worker has that port.
+        own = settings.model_copy(update={"server": server, "worker": worker})
+        config = build_program_config(own, socket=socket, namespace=server.namespace or DEFAULT_NAMESPACE, app=app)
+        super().__init__(config, grace_seconds=server.shutdown_grace + LIFESPAN_EXIT_SECONDS)
+        self._refused = asyncio.Event()
+
+    async def watch(self) -> None:
+        """Raise ``ConfigError`` if the app's first start fails."""
+        await self._refused.wait()
+        raise ConfigError("the server stopped because its app cannot start")
+
+    def _restart_delay(self, code: int, quick_exits: int) -> float | None:
+        if code == EXIT_MISUSED and self.starts == 1:
+            self._refused.set()
+            return None
+        return super()._restart_delay(code, quick_exits)

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
+from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.state_machine import LEASED, JobState, count_jobs
 from blixard.domain.vm import VmState
 from blixard.protocol.jobs import StatsView
@@ -58,6 +59,12 @@ class ApiMetrics:
             ["queue", "state"],
             registry=registry,
         )
+        self._demand = Gauge(
+            "blixard_queue_demand",
+            f"Jobs that are running or could start now, for the {MAX_QUEUES} queues with the most",
+            ["queue"],
+            registry=registry,
+        )
         self._oldest = Gauge(
             "blixard_oldest_waiting_seconds",
             "Wait time in seconds of the oldest due job in each queue",
@@ -99,6 +106,7 @@ class ApiMetrics:
     def render(
         self,
         stats: StatsView,
+        demand: Mapping[str, int],
         alerts: Iterable[Trouble],
         passes: Mapping[str, int],
         machines: Mapping[VmState, int],
@@ -109,6 +117,10 @@ class ApiMetrics:
             self._jobs.labels(str(state)).set(stats.jobs.get(state, 0))
         self._leases.set(count_jobs(stats.jobs, LEASED))
         self._set_queues(stats, now)
+        self._demand.clear()
+        known = {DEFAULT_QUEUE, *stats.queues, *demand}
+        for queue in sorted(known, key=lambda queue: (-demand.get(queue, 0), queue))[:MAX_QUEUES]:
+            self._demand.labels(queue).set(demand.get(queue, 0))
         self._workers.clear()
         for name, count in stats.workers.items():
             self._workers.labels(name).set(count)

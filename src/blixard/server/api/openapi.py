@@ -27,6 +27,7 @@ from blixard.protocol.routes import (
     PROBLEM_JSON,
     SANDBOXES,
     SUBMIT,
+    SUBMIT_FUNCTION,
     SUBMIT_GRAPH,
     WORKER_LOGS,
 )
@@ -159,8 +160,8 @@ def _problem_statuses(route: Route[object, object]) -> list[int]:
     if route.path.startswith(CLUSTER.path):
         statuses |= {409}  # the server is not in a cluster
     if route.path.startswith(SANDBOXES.path):
-        statuses |= {409, 422, 429}  # 422 on a cluster; 429 because any call may resume a sandbox
-    if route is SUBMIT or route is SUBMIT_GRAPH or route is RERUN:
+        statuses |= {409, 422, 429}  # 422 on an unsuitable host; 429 because any call may resume a sandbox
+    if route is SUBMIT or route is SUBMIT_GRAPH or route is SUBMIT_FUNCTION or route is RERUN:
         statuses |= {429}
     if route is EVENT_STREAM:
         statuses |= {410}

@@ -1,4 +1,4 @@
-"""The ``/peer/v1`` API, which serves blobs and job logs to other cluster nodes. It requires the cluster secret."""
+"""The ``/peer/v1`` API, which serves blobs, logs and workers' links to other nodes. It requires the cluster secret."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from typing import Any
 import msgspec
 
 from blixard.core.services.replication import LogAppend, LogKey, PeerService
+from blixard.core.services.sandboxes import SandboxService
 from blixard.domain.rules.limits import MAX_BLOB_BYTES, MAX_REQUEST_BYTES
 from blixard.errors import InvalidRequest, NotFound, Unauthenticated
 from blixard.protocol.routes import BLOB, MSGPACK
 from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.bodies import find_header, read_body, read_chunks
 from blixard.server.api.http.response import Response
+from blixard.server.api.links import LinkResponse
 from blixard.server.api.operation import CLIENT_CLOSED_REQUEST, error_response, get_exchange
 from blixard.server.api.waits import ClientDisconnected
 
@@ -26,7 +28,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class PeerApi:
     """Handles the paths under ``PREFIX``."""
 
-    def __init__(self, service: PeerService, token: str) -> None:
+    def __init__(self, service: PeerService, token: str, sandboxes: SandboxService | None = None) -> None:
+        self._sandboxes = sandboxes
         self._service = service
         self._authorization = f"Bearer {token}".encode()
 
@@ -46,6 +49,8 @@ class PeerApi:
         segments = scope["path"].removeprefix(PREFIX).split("/")
         if segments[0] == "logs" and len(segments) == 2:
             return await self._serve_logs(segments[1], await read_body(scope, receive, MAX_REQUEST_BYTES))
+        if segments[0] == "links" and len(segments) == 2 and self._sandboxes is not None:
+            return LinkResponse(scope, self._sandboxes.accept_peer(segments[1]))
         if segments == ["blobs", "list"]:
             after = _decode(await read_body(scope, receive, MAX_REQUEST_BYTES), str)
             return Response(200, _encode(await self._service.list_blobs(after)), content_type=MSGPACK)

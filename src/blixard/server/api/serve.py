@@ -22,6 +22,7 @@ EXIT_STOPPED = 0
 EXIT_ABORTED = 130
 """Exit code after a second signal; shells use the same code for Ctrl-C."""
 PRELOADED_MODULES = (
+    "blixard.sandboxes.fleet.service",
     "blixard.sandboxes.host_connection",
     "blixard.sandboxes.records",
     "blixard.sandboxes.request",

@@ -15,13 +15,15 @@ import msgspec
 
 from blixard.config.app_config import SettingSource
 from blixard.config.settings import ServerSettings, Settings
-from blixard.core.cluster.certificates import renew_certificate
-from blixard.core.cluster.identity import ClusterIdentity, load_identity
+from blixard.core.cluster.identity import ClusterIdentity
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.services.object_store import prepare_blobs
+from blixard.core.services.teams.declared_tokens import apply_declared_tokens, read_declared_tokens
 from blixard.domain.network.address import is_loopback
 from blixard.domain.network.host import check_hosts
+from blixard.domain.rules.limits import MAX_RUNNING_SANDBOXES
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
+from blixard.domain.worker import AppOptions
 from blixard.errors import ConfigError, Conflict, StoreUnavailable
 from blixard.execution.worker.processes.program_config import build_program_config
 from blixard.infrastructure import InfrastructureFactory, ProductionInfrastructureFactory
@@ -35,8 +37,9 @@ from blixard.server.api.fast_path import SubmissionFastPath
 from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.listeners import HttpListener, bind_tcp, bind_unix
 from blixard.server.api.http.middleware import ServerMiddleware
-from blixard.server.api.local_worker import LocalWorker
+from blixard.server.api.local_worker import LocalAppWorker, LocalWorker
 from blixard.server.api.metrics import ApiMetrics
+from blixard.server.api.node_startup import open_unattended, prepare_node, respond_while_starting
 from blixard.server.api.operation import ApiContext
 from blixard.server.api.peers import PeerApi
 from blixard.server.api.ports.port_links import PortLinks
@@ -68,12 +71,14 @@ class Server:
         *,
         worker: LocalWorker | None = None,
         sources: Sequence[SettingSource] = (),
+        app: AppOptions | None = None,
     ) -> None:
         """``worker`` overrides the configured local worker. ``sources`` records each setting's origin, for display."""
         self._settings = settings
         self._factory = factory or ProductionInfrastructureFactory(settings, serves=True)
         self._data_dir = settings.storage.data_dir
         self._worker = worker
+        self._app_worker = None if app is None else LocalAppWorker(settings, str(self._data_dir / SOCKET_NAME), app)
         self._sources = sources
         self._plane: ControlPlane | None = None
         self._stack = contextlib.AsyncExitStack()
@@ -115,8 +120,8 @@ class Server:
         """Make a ``stop`` in progress finish immediately. Running jobs are killed with their worker and rerun later."""
         for listener in self._listeners:
             listener.force_exit = True
-        if self._worker is not None:
-            self._worker.kill()
+        for worker in filter(None, (self._worker, self._app_worker)):
+            worker.kill()
         if self._plane is not None:
             self._plane.abort()
 
@@ -136,27 +141,26 @@ class Server:
     async def _start(self) -> BoundAddresses:
         # Shutdown happens in the reverse order of these steps.
         self._lock_data_dir()
-        identity = load_identity(self._data_dir)
-        if identity is not None:
-            renew_certificate(identity, self._data_dir, self._factory.create_clock())
+        declared = read_declared_tokens(self._settings.server.declared_tokens, self._factory.create_clock().now())
+        identity = await prepare_node(self._settings, self._factory.create_clock())
         settings = self._settings.server if identity is None else node_settings(self._settings, identity)
-        files = settings.tls_certificate, settings.tls_key
-        certificate = Certificate(files[0], files[1]) if files[0] and files[1] else None
-        provider = self._find_provider()
+        certificate, provider = _load_certificate(settings), self._find_provider()
         tcp = _bind(settings, is_node=identity is not None)
         self._stack.callback(tcp.close)
         port = tcp.getsockname()[1]
         plane = self._plane = self._factory.create_control_plane()
         self._stack.push_async_callback(plane.close)
-        await prepare_blobs(plane.blobs, self._data_dir / "blobs")
-        await plane.open()
+        async with respond_while_starting(tcp, certificate) if identity else contextlib.nullcontext():
+            await prepare_blobs(plane.blobs, self._data_dir / "blobs")
+            await (open_unattended(plane) if self._settings.cluster.peers else plane.open())
+            await apply_declared_tokens(plane, declared)
         # A cluster node must be able to start without tokens, or the first could never be created. Until then, only its
         # Unix socket is usable.
         if identity is None:
             await self._check_exposure(plane)
         await plane.sandboxes.reopen()
         self._start_maintenance(plane)
-        worker = self._worker = self._worker or self._local_worker()
+        worker = self._worker = self._worker or self._local_worker(is_node=identity is not None)
         own, check_open, has_provider = self._data_dir / SOCKET_NAME, plane.namespaces.check_open, provider is not None
         authenticator = Authenticator(plane.tokens, settings.host, own, check_open, has_provider=has_provider)
         metrics, url = ApiMetrics(), _format_url(settings.host, port, certificate)
@@ -186,11 +190,10 @@ class Server:
         local = ServerMiddleware(application, trusted=True, fast_path=SubmissionFastPath(context, trusted=True))
         await self._listen(HttpListener(local, self._bind_socket()), local)
         self._stack.push_async_callback(agents.close)  # runs before the socket closes, since the tools use it
-        self._stack.push_async_callback(worker.stop)
-        worker.start()
+        self._start_workers()
         plane.expect_worker(worker.is_starting)
         replication = plane.replication
-        peers = PeerApi(replication.service, replication.token) if replication else None
+        peers = PeerApi(replication.service, replication.token, plane.sandboxes) if replication else None
         public = ServerMiddleware(
             application, trusted=False, peers=peers, fast_path=SubmissionFastPath(context, trusted=False)
         )
@@ -217,7 +220,7 @@ class Server:
             raise ConfigError(error.message, hint="choose another server.e2b_port, or check server.e2b_host") from error
         e2b_certificate = None if is_loopback(settings.e2b_host) else certificate
         domain = self._settings.sandbox.domain or f"{LOCAL_DOMAIN}:{settings.e2b_port}"
-        middleware = ServerMiddleware(E2bApplication(context, settings.e2b_hosts, domain).serve, trusted=False)
+        middleware = ServerMiddleware(E2bApplication(context, self._settings, domain).serve, trusted=False)
         await self._listen(HttpListener(middleware, tcp, certificate=e2b_certificate), middleware)
         return _format_url(settings.e2b_host, settings.e2b_port, e2b_certificate)
 
@@ -258,7 +261,7 @@ class Server:
             raise ConfigError(
                 f"server.host is {self._settings.server.host}, which is reachable from other hosts, but no token "
                 "exists yet",
-                hint="create a token first: blixard token create NAME --scope admin",
+                hint="create a token first: blixard token create NAME --scope admin; or set server.declared_tokens",
             )
 
     def _start_maintenance(self, plane: ControlPlane) -> None:
@@ -289,9 +292,21 @@ class Server:
         self._listeners.append(listener)
         await listener.start()
 
-    def _local_worker(self) -> LocalWorker:
+    def _start_workers(self) -> None:
+        workers = list(filter(None, (self._worker, self._app_worker)))
+        self._stack.push_async_callback(lambda: asyncio.gather(*(worker.stop() for worker in workers)))
+        for worker in workers:
+            worker.start()
+        if self._app_worker is not None:
+            self._watched.append(asyncio.create_task(self._app_worker.watch(), name="watch the app"))
+            self._stack.callback(self._watched[-1].cancel)
+
+    def _local_worker(self, *, is_node: bool) -> LocalWorker:
+        sandboxes = 0  # A standalone server has its own sandbox host.
+        if self._settings.sandbox.local and is_node:
+            sandboxes = self._settings.worker.sandboxes or MAX_RUNNING_SANDBOXES
         config = build_program_config(
-            self._settings, socket=str(self._data_dir / SOCKET_NAME), namespace=ALL_NAMESPACES
+            self._settings, socket=str(self._data_dir / SOCKET_NAME), namespace=ALL_NAMESPACES, sandboxes=sandboxes
         )
         return LocalWorker(config, grace_seconds=self._settings.server.shutdown_grace)
 
@@ -304,6 +319,11 @@ def node_settings(settings: Settings, identity: ClusterIdentity) -> ServerSettin
         data_dir = settings.storage.data_dir
         changed |= {"tls_certificate": data_dir / identity.tls.certificate, "tls_key": data_dir / identity.tls.key}
     return configured.model_copy(update=changed)
+
+
+def _load_certificate(settings: ServerSettings) -> Certificate | None:
+    certificate, key = settings.tls_certificate, settings.tls_key
+    return Certificate(certificate, key) if certificate and key else None
 
 
 def _bind(settings: ServerSettings, *, is_node: bool) -> socket.socket:

@@ -45,14 +45,15 @@ async def ready(call: HttpCall[None]) -> Health:
 
 async def metrics(call: HttpCall[None]) -> Response:
     numbers = await call.plane.queries.stats(call.namespace)
+    demand = await call.plane.demand.by_queue(call.namespace)
     alerts: list[Trouble] = []
     with contextlib.suppress(Unavailable):  # In a cluster, alerts require a leader.
         alerts = await call.plane.alerts.find(call.namespace)
     now = dt.datetime.now(dt.UTC)
     if not is_default(call.namespace):  # the process's counters cover all namespaces
-        return Response(200, ApiMetrics().render(numbers, alerts, {}, {}, now), content_type=CONTENT_TYPE)
+        return Response(200, ApiMetrics().render(numbers, demand, alerts, {}, {}, now), content_type=CONTENT_TYPE)
     machines = await count_machines(call.context.vm_directory) if call.context.vm_directory else {}
-    text = call.context.metrics.render(numbers, alerts, call.plane.maintenance.counts, machines, now)
+    text = call.context.metrics.render(numbers, demand, alerts, call.plane.maintenance.counts, machines, now)
     return Response(200, text, content_type=CONTENT_TYPE)
 
 

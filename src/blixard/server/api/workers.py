@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Awaitable
 from typing import Any
 
@@ -14,6 +15,8 @@ from blixard.domain.worker import Registration
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.workers import JobCallReply, JobCallRequest, LeftArtifacts, LogBatch, RegisterReply
+from blixard.server.api.http.response import Response
+from blixard.server.api.links import LinkResponse
 from blixard.server.api.operation import Endpoint, HttpCall
 
 
@@ -59,6 +62,13 @@ async def put_artifacts(call: HttpCall[LeftArtifacts]) -> None:
     await call.plane.artifacts.add(_session_namespace(call), session, body.ref, body.artifacts, token=call.token)
 
 
+async def open_link(call: HttpCall[None]) -> Response:
+    session = call.parameters["session"]
+    check_session = functools.partial(call.plane.workers.get_live_name, _session_namespace(call), session, call.token)
+    await check_session()
+    return LinkResponse(call.scope, call.plane.sandboxes.accept_worker(call.namespace, session, check_session))
+
+
 async def close_session(call: HttpCall[None]) -> None:
     await call.plane.workers.close(_session_namespace(call), call.parameters["session"], token=call.token)
 
@@ -70,5 +80,6 @@ ENDPOINTS = (
     Endpoint(routes.WORKER_LOGS, append_logs),
     Endpoint(routes.WORKER_CALL, forward_call),
     Endpoint(routes.WORKER_ARTIFACTS, put_artifacts),
+    Endpoint(routes.WORKER_LINK, open_link),
     Endpoint(routes.GOODBYE, close_session),
 )

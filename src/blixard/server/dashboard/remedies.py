@@ -14,7 +14,15 @@ from blixard.protocol.jobs import JobView, WhyView
 from blixard.protocol.troubles import TRIGGER_FAILURE, WEBHOOK_FAILURES
 from blixard.server.dashboard.page_request import PageRequest, url_quote
 
-_WORKER_REASONS = {"no_workers", "no_fitting_worker", "worker_unfit", "cordoned", "draining", "no_room"}
+_WORKER_REASONS = {
+    "no_workers",
+    "no_app_worker",
+    "no_fitting_worker",
+    "worker_unfit",
+    "cordoned",
+    "draining",
+    "no_room",
+}
 _OWN_REASONS = {"paused", "waits_for_signal"}
 """Their remedies act on the job or its queue, so they do not apply to a workflow that passes on a child's reason."""
 _LIMIT_REASONS = {"limit_concurrency", "limit_rate"}

@@ -23,6 +23,7 @@ MENU = (
         ("batches", "Batches"),
         ("schedules", "Schedules"),
         ("triggers", "Triggers"),
+        ("functions", "Functions"),
         ("queues", "Queues"),
     ),
     (

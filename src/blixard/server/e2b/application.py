@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 
+from blixard.config.settings import Settings
+from blixard.domain.requirements import Isolation
 from blixard.errors import (
     BlixardError,
+    Forbidden,
     InternalError,
     NotFound,
     NotSupportedHere,
@@ -23,7 +27,7 @@ from blixard.server.api.http.client_address import client_address
 from blixard.server.api.http.response import Response, json_response
 from blixard.server.api.operation import CLIENT_CLOSED_REQUEST, ApiContext, explain_error, get_exchange
 from blixard.server.api.waits import ClientDisconnected
-from blixard.server.e2b import files, lifecycle, programs, templates
+from blixard.server.e2b import files, lifecycle, programs, template_tags, templates
 from blixard.server.e2b.code import CellPort
 from blixard.server.e2b.errors import end_of_stream, error_response
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
@@ -31,11 +35,14 @@ from blixard.server.e2b.hosts import SandboxHostFilter
 from blixard.server.e2b.options import check_user
 from blixard.server.e2b.request import E2bRequest, get_header, parse_query
 from blixard.server.e2b.rights import ApiKeyLink
+from blixard.server.e2b.template_context import TemplateContext
 from blixard.server.e2b.tokens import AccessTokens, TokenKind
 from blixard.telemetry import Logger
 
 PROGRAMS_PORT, CODE_PORT = "49983", "49999"
 TRAFFIC_HEADER = "e2b-traffic-access-token"
+LISTEN_SECONDS, RETRY_SECONDS = 15.0, 0.1
+"""How long a request that may have resumed a sandbox waits for its server to listen."""
 _CODE_PATHS = ("/execute", "/contexts")
 _TOKENS = {PROGRAMS_PORT: (TokenKind.PROGRAMS, "x-access-token"), CODE_PORT: (TokenKind.CODE, TRAFFIC_HEADER)}
 Handler = Callable[..., Awaitable[Response]]
@@ -44,17 +51,18 @@ _log = Logger("blixard.e2b")
 
 
 class E2bApplication:
-    """Serves the E2B API.
+    """Serves the E2B API. ``domain`` is the parent domain of the host names of sandboxes' ports."""
 
-    ``hosts`` lists the hosts that its sandboxes may reach. ``domain`` is the parent domain of their ports' host names.
-    """
-
-    def __init__(self, context: ApiContext, hosts: tuple[str, ...], domain: str) -> None:
+    def __init__(self, context: ApiContext, settings: Settings, domain: str) -> None:
+        hosts = settings.server.e2b_hosts
+        self._isolation = Isolation(settings.server.e2b_isolation)
         self._context = context
         self._tokens = AccessTokens(context.plane)
         self._host_filter = SandboxHostFilter(context.plane.sandboxes, hosts, lifecycle.TAG)
-        self._builds = templates.TemplateBuilds(hosts)
-        self._control = _compile_routes(_control_routes(lifecycle.Lifecycle(self._tokens, hosts, domain), self._builds))
+        self._builds = templates.TemplateBuilds(hosts, self._isolation)
+        self._control = _compile_routes(
+            _control_routes(lifecycle.Lifecycle(self._tokens, settings, domain), self._builds)
+        )
         self._sandbox_routes = {
             PROGRAMS_PORT: _compile_routes(_program_routes()),
             CODE_PORT: _compile_routes(_code_routes(CellPort())),
@@ -94,8 +102,9 @@ class E2bApplication:
         if not token and scope["path"] == "/files":
             token, sandbox = self._open_link(scope)
         access = await self._tokens.open(token, kind, sandbox)
-        request = E2bRequest(scope, receive, self._make_link(scope, access), sandbox)
-        check_user(request)
+        directory = await self._host_filter.apply(access.namespace, sandbox)
+        request = E2bRequest(scope, receive, self._make_link(scope, access), sandbox, directory=directory)
+        check_user(request, is_root=self._isolation is Isolation.MAXIMUM)
         return await _dispatch(self._sandbox_routes[port], request)
 
     async def _forward(self, scope: HTTPScope, receive: Receive, sandbox: str, port: str) -> Response:
@@ -104,16 +113,33 @@ class E2bApplication:
 
         token = get_header(scope, TRAFFIC_HEADER)
         namespace = (await self._tokens.open(token, TokenKind.CODE, sandbox)).namespace if token else None
-        headers = [(name, value) for name, value in scope["headers"] if name != TRAFFIC_HEADER.encode()]
-        connection = self._context.plane.sandboxes.connect_port(
-            namespace, sandbox, parse_port(port), tag=lifecycle.TAG if token else lifecycle.PUBLIC_TAG
+        sandboxes, number = self._context.plane.sandboxes, parse_port(port)
+        _, view = await sandboxes.find_by_id(sandbox) or (None, None)
+        if view is None or lifecycle.TAG not in view.tags or view.state is SandboxState.ENDED:
+            raise SandboxNotFound(sandbox)
+        if not token and lifecycle.PUBLIC_TAG not in view.tags:
+            raise Forbidden("the ports of this sandbox are private", hint=f"send the header {TRAFFIC_HEADER}")
+        host = lifecycle.get_host_mask(view).replace("${PORT}", str(number)).encode()
+        headers = [
+            (b"Host", host) if host and name == b"host" else (name, value)
+            for name, value in scope["headers"]
+            if name != TRAFFIC_HEADER.encode()
+        ]
+        may_be_starting = view.auto_resume and (
+            view.isolation is Isolation.MAXIMUM or TemplateContext.of(view.image).start
         )
-        try:
-            return await forward({**scope, "headers": headers}, receive, connection)
-        except SandboxNotFound:
-            raise
-        except NotFound as error:
-            return json_response({"code": 502, "message": f"The sandbox is running but port is not open: {error}"}, 502)
+        retries = round(LISTEN_SECONDS / RETRY_SECONDS) if may_be_starting else 0
+        while True:
+            connection = sandboxes.connect_port(namespace, sandbox, number, tag=lifecycle.TAG)
+            try:
+                return await forward({**scope, "headers": headers}, receive, connection)
+            except SandboxNotFound:
+                raise
+            except NotFound as error:
+                if (retries := retries - 1) < 0:
+                    message = f"The sandbox is running but port is not open: {error}"
+                    return json_response({"code": 502, "message": message}, 502)
+            await asyncio.sleep(RETRY_SECONDS)
 
     def _open_link(self, scope: HTTPScope) -> tuple[str, str]:
         """Return the access token and sandbox id for a signed URL."""
@@ -179,13 +205,17 @@ def _control_routes(own: lifecycle.Lifecycle, builds: templates.TemplateBuilds) 
         ("POST", f"{one}/pause"): lifecycle.pause,
         ("POST", f"{one}/fork"): own.fork,
         ("POST", f"{one}/snapshots"): lifecycle.snapshot,
+        ("GET", f"{one}/metrics"): own.metrics,
+        ("POST", "/templates/tags"): template_tags.assign,
+        ("DELETE", "/templates/tags"): template_tags.remove,
         ("GET", "/snapshots"): templates.list_snapshots,
         ("POST", "/v3/templates"): builds.create,
         ("GET", r"/templates/([^/]+)/files/(\w{1,128})"): builds.link_upload,
         ("POST", f"/v2{build}"): builds.start,
         ("GET", f"{build}/status"): builds.status,
         ("GET", r"/templates/aliases/([^/]+)"): templates.show,
-        ("DELETE", r"/templates/(?!tags$)([^/]+)"): templates.remove,
+        ("GET", r"/templates/([^/]+)/tags"): template_tags.list_all,
+        ("DELETE", r"/templates/([^/]+)"): templates.remove,
     }
 
 

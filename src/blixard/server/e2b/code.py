@@ -2,33 +2,65 @@
 
 from __future__ import annotations
 
+import asyncio
 import binascii
 import codecs
+import contextlib
 import json
+import re
 import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
+from typing import NoReturn
 
 import msgspec
 
-from blixard.domain.cell import DISPLAY_STREAM, CellError, CellEvent, Fresh, Shown, decode_event
+from blixard.client.programs import OutputCollector, run_program
+from blixard.domain.cell import (
+    CHART_TYPE,
+    COLUMNS_TYPE,
+    DISPLAY_STREAM,
+    LANGUAGE_ALIASES,
+    CellError,
+    CellEvent,
+    Fresh,
+    Shown,
+    decode_event,
+)
 from blixard.domain.identifiers.ids import new_id
-from blixard.errors import BlixardError, Conflict, InvalidRequest, NotFound, NotSupportedHere, SandboxEnded
-from blixard.protocol.boxes import ProgramOutput
+from blixard.errors import (
+    BlixardError,
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    NotSupportedHere,
+    SandboxEnded,
+    SandboxNotFound,
+)
+from blixard.protocol.boxes import ProgramOutput, SandboxState, StartProgramRequest
 from blixard.protocol.cells import DEFAULT_CONTEXT, RunCellRequest
 from blixard.server.api.http.response import Response, StreamingResponse, json_response
-from blixard.server.e2b.programs import FIRST_OUTPUT_SECONDS, absolute_path
+from blixard.server.api.operation import get_exchange
+from blixard.server.api.waits import ClientDisconnected
+from blixard.server.e2b.programs import FIRST_OUTPUT_SECONDS, absolute_path, was_stopped
 from blixard.server.e2b.request import E2bRequest
-from blixard.server.e2b.template_steps import HOME
+from blixard.server.e2b.template_context import HOME
 
 LINES_TYPE = "application/x-ndjson"
 LANGUAGES = ("python", "bash")
+"""The languages that need no Jupyter kernel."""
+_LANGUAGE = re.compile(r"[a-z][a-z0-9_-]{0,23}")
+_ESCAPE = re.compile(r"""\\[\\'"bfnrtvxuU]""")
+_STRING = re.compile(r"""'[^'\\\n]*'|"[^"\\\n]*\"""")
+_LIST_KERNELS = """from jupyter_client.kernelspec import KernelSpecManager
+print(*(each["spec"]["language"].lower() for each in KernelSpecManager().get_all_specs().values()))"""
 MAX_DIRECTORY_BYTES = 100
 MAX_COUNTED = 10_000
 """Maximum number of contexts with an execution count. Beyond it, all counts are reset."""
 GRACE_SECONDS = 5.0
 """Grace period for an interrupted cell before its interpreter is terminated."""
+STOP_SECONDS = 10.0
 STREAMS = {1: "stdout", 2: "stderr"}
 FIELDS = {
     "text/plain": "text",
@@ -41,6 +73,8 @@ FIELDS = {
     "text/latex": "latex",
     "application/json": "json",
     "application/javascript": "javascript",
+    CHART_TYPE: "chart",
+    COLUMNS_TYPE: "data",
 }
 _SET = """import os
 os._before = {name: os.environ.get(name) for name in VARIABLES}
@@ -78,6 +112,12 @@ class CodeContext(msgspec.Struct, frozen=True):
         return cls(f"{language}.{secrets.token_hex(6)}.{directory.encode().hex()}", language, directory)
 
     @classmethod
+    def default(cls, language: str) -> CodeContext:
+        """Return the context of cells that name only a language. TypeScript shares JavaScript's."""
+        language = "javascript" if language == "typescript" else language
+        return cls.from_id(DEFAULT_CONTEXT if language in LANGUAGES else f"{language}.default.{HOME.encode().hex()}")
+
+    @classmethod
     def from_id(cls, name: str) -> CodeContext:
         """Decode a context id. Raises ``NotFound``."""
         language, _, rest = name.partition(".")
@@ -87,17 +127,27 @@ class CodeContext(msgspec.Struct, frozen=True):
             directory = ""
         if name == DEFAULT_CONTEXT:
             return cls(name, LANGUAGES[0], HOME)
-        if language not in LANGUAGES or not directory:
+        if not _LANGUAGE.fullmatch(language) or not directory:
             raise NotFound(f"context {name!r} not found", hint="create a context first")
         return cls(name, language, directory)
 
 
 def check_language(name: str | None) -> str:
-    """Return the normalized language name. Raises ``NotSupportedHere`` for an unsupported language."""
+    """Return the normalized language name. Raises ``NotSupportedHere`` for an invalid name."""
     language = (name or LANGUAGES[0]).lower()
-    if language not in LANGUAGES:
-        raise NotSupportedHere(f"the language {language} is not supported", hint="run the code as a command")
-    return language
+    if not _LANGUAGE.fullmatch(language):
+        raise NotSupportedHere(
+            f"the language {language[:40]!r} is not supported", hint="pass the name of its Jupyter kernel"
+        )
+    return LANGUAGE_ALIASES.get(language, language)
+
+
+def unquote(text: str) -> str:
+    """Return the value of a string literal, and any other text unchanged. E2B shows strings without quotes."""
+    if text.startswith(("'", '"')) and _STRING.fullmatch(_ESCAPE.sub("_", text)):
+        with contextlib.suppress(UnicodeError):  # an invalid escape, or a lone surrogate
+            return text[1:-1].encode("latin-1", "backslashreplace").decode("unicode_escape").encode().decode()
+    return text
 
 
 class CellLines:
@@ -129,8 +179,11 @@ class CellLines:
         match found:
             case Shown() as shown:
                 known = {FIELDS[kind]: value for kind, value in shown.data.items() if kind in FIELDS}
-                if "json" in known:
-                    known["json"] = json.loads(known["json"])
+                for name in known.keys() & {"json", "chart", "data"}:
+                    with contextlib.suppress(ValueError, RecursionError):  # a cell can display anything
+                        known[name] = json.loads(known.pop(name))
+                if "text" in known:
+                    known["text"] = unquote(known["text"])
                 return encode_line("result", is_main_result=shown.is_value, **known)
             case CellError() as error:
                 return encode_line("error", name=error.name, value=error.value, traceback=error.traceback)
@@ -142,6 +195,28 @@ def encode_line(kind: str, **fields: object) -> bytes:
     return msgspec.json.encode({"type": kind, **fields}) + b"\n"
 
 
+async def _list_kernels(request: E2bRequest) -> list[str]:
+    """Return the languages of the sandbox's Jupyter kernels."""
+    command = StartProgramRequest(
+        id=new_id("program"), argv=("python3", "-c", _LIST_KERNELS), directory="/", timeout=60
+    )
+    output = OutputCollector()
+    with contextlib.suppress(InvalidRequest):  # the image has no Python
+        await run_program(request.sandboxes, request.sandbox, command, output.add)
+    return sorted(filter(_LANGUAGE.fullmatch, output.text(1).split()))
+
+
+async def break_stream(request: E2bRequest) -> NoReturn:
+    """Drop the connection once the sandbox has stopped. Clients then check its health, and report it as killed."""
+    with contextlib.suppress(BlixardError, TimeoutError):
+        async with asyncio.timeout(STOP_SECONDS):
+            while (await request.sandboxes.get(request.sandbox)).state is SandboxState.RUNNING:  # noqa: ASYNC110 -- the state is in another process
+                await asyncio.sleep(0.05)
+    if (connection := get_exchange(request.scope).connection) is not None:
+        connection.abort()
+    raise ClientDisconnected
+
+
 class CellPort:
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -149,9 +224,13 @@ class CellPort:
     async def execute(self, request: E2bRequest) -> Response:
         """Run a cell. It is interrupted if the client disconnects."""
         params = await request.read(ExecuteCall)
-        context = CodeContext.from_id(params.context_id or DEFAULT_CONTEXT)
+        context = (
+            CodeContext.from_id(params.context_id)
+            if params.context_id
+            else CodeContext.default(check_language(params.language))
+        )
         language = check_language(params.language or context.language)
-        code = f"%%bash\n{params.code}" if language == "bash" else params.code
+        code = {"python": "", "bash": "%%bash\n"}.get(language, f"%%kernel {language}\n") + params.code
         setup_output = await self._ensure_context(request, context)
         return StreamingResponse(self._run(request, context, code, params.env_vars or {}, setup_output), LINES_TYPE)
 
@@ -159,7 +238,14 @@ class CellPort:
         """Create the context in its directory if necessary. Return the output, which may report lost variables."""
         if any(known.name == context.id for known in await request.sandboxes.contexts(request.sandbox)):
             return b""
-        return await self._prepare(request, context, f"import os\nos.chdir({context.cwd!r})")
+        code = f"import os\nos.chdir({context.cwd!r})\n__extra_results__.is_enabled = True"
+        if context.language not in LANGUAGES:
+            code += f"\n__kernel__({context.language!r}, '')"
+        try:
+            return await self._prepare(request, context, code)
+        except (InvalidRequest, NotSupportedHere):
+            await request.sandboxes.end_context(request.sandbox, context.id)
+            raise
 
     async def _prepare(self, request: E2bRequest, context: CodeContext, code: str) -> bytes:
         """Run setup code in a scratch namespace and return its output. Raises ``InvalidRequest`` if it fails."""
@@ -176,7 +262,9 @@ class CellPort:
                 request.sandbox, cell_request.id, after=output.next, wait=GRACE_SECONDS
             )
         if problem := next((text for text in setup_output.splitlines() if b'"type":"error"' in text), None):
-            raise InvalidRequest(f"cannot start the context: {msgspec.json.decode(problem)['value']}", field="cwd")
+            error = msgspec.json.decode(problem)
+            kind = NotSupportedHere if error["name"] == "NoSuchKernel" else InvalidRequest
+            raise kind(f"cannot start the context: {error['value']}")
         return setup_output
 
     async def _start(self, request: E2bRequest, cell_request: RunCellRequest) -> ProgramOutput:
@@ -212,6 +300,9 @@ class CellPort:
                     )
                 )
             is_finished = True
+            if was_stopped(output.program):
+                variables = {}  # restoring them would resume the sandbox
+                await break_stream(request)
             if output.program.problem:
                 yield encode_line("error", name="Interrupted", value=output.program.problem, traceback="")
             if len(self._counts) > MAX_COUNTED:
@@ -220,6 +311,9 @@ class CellPort:
             yield encode_line("number_of_executions", execution_count=self._counts[request.sandbox, context.id])
         except BlixardError as error:
             is_finished = True
+            if isinstance(error, Conflict | SandboxNotFound) and not request.is_stopping:  # deleted or paused
+                variables = {}
+                await break_stream(request)
             yield encode_line("error", name=type(error).__name__, value=error.message, traceback=error.hint or "")
         finally:
             if not is_finished:
@@ -256,13 +350,14 @@ class CellPort:
         return json_response(context)
 
     async def list_all(self, request: E2bRequest) -> Response:
-        found = []
+        """List the default context of each language, which starts on first use, and then the others."""
+        found = [CodeContext.default(language) for language in (LANGUAGES[0], *await _list_kernels(request))]
         for known in await request.sandboxes.contexts(request.sandbox):
             try:
                 found.append(CodeContext.from_id(known.name))
             except NotFound:  # not created by an E2B client
                 continue
-        return json_response(found)
+        return json_response(list(dict.fromkeys(found)))
 
     async def end(self, request: E2bRequest, name: str) -> Response:
         await self._find(request, name)
@@ -277,6 +372,8 @@ class CellPort:
 
     async def _find(self, request: E2bRequest, name: str) -> CodeContext:
         context = CodeContext.from_id(name)
+        if context == CodeContext.default(context.language):
+            return context
         if all(known.name != name for known in await request.sandboxes.contexts(request.sandbox)):
             raise NotFound(f"context {name!r} not found", hint="create a context first")
         return context

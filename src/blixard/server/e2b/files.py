@@ -24,7 +24,14 @@ from blixard.errors import (
     NotSupportedHere,
     Unavailable,
 )
-from blixard.protocol.boxes import PathQuery, ProgramOutput, ProgramState, StartProgramRequest, WriteFileRequest
+from blixard.protocol.boxes import (
+    PathQuery,
+    ProgramOutput,
+    ProgramState,
+    SandboxState,
+    StartProgramRequest,
+    WriteFileRequest,
+)
 from blixard.protocol.routes import READ_SANDBOX_FILE, WRITE_SANDBOX_FILE
 from blixard.server.api.http.bodies import read_chunks
 from blixard.server.api.http.response import Response, StreamingResponse, json_response
@@ -37,6 +44,7 @@ from blixard.server.e2b.request import WAIT_SECONDS, E2bRequest
 CHUNK_BYTES = 4 * MIB
 UPLOAD_HINT = "upload the data in several smaller files, or download it from inside the sandbox"
 HELPER_TIMEOUT_SECONDS = 60.0
+MAX_METADATA_KEY_BYTES, MAX_METADATA_BYTES = 246, 4096
 MAX_WATCHERS = 1_000
 """Maximum number of watchers whose read offset is remembered. An evicted watcher replays its events from the start."""
 _ERRORS: Mapping[str, type[BlixardError]] = {
@@ -44,6 +52,7 @@ _ERRORS: Mapping[str, type[BlixardError]] = {
     "already_exists": Conflict,
     "resource_exhausted": LimitExceeded,
 }
+_MARKER = b'{"marker":true}'
 _MISSING = os.strerror(errno.ENOENT)
 
 
@@ -53,6 +62,7 @@ class PathCall(msgspec.Struct, frozen=True):
     path: str = ""
     depth: int = 1
     recursive: bool = False
+    include_entry: bool = msgspec.field(name="includeEntry", default=False)
     source: str = ""
     destination: str = ""
 
@@ -71,6 +81,7 @@ class FileProblem(msgspec.Struct, frozen=True):
 class FileEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str = ""
     type: str = ""
+    entry: dict[str, object] | None = None
 
 
 @functools.cache
@@ -81,14 +92,14 @@ def _helper_source() -> str:
 
 async def _start_helper(request: E2bRequest, function: str, wait: float, **arguments: object) -> ProgramOutput:
     argv = ("python3", "-I", "-c", _helper_source(), function, msgspec.json.encode(arguments).decode())
-    body = StartProgramRequest(id=new_id("files"), argv=argv, directory="/", wait=wait)
+    body = StartProgramRequest(id=new_id("files"), argv=argv, directory="/", interactive=True, wait=wait)
     try:
         return await request.sandboxes.start(request.sandbox, body)
     except InvalidRequest as error:
         if error.field != "argv":
             raise
         raise NotSupportedHere(
-            "this file operation requires python3 in the sandbox",
+            "this operation requires python3 in the sandbox",
             hint="add python3 to the template, or run a command instead",
         ) from error
 
@@ -105,7 +116,7 @@ def _check(line: bytes) -> None:
         raise _ERRORS.get(problem.code, InvalidRequest)(problem.message)
 
 
-async def _run_helper(request: E2bRequest, function: str, **arguments: object) -> Response:
+async def run_helper(request: E2bRequest, function: str, **arguments: object) -> Response:
     """Run a function of ``inside`` in the sandbox and return its result as the response."""
     output = await _start_helper(request, function, HELPER_TIMEOUT_SECONDS, **arguments)
     stdout_parts = [part for part in output.parts if part.stream == 1]
@@ -120,21 +131,21 @@ async def _run_helper(request: E2bRequest, function: str, **arguments: object) -
 
 
 async def stat(request: E2bRequest) -> Response:
-    return await _run_helper(request, "look", path=absolute_path((await request.read(PathCall)).path))
+    return await run_helper(request, "look", path=absolute_path((await request.read(PathCall)).path))
 
 
 async def list_directory(request: E2bRequest) -> Response:
     params = await request.read(PathCall)
-    return await _run_helper(request, "entries", path=absolute_path(params.path), depth=max(1, params.depth))
+    return await run_helper(request, "entries", path=absolute_path(params.path), depth=max(1, params.depth))
 
 
 async def make_directory(request: E2bRequest) -> Response:
-    return await _run_helper(request, "make", path=absolute_path((await request.read(PathCall)).path))
+    return await run_helper(request, "make", path=absolute_path((await request.read(PathCall)).path))
 
 
 async def move(request: E2bRequest) -> Response:
     params = await request.read(PathCall)
-    return await _run_helper(
+    return await run_helper(
         request, "move", source=absolute_path(params.source), destination=absolute_path(params.destination)
     )
 
@@ -157,6 +168,8 @@ class EventLines:
 
     def __init__(self) -> None:
         self._rest = b""
+        self.is_current = False
+        """Set when the watcher echoes ``_MARKER``."""
 
     def add(self, output: ProgramOutput) -> list[FileEvent]:
         *lines, self._rest = (self._rest + b"".join(part.data for part in output.parts if part.stream == 1)).split(
@@ -164,13 +177,19 @@ class EventLines:
         )
         for line in lines:
             _check(line)
+        self.is_current |= _MARKER in lines
         return [event for line in lines if (event := msgspec.json.decode(line, type=FileEvent)).type]
 
 
 async def _start_watch(request: E2bRequest, params: PathCall) -> tuple[ProgramOutput, EventLines]:
     """Start watching a directory, and return once the watch is active."""
     output = await _start_helper(
-        request, "watch", FIRST_OUTPUT_SECONDS, path=absolute_path(params.path), recursive=params.recursive
+        request,
+        "watch",
+        FIRST_OUTPUT_SECONDS,
+        path=absolute_path(params.path),
+        recursive=params.recursive,
+        include_entry=params.include_entry,
     )
     lines = EventLines()
     while not output.parts and not output.is_last:
@@ -207,7 +226,9 @@ async def _stream_events(request: E2bRequest, output: ProgramOutput, lines: Even
 
 async def _stop_watch(request: E2bRequest, program: str) -> None:
     try:
-        await request.sandboxes.signal(request.sandbox, program, 9)
+        # A signal would resume a VM, and with it the code that its timeout has stopped.
+        if (await request.sandboxes.get(request.sandbox)).state is not SandboxState.PAUSED:
+            await request.sandboxes.signal(request.sandbox, program, 9)
     except BlixardError:  # The watcher has already exited with its sandbox.
         return
 
@@ -234,8 +255,12 @@ class Watchers:
         watcher = (await request.read(WatcherCall)).watcher
         position, lines = self._positions.get(watcher, (0, EventLines()))
         found: list[FileEvent] = []
+        lines.is_current = False
+        with contextlib.suppress(Conflict):  # it has stopped, which is reported below
+            await request.sandboxes.give(request.sandbox, watcher, _MARKER + b"\n")
         while True:
-            output = await request.sandboxes.output(request.sandbox, watcher, after=position)
+            wait = 0 if lines.is_current else WAIT_SECONDS
+            output = await request.sandboxes.output(request.sandbox, watcher, after=position, wait=wait)
             found += lines.add(output)
             position = output.next
             if not output.parts:
@@ -297,12 +322,25 @@ async def download(request: E2bRequest) -> Response:
     return Response(200, content_type="application/octet-stream", chunks=iter_chunks(), length=size)
 
 
+def _parse_metadata(request: E2bRequest) -> dict[str, str]:
+    metadata = {
+        name.decode("latin-1").removeprefix("x-metadata-"): value.decode("latin-1")
+        for name, value in request.scope["headers"]
+        if name.startswith(b"x-metadata-")
+    }
+    size = sum(len(name) + len(value) for name, value in metadata.items())
+    if size > MAX_METADATA_BYTES or any(len(name) > MAX_METADATA_KEY_BYTES for name in metadata):
+        raise LimitExceeded(f"metadata is limited to {MAX_METADATA_BYTES} bytes, and a key to {MAX_METADATA_KEY_BYTES}")
+    return metadata
+
+
 class Upload:
     """Writes a file that arrives in chunks. The file becomes visible only when it is complete."""
 
     def __init__(self, request: E2bRequest, path: str) -> None:
         self.path = absolute_path(path)
         self._request = request
+        self._metadata = _parse_metadata(request)
         self._id = new_id("file")
         self._at = 0
         self._buffer = bytearray()
@@ -313,10 +351,14 @@ class Upload:
             await self._write(bytes(self._buffer[:CHUNK_BYTES]), is_last=False)
             del self._buffer[:CHUNK_BYTES]
 
-    async def finish(self) -> dict[str, str]:
+    async def finish(self) -> dict[str, object]:
         await self._write(bytes(self._buffer), is_last=True)
         self._at = 0
-        return {"name": self.path.rpartition("/")[2], "type": "file", "path": self.path}
+        entry: dict[str, object] = {"name": self.path.rpartition("/")[2], "type": "file", "path": self.path}
+        if self._metadata:
+            await run_helper(self._request, "annotate", path=self.path, metadata=self._metadata)
+            entry["metadata"] = self._metadata
+        return entry
 
     async def discard(self) -> None:
         """Release the disk space of the chunks written so far. Does nothing after ``finish``."""
@@ -348,9 +390,9 @@ async def upload(request: E2bRequest) -> Response:
         await file.discard()
 
 
-async def _write_form(request: E2bRequest, form: FormReader, explicit_path: str | None) -> list[dict[str, str]]:
+async def _write_form(request: E2bRequest, form: FormReader, explicit_path: str | None) -> list[dict[str, object]]:
     """Write each file of a form to the path ``explicit_path``, or else to its file name."""
-    written: list[dict[str, str]] = []
+    written: list[dict[str, object]] = []
     current: Upload | None = None
     try:
         async for chunk in _decompress_body(request):

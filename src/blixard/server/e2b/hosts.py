@@ -13,6 +13,7 @@ from blixard.domain.network.registry import base_grants
 from blixard.errors import Forbidden
 from blixard.protocol.boxes import EXTEND_SANDBOX, SANDBOX, ExtendSandboxRequest, SandboxState
 from blixard.protocol.route import NoQuery
+from blixard.server.e2b.template_context import TemplateContext
 
 if TYPE_CHECKING:
     from blixard.core.services.sandboxes import SandboxService
@@ -51,11 +52,12 @@ class SandboxHostFilter:
         self._sandboxes = sandboxes
         self._hosts = hosts
         self._tag = tag
-        self._checked: set[str] = set()
+        self._checked: dict[str, str] = {}
 
-    async def apply(self, namespace: str, sandbox: str) -> None:
+    async def apply(self, namespace: str, sandbox: str) -> str:
+        """Check a sandbox, and return its template's working directory, which would otherwise cost another lookup."""
         if sandbox in self._checked:
-            return
+            return self._checked[sandbox]
         call = functools.partial(self._sandboxes.call, query=NoQuery(), is_served=True, may_wake=False)
         view = await call(SANDBOX, namespace, {"sandbox": sandbox}, None)
         kept = tuple(host for host in view.grants.hosts if host in self._hosts)
@@ -64,4 +66,4 @@ class SandboxHostFilter:
             await call(EXTEND_SANDBOX, namespace, {"sandbox": sandbox}, request)
         if len(self._checked) >= MAX_CHECKED_SANDBOXES:
             self._checked.clear()
-        self._checked.add(view.id)
+        return self._checked.setdefault(view.id, TemplateContext.of(view.image).directory)

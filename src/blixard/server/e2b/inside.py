@@ -1,4 +1,4 @@
-"""A helper program that inspects, changes and watches files inside a sandbox.
+"""A helper program that inspects, changes and watches files inside a sandbox, and measures its resource usage.
 
 The server runs this module's source with the sandbox's Python, so it may import only the standard library. It takes a
 function name and a JSON object of keyword arguments, and prints each result as a line of JSON.
@@ -12,6 +12,7 @@ import errno
 import json
 import os
 import re
+import select
 import stat
 import struct
 import sys
@@ -21,6 +22,7 @@ from typing import Any, NoReturn
 
 MAX_ENTRIES = 10_000
 """Maximum number of entries in a listing."""
+SAMPLE_SECONDS = 0.2
 CREATED, WRITTEN, REMOVED, RENAMED, CHANGED = (
     f"EVENT_TYPE_{name}" for name in ("CREATE", "WRITE", "REMOVE", "RENAME", "CHMOD")
 )
@@ -39,6 +41,8 @@ UPLOAD = re.compile(r"\.file_\w+\.part")
 """The temporary name of a file that the server is still writing."""
 UNNAMED = re.compile(r"#\d+")
 """The kernel reports files without a name (O_TMPFILE), such as large uploads, by their inode."""
+METADATA = "user.e2b."
+"""The prefix of the extended attributes that hold a file's metadata."""
 HEAD = struct.Struct("iIII")
 
 
@@ -57,9 +61,10 @@ def to_text(path: str) -> str:
 def lookup_name(find: Callable[[int], Sequence[object]], number: int) -> str:
     """Return the name of a user or group, or its numeric id if it has no name."""
     try:
-        return str(find(number)[0])
+        name = str(find(number)[0])
     except KeyError:
         return str(number)
+    return "user" if name == "job" else name
 
 
 def describe(path: str) -> dict[str, object]:
@@ -80,8 +85,22 @@ def describe(path: str) -> dict[str, object]:
         + f".{found.st_mtime_ns % 10**9:09d}Z",
     }
     if stat.S_ISLNK(found.st_mode):
-        entry |= {"symlinkTarget": to_text(os.readlink(path)), "isSymlink": True}
+        entry |= {"symlinkTarget": to_text(os.path.realpath(path)), "isSymlink": True}
+    with contextlib.suppress(OSError):  # a dangling link, or a file system without extended attributes
+        if names := [name for name in os.listxattr(path) if name.startswith(METADATA)]:
+            entry["metadata"] = {
+                to_text(name[len(METADATA) :]): os.getxattr(path, name).decode(errors="replace") for name in names
+            }
     return entry
+
+
+def annotate(path: str, metadata: dict[str, str]) -> dict[str, object]:
+    for name, value in metadata.items():
+        try:
+            os.setxattr(path, METADATA + name, value.encode())
+        except OSError as error:
+            raise HelperError("invalid_argument", f"{path} was written without metadata: {error.strerror}") from None
+    return {}
 
 
 def look(path: str) -> dict[str, object]:
@@ -210,7 +229,7 @@ class DirectoryWatcher:
     def explain(self, path: str, mask: int, *, is_upload: bool) -> list[tuple[str, str]]:
         """Translate an inotify event into ``(path, event type)`` pairs."""
         if is_upload:  # Mimic E2B, which writes in place.
-            found = [(path, WRITTEN)] if path in self.known else [(path, CREATED), (path, WRITTEN)]
+            found = [(path, WRITTEN)] if path in self.known else [(path, CREATED), (path, CHANGED), (path, WRITTEN)]
         else:
             found = [(path, kind) for bit, kind in KINDS.items() if mask & bit]
         if mask & (IN_DELETE | IN_MOVED_FROM):
@@ -225,22 +244,53 @@ class DirectoryWatcher:
         return found
 
 
-def watch(path: str, recursive: bool) -> NoReturn:
-    """Print a line once the watch is active, then one per event until this process is killed."""
-    if not os.path.isdir(path):
+def watch(path: str, recursive: bool, include_entry: bool) -> NoReturn:
+    """Print a line once the watch is active, then one per event until this process is killed.
+
+    Input is echoed after all earlier events, so that a client that polls sees the changes that it has just made.
+    """
+    if not stat.S_ISDIR(os.stat(path).st_mode):
         raise HelperError("invalid_argument", f"{path} is not a directory")
     watcher = DirectoryWatcher(path, recursive=recursive)
     print("{}", flush=True)
     while True:
-        for changed, kind in watcher.read():
-            print(json.dumps({"name": to_text(os.path.relpath(changed, path)), "type": kind}))
-        sys.stdout.flush()
+        marker = os.read(0, 4096).decode() if 0 in select.select([0, watcher.file], [], [])[0] else ""
+        for changed, kind in watcher.read() if select.select([watcher.file], [], [], 0)[0] else ():
+            event: dict[str, object] = {"name": to_text(os.path.relpath(changed, path)), "type": kind}
+            if include_entry and kind not in (REMOVED, RENAMED):
+                with contextlib.suppress(OSError):  # removed meanwhile
+                    event["entry"] = describe(changed)
+            print(json.dumps(event))
+        print(marker, end="", flush=True)
+
+
+def read_processes() -> tuple[float, int]:
+    """Return the CPU seconds and resident bytes of all other processes."""
+    ticks = pages = 0
+    for pid in os.listdir("/proc"):
+        if pid.isdecimal() and int(pid) != os.getpid():
+            with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
+                fields = file.read().rpartition(b")")[2].split()
+                ticks, pages = ticks + sum(map(int, fields[11:15])), pages + int(fields[21])
+    return ticks / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def measure(directories: list[str]) -> dict[str, object]:
+    """Return how many CPUs are busy, the memory in use, and the disk usage of the directories."""
+    start, before, disk = time.monotonic(), read_processes()[0], 0
+    for parent, _, names in (found for top in directories for found in os.walk(top)):
+        for name in (".", *names):
+            with contextlib.suppress(OSError):
+                disk += os.lstat(os.path.join(parent, name)).st_blocks * 512
+    time.sleep(SAMPLE_SECONDS)
+    after, memory = read_processes()
+    return {"cpus": max(0, after - before) / (time.monotonic() - start), "memory": memory, "disk": disk}
 
 
 def main() -> None:
-    # Argument types vary, hence Any. The callers are in files.py.
+    # Argument types vary, hence Any.
     functions: dict[str, Callable[..., Any]] = {
-        function.__name__: function for function in (look, entries, make, move, watch)
+        function.__name__: function for function in (look, entries, make, move, watch, annotate, measure)
     }
     try:
         result = functions[sys.argv[1]](**json.loads(sys.argv[2]))

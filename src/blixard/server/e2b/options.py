@@ -13,7 +13,6 @@ from blixard.telemetry import Logger
 _IGNORED_NETWORK = {
     "egressProxy": "the sandbox has no network",
     "rules": "outgoing requests are not modified",
-    "maskRequestHost": "programs receive the Host header that the caller sent",
     "httpsPorts": "ports are accessed over plain HTTP",
     "dnsServers": "the server resolves the allowed hosts",
 }
@@ -48,12 +47,14 @@ def check_network(network: Mapping[str, object], *, has_hosts: bool) -> None:
             warn_once(f"network.{name}", effect)
 
 
-def check_user(request: E2bRequest) -> None:
+def check_user(request: E2bRequest, *, is_root: bool = False) -> None:
     """Raise ``NotSupportedHere`` for a user such as ``nobody``, who would get more access than the caller expects."""
     user = request.query.get("username") or _basic_user(request.header("authorization"))
-    if user == "root":
+    if user == "root" and not is_root:
         warn_once("user=root", "commands and file operations run as the sandbox's unprivileged user")
-    elif user not in _OWN_USERS:
+    elif user == "user" and is_root:
+        warn_once("user=user", "commands and file operations run as root in the sandbox's VM")
+    elif user not in ("root", *_OWN_USERS):
         raise NotSupportedHere(f"there is no user {user[:40]!r}: sandboxes have a single user", hint="omit user")
 
 

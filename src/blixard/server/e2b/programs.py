@@ -12,7 +12,7 @@ from typing import Annotated, Self, TypeVar
 import msgspec
 
 from blixard.domain.rules.limits import MAX_BLOB_BYTES, MAX_TIMEOUT_SECONDS
-from blixard.errors import BlixardError, Conflict, InvalidRequest, NotFound, SandboxEnded
+from blixard.errors import BlixardError, Conflict, InvalidRequest, NotFound, SandboxEnded, SandboxNotFound
 from blixard.protocol.boxes import (
     Cells,
     ProgramOutput,
@@ -26,7 +26,7 @@ from blixard.server.api.http.response import Response, StreamingResponse, json_r
 from blixard.server.e2b.errors import end_of_stream
 from blixard.server.e2b.frames import STREAM_TYPE, EnvelopeReader, encode_frame
 from blixard.server.e2b.request import BODY_HINT, MAX_BODY_BYTES, WAIT_SECONDS, E2bRequest
-from blixard.server.e2b.template_steps import HOME
+from blixard.server.e2b.template_context import HOME
 
 T = TypeVar("T")
 PREFIX = "e2b."
@@ -38,6 +38,16 @@ A nonzero wait also means that it is not a background program, which would keep 
 """
 LINGER_SECONDS = 30.0
 """Longest wait for the output of ``command &`` after the shell has exited. E2B waits until the command times out."""
+_STOPPED = encode_frame(
+    {
+        "error": {
+            "code": "unavailable",
+            "message": "the sandbox was killed or reached its end of life, or it was paused",
+        }
+    },
+    is_last=True,
+)
+"""Clients use these words for a reset HTTP/2 stream, but do not recognize a closed HTTP/1.1 connection."""
 SIGNALS = {"SIGNAL_SIGKILL": 9, "SIGNAL_SIGTERM": 15}
 STREAMS = {1: "stdout", 2: "stderr"}
 
@@ -149,7 +159,7 @@ async def start(request: E2bRequest) -> Response:
         StartProgramRequest(
             id=process.program,
             argv=(config.cmd, *config.args),
-            directory=absolute_path(config.cwd),
+            directory=absolute_path(config.cwd or request.directory),
             environment=config.envs if terminal is None else {"TERM": "xterm-256color", **config.envs},
             interactive=params.stdin,
             terminal=terminal,
@@ -200,12 +210,21 @@ async def follow(request: E2bRequest, process: ProcessSelector, output: ProgramO
                 keepalive,
             )
             events = b""
+    except (Conflict, SandboxNotFound):  # deleted, or paused with its memory
+        yield _STOPPED
     except BlixardError as error:
         yield encode_frame(end_of_stream(error), is_last=True)
 
 
+def was_stopped(program: ProgramView) -> bool:
+    """Return whether a program ended because its sandbox was paused or deleted."""
+    return (program.problem or "").startswith("the sandbox stopped")
+
+
 def _exit_events(program: ProgramView) -> bytes:
     """Return the final events for a program that has exited."""
+    if was_stopped(program):
+        return _STOPPED
     if program.timed_out:
         problem = {"code": "deadline_exceeded", "message": program.problem or "the program timed out"}
         return encode_frame({"error": problem}, is_last=True)

@@ -48,6 +48,8 @@ class E2bRequest(msgspec.Struct, frozen=True):
     link: Link
     sandbox: str = ""
     digest: str = ""
+    directory: str = ""
+    """The working directory of the sandbox's template, if it has one."""
 
     @property
     def sandboxes(self) -> SandboxCalls:

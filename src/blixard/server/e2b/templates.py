@@ -10,15 +10,17 @@ import secrets
 import uuid
 import weakref
 from collections import defaultdict
-from typing import Any
+from collections.abc import Iterator
+from typing import Annotated, Any
 
 import msgspec
 
 from blixard.client.async_client import AsyncClient
-from blixard.domain.image import Image, check_image
+from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX
+from blixard.domain.image import Image, check_image, format_requirements, parse_requirements
 from blixard.domain.network.host import credential_names
-from blixard.domain.requirements import check_image_name
-from blixard.domain.rules.limits import KIB
+from blixard.domain.requirements import Isolation
+from blixard.domain.rules.limits import KIB, MAX_TAGS
 from blixard.errors import BlixardError, Conflict, InvalidRequest, LimitExceeded, NotFound, NotSupportedHere
 from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.bodies import is_encrypted, read_body
@@ -26,7 +28,9 @@ from blixard.server.api.http.response import Response, json_response
 from blixard.server.e2b.errors import format_error
 from blixard.server.e2b.hosts import check_base
 from blixard.server.e2b.request import E2bRequest
-from blixard.server.e2b.template_steps import HOME, StepTranslator, TemplateStep
+from blixard.server.e2b.template_context import HOME, TemplateContext
+from blixard.server.e2b.template_steps import StepTranslator, TemplateStep, is_replaced
+from blixard.server.e2b.template_tags import DEFAULT_TAG, copy_image, find_tags, to_image_name, to_image_names
 
 BUILT_IN = ("base", "code-interpreter-v1")
 """Templates that stand for the server's own system, unless an image has that name."""
@@ -41,7 +45,7 @@ MAX_LOG_ENTRIES = 1_000
 
 class NewTemplateRequest(msgspec.Struct, frozen=True):
     name: str = ""
-    tags: list[str] | None = None
+    tags: Annotated[list[str], msgspec.Meta(max_length=MAX_TAGS)] | None = None
 
 
 class StartBuildRequest(msgspec.Struct, frozen=True, rename="camel"):
@@ -63,6 +67,8 @@ class _Upload:
 @dataclasses.dataclass
 class _Build:
     name: str
+    images: list[str]
+    """The names of the result, one for each tag."""
     uploads: dict[str, _Upload] = dataclasses.field(default_factory=dict)
     entries: list[dict[str, object]] = dataclasses.field(default_factory=list)
     task: asyncio.Task[object] | None = None
@@ -75,7 +81,7 @@ class _Build:
 async def find_template(request: E2bRequest, name: str) -> Image | None:
     """Return a template's image, or None for the server's own system. Raises ``NotFound``."""
     with contextlib.suppress(NotFound, InvalidRequest):
-        return (await AsyncClient(request.link).images.show(name)).image
+        return (await AsyncClient(request.link).images.show(to_image_name(name))).image
     if name not in BUILT_IN:
         raise NotFound(
             f"there is no template {name!r}", hint=f"build it with Template.build, or choose from {', '.join(BUILT_IN)}"
@@ -84,12 +90,15 @@ async def find_template(request: E2bRequest, name: str) -> Image | None:
 
 
 async def show(request: E2bRequest, name: str) -> Response:
-    await find_template(request, name)
+    await (find_template if ":" in name or name in BUILT_IN else find_tags)(request, name)
     return json_response({"templateID": name, "public": False})
 
 
 async def remove(request: E2bRequest, name: str) -> Response:
-    await AsyncClient(request.link).images.remove(name)
+    """Remove a template with all its tags, or the one tag in ``NAME:TAG``."""
+    images = [to_image_name(name)] if ":" in name else [each.name for each in (await find_tags(request, name)).values()]
+    for image in images:
+        await AsyncClient(request.link).images.remove(image)
     return Response(204)
 
 
@@ -99,16 +108,20 @@ def describe_snapshot(name: str) -> dict[str, object]:
 
 async def list_snapshots(request: E2bRequest) -> Response:
     """List the snapshots, in one page."""
-    if request.query.get("sandboxID"):
-        raise NotSupportedHere("snapshots cannot be filtered by sandbox", hint="list all snapshots, or filter by name")
-    names = [named.name for named in await AsyncClient(request.link).images.list() if named.image.files]
+    sandbox = request.query.get("sandboxID", "").removeprefix(SANDBOX_ID_PREFIX)
+    names = [
+        named.name
+        for named in await AsyncClient(request.link).images.list()
+        if named.image.files and (not sandbox or named.sandbox == SANDBOX_ID_PREFIX + sandbox)
+    ]
     return json_response([describe_snapshot(name) for name in names if request.query.get("name", name) == name])
 
 
 class TemplateBuilds:
     """Builds templates in jobs, and keeps their status in memory. Build commands may reach ``hosts``."""
 
-    def __init__(self, hosts: tuple[str, ...]) -> None:
+    def __init__(self, hosts: tuple[str, ...], isolation: Isolation) -> None:
+        self._isolation = isolation
         self._hosts = tuple(host for host in hosts if not credential_names((host,)))
         self._builds = defaultdict[str, dict[str, _Build]](dict)
         """The builds of each API key by id, oldest first."""
@@ -117,17 +130,16 @@ class TemplateBuilds:
 
     async def create(self, request: E2bRequest) -> Response:
         params, builds = await request.read(NewTemplateRequest), self._builds[request.digest]
-        if params.tags or ":" in params.name:
-            raise NotSupportedHere("templates cannot have tags", hint="put the version in the name")
-        name = check_image_name(params.name, field="name")
+        name, *tags = params.name.split(":", 1) + (params.tags or [])
+        images = to_image_names(name, tags or [DEFAULT_TAG])
         if len(builds) >= MAX_BUILDS:
             idle = [key for key, build in builds.items() if build.task is None or build.task.done()]
             if not idle:
                 raise LimitExceeded(f"this API key is already running {MAX_BUILDS} builds", hint="try again later")
             del builds[idle[0]]
-        builds[build_id := str(uuid.uuid4())] = _Build(name)
+        builds[build_id := str(uuid.uuid4())] = _Build(name, images)
         reply = {"templateID": name, "buildID": build_id, "public": False, "names": [name], "aliases": [name]}
-        return json_response({**reply, "tags": []}, 202)
+        return json_response({**reply, "tags": tags}, 202)
 
     async def link_upload(self, request: E2bRequest, name: str, files_hash: str) -> Response:
         """Return the URL for a ``copy`` step's archive. The request does not say which build of the name it is for."""
@@ -163,15 +175,23 @@ class TemplateBuilds:
                 hint="put larger files in the base image, or upload them to a sandbox and take a snapshot",
             )
         translator = StepTranslator(parent, uploads)
-        image = translator.translate(params.steps, skips_cache=params.force)
+        if params.start_cmd:
+            translator.context.start, translator.context.ready = params.start_cmd, ""
+        translator.context.ready = params.ready_cmd or translator.context.ready
+        image = await _drop_replaced_pins(request, translator.translate(params.steps, skips_cache=params.force))
         check_image(image)
         if build.task is not None:
             raise Conflict("the build has already started")
-        build.log("CPU, memory and disk sizes are set by the server, not by the template", "warn")
-        if translator.directory not in ("", HOME):
-            build.log(f"the working directory applies only to the build; commands start in {HOME}", "warn")
-        build.task = asyncio.create_task(AsyncClient(request.link).images.build(build.name, image, build.log))
+        for note in _list_differences(image, translator.context):
+            build.log(note, "warn")
+        build.task = asyncio.create_task(self._build(request, build, image))
         return Response(202)
+
+    async def _build(self, request: E2bRequest, build: _Build, image: Image) -> None:
+        built = await AsyncClient(request.link).images.build(
+            build.images[0], image, build.log, isolation=self._isolation
+        )
+        await copy_image(request, built, build.images[1:])
 
     async def status(self, request: E2bRequest, build_id: str) -> Response:
         build, offset = self._find(request, build_id), request.query.get("logsOffset", "")
@@ -193,13 +213,34 @@ class TemplateBuilds:
         return build
 
 
+def _list_differences(image: Image, context: TemplateContext) -> Iterator[str]:
+    yield "CPU, memory and disk sizes are set by the server, not by the template"
+    if image.commands:
+        yield "sudo, curl and git are added only if the base's package mirror is in server.e2b_hosts"
+    elif context.directory not in ("", HOME):
+        yield f"the working directory requires a base image; commands start in {HOME}"
+    if context.work_mount == "/work":
+        yield "the files that steps put in /work are lost; choose another working directory"
+    if context.user not in ("user", "root"):
+        yield f"the user {context.user} selects only the home directory of steps; a sandbox has a single user"
+    if context.start:
+        yield "the start command runs when a sandbox starts, not during the build"
+
+
+async def _drop_replaced_pins(request: E2bRequest, image: Image) -> Image:
+    """Remove the versions that the template's own packages replace from the lock that it inherited."""
+    if image.lock is None or image.requirements or not image.packages:
+        return image
+    lock = b"".join([chunk async for chunk in request.link.read_blob(image.lock)]).decode(errors="replace")
+    kept = await asyncio.to_thread(
+        lambda: [line for line in parse_requirements(lock) if not is_replaced(line.text, image.packages)]
+    )
+    digest = await request.link.put_blob(format_requirements(kept).encode()) if kept else None
+    return msgspec.structs.replace(image, lock=digest)
+
+
 async def _find_parent(request: E2bRequest, params: StartBuildRequest, hosts: tuple[str, ...]) -> Image:
     """Return the image to which a build adds its steps. Raises ``NotSupportedHere`` for an unsupported option."""
-    if params.start_cmd or params.ready_cmd:
-        raise NotSupportedHere(
-            "templates cannot have a start or ready command, because they do not preserve processes",
-            hint="run the command in the sandbox with commands.run(..., background=True)",
-        )
     if params.from_image_registry:
         raise NotSupportedHere(
             "templates cannot contain registry credentials",

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from blixard.client.cells import CellReader
 from blixard.domain.cell import CellError, CellEvent, Fresh, Shown
 from blixard.errors import BlixardError
+from blixard.platforms import REMOTE_SIGKILL
 from blixard.protocol.boxes import ProgramView
 from blixard.sdk.sandbox import Commands, Program
 from blixard.server.mcp.images import MAX_BYTES, MAX_IMAGES, Picture, fit_image, read_image
@@ -132,7 +133,7 @@ class RunningProgram:
     def _stop(self) -> None:
         """Kill a command, or interrupt code so that its variables are preserved."""
         with contextlib.suppress(BlixardError):  # the program has already exited
-            self.program.kill(signal.SIGINT if self._is_code else signal.SIGKILL)
+            self.program.kill(signal.SIGINT if self._is_code else REMOTE_SIGKILL)
 
     def _flush_content(self, state: str) -> list[Object]:
         written = b"".join(self._written)

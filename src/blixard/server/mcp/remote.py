@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from contextvars import ContextVar
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -56,6 +57,7 @@ class AgentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     max_sandboxes: int = 10
     idle: float = DEFAULT_IDLE_SECONDS
     jobs: bool = True
+    isolation: Literal["standard", "maximum"] = "standard"
 
     def limits(self) -> AgentLimits:
         """Convert the options to limits. Raises ``InvalidRequest``."""
@@ -63,6 +65,7 @@ class AgentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             "allow_net": self.allow_net or self.allow_host,
             "secrets": self.secret,
             "queue": self.queue,
+            "isolation": self.isolation,
         }
         if self.cpus is not None:
             arguments["cpus"] = self.cpus

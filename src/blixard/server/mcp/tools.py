@@ -22,6 +22,7 @@ from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.network.host import PIP
 from blixard.domain.network.offline import has_network_error
+from blixard.domain.requirements import Isolation
 from blixard.domain.spec import JobSpec
 from blixard.errors import Conflict, Forbidden, InvalidRequest, JobNotFound, LimitExceeded, SandboxNotFound
 from blixard.protocol.boxes import DEFAULT_IDLE_SECONDS, SandboxState, SandboxView
@@ -46,7 +47,7 @@ PROGRAMS = ("run_code", "run_command", "submit_job")
 """Tools that can do anything that the grants allow a program to do."""
 WRITERS = ("write_file", "copy_in")
 """Tools that can write to any path that a program could write to."""
-DESTRUCTIVE = ("stop_sandbox", "copy_out", "cancel_job")
+DESTRUCTIVE = ("stop_sandbox", "roll_back_sandbox", "copy_out", "cancel_job")
 """Tools that can destroy data without any grant."""
 NARROW = "chosen-hosts"
 """Tag for sandboxes whose hosts the agent chose itself. They never receive additional grants later."""
@@ -192,6 +193,12 @@ class PauseSandbox(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     sandbox: SandboxName = None
 
 
+class RollBackSandbox(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Resume a sandbox whose worker is lost, discarding the changes since its last pause. Ask the user first."""
+
+    sandbox: SandboxName = None
+
+
 class StopSandbox(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Permanently delete a sandbox and its files. Rarely needed: idle sandboxes pause automatically."""
 
@@ -226,6 +233,7 @@ class Toolset:
             "create_sandbox": (CreateSandbox, self._create_sandbox, False),
             "list_sandboxes": (ListSandboxes, self._list_sandboxes, True),
             "pause_sandbox": (PauseSandbox, self._pause_sandbox, False),
+            "roll_back_sandbox": (RollBackSandbox, self._roll_back_sandbox, False),
             "stop_sandbox": (StopSandbox, self._stop_sandbox, False),
         }
         self._jobs = JobTools(client, limits.spec, self._read_for_job, self._project)
@@ -301,6 +309,9 @@ class Toolset:
                         f"run: blixard sandbox delete {full}"
                     ),
                 )
+            if self._limits.spec.requirements.in_vm and view.isolation is not Isolation.MAXIMUM:
+                hint = "use another name, or delete it (stop_sandbox)"
+                raise Conflict("the sandbox was not created with maximum isolation", hint=hint)
             if not set(self._image_tags()) <= set(view.tags):
                 raise Conflict(
                     f"the sandbox was not created with the image {self._limits.spec.requirements.image}",
@@ -386,8 +397,17 @@ class Toolset:
     def _pause_sandbox(self, params: PauseSandbox, call: ToolCall) -> list[Object]:
         del call
         name = check_id(params.sandbox or self._project, field="sandbox")
-        Sandbox.connect(self._prefix + name, client=self._client).pause()
+        if self._client.sandboxes.pause(self._prefix + name).isolation is Isolation.MAXIMUM:
+            return [text_block(f"{name} is paused. Its files, programs and variables are kept.")]
         return [text_block(f"{name} is paused. Its files are kept; its programs and variables are lost.")]
+
+    def _roll_back_sandbox(self, params: RollBackSandbox, call: ToolCall) -> list[Object]:
+        del call
+        name = check_id(params.sandbox or self._project, field="sandbox")
+        if not self._client.sandboxes.get(self._prefix + name).is_stranded:
+            return [text_block(f"{name} has its latest files; nothing was rolled back.")]
+        self._client.sandboxes.resume(self._prefix + name, rollback=True)
+        return [text_block(f"{name} is running, with the files of its last pause.")]
 
     def _read_for_job(self, sandbox: str | None, path: str) -> bytes:
         return self._sandbox(sandbox).files.read_bytes(path)

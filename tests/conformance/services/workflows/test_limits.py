@@ -55,6 +55,14 @@ async def test_a_run_keeps_its_place_until_it_is_woken(rig, monkeypatch):
     assert calls == ["a1"]
 
 
+async def test_demand_counts_children_but_not_held_runs(rig):
+    await set_limit(rig, concurrency=1)
+    await rig.start(two_waits(**LIMITED), "a", **LIMITED)
+    await rig.step()
+    await rig.start(two_waits(), "b", queue="other", **LIMITED)
+    assert await rig.plane.demand.by_queue(NAMESPACE) == {"default": 1, "other": 0}
+
+
 async def test_one_claim_takes_children_but_only_the_free_places(rig):
     await set_limit(rig, concurrency=3)
     await rig.start(lambda: echo.options(**LIMITED).map(range(5)), "run", **LIMITED)

@@ -28,6 +28,7 @@ def allows_modules() -> bool:
     "trouble",
     [subprocess.TimeoutExpired("python", 60), BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable")],
 )
+@pytest.mark.sandboxed
 def test_a_host_that_was_busy_once_is_asked_again(
     monkeypatch: pytest.MonkeyPatch, allows: Callable[[], bool], trouble: Exception
 ) -> None:
@@ -42,6 +43,7 @@ def test_a_host_that_was_busy_once_is_asked_again(
     assert allows()
 
 
+@pytest.mark.sandboxed
 def test_a_host_that_is_known_is_not_noted_anew(tmp_path: Path) -> None:
     def notes() -> list[tuple[Path, int]]:
         return [(path, path.stat().st_mtime_ns) for path in tmp_path.iterdir()]

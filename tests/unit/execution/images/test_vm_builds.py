@@ -13,11 +13,11 @@ from blixard.execution.worker.job_images import JobImages
 
 
 @pytest.mark.parametrize("mode", [None, VmMode.SERVICE])
-def test_a_service_vm_gets_only_wheels(mode):
+def test_a_service_vm_gets_a_build_for_vms(mode):
     needs, image = JobRequirements(vm_mode=mode), Image(packages=["alpha"])
     spec = JobSpec(name="job", payload=CommandPayload(argv=("true",)), requirements=needs, image=image)
     held, provider = Mock(), Mock()
     held.resolved.spec, provider.pin_ready.return_value = spec, (False, None)
     JobImages(provider, Mock()).pin_ready(held)
-    assert provider.pin_ready.call_args.args[0].wheels_only == (mode is not None)
-    assert ("wheels-only" in class_key("default", spec, "")["labels"]) == (mode is not None)
+    assert provider.pin_ready.call_args.args[0].in_vm == (mode is not None)
+    assert ("vm-builds" in class_key("default", spec, "")["labels"]) == (mode is not None)

@@ -42,6 +42,7 @@ NONE: list[tuple[str, object]] = [
     ("get_available_service_vm", None),
     ("find_idle_vm", None),
     ("registry", None),
+    ("close", None),
     ("count_all", 0),
     ("count_by_state", 0),
     ("is_available", False),
@@ -63,6 +64,7 @@ RAISING = (
     "execute_job_on_vm",
     "submit_job",
     "start",
+    "open",
     "shutdown",
     "recover_vms",
     "log_vm_event",
@@ -272,7 +274,7 @@ async def test_a_backend_that_owns_its_manager_ends_it(tmp_path: Path) -> None:
 
     config = msgspec.structs.replace(make_config(tmp_path), service_vms=2)
     rig = Rig(tmp_path, config)
-    backend = OwnedVmBackend(BackendSettings(scratch=tmp_path / "scratch"), rig.manager)
+    backend = OwnedVmBackend(BackendSettings(scratch=tmp_path / "scratch"), VmService(rig.manager))
     await backend.start()
     await rig.until(lambda: len(rig.manager.list_vms(VmState.READY)) == 2)
     await backend.stop()

@@ -46,6 +46,7 @@ async def test_a_worker_s_token_can_only_do_a_worker_s_work(api: Api) -> None:
         "worker_logs",
         "worker_call",
         "worker_artifacts",
+        "worker_link",
         "goodbye",
         "put_blob",
         "get_blob",

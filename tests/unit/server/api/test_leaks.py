@@ -41,7 +41,7 @@ DIGEST = hashlib.sha256(CONTENT).hexdigest()
 MAKES_ITS_OWN = frozenset(
     {
         *("put_blob", "put_schedule", "put_trigger", "set_secret", "set_limit", "set_queue_limit"),
-        *("put_image", "remove_queue_limit", "pause_queue", "resume_queue", "goodbye"),
+        *("put_image", "deploy", "remove_queue_limit", "pause_queue", "resume_queue", "goodbye"),
     }
 )
 """Routes that take any name, and concern the caller's own thing of that name. ``goodbye`` may be repeated, also by a
@@ -57,6 +57,8 @@ async def _fill(api: Api) -> dict[str, str]:
     made = [await put(f"/blobs/{DIGEST}", content=CONTENT)]
     spec = {**SPEC, "name": SECRET, "queue": SECRET, "tags": [SECRET]}
     batch = (await post("/batches", json={"name": SECRET, "identity": "a" * 64, "total": 1})).json()["id"]
+    payload = {"kind": "function", "function": "a:a"}
+    function = {"spec": {"name": "function-a", "payload": payload}, "parameters": [{"name": SECRET}]}
     made += [
         await post("/jobs", json={"spec": spec, "jobs": [{"id": "job-a", "arguments": [SECRET]}]}),
         await post("/jobs", json={"spec": spec, "jobs": [{}], "batch": batch, "first_index": 0}),
@@ -69,6 +71,7 @@ async def _fill(api: Api) -> dict[str, str]:
         await post("/tokens", json={"name": SECRET, "scopes": ["read"]}),
         await post("/workers", json={"name": SECRET, "offer": OFFER, "session": "worker-a"}),
         await put("/images/image-a", json={"packages": [SECRET]}),
+        await put("/apps/app-a", json={"functions": [function]}),
     ]
     for answer in made:
         assert answer.status_code in {200, 201, 204}, answer.text
@@ -82,6 +85,8 @@ async def _fill(api: Api) -> dict[str, str]:
         "secret": "SECRET_A",
         "trigger": "trigger-a",
         "image": "image-a",
+        "app": "app-a",
+        "function": "function-a",
         "webhook": made[8].json()["webhook"]["id"],
         "token_id": made[9].json()["token"]["id"],
         "session": "worker-a",
@@ -128,7 +133,7 @@ def _serve_boxes(api: Api, directory: Path, monkeypatch: pytest.MonkeyPatch) -> 
 async def _read_all(api: Api) -> dict[str, str]:
     """Return all that the listings of `default` say."""
     paths = ("jobs", "schedules", "triggers", "limits", "queues", "secrets", "webhooks", "tokens", "workers", "images")
-    listed = {path: (await api.trusted.get(f"/{path}")).text for path in paths}
+    listed = {path: (await api.trusted.get(f"/{path}")).text for path in (*paths, "functions")}
     return {path: re.sub(r'"(last_used_at|seen_at)":"[^"]*"', "", text) for path, text in listed.items()}
 
 

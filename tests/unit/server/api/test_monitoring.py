@@ -86,6 +86,9 @@ async def test_metrics_tell_how_queues_stand_and_how_long_answers_take(api: Api)
     _, text = await exposed(api)
     lines = text.splitlines()
     assert 'blixard_queue_jobs{queue="default",state="pending"} 2.0' in lines
+    assert 'blixard_queue_demand{queue="default"} 3.0' in lines
+    assert (await api.client.get("/demand")).json() == {"queue": "default", "demand": 3}
+    assert (await api.client.get("/demand?queue=unused")).json() == {"queue": "unused", "demand": 0}
     assert "blixard_leases 1.0" in lines
     assert 'blixard_http_request_seconds_count{route="submit"} 1.0' in lines
     assert 'blixard_vms{state="busy"} 0.0' in lines

@@ -6,7 +6,7 @@ import pytest
 
 from blixard.sandboxes.files import Uploads
 from blixard.sandboxes.messages import WriteChunk
-from blixard.server.e2b.inside import CREATED, REMOVED, RENAMED, WRITTEN, DirectoryWatcher
+from blixard.server.e2b.inside import CHANGED, CREATED, REMOVED, RENAMED, WRITTEN, DirectoryWatcher
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def test_a_file_in_a_new_directory_is_created_and_written(tmp_path, events):
 def test_an_upload_in_pieces_is_reported_under_its_name_even_if_it_is_gone(tmp_path, events):
     upload(tmp_path / "file", b"x", b"y")
     (tmp_path / "file").unlink()
-    assert events() == [("file", CREATED), ("file", WRITTEN), ("file", REMOVED)]
+    assert events() == [("file", CREATED), ("file", CHANGED), ("file", WRITTEN), ("file", REMOVED)]
 
 
 def test_a_rename_is_no_write(tmp_path, events):

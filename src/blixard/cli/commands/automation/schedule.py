@@ -383,7 +383,7 @@ def sync(
 ) -> int:
     from blixard.sdk.scheduling import sync_schedules
 
-    apps = _load_apps(file)
+    apps = load_apps(file)
 
     async def run_with_client(client: AsyncClient) -> list[ScheduleView]:
         views = []
@@ -401,8 +401,8 @@ def sync(
     return 0
 
 
-def _load_apps(file: str) -> list[App]:
-    """Import the file as a worker would, and return its apps. Raises ``InvalidRequest``."""
+def load_apps(file: str) -> list[App]:
+    """Import a file or ``module:name`` as a worker would, and return its apps. Raises ``InvalidRequest``."""
     import importlib
     import sys
     import traceback
@@ -410,21 +410,27 @@ def _load_apps(file: str) -> list[App]:
 
     from blixard.execution.bundling.bundler import module_name
     from blixard.sdk.app import App
+    from blixard.sdk.installed.loading import load_app
 
     path = Path(file).resolve()
-    if not path.is_file() or path.suffix != ".py":
+    is_reference = ":" in file and not path.exists()
+    if not is_reference and (not path.is_file() or path.suffix != ".py"):
         raise InvalidRequest(f"Python file not found: {file}", field="file", hint="for example jobs.py")
-    name = module_name(path)
-    sys.path.insert(0, str(path.parents[name.count(".")]))
     try:
+        if is_reference:
+            return [load_app(file)]
+        name = module_name(path)
+        sys.path.insert(0, str(path.parents[name.count(".")]))
         module = importlib.import_module(name)
     except Exception as error:  # The user's file can raise anything.
+        if is_reference and isinstance(error, InvalidRequest):
+            raise
         lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(path)]
         location = f"{file}, line {lines[-1]}" if lines else file
         raise InvalidRequest(
             f"{location}: {type(error).__name__}: {error}",
             field="file",
-            hint="the file is imported to read its schedules, so install its dependencies in Blixard's environment",
+            hint="the file is imported to read its jobs, so install its dependencies in Blixard's environment",
         ) from error
     apps = [value for value in vars(module).values() if isinstance(value, App)]
     if not apps:

@@ -42,7 +42,7 @@ class VerifyResult(msgspec.Struct, frozen=True):
 
 BACKUP_HELP = (
     "Back up a consistent snapshot of the database, with its blobs and stored job input, to a new directory. The "
-    "server keeps running. In a cluster, run this on one node. Job output, persistent sandboxes, certificates and the "
+    "server keeps running. In a cluster, run this on one node. Job output, local sandboxes, certificates and the "
     "encryption key for secrets are not included."
 )
 RESTORE_HELP = (
@@ -102,7 +102,7 @@ def _warn_about_sandboxes(data_dir: Path) -> None:
 
 
 def find_sandboxes(data_dir: Path) -> list[SandboxRecord]:
-    """Return the live persistent sandboxes. They are neither backed up nor copied into a cluster."""
+    """Return the sandboxes of the host itself. They are neither backed up nor copied into a cluster."""
     from blixard.sandboxes.records import SandboxRecords
 
     return [

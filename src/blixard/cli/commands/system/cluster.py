@@ -17,7 +17,7 @@ from blixard.cli.parsing.quantities import parse_seconds
 from blixard.cli.views.cluster_view import print_cluster, print_queues
 from blixard.cli.views.overview import describe_alert
 from blixard.client.async_client import AsyncClient
-from blixard.core.cluster.addresses import DEFAULT_HTTP_PORT, default_ports, find_local_address
+from blixard.core.cluster.addresses import DEFAULT_HTTP_PORT, default_listen, default_ports, find_local_address
 from blixard.core.cluster.identity import ClusterIdentity
 from blixard.core.services.clock import SystemClock
 from blixard.domain.rules.limits import MAX_CLUSTER_NODES
@@ -111,7 +111,7 @@ def init(
     plan = BootstrapPlan(
         data_dir=data_dir,
         name=name,
-        listen=_choose_listen(listen, host),
+        listen=default_listen(host) if listen is None else listen,
         addresses=_node_addresses(host, port, raft_port, api_port, node_id=1),
         source=None if source is None else source.resolve(),
         encrypts=encrypt,
@@ -138,7 +138,7 @@ def init(
         if left := backup.find_sandboxes(source):
             work_dir = source.resolve() / "boxes" / left[0].id / "work"
             print_line(
-                f"clusters do not support persistent sandboxes ({len(left)} not copied): the files of "
+                f"local persistent sandboxes stay behind ({len(left)} not copied): the files of "
                 f"{left[0].asked.name or left[0].id} are in {work_dir}"
             )
     print_line(
@@ -219,7 +219,7 @@ def join(
     plan = JoinPlan(
         token=join_token,
         data_dir=data_dir,
-        listen=_choose_listen(listen, host),
+        listen=default_listen(host) if listen is None else listen,
         addresses=_node_addresses(host, port, raft_port, api_port, node_id=node_id or 0),
     )
     identity = join_cluster(plan, SystemClock())
@@ -343,7 +343,7 @@ def show_status(ctx: Context, as_json: Json = False) -> int:
     is_leaderless = view.is_cluster and view.leader is None
     stats = None if is_leaderless else invocation.call(lambda client: client.stats())
     troubles = [] if is_leaderless else invocation.call(_fetch_alerts)
-    expiring = [] if view.is_cluster else invocation.call(_find_expiring)
+    expiring = [] if is_leaderless else invocation.call(_find_expiring)
     if as_json:
         print_json({"cluster": view, "stats": stats, "expiring_sandboxes": expiring, "troubles": troubles})
     else:
@@ -393,9 +393,3 @@ def _node_addresses(
     return NodeAddresses(
         id=node_id, http=f"{host}:{port}", raft=f"{host}:{raft_port or raft}", api=f"{host}:{api_port or api}"
     )
-
-
-def _choose_listen(listen: str | None, host: str) -> str:
-    if listen is not None:
-        return listen
-    return host if host.replace(".", "").isdecimal() else "0.0.0.0"  # noqa: S104 -- a name may resolve to any interface

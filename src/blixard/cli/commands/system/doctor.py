@@ -2,19 +2,44 @@
 
 from __future__ import annotations
 
+import enum
+from typing import Annotated
+
 from blixard.cli.checks import CheckResult, Status, run_checks
 from blixard.cli.output import print_json, print_line, print_table, print_text
-from blixard.cli.parsing.grammar import CommandGroup, Context, Json, examples
+from blixard.cli.parsing.grammar import CommandGroup, Context, Json, examples, option
+from blixard.errors import InvalidRequest
 
 app = CommandGroup()
+
+
+class Profile(enum.StrEnum):
+    SECCOMP = "seccomp"
+    APPARMOR = "apparmor"
 
 
 @app.command(
     help="Diagnose this host and suggest fixes, without changing anything. Exits with 1 if an essential requirement "
     "is missing.",
-    epilog=examples("doctor", "doctor --json", "--server http://127.0.0.1:3020 doctor"),
+    epilog=examples(
+        "doctor", "doctor --json", "doctor --profile seccomp > blixard.json", "--server http://127.0.0.1:3020 doctor"
+    ),
 )
-def doctor(ctx: Context, as_json: Json = False) -> int:
+def doctor(
+    ctx: Context,
+    profile: Annotated[
+        Profile | None,
+        option(metavar="KIND", help="Print the security profile that sandboxes need here: seccomp or apparmor."),
+    ] = None,
+    as_json: Json = False,
+) -> int:
+    if profile is not None:
+        from blixard.execution.backends.sandbox.profiles import apparmor_profile, seccomp_profile
+
+        if as_json and profile is Profile.APPARMOR:
+            raise InvalidRequest("an AppArmor profile is not JSON", field="--json", hint="omit --json")
+        print_line(seccomp_profile() if profile is Profile.SECCOMP else apparmor_profile())
+        return 0
     findings = run_checks(ctx.obj)
     is_usable = not any(item.essential and item.status is Status.MISSING for item in findings)
     if as_json:

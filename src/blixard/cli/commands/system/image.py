@@ -12,10 +12,12 @@ from blixard.cli.invocation import Invocation
 from blixard.cli.output import format_time, note, print_json, print_line, print_list, print_result
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.cli.parsing.options import IMAGE_FLAGS, CliJobOptions, with_job_options
+from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MIB
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.execution.vm.image.spec import DEFAULT_NAME, DEFAULT_SUITE, GUEST_PYTHON
+from blixard.platforms import require_linux
 
 if TYPE_CHECKING:
     from blixard.execution.vm.image.spec import ImageSpec
@@ -91,7 +93,7 @@ def _format_row(record: ImageRecord) -> tuple[str, ...]:
         "image build tools --base node:22 --run 'corepack enable'",
     ),
 )
-@with_job_options(only=IMAGE_FLAGS)
+@with_job_options(only={*IMAGE_FLAGS, "isolation"})
 def build(
     ctx: Context,
     name: Name = DEFAULT_NAME,
@@ -108,7 +110,11 @@ def build(
 
     invocation, requirements = ctx.obj, options.requirements
     has_project = any(is_project_file(path) or path.is_dir() for path in map(Path, requirements))
-    if has_project or msgspec.structs.replace(options, requirements=[]).has_image_flags:
+    if (
+        has_project
+        or (options.runs_in_vm and requirements)
+        or msgspec.structs.replace(options, requirements=[]).has_image_flags
+    ):
         if package or size or mirror or suite != DEFAULT_SUITE:
             raise InvalidRequest(
                 "--package, --suite, --size and --mirror apply only to VM images",
@@ -116,6 +122,8 @@ def build(
                 hint="for system packages in a sandbox, use --base and --run",
             )
         return _build_named(invocation, name, options, as_json=as_json)
+    if options.isolation is not Isolation.STANDARD:
+        raise InvalidRequest("--isolation applies only to named images", hint="add --with, --python or --base")
     build_vm_image(ctx, name, package, requirements, suite, size, mirror, refresh, as_json)
     if requirements and not package and not invocation.quiet:
         note("to build an image for sandboxes instead, add --python 3")
@@ -140,6 +148,7 @@ def build_vm_image(
     refresh: Refresh = False,
     as_json: Json = False,
 ) -> int:
+    require_linux("building a VM image", "run this on a worker's host; for a sandbox image, add --python 3")
     from blixard.cli.image_records import list_named, warn_about_shadowing
     from blixard.cli.views.build_view import show_build
     from blixard.client.dependencies.collection import read_text
@@ -177,7 +186,9 @@ def _build_named(invocation: Invocation, name: str, options: CliJobOptions, *, a
     assert image is not None
     if name == DEFAULT_NAME:  # This name would shadow the default guest image for VM jobs.
         raise InvalidRequest("a custom image name is required", field="NAME", hint="blixard image build NAME …")
-    named = invocation.call(lambda client: client.images.build(name, image, None if invocation.quiet else note))
+    named = invocation.call(
+        lambda client: client.images.build(name, image, None if invocation.quiet else note, isolation=options.isolation)
+    )
     print_result(describe_named(named), f"{name}\t{named.digest}", as_json=as_json)
     if not invocation.quiet:
         note(f"{name} is a named image for sandboxes; use it with --image {name}")

@@ -63,7 +63,7 @@ def _format_row(worker: WorkerView, now: dt.datetime) -> tuple[str, ...]:
         str(offer.slots),
         f"{format_age((now - worker.seen_at).total_seconds())} ago",
         ", ".join(offer.queues) or "all",
-        runs,
+        f"app: {offer.app}" if offer.app else runs,
     )
 
 

@@ -1,8 +1,9 @@
-"""`blixard token create | list | revoke`."""
+"""`blixard token create | generate | list | revoke`."""
 
 from __future__ import annotations
 
 import datetime as dt
+from pathlib import Path
 from typing import Annotated
 
 from blixard.cli.output import format_time, note, print_json, print_line, print_list
@@ -78,6 +79,40 @@ def create(
         )
         if is_first:
             note("the server now requires a token from all clients except local processes running as the same user")
+    return 0
+
+
+@group.command(
+    help="Generate a secret for server.declared_tokens. No server or data directory is used, and the secret is valid "
+    "only once a server declares it.",
+    epilog=examples("token generate", "token generate --file owner.token --file worker.token"),
+)
+def generate(
+    ctx: Context,
+    file: Annotated[
+        list[Path] | None,
+        option(metavar="FILE", help="Write a secret to this file (mode 0600), unless it exists. Repeatable."),
+    ] = None,
+) -> int:
+    from blixard.core.services.teams.tokens import new_secret
+    from blixard.filesystem import write_private
+    from blixard.protocol.transport.token_file import read_token_file
+
+    if not file:
+        print_line(new_secret())
+    for path in file or ():
+        if not path.name:
+            raise InvalidRequest(f"{path} is a directory", field="--file")
+        try:
+            write_private(path, f"{new_secret()}\n".encode(), replace=False)
+            result = "created"
+        except FileExistsError:
+            read_token_file(path)
+            result = "kept the existing token in"
+        except OSError as error:
+            raise InvalidRequest(f"{path} cannot be written: {error.strerror}", field="--file") from error
+        if not ctx.obj.quiet:
+            note(f"{result} {path}")
     return 0
 
 

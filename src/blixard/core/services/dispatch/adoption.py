@@ -63,7 +63,7 @@ class AdoptionService:
         return [
             placement_class.id
             for placement_class in classes
-            if not any(_can_claim(worker, placement_class) for worker in workers)
+            if placement_class.app is None and not any(_can_claim(worker, placement_class) for worker in workers)
         ]
 
     async def _adopt_jobs(

@@ -64,7 +64,8 @@ class SharedHostPolicy:
     async def has_dedicated_workers(self, namespace: str) -> bool:
         """Return whether the namespace has a dedicated worker, which may give its jobs full host access."""
         return any(
-            SHARED not in worker.offer.labels for worker in await self._repositories.sessions.list_live(namespace)
+            SHARED not in worker.offer.labels and worker.offer.app is None
+            for worker in await self._repositories.sessions.list_live(namespace)
         )
 
     async def check(self, namespace: str, isolation: Isolation, grants: Grants) -> None:

@@ -81,7 +81,8 @@ class ChildService:
 
         async def store(key: str) -> str:
             job_id = child_id(ref.job_id, key)
-            request = SubmitRequest(spec=spec, jobs=[NewJob(id=job_id, arguments=child_request.arguments)])
+            job = NewJob(id=job_id, arguments=child_request.arguments, headers=parent.headers | child_request.headers)
+            request = SubmitRequest(spec=spec, jobs=[job])
             try:
                 await self._submissions.submit_children(ref.namespace, [request], lease, placement_class.submitter)
             except IdTaken:

@@ -13,6 +13,7 @@ from blixard.domain.dependency import INPUT_FILES, Dependency, On
 from blixard.domain.grants import check_input_path
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.headers import measure_headers
 from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.limits import MAX_AFTER, MAX_EDGES, MAX_GRAPH_BYTES, MAX_GRAPH_JOBS
 from blixard.domain.unique import Unique, UniquePolicy
@@ -126,7 +127,7 @@ def check_graph(request: GraphRequest) -> None:
     jobs = [job for part in request.requests for job in part.jobs]
     if not 1 <= len(jobs) <= MAX_GRAPH_JOBS:
         raise LimitExceeded(f"expected 1 to {MAX_GRAPH_JOBS} jobs, got {len(jobs)} (MAX_GRAPH_JOBS)", field="requests")
-    if (size := sum(len(job.arguments) for job in jobs)) > MAX_GRAPH_BYTES:
+    if (size := sum(len(job.arguments) + measure_headers(job.headers) for job in jobs)) > MAX_GRAPH_BYTES:
         raise LimitExceeded(
             f"the arguments total {size} bytes; the limit is {MAX_GRAPH_BYTES} (MAX_GRAPH_BYTES)",
             field="requests",

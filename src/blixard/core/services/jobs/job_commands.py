@@ -12,7 +12,7 @@ from blixard.domain.dependency import On
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import Job
 from blixard.domain.lease import AttemptRef, FinishedAttempt, SyncRequest
-from blixard.domain.outcome import OutcomeKind
+from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import MAX_DELAY_SECONDS
 from blixard.domain.rules.batch import parent_type
 from blixard.domain.rules.limits import (
@@ -32,6 +32,13 @@ from blixard.protocol.jobs import (
 )
 
 RETRYABLE = frozenset({OutcomeKind.FAILED, OutcomeKind.TIMED_OUT})
+
+
+def _is_delayed(outcome: Outcome) -> bool:
+    """Return whether the next attempt must wait: after a failure, or if the worker postponed the job."""
+    if outcome.kind is OutcomeKind.RELEASED:
+        return outcome.error is not None and outcome.error.retry_after is not None
+    return outcome.kind in RETRYABLE
 
 
 class JobCommandService:
@@ -75,7 +82,7 @@ class JobCommandService:
 
     async def _retry_times(self, finished: list[FinishedAttempt]) -> dict[AttemptRef, int]:
         """Return when each failed attempt would be retried, if it has retries left."""
-        failed = {item.ref: item.outcome.error for item in finished if item.outcome.kind in RETRYABLE}
+        failed = {item.ref: item.outcome.error for item in finished if _is_delayed(item.outcome)}
         if not failed:
             return {}
         facts = await self._leases.get_retry_states(failed)

@@ -96,7 +96,7 @@ class NewCodeService:
                 statement, params = self._specs.build_spec_write(namespace, changed, classes[spec_id], now)
                 digests[spec_id] = str(params["digest"])
                 writes.append((statement, params))
-        if code:
+        if code or any(spec.requirements.app for spec in specs.values()):  # A deploy changes no digest.
             writes.append(self._workflows.announce_new_code(namespace, job_id))
         reopened = 0
         for part in _chunk_levels([job.id for job in level] for level in levels):

@@ -9,9 +9,11 @@ import msgspec
 
 from blixard.core.services.jobs.dependencies import check_dependencies, check_results
 from blixard.core.storage.repositories.jobs import all_arguments_only
+from blixard.domain.dependency import INPUT_FILES
 from blixard.domain.grants import check_input_paths
 from blixard.domain.identifiers.ids import check_id, new_job_ids
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.headers import check_headers
 from blixard.domain.rules.batch import batch_job_id, is_batch_id
 from blixard.domain.rules.limits import (
     MAX_ARGUMENTS_BYTES,
@@ -21,7 +23,7 @@ from blixard.domain.rules.limits import (
     MAX_PRIORITY,
     MAX_START_DELAY_SECONDS,
 )
-from blixard.domain.spec import describe_ineffective
+from blixard.domain.spec import app_option_error, describe_ineffective
 from blixard.domain.unique import check_unique
 from blixard.domain.values.json_depth import check_depth
 from blixard.errors import InvalidRequest, LimitExceeded
@@ -53,6 +55,8 @@ def check_jobs(request: SubmitRequest) -> bool:
         return True
     for index, job in enumerate(jobs):
         _check_job(job, index)
+        if request.spec.requirements.app and (job.inputs or any(INPUT_FILES in each.path[:1] for each in job.results)):
+            raise app_option_error("input", f"jobs[{index}].inputs")
         if request.spec.total_timeout is not None:
             _check_total_timeout(job, request.spec.total_timeout, index)
     return is_plain
@@ -117,6 +121,8 @@ def _check_job(job: NewJob, index: int) -> None:
         )
     if job.delay is not None:
         _check_delay(job.delay, job.run_at, index)
+    if job.headers:
+        check_headers(job.headers, f"jobs[{index}].headers")
     if job.inputs:
         _check_inputs(job, index)
     if job.unique is not None:

@@ -40,6 +40,7 @@ from blixard.core.storage.repositories.teams.quotas import is_quota_violation
 from blixard.domain.dependency import Dependency, ResultArgument
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.headers import measure_headers
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.quota import quota_error, submission_usage
 from blixard.domain.requirements import check_policy
@@ -186,7 +187,8 @@ class SubmissionService:
         quota = self._limits.cached_quota(namespace)
         if quota is None or not quota.limits_submissions:
             return []
-        size, quotas = sum(len(bytes(job.arguments)) for job in jobs), self._core.repositories.quotas
+        size = sum(len(job.arguments) + measure_headers(job.headers) for job in jobs)
+        quotas = self._core.repositories.quotas
         return [quotas.charge(namespace, quota.submissions, len(jobs), size, self._clock.now())]
 
     async def _raise_if_over_quota(self, namespace: str, count: int, error: ConstraintFailed) -> None:
@@ -277,7 +279,7 @@ class SubmissionService:
     async def store_spec(self, namespace: str, request: SubmitRequest, submitter: str) -> StoredSpec:
         """Validate a request and store its spec, but not its jobs. Raises the same errors as ``submit``."""
         await self._check(namespace, request)
-        return await self._placement.store(namespace, request.spec, submitter)
+        return await self._placement.store(namespace, request.spec, submitter, has_headers=_has_headers(request))
 
     async def _raise_child_error(self, namespace: str, parent: ParentLease) -> None:
         found = await self._jobs.find_by_id(namespace, parent.job_id)
@@ -345,11 +347,11 @@ class SubmissionService:
         """Check a request and store its spec."""
         if request.spec.requirements.image is not None:
             request = msgspec.structs.replace(request, spec=await self.resolve_image(namespace, request.spec))
-        stored = self._placement.cached_spec(namespace, request.spec, submitter)
+        has_headers = _has_headers(request)
+        stored = self._placement.cached_spec(namespace, request.spec, submitter, has_headers=has_headers)
         validated = await self._check(namespace, request, is_new_spec=stored is None)
-        part = _make_submission(
-            validated, request, stored or await self._placement.store(namespace, request.spec, submitter), actor
-        )
+        stored = stored or await self._placement.store(namespace, request.spec, submitter, has_headers=has_headers)
+        part = _make_submission(validated, request, stored, actor)
         if part.chosen:
             await self._check_duplicates(namespace, part, part.ids.difference(job_id for job_id, _ in part.chosen))
         return part
@@ -455,9 +457,9 @@ class SubmissionService:
         jobs = [item for item in ids if not is_batch_id(item)]
         return found.union(await self._dependencies.get_states(namespace, jobs)) if jobs else found
 
-    async def check(self, namespace: str, request: SubmitRequest) -> None:
-        """Raise what ``submit_with_writes`` would raise for this request, without storing anything."""
-        await self._check(namespace, request, is_recurring=True)
+    async def check(self, namespace: str, request: SubmitRequest, *, is_recurring: bool = True) -> None:
+        """Raise what ``submit_with_writes`` (if recurring) or ``submit`` would raise, without storing anything."""
+        await self._check(namespace, request, is_recurring=is_recurring)
 
     async def submit_with_writes(
         self,
@@ -478,10 +480,10 @@ class SubmissionService:
         With ``in_turn_after``, the new jobs run one at a time, once those jobs have ended. They are never charged.
         """
         validated = await self._check(namespace, request, is_recurring=True, are_referenced=True)
-        stored = self._placement.cached_spec(namespace, request.spec, "")
-        part = _make_submission(
-            validated, request, stored or await self._placement.store(namespace, request.spec, ""), actor
-        )
+        has_headers = _has_headers(request)
+        stored = self._placement.cached_spec(namespace, request.spec, "", has_headers=has_headers)
+        stored = stored or await self._placement.store(namespace, request.spec, "", has_headers=has_headers)
+        part = _make_submission(validated, request, stored, actor)
         if in_turn_after is None:
             return await self._add(namespace, part, writes, is_charged=is_charged)
         known = await self._dependencies.get_states(namespace, list(part.ids))
@@ -552,7 +554,7 @@ class SubmissionService:
         submitter: str = "",
         actor: int | None = None,
     ) -> str:
-        """Submit a copy of a job, with its spec, arguments, inputs and priority, and return the new id.
+        """Submit a copy of a job, with its spec, arguments, inputs, headers and priority, and return the new id.
 
         Raises ``JobNotFound``, ``BlobNotFound``, or ``IdTaken`` if a different job has the id ``new_id``.
         """
@@ -571,6 +573,7 @@ class SubmissionService:
             priority=job.priority,
             after=tuple(Dependency(job=source) for source in dict.fromkeys(item.job for item in results)),
             results=results,
+            headers=job.headers,
         )
         request = SubmitRequest(spec=job.spec, jobs=[copy])
         reply = await self.submit(namespace, request, submitter=submitter, actor=actor)
@@ -587,6 +590,11 @@ def _decode_spec(text: bytes) -> tuple[JobSpec, str] | None:
     if get_secret_names(spec) or describe_ineffective(spec, has_inputs=False):
         return None
     return spec, spec_digest(encode_spec(spec))
+
+
+def _has_headers(request: SubmitRequest) -> bool:
+    """Return whether the jobs need a worker that supports headers."""
+    return any(job.headers for job in request.jobs)
 
 
 def _make_submission(

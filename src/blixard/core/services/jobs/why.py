@@ -19,7 +19,7 @@ from blixard.domain.job_limits import PREFER_SECONDS
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import Runtime
 from blixard.domain.quota import Use, find_exceeded, format_amount, job_usage
-from blixard.domain.requirements import ANY_VALUE
+from blixard.domain.requirements import ANY_VALUE, WITHOUT_SANDBOX
 from blixard.domain.rules.batch import is_batch_id, parent_type
 from blixard.domain.rules.limits import MAX_AFTER, MIB
 from blixard.domain.rules.placement import (
@@ -28,13 +28,14 @@ from blixard.domain.rules.placement import (
     WANTS_OWN,
     WANTS_VM_NETWORK,
     PlacementClass,
+    find_sandbox_obstacle,
     list_mismatches,
     missing_labels,
 )
 from blixard.domain.state_machine import LEASED, JobState
 from blixard.domain.step import StepKind
 from blixard.domain.text.quantities import format_duration, format_size, plural
-from blixard.domain.worker import SessionState, WorkerSession
+from blixard.domain.worker import APP_LABEL, SessionState, WorkerSession
 from blixard.protocol.jobs import Reason, WhyView
 
 MAX_COUNTED_AHEAD = 10_000
@@ -200,6 +201,10 @@ class WhyService:
     async def _worker_reasons(self, job: Job, placement_class: PlacementClass, *, is_held: bool) -> list[Reason]:
         workers = await self._sessions.list_live(job.namespace)
         eligible = [w for w in workers if not list_mismatches(placement_class, w.offer)]
+        if placement_class.app is not None and all(w.offer.app != placement_class.app for w in workers):
+            return [_no_app_worker_reason(job)]
+        # The workers of other apps are irrelevant, and must not make an embedded client give up.
+        workers = [w for w in workers if w.offer.app == placement_class.app]
         if not workers and self._is_worker_starting():
             return [Reason(code="worker_starts", text="the server's worker is starting", unblock="wait a moment")]
         if not eligible:
@@ -337,10 +342,21 @@ def _deadlock_reason(awaited: dict[str, str]) -> Reason:
 def _delay_reason(job: Job, wait: float) -> Reason:
     failures = job.metadata.failures
     why = f"it is waiting to retry after {plural(failures, 'failure')}" if failures else "it is not due yet"
+    if job.outcome is OutcomeKind.RELEASED and job.error is not None:
+        why = f"it was postponed ({job.error.message})"
     return Reason(
         code="not_due",
         text=f"{why}: {format_duration(wait)} to go",
         unblock=f"run `blixard retry {job.id}` to start it now",
+    )
+
+
+def _no_app_worker_reason(job: Job) -> Reason:
+    return Reason(
+        code="no_app_worker",
+        text=f"no worker of the installed app {job.spec.requirements.app} is connected",
+        unblock="start one in the project's directory: `blixard worker --app MODULE:NAME`, or with Django, "
+        "`manage.py blixard worker`",
     )
 
 
@@ -373,7 +389,7 @@ def _no_eligible_worker_reasons(
         Reason(
             code="worker_unfit",
             text=f"{w.name} cannot claim it: {'; '.join(list_mismatches(placement_class, w.offer))}",
-            unblock=_suggest_worker(placement_class),
+            unblock=_suggest_sandbox_fix(placement_class, w) or _suggest_worker(placement_class),
         )
         for w in workers[:MAX_WORKERS_SHOWN]
     ]
@@ -382,19 +398,26 @@ def _no_eligible_worker_reasons(
         text="the connected worker cannot run it"
         if len(workers) == 1
         else f"none of the {len(workers)} connected workers can run it",
-        unblock=_suggest_worker(placement_class),
+        unblock=reasons[0].unblock,
     )
     return [summary, *reasons]
 
 
+def _suggest_sandbox_fix(placement_class: PlacementClass, worker: WorkerSession) -> str:
+    _, fix = find_sandbox_obstacle(placement_class, worker.offer)
+    return fix and f"to enable sandboxes: {fix}; or, {WITHOUT_SANDBOX}"
+
+
 def _suggest_worker(placement_class: PlacementClass) -> str:
     user_labels = {
-        name: value for name, value in placement_class.labels.items() if name not in FEATURES and name not in EXCLUDING
+        name: value for name, value in placement_class.labels.items() if name not in {*FEATURES, *EXCLUDING, APP_LABEL}
     }
     labels = " ".join(f"--label {name}={value}" for name, value in user_labels.items())
     resources = " ".join(f"--resource {name}={amount}" for name, amount in placement_class.resources.items())
     requirements = [
-        f"provides isolation {placement_class.isolation}",
+        f"runs the app {placement_class.app}"
+        if placement_class.app
+        else f"provides isolation {placement_class.isolation}",
         f"serves queue {placement_class.queue!r}",
         *([f"has {placement_class.cpus:g} CPUs"] if placement_class.cpus else []),
         *([f"has {format_size(placement_class.memory_mb * MIB)} of memory"] if placement_class.memory_mb else []),

@@ -15,8 +15,8 @@ JOB_BATCH_SIZE = 5_000
 class StorageCounter:
     """Measures storage usage. Its run time grows with the data, so it runs as a background pass.
 
-    A blob shared by several namespaces counts for each. Sandbox files do not count, because each sandbox has its own
-    limit.
+    A blob shared by several namespaces counts for each. A sandbox's checkpoint counts, but not its working copy, which
+    has its own limit.
     """
 
     def __init__(self, core: Core) -> None:

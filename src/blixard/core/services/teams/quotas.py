@@ -12,7 +12,7 @@ from blixard.core.services.core import Core
 from blixard.core.services.maintenance.storage_counter import StorageCounter
 from blixard.core.services.sandboxes import SandboxService
 from blixard.core.storage.repositories.teams.quotas import QuotaState
-from blixard.domain.quota import Quota, Use, check_quota, submission_usage
+from blixard.domain.quota import Quota, Use, check_quota, quota_error, submission_usage
 from blixard.domain.rules.namespaces import check_namespace
 from blixard.errors import NamespaceNotFound, NotSupportedHere
 from blixard.protocol.boxes import SANDBOXES, SandboxesQuery, SandboxState
@@ -58,6 +58,12 @@ class QuotaService:
         """Return how many sandboxes a namespace may run at a time, or None if there is no limit."""
         quota = await self._limits.get_quota(namespace)
         return None if quota is None else quota.sandboxes
+
+    async def check_storage(self, namespace: str) -> None:
+        """Raise ``QuotaExceeded`` if the namespace stored more than its quota when it was last measured."""
+        for state in await self._quotas.list_states(self._unsized_mb, namespace):
+            if state.quota.storage_mb is not None and state.used.storage_mb > state.quota.storage_mb:
+                raise quota_error(namespace, Quota(storage_mb=state.quota.storage_mb), state.used, 0)
 
     async def _build_view(self, state: QuotaState) -> QuotaView:
         used = state.used

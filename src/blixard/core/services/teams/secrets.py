@@ -76,6 +76,10 @@ class SecretService:
                 resealed += await self._secrets.reseal_signing_key(purpose, old_ciphertext, sealed)
         return RekeyReply(key=ring.current, resealed=resealed)
 
+    def sign(self, namespace: str, text: str) -> str:
+        """Return a signature that changes with the secrets' key."""
+        return self._keys.ring().sign(f"{namespace}\0{text}")
+
     async def check_exist(self, namespace: str, names: Sequence[str], hosts: Sequence[str] = ()) -> None:
         """Raise ``InvalidRequest`` unless the secrets ``names`` and the proxied credentials in ``hosts`` exist.
 

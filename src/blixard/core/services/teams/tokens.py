@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -20,6 +20,7 @@ from blixard.domain.rules.namespaces import ALL_NAMESPACES, is_default
 from blixard.errors import InvalidRequest, LimitExceeded, TokenNotFound, Unauthenticated, Unavailable
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
+from blixard.telemetry import Logger
 
 if TYPE_CHECKING:
     from blixard.core.services.teams.people import PeopleService
@@ -33,6 +34,7 @@ LAST_USE_INTERVAL = 60_000_000
 SESSION_SECONDS = 12 * 3600.0
 """Lifetime of a browser session after signing in through an identity provider."""
 MAX_LIFETIME_SECONDS = 10 * 365 * 24 * 3600.0
+_log = Logger("blixard.tokens")
 
 
 class CallerPermissions(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,9 +71,7 @@ class TokenService:
         ``made_by`` is the caller's actor number. A token for all namespaces can have only the ``worker`` scope. Raises
         ``InvalidRequest`` or ``LimitExceeded``.
         """
-        _check(request)
-        if namespace == ALL_NAMESPACES and set(request.scopes) != {Scope.WORKER}:
-            raise InvalidRequest("a token for all namespaces can only have the worker scope", field="scopes")
+        check_request(namespace, request)
         secret = E2B_PREFIX + secrets.token_hex(SECRET_BYTES) if request.e2b else new_secret()
         now = self._clock.now()
         token = StoredToken(
@@ -92,6 +92,21 @@ class TokenService:
                 hint="revoke unused tokens, and set an expiry on new ones: `blixard token create NAME --expires 30d`",
             )
         return CreateTokenReply(token=token_view(token), secret=secret)
+
+    async def declare(self, tokens: Sequence[StoredToken]) -> None:
+        """Make these the only declared tokens. A secret that was revoked through the API stays revoked.
+
+        A token keeps its id when its secret changes, so that its workers keep their sessions. Nothing is written if
+        nothing has changed, so that a server can start on a full disk.
+        """
+        if _summarize(tokens) == _summarize(await self._tokens.list_declared()):
+            return
+        await self._tokens.declare(tokens, self._clock.now())
+        valid = {token.hash for token in await self._tokens.list_declared()}
+        _log.info("applied server.declared_tokens", valid=len(valid))
+        for token in tokens:
+            if token.hash not in valid:
+                _log.warning("a declared token was revoked; put a new secret in its file", entry=token.name)
 
     async def sign_in(self, owner: str, description: str, seconds: float) -> str:
         """Create a login token and return its secret.
@@ -195,6 +210,10 @@ class TokenService:
         return await self._tokens.has_valid_token(self._clock.now())
 
 
+def _summarize(tokens: Sequence[StoredToken]) -> set[tuple[object, ...]]:
+    return {(token.namespace, token.name, token.hash, token.scopes) for token in tokens}
+
+
 def new_secret() -> str:
     return PREFIX + secrets.token_urlsafe(SECRET_BYTES)
 
@@ -208,7 +227,7 @@ def _token_permissions(token: StoredToken) -> CallerPermissions:
     )
 
 
-def _check(request: CreateTokenRequest) -> None:
+def check_request(namespace: str, request: CreateTokenRequest) -> None:
     if not 1 <= len(request.name) <= 255 or not request.name.isprintable():
         raise InvalidRequest("name must be 1 to 255 printable characters", field="name")
     if not request.scopes:
@@ -217,3 +236,5 @@ def _check(request: CreateTokenRequest) -> None:
         raise InvalidRequest(
             f"expires_in must be positive and at most ten years, got {request.expires_in:g} s", field="expires_in"
         )
+    if namespace == ALL_NAMESPACES and set(request.scopes) != {Scope.WORKER}:
+        raise InvalidRequest("a token for all namespaces can only have the worker scope", field="scopes")

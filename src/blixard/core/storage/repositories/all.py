@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from blixard.core.storage.database import Database
 from blixard.core.storage.repositories.adoption import AdoptionRepository
@@ -18,6 +20,7 @@ from blixard.core.storage.repositories.leases import LeaseRepository
 from blixard.core.storage.repositories.limits import LimitRepository
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
 from blixard.core.storage.repositories.placement import PlacementRepository
+from blixard.core.storage.repositories.sandboxes import SandboxRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository
 from blixard.core.storage.repositories.sessions import SessionRepository
 from blixard.core.storage.repositories.steps import StepRepository
@@ -35,6 +38,9 @@ from blixard.core.storage.repositories.webhooks import WebhookRepository
 from blixard.core.storage.repositories.workflows import WorkflowRepository
 from blixard.core.storage.statements import load_statements
 
+if TYPE_CHECKING:
+    from blixard.core.storage.repositories.functions import FunctionRepository
+
 STATEMENTS = load_statements(Path(__file__).parents[1] / "sql")
 
 
@@ -42,6 +48,7 @@ class Repositories:
     """The repositories of one database."""
 
     def __init__(self, database: Database) -> None:
+        self._database = database
         self.adoption = AdoptionRepository(database, STATEMENTS)
         self.artifacts = ArtifactRepository(database, STATEMENTS)
         self.audit = AuditRepository(database, STATEMENTS)
@@ -59,6 +66,7 @@ class Repositories:
         self.people = PeopleRepository(database, STATEMENTS)
         self.placement = PlacementRepository(database, STATEMENTS)
         self.quotas = QuotaRepository(database, STATEMENTS)
+        self.sandboxes = SandboxRepository(database, STATEMENTS)
         self.schedules = ScheduleRepository(database, STATEMENTS)
         self.secrets = SecretRepository(database, STATEMENTS)
         self.sessions = SessionRepository(database, STATEMENTS)
@@ -70,3 +78,10 @@ class Repositories:
         self.triggers = TriggerRepository(database, STATEMENTS)
         self.webhooks = WebhookRepository(database, STATEMENTS)
         self.workflows = WorkflowRepository(database, STATEMENTS)
+
+    @cached_property
+    def functions(self) -> FunctionRepository:
+        # Imported lazily: defining its structs would slow down every command in embedded mode.
+        from blixard.core.storage.repositories.functions import FunctionRepository
+
+        return FunctionRepository(self._database, STATEMENTS)

@@ -116,6 +116,7 @@ def _to_row(placed: PlacedJob, now: int) -> tuple[object, ...]:
                 unique.policy,
             )
         ),
+        encode(job.headers) if job.headers else None,
     )
 
 

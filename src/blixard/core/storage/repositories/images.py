@@ -16,17 +16,27 @@ class StoredImage(NamedTuple):
     name: str
     body: str
     created_at: int
+    sandbox: str | None = None
 
 
 def _images_from_rows(rows: Sequence[Row]) -> list[StoredImage]:
-    return [StoredImage(as_text(name), as_text(body), as_int(created_at)) for name, body, created_at in rows]
+    return [
+        StoredImage(as_text(name), as_text(body), as_int(created_at), None if sandbox is None else as_text(sandbox))
+        for name, body, created_at, sandbox in rows
+    ]
 
 
 class ImageRepository(Repository):
     async def put(self, namespace: str, image: StoredImage, *, max_count: int) -> bool:
         """Store or replace an image. Return False if the namespace already has ``max_count`` other images."""
         key: Params = {"namespace": namespace, "name": image.name}
-        params: Params = {**key, "body": image.body, "max_count": max_count, "now": image.created_at}
+        params: Params = {
+            **key,
+            "body": image.body,
+            "max_count": max_count,
+            "now": image.created_at,
+            "sandbox": image.sandbox,
+        }
         _, added = await self._database.transaction(
             [(self._sql["remove_image"], key), (self._sql["add_image"], params)]
         )

@@ -123,7 +123,9 @@ def arguments_text(arguments: msgspec.Raw) -> str:
     return str(arguments, "utf-8")
 
 
-_get_options = attrgetter("priority", "run_at", "delay", "arguments_blob", "inputs", "after", "results", "unique")
+_get_options = attrgetter(
+    "priority", "run_at", "delay", "arguments_blob", "inputs", "after", "results", "unique", "headers"
+)
 _DEFAULT_OPTIONS = _get_options(NewJob())
 
 
@@ -147,6 +149,7 @@ def _to_row(job_id: str, job: NewJob, now: int) -> tuple[object, ...]:
         arguments_text(job.arguments),
         job.arguments_blob,
         encode_inputs(job),
+        encode(job.headers) if job.headers else None,
     )
 
 

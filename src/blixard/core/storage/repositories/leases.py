@@ -14,6 +14,7 @@ from blixard.core.storage.repositories.rows import (
     as_int,
     as_optional_text,
     as_text,
+    decode_headers,
     encode,
     encode_error_column,
     parse_inputs,
@@ -68,7 +69,24 @@ class RetryState(msgspec.Struct, frozen=True):
 
 
 def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, since casting each column is slow.
-    namespace, job_id, attempt, spec, arguments, blob, inputs, _, _, _, deadline, results, unstarted, root = row
+    (
+        namespace,
+        job_id,
+        attempt,
+        spec,
+        arguments,
+        blob,
+        inputs,
+        _,
+        _,
+        _,
+        deadline,
+        results,
+        unstarted,
+        lost,
+        root,
+        headers,
+    ) = row
     return ClaimedJob(
         ref=AttemptRef(namespace, job_id, attempt),
         spec=spec,
@@ -78,7 +96,9 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         time_left=None if deadline is None else (deadline - now) / 1e6,
         results=() if results is None else _results_decoder.decode(results),
         unstarted_claims=unstarted or 0,
+        lost=lost,
         scheduled_root=root,
+        headers=None if headers is None else decode_headers(headers),
     )
 
 

@@ -52,6 +52,30 @@ class ClassLimit(msgspec.Struct, frozen=True):
     """The places that suspended workflows hold."""
 
 
+class KeyRoom(msgspec.Struct, frozen=True, array_like=True):
+    """What a limit's key still allows. None means unlimited. Suspended workflows hold ``held`` of the free places."""
+
+    key: int
+    free: int | None
+    held: int
+    tokens: int | None
+
+
+class ClassLoad(msgspec.Struct, frozen=True, array_like=True):
+    """The leased and due jobs of a placement class."""
+
+    queue: str
+    cpus: float | None
+    memory_mb: int
+    leased: int
+    due: int
+    with_place: int
+    """The due jobs that may use a held place."""
+    with_token: int
+    """The due jobs that need no rate token."""
+    limits: list[KeyRoom]
+
+
 class StoredQueue(msgspec.Struct, frozen=True):
     name: str
     paused_at: int | None
@@ -139,6 +163,12 @@ class LimitRepository(Repository):
         """Return the limits that apply to a placement class, with their current usage."""
         rows = await self._database.read(self._sql["find_limits_of_class"], {"class_id": class_id, "now": now})
         return [_class_limit_from_row(row) for row in rows]
+
+    async def list_loads(self, namespace: str, queue: str | None, limit: int, now: int) -> list[ClassLoad]:
+        """Return the classes with leased or due jobs, in one queue or in all. Due jobs count up to ``limit``."""
+        params: Params = {"namespace": namespace, "queue": queue, "limit": limit, "now": now}
+        rows = await self._database.read(self._sql["list_class_loads"], params)
+        return [msgspec.convert([*row[:-1], msgspec.json.decode(as_text(row[-1]))], ClassLoad) for row in rows]
 
     async def list_key_holders(self, key_id: int, limit: int) -> list[tuple[str, str]]:
         """Return the id and worker of up to ``limit`` jobs that count toward a limit key."""

@@ -27,6 +27,7 @@ They cannot collide with the name of an exception class.
 _NOTES = tuple(f'{{"type":"{name}"' for name in (_NOT_KEPT, _TIMES))
 """JSON prefixes of such notes. Matching them is faster than decoding a long error."""
 _sources_decoder = msgspec.json.Decoder(tuple[ResultSource, ...])
+decode_headers = msgspec.json.Decoder(dict[str, str]).decode
 _inputs_decoder = msgspec.json.Decoder(tuple[InputFile, ...])
 
 
@@ -172,6 +173,7 @@ def job_from_row(row: Row, specs: SpecDecoder) -> Job:
         actor=as_optional_text(row[31]),
         parent=as_optional_text(row[32]),
         result_sources=() if row[33] is None else _sources_decoder.decode(as_text(row[33])),
+        headers={} if row[34] is None else decode_headers(as_text(row[34])),
     )
 
 

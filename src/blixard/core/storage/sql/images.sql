@@ -1,16 +1,16 @@
 -- name: add_image
 -- Store an image, unless the namespace already has :max_count.
-INSERT INTO images (namespace, name, body, created_at) SELECT :namespace, :name, :body, :now
+INSERT INTO images (namespace, name, body, created_at, sandbox) SELECT :namespace, :name, :body, :now, :sandbox
 WHERE (SELECT count(*) FROM images WHERE namespace = :namespace) < :max_count;
 
 -- name: find_image
 -- One image by its name.
 -- quick
-SELECT name, body, created_at FROM images WHERE namespace = :namespace AND name = :name;
+SELECT name, body, created_at, sandbox FROM images WHERE namespace = :namespace AND name = :name;
 
 -- name: list_images
 -- The images of a namespace, whose number is limited.
-SELECT name, body, created_at FROM images WHERE namespace = :namespace ORDER BY name;
+SELECT name, body, created_at, sandbox FROM images WHERE namespace = :namespace ORDER BY name;
 
 -- name: remove_image
 -- Remove an image, and with it the references to its blobs.

@@ -1,21 +1,22 @@
 -- name: add_jobs
 -- Submit jobs of one spec. :plain is {id: arguments as text, …} with all else at its default; of others, :special is
--- [[id, priority, run_at, arguments as text, arguments_blob, inputs], …]. Ids that exist are left alone.
+-- [[id, priority, run_at, arguments as text, arguments_blob, inputs, headers], …]. Ids that exist are left alone.
 -- quick
 INSERT INTO jobs (
     namespace, id, spec_id, class_id, state, is_ready, priority, run_at, max_retries, max_lost,
-    arguments, arguments_blob, inputs, batch, batch_index, created_at, updated_at, expires_at, deadline, actor
+    arguments, arguments_blob, inputs, batch, batch_index, created_at, updated_at, expires_at, deadline, actor, headers
 )
 SELECT
     :namespace, new_id, :spec_id, :class_id, 'pending', new_run_at <= :now, new_priority, new_run_at, :max_retries, :max_lost,
     new_arguments, new_arguments_blob, new_inputs, :batch, CAST(substr(new_id, length(:batch) + 2) AS INTEGER), :now, :now,
-    new_run_at + :expires, :deadline, :actor
+    new_run_at + :expires, :deadline, :actor, new_headers
 FROM (
     SELECT
-        key AS new_id, 0 AS new_priority, :now AS new_run_at, value AS new_arguments, NULL AS new_arguments_blob, NULL AS new_inputs
+        key AS new_id, 0 AS new_priority, :now AS new_run_at, value AS new_arguments, NULL AS new_arguments_blob, NULL AS new_inputs,
+        NULL AS new_headers
     FROM json_each(:plain)
     UNION ALL
-    SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, value ->> 4, value ->> 5 FROM json_each(:special)
+    SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, value ->> 4, value ->> 5, value ->> 6 FROM json_each(:special)
 )
 WHERE true
 ON CONFLICT (namespace, id) DO NOTHING;
@@ -61,7 +62,7 @@ iif(jobs.results IS NULL, NULL, (
         (SELECT s.name FROM jobs AS p CROSS JOIN specs AS s ON s.id = p.spec_id WHERE p.namespace = jobs.namespace AND p.id = r.value ->> 'job'),
         (SELECT b.name FROM batches AS b WHERE b.namespace = jobs.namespace AND b.id = r.value ->> 'job')
     ))) FROM json_each(jobs.results) AS r WHERE r.key < 32 AND r.value ->> '$.path[0]' <> 'input'
-))
+)), jobs.headers
 
 -- name: find_job
 -- One job with its spec, by primary key.

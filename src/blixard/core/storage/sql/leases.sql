@@ -1,7 +1,7 @@
 -- list: claimed
 -- Columns of a claimed job for its worker, and those that order the answer.
 namespace, id, attempt, spec_id, arguments, arguments_blob, inputs, run_at - priority * 600000000, seq, charge, deadline, results,
-unstarted_claims, scheduled_root
+unstarted_claims, lost, scheduled_root, headers
 
 -- list: used
 -- What the running jobs of the namespace of the quota `u` use: cpus, memory and their number, as JSON.

@@ -165,3 +165,33 @@ SELECT name, paused_at FROM queues WHERE namespace = :namespace ORDER BY name LI
 -- One queue.
 -- quick
 SELECT name, paused_at FROM queues WHERE namespace = :namespace AND name = :name;
+
+-- name: list_class_loads
+-- The open classes with leased or due jobs, of one :queue or of all. Each has its leased jobs, its due jobs (none in a paused queue), those of them
+-- that ignore held places and that need no rate token, and its limits as [[key, places, held places, tokens], …]. Due jobs are counted up to :limit.
+WITH loads AS MATERIALIZED (
+    SELECT p.id AS d_class, p.queue AS d_queue, p.cpus AS d_cpus, p.memory_mb AS d_memory_mb,
+        (SELECT coalesce(sum(n.n), 0) FROM class_counts AS n WHERE n.class_id = p.id AND n.state IN ('claimed', 'in_progress')) AS d_leased,
+        iif(q.paused_at IS NULL, (SELECT count(*) FROM (SELECT 1 FROM jobs WHERE class_id = p.id AND is_ready = 1 LIMIT :limit)), 0) AS d_due,
+        EXISTS (SELECT 1 FROM class_limits WHERE class_id = p.id) AS d_is_limited
+    FROM placement_classes AS p CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
+    WHERE p.namespace = :namespace AND p.is_open AND p.queue = coalesce(:queue, p.queue)
+), room AS MATERIALIZED (
+    SELECT k.id AS r_key,
+        l.concurrency - (
+            SELECT coalesce(sum(n.n), 0) FROM class_limits AS x CROSS JOIN class_counts AS n ON n.class_id = x.class_id
+            WHERE x.key_id = k.id AND n.state IN ('claimed', 'in_progress')
+        ) AS r_free,
+        iif(l.concurrency IS NULL, 0, (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id)) AS r_held,
+        iif(k.interval > 0, (:now + l.burst * k.interval - max(k.full_at, :now)) / max(k.interval, 1), NULL) AS r_tokens
+    FROM (SELECT DISTINCT x.key_id FROM loads CROSS JOIN class_limits AS x ON x.class_id = d_class WHERE d_due > 0) AS d
+    CROSS JOIN limit_keys AS k ON k.id = d.key_id CROSS JOIN limits AS l ON l.id = k.limit_id
+)
+SELECT d_queue, d_cpus, d_memory_mb, d_leased, d_due,
+    iif(d_is_limited, (SELECT count(*) FROM (SELECT 1 FROM continuing_jobs WHERE class_id = d_class AND has_place LIMIT :limit)), 0),
+    iif(d_is_limited, (SELECT count(*) FROM (SELECT 1 FROM continuing_jobs WHERE class_id = d_class AND has_token LIMIT :limit)), 0),
+    (
+        SELECT json_group_array(json_array(r_key, r_free, r_held, r_tokens))
+        FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = d_class
+    )
+FROM loads WHERE d_leased > 0 OR d_due > 0 ORDER BY d_class;

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import contextlib
 import errno
 import importlib
 import inspect
@@ -29,11 +30,15 @@ from blixard.domain.values.encodings import read_value, set_at_path
 from blixard.errors import BlixardError
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
-from blixard.execution.backends.executor.shutdown import finalize_process
 from blixard.job import steps
+from blixard.job.current import current_job
+from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
 from blixard.job.steps import JobSuspended
 from blixard.job.stream import drain, drain_async, encode_yielded
+
+if sys.platform == "linux":  # Elsewhere, only ``blixard.testing`` uses this module, and it runs no scripts.
+    from blixard.execution.backends.executor.shutdown import finalize_process
 
 if TYPE_CHECKING:
     from blixard.domain.values.typed_calls import CallTypes
@@ -43,6 +48,7 @@ _INTERNAL_PREFIXES = (
     os.path.dirname(os.path.abspath(steps.__file__)) + os.sep,
     os.path.dirname(os.path.abspath(asyncio.__file__)) + os.sep,
     os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(steps.__file__))), "sdk", "replay", ""),
+    os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(steps.__file__))), "sdk", "installed", ""),
     os.path.abspath(importlib.__file__),
     "<frozen importlib",
 )
@@ -50,6 +56,7 @@ _INTERNAL_PREFIXES = (
 _NOT_RUN = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
 """Types that a function returns before its body has run."""
 _TYPED = Encoding.TYPED.value
+_SAFE_ENCODINGS = {encoding.value for encoding in Encoding} - {Encoding.PICKLE.value}
 _RUN_WORKFLOW = "blixard.sdk.replay.run:run_workflow"
 """Part of the SDK, which is above this package, so it is imported like a job's own function."""
 _SYSTEM_HOOK = sys.excepthook
@@ -91,12 +98,15 @@ class FunctionCaller:
         self._run = asyncio.run if task.workflow else run
         self._make_cancellable = None if task.workflow else make_cancellable
         self._function: Callable[..., Any] | None = None
+        self._hooks = find_hooks(self._function)
+        self._allows_pickle = True
         self.is_loaded = False
 
     def load(self) -> CallOutcome | None:
         """Import the function. Return the job's ending if the import fails, otherwise None."""
         try:
             self._function = find_function(str(self._task.function))
+            self._hooks = find_hooks(self._function)
             self.is_loaded = True
         except BaseException as error:  # noqa: BLE001 -- any import-time exception fails the job
             return _explain_import_failure(self._fail(error), error)
@@ -109,6 +119,7 @@ class FunctionCaller:
             outcome.error is None
             or outcome.error.traceback is None
             or sys.excepthook in (_SYSTEM_HOOK, sys.__excepthook__)
+            or vars(error).get("__blixard_reported__")  # by middleware
         ):
             return outcome
         _call_excepthook(
@@ -124,27 +135,58 @@ class FunctionCaller:
         kwargs: dict[str, Any] = {}
         try:
             converters = None if encoding != _TYPED else _get_call_types(self._function)
-            args, kwargs = _decode_arguments(arguments, encoding, converters)
+            args, kwargs = _decode_arguments(arguments, encoding, converters, allows_pickle=self._allows_pickle)
             function = self._function
-            if self._task.workflow:
-                value = find_function(_RUN_WORKFLOW)(
-                    lambda: self._run_to_completion(function(*args, **kwargs), converters), self._task.root, encoding
-                )
+            if self._task.workflow or self._hooks.middleware:
+                value = self._call_wrapped(lambda: function(*args, **kwargs), converters)
             elif isinstance(value := function(*args, **kwargs), _NOT_RUN):
                 value = self._run_to_completion(value, converters)
             return CallOutcome(0, write_result(value, encoding, converters))
-        except ResultEncodingError as error:
-            return CallOutcome(1, error=error.error)
         except BaseException as error:  # noqa: BLE001 -- becomes the job's outcome
-            outcome = self._fail(error)
-            if outcome.error is None or not _is_lost_type_error(error, [*args, *kwargs.values()]):
-                return outcome
-            hint = (
-                f"arguments are serialized as {encoding}, so objects arrive as dictionaries and dates as strings; "
-                "use encoding='typed' to convert them according to the annotations, or encoding='pickle' to preserve "
-                "them"
-            )
-            return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=hint))
+            return self._fail_call(error, [*args, *kwargs.values()])
+
+    async def call_async(self, arguments: bytes) -> CallOutcome:
+        """Call a coroutine function or an asynchronous generator function in the current task."""
+        assert self._function is not None
+        encoding = self._task.encoding
+        args: Sequence[Any] = ()
+        kwargs: dict[str, Any] = {}
+        try:
+            converters = None if encoding != _TYPED else _get_call_types(self._function)
+            args, kwargs = _decode_arguments(arguments, encoding, converters, allows_pickle=self._allows_pickle)
+            with self._hooks.around(current_job()) if self._hooks.middleware else contextlib.nullcontext():
+                if inspect.isasyncgen(value := self._function(*args, **kwargs)):
+                    value = drain_async(value, encode_yielded if converters is None else converters.write_yielded)
+                value = await value
+            return CallOutcome(0, write_result(value, encoding, converters))
+        except BaseException as error:  # noqa: BLE001 -- becomes the job's outcome
+            return self._fail_call(error, [*args, *kwargs.values()])
+
+    def _fail_call(self, error: BaseException, arguments: Sequence[object]) -> CallOutcome:
+        if isinstance(error, ResultEncodingError):
+            return CallOutcome(1, error=error.error)
+        outcome = self._fail(error)
+        if outcome.error is None or not _is_lost_type_error(error, arguments):
+            return outcome
+        hint = (
+            f"arguments are serialized as {self._task.encoding}, so objects arrive as dictionaries and dates as "
+            "strings; use encoding='typed' to convert them according to the annotations, or encoding='pickle' to "
+            "preserve them"
+        )
+        return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=hint))
+
+    def _call_wrapped(self, start: Callable[[], Any], converters: CallTypes | None) -> Any:
+        """Run a call inside the app's middleware and, if it is a workflow, inside its replay."""
+        task, hooks, job = self._task, self._hooks, current_job()
+
+        def run() -> Any:
+            return self._run_to_completion(start(), converters)
+
+        if task.workflow:
+            return hooks.run_workflow(job, lambda: find_function(_RUN_WORKFLOW)(run, task.root, task.encoding))
+        if inspect.iscoroutinefunction(self._function):
+            return self._run_to_completion(hooks.run_async(job, start), converters)
+        return hooks.run(job, run)
 
     def _run_to_completion(self, value: Any, converters: CallTypes | None) -> Any:
         """Run the generator or coroutine that the function returned, and return its result."""
@@ -200,12 +242,16 @@ def find_function(name: str) -> Callable[..., Any]:
 _decode_json = msgspec.json.Decoder().decode
 
 
-def _decode_arguments(arguments: bytes, encoding: str, types: CallTypes | None) -> tuple[Sequence[Any], dict[str, Any]]:
+def _decode_arguments(
+    arguments: bytes, encoding: str, types: CallTypes | None, *, allows_pickle: bool
+) -> tuple[Sequence[Any], dict[str, Any]]:
     try:
         plain = _decode_json(arguments)
         results = []
         if isinstance(plain, dict):  # see execution/worker/bound_results.py
             plain, results = plain["arguments"], plain["results"]
+        if not allows_pickle and not {encoding, *(wrote for _, wrote, _ in results)} <= _SAFE_ENCODINGS:
+            raise ValueError("the function does not declare encoding='pickle'")  # noqa: TRY301 -- shares the message
         args, kwargs = read_value(encoding, plain)
         if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
             raise TypeError("expected a list and an object, such as [[1, 2], {}]")  # noqa: TRY301 -- shares the message

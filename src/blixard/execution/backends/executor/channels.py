@@ -133,9 +133,9 @@ class PipelinedChannel:
 
     def send_result(self, result: CallResult) -> None:
         data = encode(result)
-        if not (self._can_defer(result, data) and self._write_journal(data)):
+        self._has_journaled = self._can_defer(result, data) and write_journal(self._journal, data)
+        if not self._has_journaled:
             send_packet(self._channel, data)
-            self._has_journaled = False
             self._last_result_at = result.finished_at
 
     def _take_ticket(self) -> bytes:
@@ -162,13 +162,14 @@ class PipelinedChannel:
             and not result.native_stderr
         )
 
-    def _write_journal(self, data: bytes) -> bool:
-        try:
-            os.write(self._journal, len(data).to_bytes(LENGTH_BYTES, "little") + data)
-        except BlockingIOError:  # the pipe is small if the user has reached the limit on total pipe size
-            return False
-        self._has_journaled = True
-        return True
+
+def write_journal(journal: int, data: bytes) -> bool:
+    """Append a result to the journal, or return False if it is full."""
+    try:
+        os.write(journal, len(data).to_bytes(LENGTH_BYTES, "little") + data)
+    except BlockingIOError:  # the pipe is small if the user has reached the limit on total pipe size
+        return False
+    return True
 
 
 class JobCallChannel:

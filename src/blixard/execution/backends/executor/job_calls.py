@@ -14,6 +14,8 @@ from typing import Any, Protocol  # Jobs use arbitrary values.
 from blixard.domain.job_io.job_call import ONE_WAY, CallKind, JobCall, JobReply, decode_reply, encode
 from blixard.domain.rules.limits import MAX_OPEN_JOB_CALLS
 from blixard.errors import InvalidRequest, LimitExceeded, ServerUnreachable
+from blixard.execution.backends.executor.messages import CallSpec, ExecutorCall
+from blixard.job.context import JobInfo
 
 LISTEN_SECONDS = 0.02
 """A coroutine that runs longer than this tells its worker that it handles cancellation itself."""
@@ -34,6 +36,19 @@ class CallChannel(Protocol):
 
     @property
     def is_over(self) -> bool: ...
+
+
+def make_job_info(namespace: str, call: ExecutorCall, task: CallSpec, started_at: int) -> JobInfo:
+    return JobInfo(
+        id=call.job_id,
+        attempt=call.attempt,
+        name=task.name,
+        namespace=namespace,
+        started_at=started_at,
+        timeout=task.timeout,
+        scheduled_for=call.scheduled_for,
+        headers=call.headers,
+    )
 
 
 class JobCallClient:
@@ -69,13 +84,16 @@ class JobCallClient:
         return future.result()
 
     async def ask_async(self, kind: str, payload: bytes) -> JobReply:
-        if self._loop is not asyncio.get_running_loop():  # the job's own event loop does not read the channel
+        if not self._can_await_reply():
             return await asyncio.to_thread(self.ask, kind, payload)
         number, future = self._send(kind, payload)
         try:
             return await asyncio.wrap_future(future)
         finally:
             self._waiting.pop(number, None)
+
+    def _can_await_reply(self) -> bool:
+        return self._loop is asyncio.get_running_loop()  # the job's own event loop does not read the channel
 
     def is_cancelled(self) -> bool:
         self._check_process()

@@ -63,6 +63,7 @@ class ExecutorCall(msgspec.Struct, frozen=True, array_like=True):
     arguments: bytes
     inputs: tuple[InputPlacement, ...] = ()
     scheduled_for: str = ""
+    headers: dict[str, str] | None = None
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True):

@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterator, Mapping
 
 from blixard.domain.artifact import OUTPUT
-from blixard.execution.backends.environment import TICK_VARIABLE, replace_environment
+from blixard.execution.backends.environment import TICK_VARIABLE, TRACE_VARIABLES, replace_environment
 from blixard.execution.backends.executor.import_files import ImportFiles
 from blixard.execution.backends.executor.shutdown import first_free_descriptor
 from blixard.execution.backends.files.output_files import find_stray_files, move_output
@@ -52,14 +52,15 @@ class Environment:
 
     def __init__(self) -> None:
         self._base = dict(os.environ)
-        self._base.pop(TICK_VARIABLE, None)  # A warm sandbox starts with the variables of its first job.
+        for name in (TICK_VARIABLE, *TRACE_VARIABLES):
+            self._base.pop(name, None)  # A warm sandbox starts with the variables of its first job.
         self._expected = dict(_read_environ())
         self._task: dict[str, str] | None = None
         self._job_variables: dict[str, str] = {}
 
     def set_up(self, task: dict[str, str], job: dict[str, str]) -> None:
         """Set the next job's variables: the base, then its spec's, then those that identify it."""
-        if task is not self._task or len(job) < len(self._job_variables):
+        if task is not self._task or not job.keys() >= self._job_variables.keys():
             replace_environment({**self._base, **task})
             self._task = task
             self._expected = dict(_read_environ())

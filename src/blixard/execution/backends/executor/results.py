@@ -66,6 +66,9 @@ def _unencodable_result_error(
 
     ``advice`` explains how to avoid the error. ``if_kept`` is appended to it if the value could be saved.
     """
+    if OUTPUT_VARIABLE not in os.environ:  # Jobs of installed apps have no artifacts.
+        hint = advice.replace(" in out/", "")
+        return ResultEncodingError(AttemptError(type=kind, message=message, retryable=False, hint=hint))
     try:
         name = _save_as_artifact(value)
     except Exception as error:  # noqa: BLE001 -- the job's classes may raise anything

@@ -208,8 +208,14 @@ async def warm_up(lease: VmLease, settings: BackendSettings) -> None:
     Returns once the guest has cleaned up. Raises ``MachineLost``.
     """
     plan = await asyncio.to_thread(plan_job, _EMPTY_JOB, settings)
-    run = Run(TaskAttempt(_EMPTY_JOB, _NullObserver(), grace=0.0), plan, lease, settings)
+    await run_setup_job(_EMPTY_JOB, plan, lease, settings)
+
+
+async def run_setup_job(execution: Execution, plan: JobPlan, lease: VmLease, settings: BackendSettings) -> None:
+    """Run one of Blixard's own jobs, and wait for the guest to clean up. Raises ``MachineLost`` if it fails."""
+    run = Run(TaskAttempt(execution, _NullObserver(), grace=0.0), plan, lease, settings)
     ended = await run.run()
     await run.clear()
     if ended.code != 0:
-        raise MachineLost(f"the warm-up job failed in a new VM: {ended.error or ended.code}")
+        error = build_outcome(run, ended, settings).error
+        raise MachineLost(f"the {execution.spec.name} job failed in a new VM: {error.message if error else ended.code}")

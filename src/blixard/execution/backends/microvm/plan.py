@@ -13,7 +13,7 @@ from blixard.domain.payload import CommandPayload, FunctionPayload, ScriptPayloa
 from blixard.domain.requirements import VmMode
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.access import JobAccess, MountKind, get_hidden_paths, resolve_access
-from blixard.execution.backends.contract import BackendSettings, Execution
+from blixard.execution.backends.contract import BackendSettings, Execution, MountedImage
 from blixard.execution.backends.environment import SYSTEM_PATH, job_variables
 from blixard.execution.backends.executor.messages import CallBatch, encode
 from blixard.execution.backends.files.placeholders import check_placeholder
@@ -24,7 +24,8 @@ from blixard.execution.backends.requests import build_executor_call, command_arg
 from blixard.execution.backends.sandbox.layout import is_subpath
 from blixard.execution.backends.sandbox.plan import CODE, HOME, OWN_WORK, TEMPORARY, WORK
 from blixard.execution.vm.agent_link import GuestBind, GuestLimits, JobOrder
-from blixard.execution.vm.guest.protocol import TELL
+from blixard.execution.vm.disks import NO_DISKS
+from blixard.execution.vm.guest.protocol import DISKS, TELL
 from blixard.execution.vm.lease import DEFAULT_IMAGE, VmRequirements
 
 GUEST_MEMORY_MB = 64
@@ -76,12 +77,7 @@ def plan_job(execution: Execution, settings: BackendSettings) -> JobPlan:
                 refused_outcome("NotSupportedHere", f"virtual machines cannot run a {type(other).__name__}")
             )
     grants: list[Grant] = []
-    image_environment: dict[str, str] = {}
-    if execution.image is not None and execution.image.files is not None:
-        from blixard.execution.backends.microvm.image import plan_image  # Imported lazily: most jobs have no image.
-
-        directories, image_environment = plan_image(execution.image.files, settings.scratch)
-        grants += [Grant(source, target) for source, target in directories.items()]
+    image = execution.image or MountedImage()
     access = resolve_access(execution)
     has_own_work = access.working_directory is None
     _check_placeholders(access)
@@ -96,11 +92,15 @@ def plan_job(execution: Execution, settings: BackendSettings) -> JobPlan:
         argv=argv,
         environment={
             **base_environment(WORK if has_own_work else OWN_WORK),
-            **image_environment,
+            **({"HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"} if image.is_writable else {}),
+            **image.environment,
             **execution.spec.environment,
             **job_variables(execution, report_path),
         },
         max_output=execution.spec.max_output_bytes,
+        disks=tuple(name for name in DISKS if getattr(image.disks, name)),
+        python=image.python,
+        as_root=image.is_writable,
     )
     return complete_plan(execution, settings, order, sources, grants, packet)
 
@@ -206,6 +206,7 @@ def _get_vm_requirements(execution: Execution, megabytes: int) -> VmRequirements
         mode=requirements.vm_mode or VmMode.EPHEMERAL,
         labels=requirements.labels,
         job_id=execution.ref.job_id,
+        disks=NO_DISKS if execution.image is None else execution.image.disks,
     )
 
 

@@ -8,11 +8,20 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
 from blixard.domain.lease import GrantedKey
-from blixard.domain.network.host import Host
+from blixard.domain.network.host import Host, parse_host
 from blixard.errors import MachineLost
+from blixard.execution.backends.contract import BackendSettings, Execution
 from blixard.execution.backends.sandbox.host_forwarder import HostForwarder, build_listeners, render_hosts_file
 from blixard.execution.vm.agent_link import AcceptOrder, AgentLink, ListenOrder
 from blixard.execution.vm.guest.protocol import DataStream
+
+
+def start_relay(
+    link: AgentLink, execution: Execution, warn: Callable[[str], None], settings: BackendSettings
+) -> Relay | None:
+    """Return a relay to the execution's allowed hosts, or None if it has none."""
+    hosts = [parse_host(entry) for entry in execution.spec.grants.hosts]
+    return Relay(link, hosts, warn, execution.keys, uses_proxy=settings.uses_proxy) if hosts else None
 
 
 class Relay:
@@ -27,6 +36,8 @@ class Relay:
         hosts: Sequence[Host],
         warn: Callable[[str], None],
         keys: Mapping[str, GrantedKey] = MappingProxyType({}),
+        *,
+        uses_proxy: bool = False,
     ) -> None:
         self._link = link
         self._hosts = hosts
@@ -34,7 +45,7 @@ class Relay:
         addresses = tuple((entry.address, entry.port) for entry in build_listeners(hosts))
         self._listening = link.open(ListenOrder(places=addresses, names=render_hosts_file(hosts)), self)
         # Create last, or a later error would leak its task.
-        self._forwarder = HostForwarder(hosts, (), warn, keys=keys)
+        self._forwarder = HostForwarder(hosts, (), warn, keys=keys, uses_proxy=uses_proxy)
         self._accepting = asyncio.get_running_loop().create_task(self._accept(), name="connections of a machine")
 
     def started(self) -> None:
@@ -70,14 +81,14 @@ class Relay:
 
 
 class GuestConnection:
-    """A connection from a guest, with the stream methods that ``HostForwarder`` needs."""
+    """A connection from a guest, with the stream methods that ``HostForwarder`` needs. See ``AcceptOrder``."""
 
-    def __init__(self, link: AgentLink) -> None:
+    def __init__(self, link: AgentLink, path: str = "") -> None:
         self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
         self._unsent = b""
         self._open_sides = 2
         """Number of sides that may still send."""
-        self._channel = link.open(AcceptOrder(), self)
+        self._channel = link.open(AcceptOrder(path=path), self)
         self._channel.exited.add_done_callback(lambda _: self._chunks.put_nowait(b""))
 
     def started(self) -> None:

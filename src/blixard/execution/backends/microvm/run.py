@@ -12,7 +12,6 @@ from typing import TypeVar
 import msgspec
 
 from blixard.domain.job_io.job_call import JobReply, decode_call, encode
-from blixard.domain.network.host import parse_host
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import CommandPayload, WasmPayload
 from blixard.domain.requirements import VmMode
@@ -30,7 +29,7 @@ from blixard.execution.backends.executor.messages import (
 )
 from blixard.execution.backends.microvm.files import ChangedFileWriter
 from blixard.execution.backends.microvm.plan import JobPlan
-from blixard.execution.backends.microvm.relay import Relay
+from blixard.execution.backends.microvm.relay import start_relay
 from blixard.execution.backends.outcomes import format_save_error
 from blixard.execution.backends.processors import set_vm_priority
 from blixard.execution.backends.readiness import wait_until_ready
@@ -97,9 +96,8 @@ class Run(TaskRunner):
     async def run(self) -> GuestExit:
         """Run the job and return its exit report once all of its processes are gone. Raises ``MachineLost``."""
         self.attempt.runner = self
-        hosts = [parse_host(entry) for entry in self._execution.spec.grants.hosts]
         # Start the relay before the job, so that the guest is already listening.
-        relay = Relay(self._lease.link, hosts, self.attempt.warn, self._execution.keys) if hosts else None
+        relay = start_relay(self._lease.link, self._execution, self.attempt.warn, self._settings)
         try:
             return await self._run_job()
         except MachineLost:

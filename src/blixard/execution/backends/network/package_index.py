@@ -89,6 +89,16 @@ def find_bundled_pip() -> str | None:
     """Return Python's bundled pip wheel if pip is not installed, as in environments created by uv."""
     if importlib.util.find_spec("pip") is not None:
         return None
+    return _find_pip_wheel()
+
+
+def find_portable_pip() -> str | None:
+    """Return a wheel or package of pip that another Python can import."""
+    spec = importlib.util.find_spec("pip")
+    return _find_pip_wheel() or (os.path.dirname(spec.origin) if spec and spec.origin else None)
+
+
+def _find_pip_wheel() -> str | None:
     bundled = os.path.join(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
     for directory in filter(None, (sysconfig.get_config_var("WHEEL_PKG_DIR"), bundled)):
         if wheels := glob.glob(os.path.join(glob.escape(directory), "pip-*.whl")):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import math
 import os
 import signal
 import time
@@ -129,15 +130,21 @@ Setting = tuple[str, str, bool]
 
 
 def new_group_name() -> str:
-    """Return a unique cgroup name. It contains this process's PID, for ``remove_stale``."""
-    return f"blixard-{os.getpid()}-{os.urandom(4).hex()}"  # ``secrets`` is slower to import
+    """Return a unique cgroup name. It contains this process's PID and PID namespace, for ``remove_stale``."""
+    return f"blixard-{os.getpid()}-{_pid_namespace()}-{os.urandom(4).hex()}"  # ``secrets`` is slower to import
+
+
+def _pid_namespace() -> str:
+    return f"ns{os.stat('/proc/self/ns/pid').st_ino}"
 
 
 def remove_stale(hierarchies: tuple[Hierarchy, ...]) -> None:
     """Remove the cgroups of killed workers. The kernel refuses to remove cgroups that are in use."""
     for hierarchy in hierarchies:
         for cgroup in hierarchy.directory.glob("blixard-*-*"):
-            owner = cgroup.name.split("-")[1]
+            _, owner, namespace, *_ = cgroup.name.split("-")
+            if namespace.startswith("ns") and namespace != _pid_namespace():  # another container's worker
+                continue
             if owner.isdigit() and not Path("/proc", owner).exists():
                 with contextlib.suppress(OSError):
                     cgroup.rmdir()
@@ -194,16 +201,42 @@ def find_hierarchies(proc: Path = Path("/proc/self")) -> tuple[Hierarchy, ...]:
     return tuple(found)
 
 
-def _iter_candidate_cgroups(proc: Path) -> Iterator[Hierarchy]:
-    """Yield this process's cgroup and, in v2, its ancestors up to the delegated one. Higher ones are systemd's."""
+@functools.cache
+def find_capacity(proc: Path = Path("/proc/self")) -> tuple[float, int]:
+    """Return the CPUs and bytes of memory that the host, the affinity mask and all enclosing cgroups allow."""
+    cpus, memory = float(len(os.sched_getaffinity(0))), os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    with contextlib.suppress(FileNotFoundError):  # a kernel without cgroups
+        for _, mount, own in _iter_own_cgroups(proc):
+            # Without a cgroup namespace, a container's own cgroup is the mount itself, and ``own`` does not exist.
+            for group in (path for path in (own, *own.parents) if path.is_relative_to(mount)):
+                quota = _read_limit(group, "cpu.max") or _read_limit(group, "cpu.cfs_quota_us", "cpu.cfs_period_us")
+                cpus = min(cpus, quota[0] / quota[1] if quota else math.inf)
+                memory = min([memory, *_read_limit(group, "memory.max"), *_read_limit(group, "memory.limit_in_bytes")])
+    return cpus, memory
+
+
+def _read_limit(cgroup: Path, *names: str) -> list[int]:
+    """Return the numbers in these files, or an empty list if the limit is missing or unlimited."""
+    try:
+        fields = [field for name in names for field in _read_fields(cgroup / name)]
+    except OSError:
+        return []
+    return list(map(int, fields)) if all(map(str.isdigit, fields)) else []
+
+
+def _iter_own_cgroups(proc: Path) -> Iterator[tuple[tuple[str, ...], Path, Path]]:
+    """Yield the controllers (none in v2), mount point and directory of each of this process's cgroups."""
     mounts = _cgroup_mounts(proc)
     for line in (proc / "cgroup").read_text(encoding="ascii").splitlines():
         _, names, path = line.split(":", 2)
         controllers = tuple(names.split(",")) if names else ()
-        mount = mounts.get(frozenset(controllers))
-        if mount is None:
-            continue
-        own = mount / path.lstrip("/")
+        if mount := mounts.get(frozenset(controllers)):
+            yield controllers, mount, mount / path.lstrip("/")
+
+
+def _iter_candidate_cgroups(proc: Path) -> Iterator[Hierarchy]:
+    """Yield this process's cgroup and, in v2, its ancestors up to the delegated one. Higher ones are systemd's."""
+    for controllers, mount, own in _iter_own_cgroups(proc):
         if controllers:
             yield Hierarchy(own, controllers, 1)
             continue

@@ -142,7 +142,7 @@ class HostForwarder:
         far: asyncio.StreamWriter | None = None
         try:
             far_reader, far = await self._connect(host)
-            await asyncio.gather(_copy(reader, far), _copy(far_reader, writer))
+            await asyncio.gather(copy_stream(reader, far), copy_stream(far_reader, writer))
         except OSError as error:  # includes TimeoutError
             if far is None:
                 self._warn(f"{host.name}:{host.port} cannot be reached: {error or 'timed out'}")
@@ -214,7 +214,7 @@ def _disable_buffer(writer: asyncio.StreamWriter) -> None:
     writer.transport.set_write_buffer_limits(high=0)
 
 
-async def _copy(reader: ByteReader, writer: ByteWriter) -> None:
+async def copy_stream(reader: ByteReader, writer: ByteWriter) -> None:
     while data := await reader.read(CHUNK_BYTES):
         writer.write(data)
         await writer.drain()

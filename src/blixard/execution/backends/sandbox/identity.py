@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import os
@@ -83,20 +82,23 @@ def _create_user_namespace(users: str, groups: str) -> int:
         os.waitpid(child, 0)
 
 
-def gain_capabilities() -> None:
+def gain_capabilities() -> OSError | None:
     """Acquire the capabilities that sandboxes need if this process is root but lacks them, as in a container.
 
     The process, which must be single-threaded, moves to a new user namespace with the same users and groups. If the
-    host forbids that, nothing happens, and creating a sandbox later fails with the reason.
+    host forbids that, the error is returned, and creating a sandbox later may fail.
     """
     if os.geteuid() != 0 or all(map(kernel.has_capability, (kernel.CAP_SYS_ADMIN, kernel.CAP_NET_ADMIN))):
-        return
-    with contextlib.suppress(OSError):
+        return None
+    try:
         namespace = _create_user_namespace(_identity_map("uid_map"), _identity_map("gid_map"))
         try:
             kernel.enter_namespace(namespace, kernel.CLONE_NEWUSER)
         finally:
             os.close(namespace)
+    except OSError as error:
+        return error
+    return None
 
 
 def _identity_map(name: str) -> str:

@@ -140,7 +140,7 @@ class OwnNamespaces:
         for descriptor, kind in self._namespaces:
             kernel.enter_namespace(descriptor, kind)
         os.fchdir(self._root)
-        os.chroot(".")
+        kernel.call_named(os.chroot, ".")
         os.fchdir(self._directory)
 
     def close(self) -> None:

@@ -20,8 +20,6 @@ GENERATED = "/run/blixard"
 BUILD_MOUNTS = ("/dev", "/proc", GENERATED, WORK)
 """The only parts of a sandbox that are mounted in a ``SandboxPlan.writable_root``."""
 VENV = f"{IMAGE}/venv"
-IMAGE_PYTHON_FILE = "python.json"
-"""The file in ``IMAGE`` from which a job in a VM reads its ``ImagePython``."""
 TELL = "/run/blixard/tell"
 """Path of the pipe on which a command sends report lines to its worker."""
 INSIDE_ID = 1000

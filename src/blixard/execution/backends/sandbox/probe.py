@@ -11,6 +11,7 @@ import contextlib
 import functools
 import itertools
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -27,6 +28,11 @@ from blixard.execution.backends.sandbox import kernel, layout, namespaces, secco
 from blixard.execution.backends.sandbox.identity import gain_capabilities
 from blixard.execution.backends.sandbox.kernel import die_with_parent
 from blixard.execution.backends.sandbox.namespaces import SandboxFailed, format_setup_error
+from blixard.execution.backends.sandbox.own_namespaces import (
+    OwnNamespaces,
+    enter_own_namespaces,
+    find_needed_namespaces,
+)
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID, ProcessLimits, SandboxPlan
 from blixard.execution.backends.shortage import is_shortage
 from blixard.execution.backends.zygote.kernel import become_subreaper, kill_descendants
@@ -44,6 +50,9 @@ _UNPRIVILEGED = Path("/proc/sys/kernel/unprivileged_userns_clone")
 _APPARMOR = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
 _PROFILE = Path("/proc/self/attr/current")
 _TO_CHANGE_USER = kernel.CAP_SETUID, kernel.CAP_SETGID
+_UNNAMED = ("Invalid argument", "Operation not permitted")
+"""How errors start that name no call. They come from changing user."""
+_DENIED = ("Operation not permitted", "Permission denied", "Function not implemented")
 _COUNT = Path("/proc/sys/user/max_user_namespaces")
 _decode_obstacle: Callable[[bytes], str | None] = msgspec.json.Decoder(str | None).decode
 
@@ -70,12 +79,14 @@ def probe() -> str | None:
 
 def probe_in_process() -> str | None:
     """Compute the result of ``probe`` by forking a sandbox from this process, which must be single-threaded."""
-    gain_capabilities()
+    first_error = gain_capabilities()
     try:
         plan = _build_probe_plan()
     except NotSupportedHere as error:
         return f"{error}; {error.hint}"
-    reason = try_plan(plan)
+    reason = try_plan(plan) or _try_supervisor()
+    if reason and reason.startswith(_UNNAMED) and first_error:
+        reason = format_setup_error(first_error)
     return None if reason is None else f"{reason}; {suggest_fix(reason)}"
 
 
@@ -119,11 +130,33 @@ def _build_probe_plan() -> SandboxPlan:
 
 def try_plan(plan: SandboxPlan) -> str | None:
     """Run an empty job in the planned sandbox. Return the error message, or None."""
+    return _try_in_child(lambda report: namespaces.enter_sandbox(plan, hold={report}))
+
+
+def _try_supervisor() -> str | None:
+    """Take the additional steps of the reusable supervisor that starts most jobs. Return the error message, or None."""
+    ids = os.geteuid(), os.getegid()
+
+    def supervise(_report: int) -> None:
+        if flags:
+            enter_own_namespaces(ids, network=False)
+        own = OwnNamespaces(network=False)
+        own.leave()
+        own.restore()
+
+    try:
+        flags = find_needed_namespaces()
+        return None if flags is None else _try_in_child(supervise, flags)
+    except OSError as error:
+        return format_setup_error(error)
+
+
+def _try_in_child(step: Callable[[int], None], flags: int = 0) -> str | None:
     reading, writing = os.pipe()
-    child = os.fork()
+    child = kernel.fork(flags) if flags else os.fork()
     if child == 0:
         os.dup2(writing, 2)
-        _enter_and_exit(plan, writing)
+        _run_and_exit(step, writing)
     os.close(writing)
     with open(reading, encoding="utf-8", errors="replace") as stderr:
         reason = stderr.read().strip()
@@ -131,10 +164,10 @@ def try_plan(plan: SandboxPlan) -> str | None:
     return None if code == 0 else reason or f"the test job exited with code {code}"
 
 
-def _enter_and_exit(plan: SandboxPlan, writing: int) -> None:
+def _run_and_exit(step: Callable[[int], None], writing: int) -> None:
     code = 1
     try:
-        namespaces.enter_sandbox(plan, hold={writing})
+        step(writing)
         code = 0
     except (SandboxFailed, OSError) as error:
         os.write(writing, (format_setup_error(error) if isinstance(error, OSError) else str(error)).encode())
@@ -143,43 +176,42 @@ def _enter_and_exit(plan: SandboxPlan, writing: int) -> None:
 
 
 def suggest_fix(reason: str) -> str:
-    """Suggest a fix for a sandbox error, based on the kernel's settings."""
+    """Suggest a fix for a sandbox error, based on the kernel's settings and the container engine."""
+    from blixard.execution.backends.sandbox.profiles import describe_container_fix, find_engine
+
     if _is_set(_UNPRIVILEGED, "0"):
         return "allow user namespaces: sysctl -w kernel.unprivileged_userns_clone=1"
     if _is_set(_COUNT, "0"):
         return "allow user namespaces: sysctl -w user.max_user_namespaces=15000"
-    if _is_set(_APPARMOR, "1") and not _is_confined():  # also applies to root, whose jobs are unprivileged
+    engine, profile = find_engine(), _read_profile()
+    # The restriction also applies to root, whose jobs are unprivileged.
+    is_restricted = _is_set(_APPARMOR, "1") and profile in {"", "unconfined"}
+    if is_restricted and engine is None:
         return (
-            "AppArmor allows user namespaces only for programs with a profile: install Blixard's profile (see "
-            "docs/how-to/ubuntu.md), or lift the restriction until the next reboot: sysctl -w "
-            "kernel.apparmor_restrict_unprivileged_userns=0"
+            "AppArmor allows user namespaces only for programs with a profile "
+            "(kernel.apparmor_restrict_unprivileged_userns), so run `blixard doctor --profile apparmor | sudo tee "
+            "/etc/apparmor.d/blixard` and `sudo apparmor_parser --replace /etc/apparmor.d/blixard` (see "
+            "docs/how-to/ubuntu.md)"
         )
-    if reason.startswith(("Invalid argument", "Operation not permitted")) and not all(
-        map(kernel.has_capability, _TO_CHANGE_USER)
-    ):
+    if os.geteuid() == 0 and reason.startswith(_UNNAMED) and not all(map(kernel.has_capability, _TO_CHANGE_USER)):
         return (
             "root cannot switch to another user here, and jobs must not run as root: start the worker as an ordinary "
             "user (docker run --user 1000), or give the container the SETUID and SETGID capabilities"
         )
-    if reason.startswith("mount") and "/proc" in reason:
-        return "this container masks parts of /proc; start it with docker run --security-opt systempaths=unconfined"
-    if "Function not implemented" in reason:
-        return f"Linux 5.12 or later is required; this host runs {os.uname().release}"
-    if reason.startswith(("unshare", "mount")) or "Operation not permitted" in reason:
-        return (
-            "namespaces are not allowed here; if this is a container, start it with --security-opt "
-            "seccomp=unconfined --security-opt apparmor=unconfined --security-opt systempaths=unconfined, or run the "
-            "worker outside it"
-        )
-    return "run `blixard doctor` on another host to compare, or use minimal isolation for trusted code"
+    release = os.uname().release
+    if "Function not implemented" in reason and [*map(int, re.findall(r"\d+", release)[:2])] < [5, 12]:
+        return f"Linux 5.12 or later is required; this host runs {release}"
+    if reason.startswith(("unshare", "mount")) or any(text in reason for text in _DENIED):
+        return describe_container_fix(engine, has_apparmor=is_restricted or profile.endswith("(enforce)"))
+    return "run `blixard doctor` on another host to compare"
 
 
-def _is_confined() -> bool:
-    """Return whether this process is confined by an AppArmor profile, as in containers."""
+def _read_profile() -> str:
+    """Return the name and mode of this process's AppArmor profile."""
     try:
-        return _PROFILE.read_text(encoding="utf-8").strip("\0\n ") not in {"", "unconfined"}
+        return _PROFILE.read_text(encoding="utf-8").strip("\0\n ")
     except OSError:
-        return False
+        return ""
 
 
 def _is_set(setting: Path, value: str) -> bool:

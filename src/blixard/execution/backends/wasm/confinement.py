@@ -21,6 +21,7 @@ from blixard.execution.backends.sandbox.probe import (
     PROBE_TRIES,
     START_SECONDS,
     kill_processes_on_exit,
+    suggest_fix,
     try_plan,
 )
 from blixard.launch import module_command
@@ -125,7 +126,7 @@ def main() -> int:
     with kill_processes_on_exit(PROBE_SECONDS):
         gain_capabilities()
         reason = try_plan(plan_compiler())
-    sys.stderr.write(reason or "")
+    sys.stderr.write(f"{reason}; {suggest_fix(reason)}" if reason else "")
     return 0 if reason is None else 1
 
 

@@ -22,7 +22,7 @@ from typing import Any, NoReturn  # Any is used for decoded JSON.
 
 from blixard.execution.backends.executor.messages import CallBatch, CallSpec, ExecutorCall, encode
 from blixard.execution.vm.guest.channels import AgentProgram
-from blixard.execution.vm.guest.connections import Listeners, RelayedConnection
+from blixard.execution.vm.guest.connections import Listeners, RelayedConnection, UnixConnection
 from blixard.execution.vm.guest.identity import apply_identity, prepare_identity, set_clock
 from blixard.execution.vm.guest.jobs import GuestJob
 from blixard.execution.vm.guest.port import Inbox, Port, accept_host, listen_for_host, open_port
@@ -37,6 +37,7 @@ from blixard.execution.vm.guest.protocol import (
     Malformed,
     encode_packet,
 )
+from blixard.execution.vm.guest.root import enter_disks
 from blixard.execution.vm.guest.sandbox import GuestSandbox, prepare_guest
 
 POLL_INTERVAL = 0.5
@@ -52,7 +53,7 @@ MODULES = (
     *("asyncio", "base64", "collections", "csv", "datetime", "decimal", "functools", "glob", "hashlib", "itertools"),
     *("json", "logging", "math", "pathlib", "pickle", "random", "re", "shutil", "socket", "statistics", "string"),
     *("subprocess", "tempfile", "threading", "traceback", "typing", "urllib.parse", "uuid", "zlib", "msgspec"),
-    *("site", "blixard.sdk.app", "blixard.execution.vm.guest.wasm_job"),
+    *("site", "blixard.sdk.app", "blixard.execution.vm.guest.wasm_job", "blixard.sandboxes.vm.agent"),
 )
 """Preloaded modules: most jobs import them, and they are slow to load under emulation."""
 _SOURCE = b"""
@@ -81,6 +82,7 @@ class Agent:
         self._epoll = select.epoll()
         self._sandbox_count = 0
         self._spare_sandbox: GuestSandbox | None = None
+        self._disks: list[str] = []
         self._polled_at = 0.0
         self._wake = self._catch_signals()
         self._watch_port()
@@ -125,7 +127,7 @@ class Agent:
     def run_once(self) -> None:
         """Run one iteration of the event loop."""
         timeout = POLL_INTERVAL if self._channels else -1
-        if self._spare_sandbox is None and not self._channels:
+        if self._spare_sandbox is None and not self._channels and "state" not in self._disks:
             self._spare_sandbox = self._create_sandbox()
         events = self._epoll.poll(timeout)
         for descriptor, _ in events:
@@ -201,6 +203,8 @@ class Agent:
             apply_identity(request)
         elif operation == "clock":
             set_clock(request)
+        elif operation == "sync":
+            os.sync()
         elif operation == "hello":
             system = os.uname()
             reply |= {"version": VERSION, "kernel": system.release, "python": sys.version.split()[0]}
@@ -229,11 +233,14 @@ class Agent:
         try:
             match request["kind"]:
                 case "job":
+                    self._enter_disks(request.get("disks", []))
                     self._channels[number] = GuestJob(self, number, request)
                 case "program":
                     self._channels[number] = AgentProgram(self, number, request)
                 case "listen":
                     self._channels[number] = Listeners(self, number, request)
+                case "accept" if request.get("path"):
+                    self._channels[number] = UnixConnection(self, number, request["path"])
                 case "accept":
                     self._channels[number] = RelayedConnection(self, number)
                 case kind:
@@ -263,6 +270,16 @@ class Agent:
         ctypes.CDLL(None).reboot(_RESTART)
 
     # -- Sandboxes --
+
+    def _enter_disks(self, names: list[str]) -> None:
+        """Mount the VM's disks for its first job that has any. Raises ``OSError``."""
+        if names and not self._disks:
+            # The waiting runner would not see the new mounts. It exits at EOF, and the rest goes with the VM.
+            spare, self._spare_sandbox = self._spare_sandbox, None
+            if spare is not None:
+                spare.close()
+            enter_disks(names)
+            self._disks = names
 
     def acquire_sandbox(self, *, is_fresh: bool) -> GuestSandbox:
         """Return a job's sandbox: one with a waiting runner or, if ``is_fresh``, one without. Raises ``OSError``."""

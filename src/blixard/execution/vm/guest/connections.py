@@ -13,8 +13,8 @@ from typing import Any, Protocol  # Any is used for decoded JSON.
 from blixard.execution.backends.sandbox.kernel import listen_locally
 from blixard.execution.vm.guest.channels import ChannelAgent, ChannelInput, ChannelOutput
 from blixard.execution.vm.guest.protocol import CHUNK_BYTES, KILL, WINDOW, DataStream, FrameKind
+from blixard.execution.vm.guest.root import HOSTS
 
-HOSTS = "/etc/hosts"
 _EXIT_EVENT = {"event": "exited", "code": 0}
 
 
@@ -32,9 +32,9 @@ class Listeners:
         self._number = number
         self._next: RelayedConnection | None = None
         self._sockets = listen_locally([(address, port) for address, port in request["places"]])
-        with open(HOSTS, "a", encoding="utf-8") as file:
-            self._hosts_size = file.tell()
-            file.write(f"\n{request['names']}")
+        self._names = f"# allowed hosts\n{request['names']}".encode()
+        with open(HOSTS, "ab") as file:
+            file.write(self._names)
         agent.listeners = self
         agent.send_event(number, {"event": "started"})
 
@@ -53,7 +53,11 @@ class Listeners:
         for listener in self._sockets:
             listener.close()
         self._sockets.clear()
-        os.truncate(HOSTS, self._hosts_size)
+        # Keep the lines that root has added in a persistent sandbox.
+        with contextlib.suppress(OSError), open(HOSTS, "r+b") as file:
+            before, _, after = file.read().rpartition(self._names)
+            file.seek(0)
+            file.truncate(file.write(before + after))
         self._agent.listeners = None
 
     def serve(self, connection: RelayedConnection | None) -> None:
@@ -88,9 +92,16 @@ class RelayedConnection:
         """Whether the job's side is still open for reading."""
         self._is_listening = False
         self._eof_sent = False
-        if agent.listeners is None:
+        self._start_accepting()
+
+    def _start_accepting(self) -> None:
+        if self._agent.listeners is None:
             raise OSError("no listeners are open")
-        agent.listeners.serve(self)
+        self._agent.listeners.serve(self)
+
+    def _stop_accepting(self) -> None:
+        if self._agent.listeners is not None:
+            self._agent.listeners.serve(None)
 
     def start(self, accepted: socket.socket, index: int) -> None:
         accepted.setblocking(False)
@@ -151,14 +162,40 @@ class RelayedConnection:
         self.advance()
 
     def _finish(self) -> None:
-        if self._socket is None and self._agent.listeners is not None:
-            self._agent.listeners.serve(None)
+        if self._socket is None:
+            self._stop_accepting()
         if self._socket is not None and self._input is not None:
             self._listen(self._socket, is_wanted=False)
             self._input.close()
             self._socket.close()
         self._agent.send_event(self._number, _EXIT_EVENT)
         self._agent.close_channel(self._number)
+
+
+class UnixConnection(RelayedConnection):
+    """Relays the first connection to the Unix socket ``path``, which exists only until then."""
+
+    def __init__(self, agent: ConnectingAgent, number: int, path: str) -> None:
+        self._path = path
+        self._listener = socket.socket(socket.AF_UNIX)
+        super().__init__(agent, number)
+
+    def _start_accepting(self) -> None:
+        os.makedirs(os.path.dirname(self._path), 0o700, exist_ok=True)
+        self._listener.bind(self._path)
+        self._listener.listen()
+        self._agent.listen(self._listener.fileno(), self._accept)
+
+    def _accept(self, _: int) -> None:
+        accepted = self._listener.accept()[0]
+        self._stop_accepting()
+        self.start(accepted, 0)
+
+    def _stop_accepting(self) -> None:
+        self._agent.unlisten(self._listener.fileno())
+        self._listener.close()
+        with contextlib.suppress(OSError):
+            os.unlink(self._path)
 
 
 class _SocketInput(ChannelInput):

@@ -1,4 +1,4 @@
-"""Gives a clone its own entropy, clock, names and network settings. Imports only the standard library."""
+"""Gives a clone its own entropy, clock, names and network settings."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import socket
 import struct
 import time
 from typing import Any  # Any is used for decoded JSON.
+
+from blixard.execution.vm.guest.root import RESOLVER
 
 RNDADDENTROPY = 0x40085203  # linux/random.h
 RNDRESEEDCRNG = 0x5207
@@ -63,7 +65,7 @@ def set_network(network: dict[str, str]) -> None:
         _request(sock, SIOCSIFFLAGS, struct.pack("H", IFF_UP))
         with contextlib.suppress(FileExistsError):
             fcntl.ioctl(sock, SIOCADDRT, _pack_default_route(network["gateway"]))
-    with open("/etc/resolv.conf", "w", encoding="ascii") as file:
+    with open(RESOLVER, "w", encoding="ascii") as file:
         file.write(f"nameserver {network['dns']}\n")
 
 

@@ -14,8 +14,21 @@ $B mkdir -p /proc /sys /dev /image /memory /root
 $B mount -t proc -o nosuid,nodev,noexec proc /proc
 $B mount -t sysfs -o nosuid,nodev,noexec sysfs /sys
 $B mount -t devtmpfs -o nosuid devtmpfs /dev
+# Only the guest image and the inbox get their driver now. The other disks differ between clones, and Firecracker
+# cannot reset a device that has been used.
+bind_first_disks() {
+    count=0
+    for device in /sys/bus/virtio/devices/*; do
+        read -r type <"$device/device"
+        [ "$type" = 0x0002 ] && [ $((count += 1)) -le 2 ] && echo "${device##*/}" >/sys/bus/virtio/drivers/virtio_blk/bind
+    done
+    echo 1 >/sys/bus/virtio/drivers_autoprobe
+}
+
 while read -r module; do
+    [ "$module" = virtio_blk.ko ] && echo 0 >/sys/bus/virtio/drivers_autoprobe
     $B insmod "/modules/$module" || die "cannot load $module"
+    [ "$module" = virtio_blk.ko ] && bind_first_disks
 done <"/modules/order${BLIXARD_VSOCK:+-vsock}"
 
 # Devices appear a moment after their drivers.

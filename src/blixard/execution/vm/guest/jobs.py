@@ -14,7 +14,7 @@ from blixard.execution.backends.executor.messages import NUMBER_BYTES, REPORT_LI
 from blixard.execution.backends.files.output_files import find_stray_files
 from blixard.execution.backends.leftover_processes import FINISH_SECONDS, format_killed_processes
 from blixard.execution.backends.packets import InvalidPacket, PacketReader, close_all, send_packet
-from blixard.execution.backends.sandbox.plan import WORK
+from blixard.execution.backends.sandbox.plan import WORK, ImagePython
 from blixard.execution.backends.zygote.kernel import count_unread
 from blixard.execution.backends.zygote.messages import PYTHON_ENTRY, Launch, encode
 from blixard.execution.vm.guest.channels import ChannelAgent, ChannelInput, ChannelOutput
@@ -30,7 +30,7 @@ from blixard.execution.vm.guest.protocol import (
     PacketAssembler,
     encode_packet,
 )
-from blixard.execution.vm.guest.runner import Bind
+from blixard.execution.vm.guest.runner import DAEMON_ENTRY, Bind
 from blixard.execution.vm.guest.sandbox import GuestSandbox, open_report_pipe
 
 MAX_UNSENT = 256
@@ -64,7 +64,9 @@ class GuestJob:
         binds = request.get("binds", [])
         self._binds: list[dict[str, Any]] = binds
         own = frozenset(bind["name"] for bind in binds if bind.get("writable"))
-        self._sandbox = agent.acquire_sandbox(is_fresh=bool(binds))
+        as_root = bool(request.get("as_root"))
+        self._sandbox = agent.acquire_sandbox(is_fresh=bool(binds) or as_root)
+        self._sandbox.as_root = as_root
         self._extractor: FileExtractor | None = FileExtractor(self._sandbox.directory, own)
         self._changed = ChangedFiles(self._sandbox.directory, own) if own else None
         self._returned_files: Iterator[bytes] | None = self._iter_returned_files()
@@ -186,6 +188,8 @@ class GuestJob:
         try:
             binds = [self._bind(bind) for bind in self._binds]
             sandbox.create_mount_points(binds)
+            if self._request["entry"] == DAEMON_ENTRY:
+                sandbox.keep_mount_points()
             if self._changed is not None:
                 self._changed.snapshot()
             if not sandbox.pid:
@@ -206,7 +210,8 @@ class GuestJob:
             working_directory=WORK,
             environment=self._request.get("environment", {}),
             argv=tuple(self._request.get("argv", ())),
-            entry="" if self._request["entry"] == "wasm" else PYTHON_ENTRY,
+            entry=PYTHON_ENTRY if self._request["entry"] == "python" else self._request["entry"],
+            python=ImagePython(*python) if (python := self._request.get("python")) else None,
         )
         self.agent.port.send(FrameKind.EVENT, self.number, b'{"event":"started"}')
         for packet in (encode(launch), *self._early):

@@ -11,8 +11,8 @@ considered lost.
 
 Exchanges, all initiated by the host:
 
-- ``REQUEST`` ``{"id", "op": "hello" | "reseed" | "clock" | "ping" | "status" | "shutdown", ...}`` -> ``REPLY``
-  ``{"id", ...}``. An agent only acknowledges an operation that it does not know.
+- ``REQUEST`` ``{"id", "op": "hello" | "reseed" | "clock" | "ping" | "status" | "sync" | "shutdown", ...}`` ->
+  ``REPLY`` ``{"id", ...}``. An agent only acknowledges an operation that it does not know.
 - ``OPEN`` ``{"kind": "job" | "program" | "listen" | "accept", ...}``, followed by ``DATA``, ``END``, ``SIGNAL`` and
   ``RESIZE`` -> ``EVENT`` ``{"event": "started"}``, ``DATA`` and ``END``, then ``EVENT`` ``{"event": "exited", ...}``
   when all processes have exited, and ``CLOSED`` when cleanup is complete.
@@ -26,7 +26,7 @@ import struct
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 
-VERSION = 3
+VERSION = 4
 """The protocol version, which must match on both sides."""
 HEAD = struct.Struct("<IBI")
 WINDOW = struct.Struct("<I")
@@ -62,6 +62,9 @@ MAX_ENTRIES = 100_000
 """Maximum number of files and directories in one stream."""
 TELL = "/bundle/.tell"
 """The FIFO to which a command writes report lines. Commands have no bundle, so the directory is otherwise unused."""
+DISKS = ("base", "layer", "files", "state")
+"""The block devices that follow the guest image and the inbox, in order. See ``VmDisks``."""
+
 KILL = 9
 """In a ``SIGNAL`` frame, kills the channel's whole cgroup. Other signals go to the main process's group."""
 

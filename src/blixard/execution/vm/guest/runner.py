@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import importlib
 import os
 import random
 import resource
@@ -17,9 +18,9 @@ import sys
 from collections.abc import Sequence
 from typing import NamedTuple, NoReturn
 
-import msgspec
-
 from blixard.domain.artifact import OUTPUT
+from blixard.execution.backends.environment import replace_environment
+from blixard.execution.backends.executor.image import start
 from blixard.execution.backends.executor.main import serve
 from blixard.execution.backends.executor.messages import FAILURE_TAG
 from blixard.execution.backends.loaders import execute
@@ -28,19 +29,17 @@ from blixard.execution.backends.sandbox import kernel
 from blixard.execution.backends.sandbox.plan import (
     CODE,
     HOME,
-    IMAGE,
-    IMAGE_PYTHON_FILE,
     INSIDE_ID,
     OWN_WORK,
     TEMPORARY,
-    VENV,
     WORK,
-    ImagePython,
 )
 from blixard.execution.backends.zygote.messages import PYTHON_ENTRY, Launch, SpawnFailed, decode_launch, encode
 
 CHANNEL_DESCRIPTOR = 3
 BROKEN_EXIT_CODE = 70
+DAEMON_ENTRY = "daemon"
+DAEMON_GROUP = "/sys/fs/cgroup/daemon"
 _MIN_TEMPORARY_FD = 64
 _MOUNTS = (
     ("work", WORK),
@@ -62,7 +61,9 @@ class Bind(NamedTuple):
     writable: bool
 
 
-def become_runner(sandbox: str, group: str, descriptors: Sequence[int], binds: Sequence[Bind]) -> NoReturn:
+def become_runner(
+    sandbox: str, group: str, descriptors: Sequence[int], binds: Sequence[Bind], *, as_root: bool
+) -> NoReturn:
     """Turn a new fork of the agent into a runner. ``descriptors`` are stdin, stdout, stderr and the channel."""
     code = BROKEN_EXIT_CODE
     try:
@@ -71,10 +72,10 @@ def become_runner(sandbox: str, group: str, descriptors: Sequence[int], binds: S
         _arrange_descriptors(descriptors)
         channel = socket.socket(fileno=CHANNEL_DESCRIPTOR)
         try:
-            _enter_sandbox(sandbox, group, binds)
+            _enter_sandbox(sandbox, group, binds, as_root=as_root)
         except OSError as error:
             _exit_with_failure(channel, SpawnFailed("RoomFailed", str(error)))
-        code = _serve(channel)
+        code = _serve(channel, group)
     except BaseException:  # noqa: BLE001 -- printed, and the exit code reports the failure
         sys.excepthook(*sys.exc_info())
     finally:
@@ -95,12 +96,12 @@ def _arrange_descriptors(descriptors: Sequence[int]) -> None:
     kernel.close_all_except(range(CHANNEL_DESCRIPTOR + 1))
 
 
-def _enter_sandbox(sandbox: str, group: str, binds: Sequence[Bind]) -> None:
-    """Join the cgroup, mount private directories over all world-writable ones, and drop root privileges."""
+def _enter_sandbox(sandbox: str, group: str, binds: Sequence[Bind], *, as_root: bool) -> None:
+    """Join the cgroup and mount the binds. Unless ``as_root``, hide all world-writable directories and drop root."""
     _write(f"{group}/cgroup.procs", "0")
     _write("/proc/self/oom_score_adj", "500")  # do not inherit the agent's OOM exemption
     kernel.unshare(kernel.CLONE_NEWNS | kernel.CLONE_NEWIPC)
-    for name, path in _MOUNTS:
+    for name, path in () if as_root else _MOUNTS:
         kernel.mount(f"{sandbox}/{name}", path, None, kernel.MS_BIND)
     if any(bind.path == WORK for bind in binds):
         kernel.mount(f"{sandbox}/work", OWN_WORK, None, kernel.MS_BIND)
@@ -115,11 +116,12 @@ def _enter_sandbox(sandbox: str, group: str, binds: Sequence[Bind]) -> None:
         if bind.path == WORK:
             with contextlib.suppress(OSError):  # the user has a file with this name
                 kernel.mount(f"{OWN_WORK}/{OUTPUT}", f"{WORK}/{OUTPUT}", None, kernel.MS_BIND)
-    os.setgroups([])
-    os.setresgid(INSIDE_ID, INSIDE_ID, INSIDE_ID)
-    os.setresuid(INSIDE_ID, INSIDE_ID, INSIDE_ID)
-    kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
-    kernel.prctl(kernel.PR_SET_DUMPABLE, 1)  # otherwise root would own /proc/self
+    if not as_root:
+        os.setgroups([])
+        os.setresgid(INSIDE_ID, INSIDE_ID, INSIDE_ID)
+        os.setresuid(INSIDE_ID, INSIDE_ID, INSIDE_ID)
+        kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
+        kernel.prctl(kernel.PR_SET_DUMPABLE, 1)  # otherwise root would own /proc/self
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     os.umask(0o022)
     os.chdir(WORK)
@@ -130,12 +132,14 @@ def _write(path: str, text: str) -> None:
         file.write(text)
 
 
-def _serve(channel: socket.socket) -> int:
+def _serve(channel: socket.socket, group: str) -> int:
     """Wait for the launch message, run the job and return its exit code. A command replaces this process."""
     received = PacketReader(channel).receive()
     if received is None:
         return 0  # the sandbox was discarded
     launch = decode_launch(received[0])
+    if launch.entry == DAEMON_ENTRY:
+        return _start_daemon(channel, launch, group)
     if launch.argv:
         for number in (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT):  # exec would inherit Python's settings
             signal.signal(number, signal.SIG_DFL)
@@ -145,18 +149,32 @@ def _serve(channel: socket.socket) -> int:
 
         return run_wasm(channel)
     random.seed()  # otherwise all clones would share the template's state
-    return _serve_in_image(channel, launch) if os.path.isdir(VENV) else serve(channel, launch)
-
-
-def _serve_in_image(channel: socket.socket, launch: Launch) -> int:
-    from blixard.execution.backends.executor.image import start  # Imported lazily: most jobs have no image.
-
-    with open(f"{IMAGE}/{IMAGE_PYTHON_FILE}", "rb") as file:
-        python = msgspec.json.decode(file.read(), type=ImagePython)
-    if not os.path.exists(python.executable):
+    if launch.python is None:
+        return serve(channel, launch)
+    if not os.path.exists(launch.python.executable):
         message = "the packages were built for a different Python version than the default VM image uses"
         _exit_with_failure(channel, SpawnFailed("NotSupportedHere", message, is_fault_of_job=True))
-    return start(channel, msgspec.structs.replace(launch, python=python))
+    return start(channel, launch)
+
+
+def _start_daemon(channel: socket.socket, launch: Launch, group: str) -> int:
+    """Call the function ``argv[0]`` in a process that has the job's limits, but outlives it and the host's link."""
+    os.mkdir(DAEMON_GROUP)
+    for name in ("memory.max", "pids.max", "cpu.max"):
+        with open(f"{group}/{name}", encoding="ascii") as file:
+            _write(f"{DAEMON_GROUP}/{name}", file.read())
+    _write("/proc/sys/vm/panic_on_oom", "0")  # Losing one process is better than losing them all.
+    _write("/proc/self/oom_score_adj", "0")
+    _write(f"{DAEMON_GROUP}/cgroup.procs", "0")
+    if os.fork() == 0:
+        channel.close()
+        console = os.open("/dev/console", os.O_RDWR | os.O_NOCTTY)
+        for number in range(CHANNEL_DESCRIPTOR):
+            os.dup2(console, number)
+        replace_environment(launch.environment)
+        module, _, function = launch.argv[0].partition(":")
+        getattr(importlib.import_module(module), function)(*launch.argv[1:])
+    return 0
 
 
 def _exit_with_failure(channel: socket.socket, failure: SpawnFailed) -> NoReturn:

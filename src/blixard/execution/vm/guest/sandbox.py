@@ -11,9 +11,10 @@ from typing import Any
 
 from blixard.domain.artifact import OUTPUT
 from blixard.execution.backends.sandbox import kernel
-from blixard.execution.backends.sandbox.plan import CODE, HOME, INSIDE_ID, MAX_FILES, OWN_WORK, TEMPORARY, WORK
+from blixard.execution.backends.sandbox.plan import HOME, INSIDE_ID, MAX_FILES, TEMPORARY, WORK
 from blixard.execution.backends.zygote.messages import OPEN_TO_JOB
 from blixard.execution.vm.guest.protocol import MAX_ENTRIES, TELL
+from blixard.execution.vm.guest.root import prepare_root
 from blixard.execution.vm.guest.runner import PRIVATE, Bind, become_runner
 
 BASE = "/run/blixard"
@@ -74,6 +75,9 @@ class GuestSandbox:
     The runner process inherits only loaded modules from the agent.
     """
 
+    as_root = False
+    """Whether the runner stays root, and uses the guest's directories instead of private ones."""
+
     def __init__(self, number: int) -> None:
         self.directory = f"{BASE}/{number}"
         self.pid = 0
@@ -111,7 +115,7 @@ class GuestSandbox:
         child_ends = (stdin, stdout, stderr, channel.detach())
         self.pid = os.fork()
         if self.pid == 0:
-            become_runner(self.directory, self.group.directory, child_ends, binds)
+            become_runner(self.directory, self.group.directory, child_ends, binds, as_root=self.as_root)
         self.group.add_process(self.pid)
         for descriptor in child_ends:
             os.close(descriptor)
@@ -168,6 +172,10 @@ class GuestSandbox:
             with contextlib.suppress(OSError):  # The directory may contain another job's mount point.
                 os.rmdir(path) if os.path.isdir(path) else os.unlink(path)
 
+    def keep_mount_points(self) -> None:
+        """Leave the mount points in place after ``clear``, since removing one would unmount it for a daemon."""
+        self._created.clear()
+
     def create_mount_points(self, binds: Sequence[Bind]) -> None:
         """Create a mount point for each bind, as seen from the runner. Raises ``OSError``."""
         for bind in binds:
@@ -188,7 +196,7 @@ class GuestSandbox:
     def _to_agent_path(self, path: str) -> str:
         """Translate a path in the job's mount namespace to the agent's."""
         own = ((self._work, WORK), (f"{self.directory}/home", HOME), (f"{self.directory}/tmp", TEMPORARY))  # noqa: S108 -- the job's own
-        for directory, mount_point in own:
+        for directory, mount_point in () if self.as_root else own:
             if path == mount_point or path.startswith(mount_point + "/"):
                 return directory + path[len(mount_point) :]
         return path
@@ -213,16 +221,9 @@ def open_report_pipe(code: str) -> int:
 
 def prepare_guest() -> None:
     """Set up what all sandboxes share: mount points, cgroup controllers and the job user."""
-    for path in (WORK, OWN_WORK, HOME, CODE, BASE):
-        os.makedirs(path, exist_ok=True)
+    prepare_root()
     with open(f"{GROUPS}/cgroup.subtree_control", "w", encoding="ascii") as file:
         file.write(" ".join(f"+{name}" for name in CONTROLLERS))
-    with open("/etc/passwd", encoding="utf-8") as file:
-        is_known = any(line.split(":")[2] == str(INSIDE_ID) for line in file if line.count(":") > 2)
-    if not is_known:
-        with open("/etc/passwd", "a", encoding="utf-8") as passwd, open("/etc/group", "a", encoding="utf-8") as group:
-            passwd.write(f"job:x:{INSIDE_ID}:{INSIDE_ID}::/home/job:/bin/sh\n")
-            group.write(f"job:x:{INSIDE_ID}:\n")
 
 
 def _tmpfs_options(size: int, files: int) -> str:

@@ -15,7 +15,8 @@ from blixard.errors import NotFound, NotSupportedHere, StoreUnavailable
 from blixard.execution.backends.findings import ProbeCache, file_stamp
 from blixard.execution.backends.sandbox.known_host import fingerprint
 from blixard.execution.threads import finish_in_thread
-from blixard.execution.vm.hypervisor.accelerator import describe_host
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.vm.hypervisor.accelerator import check_kvm_device, describe_host
 from blixard.execution.vm.hypervisor.confinement import Confinement, Program
 from blixard.execution.vm.hypervisor.contract import Accelerator, HypervisorInfo, Machine, MachineShape, Template
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, copy_data, create_memory, seal_memory
@@ -27,13 +28,18 @@ from blixard.execution.vm.hypervisor.saved import (
     CorruptTemplate,
     OpenTemplate,
     OpenTemplates,
+    discard_suspended,
+    load_suspended,
     mark_used,
     open_template,
     prune_templates,
     remove_leftovers,
+    write_suspended,
     write_template,
 )
 from blixard.execution.vm.image.guest_image import GuestImage
+from blixard.execution.vm.image.manifest import sync
+from blixard.filesystem import translate_os_errors
 
 SECTOR = 512
 TRIAL_MEMORY_MB = 16
@@ -113,12 +119,14 @@ class BaseHypervisor(ABC):
         self._get_confinement()
         return self._accelerator or self._choose_accelerator(shape.image.kernel)[0]
 
-    async def _prepare(self, machine_id: str, shape: MachineShape, directory: Path) -> MachineLaunch:
+    async def _prepare(
+        self, machine_id: str, shape: MachineShape, directory: Path, disks: VmDisks = NO_DISKS
+    ) -> MachineLaunch:
         """Check that a VM of this shape can start. Raises ``NotSupportedHere`` or ``NotEnoughMemory``."""
         if (accelerator := self._accelerator) is None:
             accelerator = await asyncio.to_thread(self._get_accelerator, shape)
         require_memory(shape.memory_mb, self._available())
-        return MachineLaunch(self._get_confinement(), accelerator, shape, machine_id, directory, self._version)
+        return MachineLaunch(self._get_confinement(), accelerator, shape, machine_id, directory, self._version, disks)
 
     # Machines
 
@@ -129,19 +137,59 @@ class BaseHypervisor(ABC):
     async def _boot(self, launch: MachineLaunch) -> ConfinedMachine:
         """Boot the kernel of the launch's image."""
 
-    async def clone(self, machine_id: str, template: Template, directory: Path) -> Machine:
-        launch = await self._prepare(machine_id, template.shape, directory)
+    async def clone(self, machine_id: str, template: Template, directory: Path, disks: VmDisks = NO_DISKS) -> Machine:
+        launch = await self._prepare(machine_id, template.shape, directory, disks)
         if (attached := self._opened.attach(template.directory)) is None:
             attached = await asyncio.to_thread(self._load, template)
         memory, state = attached
         with Descriptors() as owned:
             owned.own(memory)
-            if not self._share_memory:
+            if self._owns_memory(launch):
                 shared, memory = memory, owned.own(create_memory("ram", os.fstat(memory).st_size))
                 await finish_in_thread(copy_data, shared, memory)
             machine = await self._restore(launch, memory, state)
-        machine.shares_template = self._share_memory
+        machine.shares_template = not self._owns_memory(launch)
         return machine
+
+    def _owns_memory(self, launch: MachineLaunch) -> bool:
+        """Return whether a clone gets its own memfd. QEMU can then save it without a second process."""
+        return not self._share_memory or launch.disks.memory is not None
+
+    async def suspend(self, machine: Machine) -> None:
+        assert isinstance(machine, ConfinedMachine)
+        assert machine.disks.memory is not None
+        assert machine.disks.state is not None
+        saved = Path(machine.disks.memory)
+        with Descriptors() as owned, translate_os_errors(saved, "the VM's memory"):
+            memory, state = await _save_and_destroy(machine, owned)
+            await finish_in_thread(sync, Path(machine.disks.state))
+            await finish_in_thread(write_suspended, saved, memory, state, self._describe_hardware(machine.shape))
+
+    async def restore(self, machine_id: str, shape: MachineShape, directory: Path, disks: VmDisks) -> Machine:
+        assert disks.memory is not None
+        launch, saved = await self._prepare(machine_id, shape, directory, disks), Path(disks.memory)
+        with Descriptors() as owned:
+            memory = owned.own(create_memory("ram", shape.memory_mb << 20))
+            try:
+                state = await finish_in_thread(load_suspended, saved, memory, self._describe_hardware(shape))
+            except CorruptTemplate as error:
+                await finish_in_thread(discard_suspended, saved)
+                raise NotFound(str(error)) from error
+            await finish_in_thread(discard_suspended, saved)
+            return await self._restore(launch, memory, state)
+
+    def describe_compatibility(self) -> str:
+        """Return a value that hosts share if they can probably restore each other's VMs. This does not probe KVM."""
+        self._get_confinement()
+        return self._describe(is_emulated=bool(check_kvm_device()))
+
+    def _describe_hardware(self, shape: MachineShape) -> str:
+        """Describe what a running guest depends on. Unlike a template's key, this is the same on similar hosts."""
+        return self._describe(is_emulated=self._get_accelerator(shape) is Accelerator.TCG)
+
+    def _describe(self, *, is_emulated: bool) -> str:
+        processor = "an emulated CPU" if is_emulated else describe_host(self._version).get("processor")
+        return f"{self.program.title} {self._version} (machine {self.definition_version}) on {processor}"
 
     @abstractmethod
     async def _restore(self, launch: MachineLaunch, memory: int, state: bytes) -> ConfinedMachine:
@@ -207,11 +255,7 @@ class BaseHypervisor(ABC):
     async def save(self, machine: Machine, template: Path) -> Template:
         assert isinstance(machine, ConfinedMachine)
         with Descriptors() as owned:
-            try:
-                memory, state = await machine.save()
-                owned.own(memory)
-            finally:
-                await machine.destroy()
+            memory, state = await _save_and_destroy(machine, owned)
             seal_memory(memory)
             await finish_in_thread(write_template, template, memory, state)
             await asyncio.to_thread(prune_templates, template.parent)
@@ -227,3 +271,11 @@ class BaseHypervisor(ABC):
 
     def close(self) -> None:
         self._opened.close()
+
+
+async def _save_and_destroy(machine: ConfinedMachine, owned: Descriptors) -> tuple[int, bytes]:
+    try:
+        memory, state = await machine.save()
+        return owned.own(memory), state
+    finally:
+        await machine.destroy()

@@ -10,6 +10,7 @@ from typing import Protocol
 
 import msgspec
 
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
 from blixard.execution.vm.image.guest_image import GuestImage
 
 
@@ -118,10 +119,19 @@ class Hypervisor(Protocol):
         The first call in a process reads the template's memory, which takes a few tenths of a second. Thread-safe.
         """
 
-    async def clone(self, machine_id: str, template: Template, directory: Path) -> Machine:
+    async def clone(self, machine_id: str, template: Template, directory: Path, disks: VmDisks = NO_DISKS) -> Machine:
         """Start a copy-on-write clone of a template and return it running. ``directory`` is as for ``boot``.
 
         Raises ``MachineLost``, ``NotEnoughMemory``, or ``NotFound`` if the template is missing or corrupt.
+        """
+
+    async def suspend(self, machine: Machine) -> None:
+        """Durably save a VM to the directory ``memory`` of its disks, and destroy it. Raises like ``snapshot``."""
+
+    async def restore(self, machine_id: str, shape: MachineShape, directory: Path, disks: VmDisks) -> Machine:
+        """Continue a suspended VM. Its saved memory is deleted first, because the state disk is about to change.
+
+        Raises like ``clone``. ``NotFound`` means that the memory is corrupt, or from an incompatible host.
         """
 
     async def snapshot(self, machine: Machine, template: Path) -> Template:

@@ -6,7 +6,7 @@ import msgspec
 
 from blixard.execution.vm.hypervisor.contract import Accelerator, MachineShape
 
-VERSION = 5
+VERSION = 6
 AGENT_PORT = "agent"
 """Name of the virtio-serial port. The guest sees it as /dev/vport*p1 and, with udev, as /dev/virtio-ports/agent."""
 TRANSLATION_CACHE_MB = 64
@@ -40,6 +40,7 @@ class Attachments(msgspec.Struct, frozen=True, kw_only=True):
     memory: int
     root: int
     inbox: int
+    disks: dict[str, int]
     agent: int
     monitor: int
     boot: BootSource | None = None
@@ -88,6 +89,7 @@ def _device_args(attached: Attachments) -> list[str]:
         *_disk_args("root", attached.root, 1),
         *("-object", "rng-builtin,id=random", "-device", "virtio-rng-pci,rng=random"),
         *_disk_args("inbox", attached.inbox, 2),
+        *(arg for number, disk in enumerate(attached.disks.items(), 3) for arg in _disk_args(*disk, number)),
         *("-chardev", f"socket,id=monitor,fd={attached.monitor}", "-qmp", "chardev:monitor"),
         *("-chardev", "stdio,id=console,signal=off", "-serial", "chardev:console"),
     ]
@@ -95,10 +97,12 @@ def _device_args(attached: Attachments) -> list[str]:
 
 def _disk_args(name: str, descriptor: int, number: int) -> list[str]:
     file = f"file.driver=file,file.filename=/dev/fdset/{number},file.locking=off"
+    access = "discard=unmap" if name == "state" else "read-only=on"
     return [
         *("-add-fd", f"fd={descriptor},set={number}"),
-        *("-blockdev", f"driver=raw,node-name={name},read-only=on,{file}"),
-        *("-device", f"virtio-blk-pci,drive={name}"),
+        *("-blockdev", f"driver=raw,node-name={name},{access},{file}"),
+        # By default, QEMU would freeze the VM when the host's disk is full.
+        *("-device", f"virtio-blk-pci,drive={name},werror=report"),
     ]
 
 

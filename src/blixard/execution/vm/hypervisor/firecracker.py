@@ -7,7 +7,8 @@ import logging
 from pathlib import Path
 
 from blixard.errors import NotSupportedHere
-from blixard.execution.vm.guest.protocol import VSOCK_VARIABLE
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.vm.guest.protocol import DISKS, VSOCK_VARIABLE
 from blixard.execution.vm.hypervisor.accelerator import check_kvm_device
 from blixard.execution.vm.hypervisor.base import BaseHypervisor
 from blixard.execution.vm.hypervisor.confinement import FIRECRACKER, LINKS, can_access_sandboxes
@@ -43,7 +44,7 @@ class FirecrackerHypervisor(BaseHypervisor):
     """Requires firecracker, bubblewrap and /dev/kvm; ``info`` reports what is missing."""
 
     program = FIRECRACKER
-    definition_version = 1
+    definition_version = 2
     _has_warned = False
 
     def _choose_accelerator(self, kernel: Path | None, *, retry: bool = False) -> tuple[Accelerator, tuple[str, ...]]:
@@ -61,22 +62,24 @@ class FirecrackerHypervisor(BaseHypervisor):
             notes.append(f"Firecracker {self._version} cannot pause VMs; {OTHER_VERSION}")
         return self._accelerator, tuple(notes)
 
-    async def _prepare(self, machine_id: str, shape: MachineShape, directory: Path) -> MachineLaunch:
+    async def _prepare(
+        self, machine_id: str, shape: MachineShape, directory: Path, disks: VmDisks = NO_DISKS
+    ) -> MachineLaunch:
         if shape.network:
             raise NotSupportedHere(
                 "Firecracker VMs have no network interface, which --allow-net requires",
                 hint=f"list the hosts with --allow-host, or {USE_QEMU}",
             )
-        return await super()._prepare(machine_id, shape, directory)
+        return await super()._prepare(machine_id, shape, directory, disks)
 
-    async def clone(self, machine_id: str, template: Template, directory: Path) -> Machine:
+    async def clone(self, machine_id: str, template: Template, directory: Path, disks: VmDisks = NO_DISKS) -> Machine:
         if self._version != CANNOT_CLONE or not template.shape.image.digest:  # the self-test's VM sends no packets
-            return await super().clone(machine_id, template, directory)
+            return await super().clone(machine_id, template, directory, disks)
         if not self._has_warned:
             self._has_warned = True
             logger.warning("%s; %s", _BOOT_WARNING, OTHER_VERSION)
         # Templates are always freshly booted guests, because running VMs cannot be snapshotted.
-        return await self._boot(await self._prepare(machine_id, template.shape, directory), can_save=False)
+        return await self._boot(await self._prepare(machine_id, template.shape, directory, disks), can_save=False)
 
     async def _boot(self, launch: MachineLaunch, *, can_save: bool = True) -> FirecrackerMachine:
         with Descriptors() as owned:
@@ -93,7 +96,7 @@ class FirecrackerHypervisor(BaseHypervisor):
     async def _restore(self, launch: MachineLaunch, memory: int, state: bytes) -> FirecrackerMachine:
         with Descriptors() as owned:
             files = {"memory": memory, "state": owned.own(create_memory_from_bytes("state", state))}
-            machine = start_firecracker(launch, files, can_save=False)
+            machine = start_firecracker(launch, files, can_save=launch.disks.memory is not None)
         async with destroy_on_error(machine):
             await machine.connect()
             backend = {"backend_type": "File", "backend_path": f"{LINKS}/memory"}
@@ -137,9 +140,17 @@ async def _start_guest(
         await machine.call("PUT", "/machine-config", vcpu_count=shape.vcpus, mem_size_mib=shape.memory_mb)
         await machine.call("PUT", "/cpu-config", cpuid_modifiers=[_clear_bit(*feature) for feature in NO_NESTING])
         await machine.call("PUT", "/boot-source", kernel_image_path=f"{LINKS}/kernel", **boot)
-        for name in ("root", "inbox"):  # in this order, they become /dev/vda and /dev/vdb
-            drive = {"drive_id": name, "path_on_host": f"{LINKS}/{name}", "is_root_device": False, "is_read_only": True}
-            await machine.call("PUT", f"/drives/{name}", **drive)
+        for name in ("root", "inbox", *(f"{disk}_disk" for disk in DISKS)):  # The guest relies on this order.
+            is_state = name == "state_disk"
+            await machine.call(
+                "PUT",
+                f"/drives/{name}",
+                drive_id=name,
+                path_on_host=f"{LINKS}/{name}",
+                is_root_device=False,
+                is_read_only=not is_state,
+                cache_type="Writeback" if is_state else "Unsafe",  # "Unsafe" ignores the guest's flushes
+            )
         await machine.call("PUT", "/vsock", guest_cid=GUEST_CID, uds_path=VSOCK_PATH)
         await machine.call("PUT", "/actions", action_type="InstanceStart")
     return machine

@@ -51,10 +51,12 @@ def start_firecracker(launch: MachineLaunch, files: dict[str, int], *, can_save:
     """
     with launch.open_files() as common, Descriptors() as on_error:
         outputs = {name: on_error.own(create_memory(name, 0)) for name in ("memory", "state") if can_save}
+        links = {f"{name}_disk": disk for name, disk in common.disks.items()}
+        links |= {f"new_{name}": output for name, output in outputs.items()}
         process = launch.spawn(
             ["--api-sock", API_PATH, "--level", "Warn"],
             common,
-            links={"root": common.root, "inbox": common.inbox, **files, **outputs},
+            links={"root": common.root, "inbox": common.inbox, **files, **links},
             file_bytes=launch.shape.memory_mb << 20 if can_save else CLONE_FILE_BYTES,
         )
         on_error.pop_all()
@@ -65,7 +67,7 @@ class FirecrackerMachine(ConfinedMachine):
     def __init__(
         self, launch: MachineLaunch, process: subprocess.Popen[bytes], files: MachineFiles, outputs: dict[str, int]
     ) -> None:
-        """Take ownership of ``outputs``, the memfds that receive a snapshot. A clone has none."""
+        """Take ownership of ``outputs``, the memfds that receive a snapshot. A job's clone has none."""
         super().__init__(launch, process, files)
         self._confinement = launch.confinement
         self._version = launch.version
@@ -106,7 +108,7 @@ class FirecrackerMachine(ConfinedMachine):
         self._disconnect_agent()  # otherwise every clone would have to clean up the reset connection
         await self.wait_idle()
         await self.call("PATCH", "/vm", state="Paused")  # safe in every version, as this VM is never resumed
-        paths = {"snapshot_path": f"{LINKS}/state", "mem_file_path": f"{LINKS}/memory"}
+        paths = {"snapshot_path": f"{LINKS}/new_state", "mem_file_path": f"{LINKS}/new_memory"}
         await self.call("PUT", "/snapshot/create", SAVE_TIMEOUT, snapshot_type="Full", **paths)
         await finish_in_thread(free_zero_chunks, self._outputs["memory"])
         state = read_all(self._outputs["state"], 0, min(os.fstat(self._outputs["state"]).st_size, MAX_STATE_BYTES))

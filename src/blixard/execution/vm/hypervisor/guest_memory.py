@@ -63,14 +63,14 @@ def copy_and_hash(source: int, target: int) -> str:
 
     digest = hashlib.sha256()
     with ThreadPoolExecutor(COPY_THREADS, "copy guest memory") as threads:
-        for part in threads.map(copy, _iter_chunks(source)):
+        for part in threads.map(copy, iter_chunks(source)):
             digest.update(part)
     return digest.hexdigest()
 
 
 def copy_data(source: int, target: int) -> None:
     """Copy a file in parallel, skipping holes. This takes a third of the time of ``copy_and_hash``."""
-    chunks = list(_iter_chunks(source))
+    chunks = list(iter_chunks(source))
 
     def copy(first: int) -> None:
         buffer = memoryview(bytearray(_BUFFER_BYTES))
@@ -84,7 +84,7 @@ def copy_data(source: int, target: int) -> None:
         list(threads.map(copy, range(COPY_THREADS)))
 
 
-def _iter_chunks(descriptor: int) -> Iterator[tuple[int, int]]:
+def iter_chunks(descriptor: int) -> Iterator[tuple[int, int]]:
     for start, end in _iter_extents(descriptor):
         for offset in range(start, end, CHUNK):
             yield offset, min(CHUNK, end - offset)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 import shutil
+import stat
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -13,12 +15,16 @@ from pathlib import Path
 import msgspec
 
 from blixard.errors import MachineLost, NotEnoughMemory, NotSupportedHere
-from blixard.execution.vm.guest.protocol import INBOX_BYTES
-from blixard.execution.vm.hypervisor.confinement import Confinement
+from blixard.execution.vm.disks import NO_DISKS, VmDisks
+from blixard.execution.vm.guest.protocol import DISKS, INBOX_BYTES
+from blixard.execution.vm.hypervisor.confinement import NOBODY, Confinement
 from blixard.execution.vm.hypervisor.contract import Accelerator, MachineShape
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory
 from blixard.execution.vm.hypervisor.orphans import LOCK
+from blixard.execution.vm.image.manifest import READ_ONLY
 from blixard.locks import FileLock
+
+PLACEHOLDER_BYTES = 4096
 
 
 class MachineFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,6 +34,8 @@ class MachineFiles(msgspec.Struct, frozen=True, kw_only=True):
     inbox: int
     writable_inbox: int
     lock: int
+    disks: dict[str, int]
+    """Each of ``DISKS``, or its placeholder."""
 
 
 class MachineLaunch(msgspec.Struct, frozen=True):
@@ -40,18 +48,20 @@ class MachineLaunch(msgspec.Struct, frozen=True):
     directory: Path
     version: str = ""
     """The hypervisor's version."""
+    disks: VmDisks = NO_DISKS
 
     @contextlib.contextmanager
     def open_files(self) -> Iterator[MachineFiles]:
         """Open the VM's files for the duration of its start. Raises ``NotSupportedHere``."""
         with contextlib.ExitStack() as on_error, Descriptors() as owned:
             on_error.callback(shutil.rmtree, self.directory, ignore_errors=True)
-            root = owned.own(self._open_root())
+            root = self._open_disk("system", owned) if self.disks.system else owned.own(self._open_root())
             inbox = owned.own(create_memory("inbox", INBOX_BYTES))
             readable = owned.own(os.open(f"/proc/self/fd/{inbox}", os.O_RDONLY | os.O_CLOEXEC))
             lock = FileLock.create(self.directory / LOCK)
             owned.callback(lock.release)
-            yield MachineFiles(root=root, inbox=readable, writable_inbox=inbox, lock=lock.fd)
+            disks = {name: self._open_disk(name, owned) for name in DISKS}
+            yield MachineFiles(root=root, inbox=readable, writable_inbox=inbox, lock=lock.fd, disks=disks)
             on_error.pop_all()
 
     def spawn(
@@ -67,10 +77,10 @@ class MachineLaunch(msgspec.Struct, frozen=True):
         try:
             return self.confinement.start(
                 arguments,
-                keep=[files.root, files.inbox, files.lock, *keep],
+                keep=[files.root, files.inbox, files.lock, *files.disks.values(), *keep],
                 links=links,
                 space_mb=self.shape.memory_mb,
-                file_bytes=file_bytes,
+                file_bytes=max(file_bytes, os.fstat(files.disks["state"]).st_size if self.disks.state else 0),
                 network=self.shape.network,
                 kvm=self.accelerator is Accelerator.KVM,
             )
@@ -79,6 +89,23 @@ class MachineLaunch(msgspec.Struct, frozen=True):
                 raise NotEnoughMemory(f"the host cannot start another process: {error.strerror}") from error
             title = self.confinement.program.title
             raise MachineLost(f"machine {self.machine_id}: {title} cannot be started: {error}") from error
+
+    def _open_disk(self, name: str, owned: Descriptors) -> int:
+        """Open one of the VM's own disks. Raises ``MachineLost``."""
+        path = getattr(self.disks, name) or f"/proc/self/fd/{owned.own(create_memory(name, PLACEHOLDER_BYTES))}"
+        try:
+            disk = owned.own(os.open(path, (os.O_RDWR if name == "state" else os.O_RDONLY) | os.O_CLOEXEC))
+            # Firecracker reopens its disks, possibly as another user. It must not be able to write to shared ones.
+            if name == "state":
+                fcntl.flock(disk, fcntl.LOCK_EX | fcntl.LOCK_NB)  # A second VM would corrupt the file system.
+                if os.geteuid() == 0 and self.disks.state:
+                    os.fchown(disk, NOBODY, NOBODY)
+            elif stat.S_IMODE(os.fstat(disk).st_mode) != READ_ONLY:
+                os.fchmod(disk, READ_ONLY)
+        except OSError as error:
+            reason = "another VM is using it" if isinstance(error, BlockingIOError) else error.strerror
+            raise MachineLost(f"machine {self.machine_id}: cannot open the disk {path}: {reason}") from error
+        return disk
 
     def _open_root(self) -> int:
         try:

@@ -60,6 +60,7 @@ class ConfinedMachine(ABC):
         self.id = launch.machine_id
         self.directory = launch.directory
         self.shape = launch.shape
+        self.disks = launch.disks
         self.inbox = mmap.mmap(files.writable_inbox, INBOX_BYTES)
         self.shares_template = False
         """Whether the guest's unmodified pages belong to a template that other VMs can use."""
@@ -115,8 +116,8 @@ class ConfinedMachine(ABC):
         """Close the subclass's resources after the process has exited. Idempotent."""
 
     async def wait_idle(self) -> None:
-        """Wait until the guest is idle, for at most ``IDLE_TIMEOUT``."""
-        if self._child is not None and not self._exited.done():
+        """Wait until a template's guest is idle, for at most ``IDLE_TIMEOUT``. Any other VM is saved as it is."""
+        if self._child is not None and not self._exited.done() and not self.disks.memory:
             await wait_until_idle(self._child)
 
     async def _request(self, command: Awaitable[T], name: str, seconds: float = MONITOR_TIMEOUT) -> T:

@@ -78,7 +78,7 @@ class QemuHypervisor(BaseHypervisor):
     async def _restore(self, launch: MachineLaunch, memory: int, state: bytes) -> QemuMachine:
         qemu_end, host_end = socket.socketpair()
         with qemu_end, host_end:
-            machine = await start_qemu(launch, memory, incoming=qemu_end.fileno(), shared=not self._share_memory)
+            machine = await start_qemu(launch, memory, incoming=qemu_end.fileno(), shared=self._owns_memory(launch))
             async with destroy_on_error(machine), _stream_state(state, host_end):
                 await machine.load(f"fd:{qemu_end.fileno()}", run=True, ignore_shared=True)
             return machine
@@ -86,7 +86,7 @@ class QemuHypervisor(BaseHypervisor):
     async def snapshot(self, machine: Machine, template: Path) -> Template:
         assert isinstance(machine, QemuMachine)
         directory = template.with_name(f".snapshot-{template.name}-{os.urandom(4).hex()}")
-        launch = await self._prepare(machine.id, machine.shape, directory)
+        launch = await self._prepare(machine.id, machine.shape, directory, machine.disks)
         qemu_end, host_end = socket.socketpair()
         with qemu_end, host_end, Descriptors() as owned:
             memory = owned.own(create_memory("ram", machine.shape.memory_mb << 20))

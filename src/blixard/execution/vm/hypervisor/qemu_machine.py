@@ -44,7 +44,9 @@ async def start_qemu(
         on_error.enter_context(monitor)
         with launch.open_files() as files:
             ends = {"agent": qemu_agent.fileno(), "monitor": qemu_monitor.fileno()}
-            attached = Attachments(memory=memory, root=files.root, inbox=files.inbox, boot=boot, **ends)
+            attached = Attachments(
+                memory=memory, root=files.root, inbox=files.inbox, disks=files.disks, boot=boot, **ends
+            )
             arguments = build_arguments(
                 launch.shape, launch.accelerator, attached, machine_id=launch.machine_id, shared=shared
             )

@@ -56,6 +56,8 @@ class SavedManifest(msgspec.Struct, frozen=True, kw_only=True):
     memory_sha256: str
     """The checksum computed by ``copy_and_hash``."""
     state_sha256: str
+    host: str = ""
+    """For a suspended VM, what a host must have in common with the one that saved it."""
 
 
 class OpenTemplate:
@@ -125,6 +127,40 @@ def open_template(directory: Path, memory_mb: int, findings: ProbeCache) -> Open
             raise CorruptTemplate(str(error)) from error
         owned.pop_all()
     return OpenTemplate(memory, state)
+
+
+def write_suspended(directory: Path, memory: int, state: bytes, host: str) -> None:
+    """Save a VM next to its disks. The manifest is written last. Raises ``OSError``, and then leaves no files."""
+    try:
+        _write_files(directory, memory, state, host)
+    except OSError:
+        discard_suspended(directory)
+        raise
+
+
+def is_suspended(directory: Path) -> bool:
+    return (directory / MANIFEST).exists()
+
+
+def load_suspended(directory: Path, memory: int, host: str) -> bytes:
+    """Copy a suspended VM's memory into a memfd, and return its device state. Raises ``CorruptTemplate``."""
+    try:
+        manifest = _read_manifest(directory)
+        if manifest.host != host:
+            raise CorruptTemplate(f"it was saved with {manifest.host}, and this worker has {host}")
+        with (directory / MEMORY).open("rb") as file:
+            if copy_and_hash(file.fileno(), memory) != manifest.memory_sha256:
+                raise CorruptTemplate("the memory file does not match the checksum")
+        return _load_state(directory / STATE, manifest)
+    except FileNotFoundError as error:
+        raise CorruptTemplate(str(error)) from error
+
+
+def discard_suspended(directory: Path) -> None:
+    """Durably delete the saved memory in a directory, if there is any."""
+    for name in (MANIFEST, MEMORY, STATE):
+        (directory / name).unlink(missing_ok=True)
+    sync(directory)
 
 
 def _read_manifest(directory: Path) -> SavedManifest:
@@ -198,14 +234,14 @@ def _lock_path(hidden: Path) -> Path:
     return hidden.with_name(hidden.name + _LOCK)
 
 
-def _write_files(directory: Path, memory: int, state: bytes) -> None:
+def _write_files(directory: Path, memory: int, state: bytes, host: str = "") -> None:
     size = os.fstat(memory).st_size
     with (directory / MEMORY).open("wb") as file:
         os.ftruncate(file.fileno(), size)
         checksum = copy_and_hash(memory, file.fileno())
         os.fsync(file.fileno())
     manifest = SavedManifest(
-        memory_mb=size >> 20, memory_sha256=checksum, state_sha256=hashlib.sha256(state).hexdigest()
+        memory_mb=size >> 20, memory_sha256=checksum, state_sha256=hashlib.sha256(state).hexdigest(), host=host
     )
     for name, data in ((STATE, state), (MANIFEST, msgspec.json.encode(manifest))):
         with (directory / name).open("wb") as file:

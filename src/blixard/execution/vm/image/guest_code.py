@@ -17,6 +17,8 @@ IMPORTED_BY_JOBS = (
     *sorted(set(blixard.HOMES.values())),
     *("blixard.client.blocking", "blixard.client.opening", "blixard.sdk.replay.run", "blixard.sdk.submitting.timing"),
     "blixard.sdk.submitting.plain_pickle",
+    "blixard.integrations",
+    "blixard.sdk.deployment",
 )
 """Client modules that a job may import. A guest submits jobs only as a workflow, so their lazy imports are omitted."""
 LIBRARY = "guest/lib"
@@ -55,7 +57,7 @@ def _gather(package: Path) -> list[str]:
     collector = _ModuleCollector(package)
     for path in sorted((package / "execution/vm/guest").rglob("*.py")):
         collector.follow(_module_name(path, package), inside_functions=True)
-    for module in IMPORTED_BY_JOBS:
+    for module in (*IMPORTED_BY_JOBS, "blixard.sandboxes.vm.agent"):
         collector.follow(module, inside_functions=False)
     return [str(path.relative_to(package)) for path in collector.paths()]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from blixard.execution.vm.image.cpio import CpioEntry
 from blixard.execution.vm.image.debian import list_settings, list_sources
-from blixard.execution.vm.image.ext4 import normalize_timestamps
+from blixard.execution.vm.image.ext4 import BLOCK, FEATURES, SPARE_BYTES, normalize_timestamps
 from blixard.execution.vm.image.python_packages import install_agent_packages, install_required
 from blixard.execution.vm.image.spec import GUEST_PYTHON, ImageSpec
 from blixard.execution.vm.image.tool_errors import translate_tool_error
@@ -19,14 +19,11 @@ from blixard.execution.vm.image.tools import ToolFailed, Tools
 
 EPOCH = 1_700_000_000
 """The fixed timestamp for reproducible builds. It is used for generated files, and newer files are clamped to it."""
-BASE_PACKAGES = ("ca-certificates", "iproute2", "mount", "procps", "python3", "usr-is-merged")
+BASE_PACKAGES = ("ca-certificates", "iproute2", "libstdc++6", "mount", "procps", "python3", "usr-is-merged")
+"""Wheels such as NumPy's expect libstdc++. The list is not part of an image's digest, so upgrades work offline."""
 JOB_USER, JOB_ID = "job", 1000
 AGENT_SITE = "opt/blixard/site-packages"
 UUID, HASH_SEED = "6b1f7f4c-0000-4000-8000-000000000000", "6b1f7f4c-0000-4000-8000-000000000001"
-FEATURES = "^has_journal,^resize_inode,^metadata_csum,^huge_file,sparse_super2"
-"""The file system is read-only, so it needs no journal, resizing or metadata checksums."""
-BLOCK = 4096
-SPARE_BYTES = 8 * 1024 * 1024
 MODES = ("root", "unshare", "fakechroot")
 _STEP_NAMES = {
     "running apt-get update": "reading the list of packages",

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import fcntl
 import os
 import shutil
+import sys
 import threading
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -19,6 +19,9 @@ from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.image.manifest import CorruptImage, ImageManifest, check_files, read_manifest, seal, sync
 from blixard.execution.vm.image.spec import ImageSpec, check_name, hash_inputs, is_digest
 from blixard.execution.vm.image.tools import BuildStopped
+
+if sys.platform != "win32":  # Clients import this module, but take no locks.
+    import fcntl
 
 NAMES, PARTS, LOCK = "names.json", "parts", ".lock"
 UNFINISHED, DAMAGED = ".building-", ".damaged-"

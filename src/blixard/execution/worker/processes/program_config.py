@@ -8,6 +8,7 @@ import msgspec
 
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.requirements import Isolation, WorkerType
+from blixard.domain.worker import AppOptions
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
@@ -30,11 +31,15 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     socket: str = ""
     server: str = ""
     token: str = ""
+    token_file: str = ""
     ca_file: str = ""
     parent: int = 0
     submitter: str | None = None
     worker_types: tuple[WorkerType, ...] = ()
     namespace: str = DEFAULT_NAMESPACE
+    app: AppOptions | None = None
+    sandboxes: int = 0
+    """Number of persistent sandboxes to run at a time."""
     expects: Isolation | None = None
     """Isolation level of the Python job or command that the parent submits while the worker is starting."""
     is_simple: bool = False
@@ -52,4 +57,6 @@ def build_program_config(settings: Settings, **fields: object) -> WorkerProgramC
     """Return the configuration for a worker with these settings."""
     raw = msgspec.Raw(settings.model_dump_json(exclude_none=True).encode())
     ca_file = str(settings.server.ca_file or "")
+    if fields.get("server") and settings.server.token_file:
+        fields["token_file"] = str(settings.server.token_file)
     return msgspec.convert({"settings": raw, "ca_file": ca_file, **fields}, WorkerProgramConfig)

@@ -22,6 +22,7 @@ import msgspec
 from blixard.domain.network.address import is_loopback
 from blixard.domain.person import BegunSignIn, KnownPerson
 from blixard.errors import ConfigError, LoginFailed, Unavailable
+from blixard.filesystem import is_exposed
 
 if TYPE_CHECKING:
     from blixard.config.settings import LoginSettings
@@ -396,7 +397,7 @@ def _read_secret(path: Path | None) -> str:
     if path is None:
         return ""
     try:
-        if path.stat().st_mode & 0o077:
+        if is_exposed(path):
             raise ConfigError(f"login.client_secret_file ({path}) is readable by other users", hint=f"chmod 600 {path}")
         return path.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:

@@ -116,6 +116,7 @@ async def submit_edited(request: PageRequest) -> Response:
         arguments_blob=recipe.arguments_blob,
         inputs=recipe.inputs,
         priority=_parse_priority(fields),
+        headers=(await request.call(routes.JOB, job_id=recipe.id)).headers,
     )
     if recipe.arguments_blob is None:
         new_job = msgspec.structs.replace(new_job, arguments=read_json(get_first(fields, "arguments")))

@@ -11,7 +11,7 @@ import msgspec
 from blixard.domain.cell import DISPLAY_STREAM, CellError, CellEvent, Shown, decode_event
 from blixard.errors import NotSupportedHere
 from blixard.protocol import routes
-from blixard.protocol.boxes import OutputPart, OutputQuery, ProgramOutput, SandboxState, SandboxView
+from blixard.protocol.boxes import OutputPart, OutputQuery, ProgramOutput, ResumeQuery, SandboxState, SandboxView
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.notebook import notebook
 from blixard.server.dashboard.output import LogOutput, join_chunks, output_response
@@ -82,6 +82,12 @@ async def poll_output(request: PageRequest) -> Response:
 async def pause(request: PageRequest) -> Response:
     view = await request.call(routes.PAUSE_SANDBOX, sandbox=request.parameters["sandbox"])
     return request.redirect_back("sandboxes", f"{view.name or view.id} is paused; its files are kept.")
+
+
+async def roll_back(request: PageRequest) -> Response:
+    query = ResumeQuery(rollback=True)
+    view = await request.call(routes.RESUME_SANDBOX, query=query, sandbox=request.parameters["sandbox"])
+    return request.redirect_back("sandboxes", f"{view.name or view.id} is running again.")
 
 
 async def stop(request: PageRequest) -> Response:

@@ -57,6 +57,7 @@ print(json.dumps(said))
 
 
 @pytest.mark.parametrize("kind", ["program", "forked"])
+@pytest.mark.sandboxed
 def test_a_job_s_namespaces_have_a_powerless_first_process_and_home_is_as_before(kind: str) -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM, kind], capture_output=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr.decode()

@@ -26,6 +26,10 @@ program = seccomp.assemble(seccomp.host_architecture(), [Rule(name, error) for n
 kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
 seccomp.install(b"".join(struct.pack("=HBBI", *one) for one in program))
 """
+OLD_KERNEL = """
+import os
+os.uname = lambda real=os.uname(): os.uname_result((*real[:2], "5.4.0-1", *real[3:]))
+"""
 TRY = """
 import msgspec
 from blixard.execution.backends.sandbox.probe import probe_in_process
@@ -71,7 +75,7 @@ def test_a_host_without_user_namespaces_is_told_with_the_fix() -> None:
     found = findings_of(WITHOUT_CALLS, '["unshare"]', "1")
     assert found is not None
     assert found.startswith("unshare: Operation not permitted; ")
-    assert "seccomp=unconfined" in found or "sysctl" in found
+    assert "--profile seccomp" in found or "sysctl" in found
 
 
 def test_a_host_that_is_out_of_namespaces_is_told() -> None:
@@ -95,13 +99,13 @@ def test_a_shortage_of_processes_is_waited_for(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.parametrize("name", ["mount_setattr", "move_mount", "openat2"])
 def test_an_old_kernel_is_told(name: str) -> None:
-    found = findings_of(WITHOUT_CALLS, json.dumps([name]), "38")
+    found = findings_of(WITHOUT_CALLS + OLD_KERNEL, json.dumps([name]), "38")
     assert found is not None
     assert "Linux 5.12 or later is required" in found
 
 
 def test_a_backend_refuses_to_start_where_nothing_works() -> None:
-    said = run(WITHOUT_CALLS + START, '["unshare"]', "1")
+    said = run(WITHOUT_CALLS + START, '["unshare"]', "1").replace('"', "'")  # repr() chooses the quotes
     assert said.startswith("[] [] {<Isolation.STANDARD: 'standard'>: 'unshare: Operation not permitted")
     assert "refused: sandbox: unshare: Operation not permitted" in said
     assert "started" not in said
@@ -160,6 +164,7 @@ def test_what_refuses_namespaces_is_named(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, settings: dict[str, str], reason: str, fix: str
 ) -> None:
     """Whoever the worker is: jobs of root are ordinary users, too."""
+    monkeypatch.setattr("blixard.execution.backends.sandbox.profiles.find_engine", lambda: None)
     for name, value in settings.items():
         (tmp_path / name).write_text(f"{value}\n")
         monkeypatch.setattr(probing, name, tmp_path / name)

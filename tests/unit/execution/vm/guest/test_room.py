@@ -28,10 +28,12 @@ NAMESPACE = ["unshare", "-m"] if os.geteuid() == 0 else ["unshare", "-m", "-U", 
 
 
 @pytest.mark.parametrize(("count", "size"), [(3, MIB), (150, 10)])
+@pytest.mark.sandboxed
 def test_files_that_a_job_is_given_take_nothing_of_what_it_may_write(tmp_path: Path, count: int, size: int) -> None:
     run_here("place", str(tmp_path), str(count), str(size))
 
 
+@pytest.mark.sandboxed
 def test_a_kill_reaches_a_job_that_has_not_moved_in_yet(tmp_path: Path) -> None:
     run_here("spawn", str(tmp_path))
 

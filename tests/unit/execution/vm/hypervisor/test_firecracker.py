@@ -13,8 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from blixard.config.settings import Settings
-from blixard.errors import MachineLost, NotSupportedHere
+from blixard.errors import MachineLost, NotFound, NotSupportedHere
 from blixard.execution.vm import setup
+from blixard.execution.vm.disks import VmDisks
 from blixard.execution.vm.hypervisor import base, firecracker
 from blixard.execution.vm.hypervisor.confinement import FIRECRACKER, LINKS, Confinement, read_version
 from blixard.execution.vm.hypervisor.contract import MachineShape
@@ -129,15 +130,39 @@ async def test_a_vm_is_booted_saved_cloned_and_paused(hypervisor, stand_in, shap
     await clone.destroy()
     assert [request for request, _ in stand_in.requests()] == [
         *("PUT /machine-config", "PUT /cpu-config", "PUT /boot-source", "PUT /drives/root", "PUT /drives/inbox"),
+        *(f"PUT /drives/{name}_disk" for name in ("base", "layer", "files", "state")),
         *("PUT /vsock", "PUT /actions", "PATCH /vm", "PUT /snapshot/create"),
         *("PUT /snapshot/load", "PATCH /vm", "PATCH /vm"),
     ]
     bodies = dict(stand_in.requests())
     assert bodies["PUT /boot-source"]["boot_args"].endswith(" extra=1")
-    assert all(bodies[f"PUT /drives/{name}"]["is_read_only"] for name in ("root", "inbox"))
+    assert [body["drive_id"] for body in bodies.values() if body.get("is_read_only") is False] == ["state_disk"]
     masks = {each["leaf"]: each["modifiers"][0]["bitmap"] for each in bodies["PUT /cpu-config"]["cpuid_modifiers"]}
     assert {leaf: mask[::-1].index("0") for leaf, mask in masks.items()} == {"0x1": 5, "0x80000001": 2}
     assert stand_in.file_limits == [16 << 20, 64 << 10]
+
+
+async def test_saved_memory_is_used_once_and_only_by_its_version(hypervisor, stand_in, shape, tmp_path):
+    directory, saved = tmp_path / "vm", tmp_path / "saved"
+    template = await hypervisor.save(await hypervisor.boot("vm", shape, directory), tmp_path / "templates/one")
+    saved.mkdir()
+    with (saved / "disk").open("wb") as file:
+        file.truncate(32 << 20)
+    disks = VmDisks(state=str(saved / "disk"), memory=str(saved))
+    directory.mkdir()
+    machine = await hypervisor.clone("vm", template, directory, disks)
+    (tmp_path / "second").mkdir()
+    with pytest.raises(MachineLost, match="another VM is using it"):
+        await hypervisor.clone("second", template, tmp_path / "second", disks)
+    await hypervisor.suspend(machine)
+    directory.mkdir()
+    machine = await hypervisor.restore("vm", shape, directory, disks)
+    assert await echo(machine) == b"hello\n"
+    assert ([path.name for path in saved.iterdir()], stand_in.file_limits[-1]) == (["disk"], 32 << 20)
+    await hypervisor.suspend(machine)
+    stand_in.output = "Firecracker v1.15.1\n"
+    with pytest.raises(NotFound, match=r"saved with Firecracker 1\.12\.1.*has Firecracker 1\.15\.1"):
+        await FirecrackerHypervisor(tmp_path / "other").restore("vm", shape, directory, disks)
 
 
 @pytest.mark.parametrize(

@@ -190,6 +190,7 @@ def test_a_killed_writer_leaves_no_template(tmp_path: Path) -> None:
     assert names_in(tmp_path) == []
 
 
+@pytest.mark.sandboxed
 def test_a_full_disk_is_told_and_leaves_nothing(tmp_path: Path) -> None:
     script = 'mount -t tmpfs -o size=1m none "$1" && "$2" -c "$3" "$1/template" write && ls -A "$1"'
     words = ["unshare", "--mount", "--map-root-user", "sh", "-c", script, "sh", str(tmp_path), sys.executable, PROGRAM]

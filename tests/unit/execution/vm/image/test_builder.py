@@ -263,6 +263,7 @@ with pytest.MonkeyPatch.context() as patched:
 """
 
 
+@pytest.mark.sandboxed
 def test_a_full_disk_is_told_and_leaves_nothing(tmp_path: Path) -> None:
     place = tmp_path / "small"
     place.mkdir()

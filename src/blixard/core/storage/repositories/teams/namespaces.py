@@ -14,6 +14,7 @@ from blixard.domain.rules.namespaces import SharedGrants
 _REMOVALS = (
     "delete_secrets_of_namespace",
     "delete_images_of_namespace",
+    "delete_functions_of_namespace",
     "delete_webhooks_of_namespace",
     "delete_limits_of_namespace",
     "delete_queues_of_namespace",

@@ -71,13 +71,13 @@ class SecretRepository(Repository):
         return bool(await self._database.write(self._sql["reseal_secret"], params))
 
     async def signing_keys(self) -> list[tuple[str, str]]:
-        """Return the purpose and ciphertext of each webhook and trigger signing key."""
+        """Return the purpose and ciphertext of each webhook's, trigger's and sandbox's key."""
         return [(as_text(row[0]), as_text(row[1])) for row in await self._database.read(self._sql["list_signing_keys"])]
 
     async def reseal_signing_key(self, purpose: str, before: str, sealed: str) -> bool:
         """Replace a signing key's ciphertext. Return False if the key was changed in the meantime."""
         params: Params = {"purpose": purpose, "before": before, "sealed": sealed}
-        statements = ("reseal_webhook_key", "reseal_trigger_key")
+        statements = ("reseal_webhook_key", "reseal_trigger_key", "reseal_sandbox_key")
         return any(await self._database.transaction([(self._sql[name], params) for name in statements]))
 
     async def namespaces(self) -> list[str]:

@@ -82,6 +82,21 @@ class TokenRepository(Repository):
         add = (self._sql["add_token"], _to_params(token))
         return bool((await self._database.transaction([(self._sql["delete_ended_tokens"], old), add]))[1])
 
+    async def declare(self, tokens: Sequence[StoredToken], now: int) -> None:
+        """Atomically store the declared tokens, and revoke those that are no longer declared."""
+        listed: Params = {"tokens": encode(tokens)}
+        await self._database.transaction(
+            [
+                (self._sql["end_undeclared_logins"], listed),
+                (self._sql["rotate_declared_tokens"], listed),
+                (self._sql["withdraw_tokens"], {**listed, "now": now}),
+                (self._sql["declare_tokens"], listed),
+            ]
+        )
+
+    async def list_declared(self) -> list[StoredToken]:
+        return _tokens_from_rows(await self._database.read(self._sql["list_declared_tokens"]))
+
     async def add_login(self, token: StoredToken) -> None:
         """Store a login token and prune the same user's old ones."""
         old: Params = {"login_of": token.login_of, "now": token.created_at, "most": MAX_LOGINS - 1}

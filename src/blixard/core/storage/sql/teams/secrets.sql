@@ -21,9 +21,10 @@ SELECT name, sealed, key_id, created_at, updated_at, host, header FROM secrets W
 SELECT DISTINCT namespace FROM secrets ORDER BY namespace;
 
 -- name: list_signing_keys
--- The sealed keys with which messages are signed, and for what each was sealed.
+-- The sealed keys with which messages are signed or checkpoints encrypted, and for what each was sealed.
 SELECT 'webhook:' || id, secret FROM webhooks UNION ALL SELECT 'trigger:' || id, secret FROM triggers
-UNION ALL SELECT 'trigger:' || id, old_secret FROM triggers WHERE old_secret IS NOT NULL;
+UNION ALL SELECT 'trigger:' || id, old_secret FROM triggers WHERE old_secret IS NOT NULL
+UNION ALL SELECT 'sandbox:' || id, key FROM sandboxes WHERE key IS NOT NULL;
 
 -- name: reseal_webhook_key
 -- Replace a sealed key if it has not changed since it was read.

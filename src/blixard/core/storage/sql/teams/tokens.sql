@@ -17,6 +17,7 @@ RETURNING id;
 -- Remove expired and revoked tokens that are too old to be listed. Those that made others stay, since the others are found by them.
 DELETE FROM tokens
 WHERE namespace = :namespace AND login_of IS NULL AND (revoked_at IS NOT NULL OR expires_at <= :now)
+    AND declared IS NOT 'yes'
     AND id <= (SELECT id FROM tokens WHERE namespace = :namespace ORDER BY id DESC LIMIT 1 OFFSET :listed)
     AND id NOT IN (SELECT a.token FROM tokens AS t JOIN actors AS a ON a.id = t.made_by);
 
@@ -54,7 +55,8 @@ ORDER BY id DESC LIMIT :limit;
 
 -- name: revoke_token
 -- Revoke a token for good.
-UPDATE tokens SET revoked_at = coalesce(revoked_at, :now) WHERE id = :id AND namespace = :namespace
+UPDATE tokens SET revoked_at = coalesce(revoked_at, :now), declared = iif(declared IS NULL, NULL, 'yes')
+WHERE id = :id AND namespace = :namespace
 RETURNING {token};
 
 -- name: use_token
@@ -70,3 +72,38 @@ UPDATE tokens SET e2b = 'used' WHERE id = :id RETURNING id;
 -- local
 -- quick
 SELECT EXISTS (SELECT 1 FROM tokens WHERE revoked_at IS NULL AND (expires_at IS NULL OR expires_at > :now));
+
+-- name: list_declared_tokens
+-- The valid tokens that the configuration declared.
+SELECT {token} FROM tokens WHERE declared = 'yes' AND revoked_at IS NULL;
+
+-- name: end_undeclared_logins
+-- End the sign-ins that were made with a secret that is no longer declared.
+DELETE FROM tokens WHERE login_of IN (
+    SELECT id FROM tokens WHERE declared = 'yes' AND hash NOT IN (SELECT value ->> 'hash' FROM json_each(:tokens))
+);
+
+-- name: rotate_declared_tokens
+-- Give each valid declared token the new secret of the entry with its name.
+UPDATE tokens SET hash = coalesce((
+    SELECT value ->> 'hash' FROM json_each(:tokens)
+    WHERE value ->> 'namespace' = tokens.namespace AND value ->> 'name' = tokens.name
+        AND NOT EXISTS (SELECT 1 FROM tokens AS other WHERE other.hash = value ->> 'hash')
+), hash)
+WHERE declared = 'yes' AND revoked_at IS NULL AND hash NOT IN (SELECT value ->> 'hash' FROM json_each(:tokens));
+
+-- name: withdraw_tokens
+-- Revoke the tokens that are no longer declared.
+UPDATE tokens SET declared = 'withdrawn', revoked_at = :now
+WHERE declared = 'yes' AND revoked_at IS NULL AND hash NOT IN (SELECT value ->> 'hash' FROM json_each(:tokens));
+
+-- name: declare_tokens
+-- Add or update the declared tokens. A withdrawn token becomes valid again, so that a configuration can be rolled back.
+INSERT INTO tokens (id, namespace, name, hash, scopes, created_at, e2b, declared)
+SELECT value ->> 'id', value ->> 'namespace', value ->> 'name', value ->> 'hash', value ->> 'scopes',
+    value ->> 'created_at', 'no', 'yes'
+FROM json_each(:tokens) WHERE true ORDER BY key
+ON CONFLICT (hash) DO UPDATE SET
+    namespace = excluded.namespace, name = excluded.name, scopes = excluded.scopes, expires_at = NULL,
+    revoked_at = iif(declared = 'withdrawn', NULL, revoked_at), declared = 'yes'
+WHERE login_of IS NULL;

@@ -17,7 +17,14 @@ from pathlib import Path
 _MAGIC_LINE = re.compile(r"(\s*(?:[\w, ]+=\s*(?=!))?)([!%].*)")
 _NAME = re.compile(r"\$(?P<escape>\$?)(?P<name>[A-Za-z_]\w*)(?=(?:[^']*'[^']*')*[^']*$)")
 """Matches ``$name`` outside single quotes, where a shell would also expand it."""
-MAGICS = "!command, %pip, %cd, %matplotlib or %%bash"
+MAGICS = "!command, %pip, %cd, %matplotlib, %%bash or %%kernel"
+
+
+def dedent(code: str) -> str:
+    """Remove the first statement's indentation from every line that has it. Lines in strings may have less."""
+    first = next((line for line in code.split("\n") if line.strip() and not line.lstrip().startswith("#")), "")
+    indent = first[: len(first) - len(first.lstrip(" \t"))]
+    return re.sub(f"(?m)^{indent}", "", code) if indent else code
 
 
 def translate(code: str, name: str) -> ast.Module:
@@ -28,6 +35,8 @@ def translate(code: str, name: str) -> ast.Module:
     """
     if code.lstrip().startswith("%%"):
         cell = code.lstrip()
+        if kernel := re.fullmatch(r"%%kernel\b([^\n]*)\n?(.*)", cell, re.DOTALL):
+            return ast.parse(f"__kernel__({kernel[1].strip()!r}, {kernel[2]!r})", name)
         _check_magic(cell.partition("\n")[0], name, 1)
         return ast.parse(f"__magic__({cell!r})", name)
     lines = code.split("\n")

@@ -1,0 +1,55 @@
+"""Persistent sandboxes on the server's host, on a worker and in a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from functools import partial
+from pathlib import Path
+
+from benches import environments
+from benches.harness import Bench
+from benches.results import Figures, format_table
+from tests.ports import hold_ports
+
+OLD, LOCAL, WORKER = f"Server's host, {environments.RELEASE}", "Server's host", "Worker"
+STALLED, CLUSTER = "Worker, beside a stalled port", "Worker, through a second node"
+BASELINES = {LOCAL: OLD, WORKER: LOCAL, CLUSTER: LOCAL, STALLED: WORKER}
+
+
+def measure_persistent(bench: Bench) -> str:
+    venv, release = environments.checkout(), environments.release()
+    blixard = venv / "bin/blixard"
+    bench.run([venv / "bin/python", "-m", "blixard.core.cluster.binding"], timeout=3600)  # compiles it once
+
+    def run(environment: Path, url: str, *options: str) -> Figures:
+        command = [str(environment / "bin/python"), "sandbox_calls.py", str(bench.size(200, 20)), *options]
+        return dict(json.loads(bench.run(command, {"BLIXARD_SERVER": url})[0]))
+
+    with contextlib.ExitStack() as stack:
+        old, local, remote = (
+            stack.enter_context(bench.serve(each, "--no-worker")).url for each in (release, venv, venv)
+        )
+        options = ["--data-dir", str(bench.new_directory()), "--port", str(stack.enter_context(hold_ports()))]
+        cluster = stack.enter_context(bench.start([blixard, "cluster", "dev", "--no-worker", "--json", *options]))
+        nodes = json.loads(cluster.wait_for_output(r'(\{"nodes".*)\n'))["nodes"]
+        for url in (remote, nodes[0]["url"]):
+            env = {"BLIXARD_STORAGE__DATA_DIR": str(bench.new_directory()), "BLIXARD_LOG__LEVEL": "info"}
+            worker = stack.enter_context(bench.start([blixard, "worker", "--server", url, "--sandboxes", "20"], env))
+            worker.wait_for_output("(accepting up to)")
+        cases = {
+            OLD: partial(run, release, old),
+            LOCAL: partial(run, venv, local),
+            WORKER: partial(run, venv, remote),
+            STALLED: partial(run, venv, remote, "stalled"),
+            CLUSTER: partial(run, venv, nodes[1]["url"]),
+        }
+        results = bench.measure(cases, turns=7, seconds=40)
+
+    def cells(name: str, figure: str) -> list[str]:
+        return [results.value(name, figure, "ms"), results.ratio(name, BASELINES[name], figure)]
+
+    return format_table(
+        ["Persistent sandbox", "Compared with", "Command", "Ratio", "Creation to first output", "Ratio"],
+        *([name, other, *cells(name, "command"), *cells(name, "creation")] for name, other in BASELINES.items()),
+    )

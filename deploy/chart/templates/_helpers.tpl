@@ -1,0 +1,71 @@
+{{- define "blixard.isCluster" }}{{ if gt (int .Values.server.replicas) 1 }}true{{ end }}{{ end }}
+{{- define "blixard.scheme" }}http{{ if include "blixard.isCluster" . }}s{{ end }}{{ end }}
+{{- define "blixard.host" }}{{ .Release.Name }}.{{ .Release.Namespace }}.svc{{ end }}
+{{- define "blixard.url" }}{{ include "blixard.scheme" . }}://{{ include "blixard.host" . }}:3020{{ end }}
+{{- define "blixard.nodeDomain" }}{{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc{{ end }}
+{{- define "blixard.tokenSecret" }}{{ .Values.tokenSecret | default (print .Release.Name "-tokens") }}{{ end }}
+{{- define "blixard.caSecret" }}{{ .Values.caSecret | default (print .Release.Name "-ca") }}{{ end }}
+
+{{- define "blixard.peers" }}
+{{- range $i := until (int .Values.server.replicas) }}
+{{- if $i }},{{ end }}{{ $.Release.Name }}-{{ $i }}.{{ include "blixard.nodeDomain" $ }}
+{{- end }}
+{{- end }}
+
+{{- /* Takes a list of the root context and a component's name. */}}
+{{- define "blixard.labels" -}}
+{app.kubernetes.io/name: blixard, app.kubernetes.io/instance: {{ quote (first .).Release.Name }}, app.kubernetes.io/component: {{ last . }}}
+{{- end }}
+
+{{- /* The next two take a list of the root context and the values of the server or of a worker group. */}}
+{{- define "blixard.pod" -}}
+enableServiceLinks: false
+automountServiceAccountToken: false
+imagePullSecrets: {{ toJson (first .).Values.imagePullSecrets }}
+nodeSelector: {{ toJson (last .).nodeSelector }}
+tolerations: {{ toJson (last .).tolerations }}
+{{- if (last .).sandboxes }}
+hostUsers: false
+{{- end }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- define "blixard.container" }}
+{{- $values := (first .).Values -}}
+image: {{ (last .).image | default $values.image | required "set image to your build of deploy/Dockerfile" | quote }}
+resources: {{ toJson (last .).resources }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+  {{- if (last .).sandboxes }}
+  procMount: Unmasked
+  seccompProfile: {{ include "blixard.profile" $values.seccompProfile }}
+  appArmorProfile: {{ include "blixard.profile" $values.appArmorProfile }}
+  {{- end }}
+{{- end }}
+
+{{- define "blixard.profile" }}
+{{- if . }}{type: Localhost, localhostProfile: {{ quote . }}}{{ else }}{type: Unconfined}{{ end }}
+{{- end }}
+
+{{- /* Takes the scheme. */}}
+{{- define "blixard.probes" -}}
+startupProbe:
+  httpGet: {path: /api/v1/health/live, port: 3020, scheme: {{ upper . }}}
+  periodSeconds: 2
+  failureThreshold: 300
+livenessProbe:
+  httpGet: {path: /api/v1/health/live, port: 3020, scheme: {{ upper . }}}
+  timeoutSeconds: 10
+  failureThreshold: 6
+readinessProbe:
+  httpGet: {path: /api/v1/health/ready, port: 3020, scheme: {{ upper . }}}
+  timeoutSeconds: 8
+{{- end }}

@@ -1,0 +1,102 @@
+{{- $name := .Release.Name }}
+{{- $server := .Values.server }}
+{{- $cluster := include "blixard.isCluster" . }}
+{{- $scheme := include "blixard.scheme" . }}
+{{- $labels := include "blixard.labels" (list . "server") }}
+{{- if and $cluster $server.sandboxes }}{{ fail "server.sandboxes needs a single server" }}{{ end }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if and .spec.replicas (ne (gt (int .spec.replicas) 1) (eq $cluster "true")) }}
+{{- fail "server.replicas cannot change between a single server and a cluster; install a new release" }}
+{{- end }}
+{{- end }}
+apiVersion: v1
+kind: Service
+metadata: {name: {{ $name }}, labels: {{ $labels }}}
+spec:
+  selector: {{ $labels }}
+  ports: [{name: {{ $scheme }}, appProtocol: {{ $scheme }}, port: 3020}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: {{ $name }}-nodes}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true  # A node is not ready until it has found its peers.
+  selector: {{ $labels }}
+  ports: [{name: {{ $scheme }}, port: 3020}, {name: raft, port: 3021}, {name: store, port: 3022}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: {{ $name }}}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {{ $labels }}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: {{ $name }}, labels: {{ $labels }}}
+spec:
+  serviceName: {{ $name }}-nodes
+  replicas: {{ $server.replicas }}
+  podManagementPolicy: Parallel  # The first node cannot become ready alone.
+  {{- if $cluster }}
+  minReadySeconds: 40  # DNS caches must have a node's new address before the next node stops.
+  {{- end }}
+  selector: {matchLabels: {{ $labels }}}
+  template:
+    metadata: {labels: {{ $labels }}}
+    spec:
+      {{- include "blixard.pod" (list . $server) | nindent 6 }}
+      terminationGracePeriodSeconds: 60
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $labels }}}}
+      containers:
+        - name: server
+          args: [serve, --no-worker{{ if not $cluster }}, --host, 0.0.0.0{{ end }}]
+          {{- include "blixard.container" (list . $server) | nindent 10 }}
+          {{- include "blixard.probes" $scheme | nindent 10 }}
+          env:
+            - name: BLIXARD_SERVER__DECLARED_TOKENS
+              value: >-
+                [{"name": "owner", "role": "owner", "file": "/run/tokens/owner"},
+                {"name": "viewer", "role": "viewer", "file": "/run/tokens/viewer"},
+                {"name": "worker", "role": "worker", "namespace": "*", "file": "/run/tokens/worker"}]
+            {{- if $cluster }}
+            {{- $host := include "blixard.host" . }}
+            {{- $names := list "localhost" $name (trimSuffix ".svc" $host) $host (print $host ".cluster.local") }}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: BLIXARD_CLUSTER__ADDRESS, value: "$(POD_NAME).{{ include "blixard.nodeDomain" . }}"}
+            - {name: BLIXARD_CLUSTER__PEERS, value: {{ include "blixard.peers" . | quote }}}
+            - {name: BLIXARD_CLUSTER__NAMES, value: {{ concat $names $server.names | uniq | join "," | quote }}}
+            - {name: BLIXARD_CLUSTER__CA_CERTIFICATE, value: /run/ca/tls.crt}
+            - {name: BLIXARD_CLUSTER__CA_KEY, value: /run/ca/tls.key}
+            {{- else if not (contains "BLIXARD_LEASES__DURATION" (toJson $server.env)) }}
+            - {name: BLIXARD_LEASES__DURATION, value: 60s}  # Running jobs survive a restart of the server.
+            {{- end }}
+            {{- range $server.env }}
+            - {{ toJson . }}
+            {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/blixard}
+            - {name: tmp, mountPath: /tmp}
+            - {name: tokens, mountPath: /run/tokens, readOnly: true}
+            {{- if $cluster }}
+            - {name: ca, mountPath: /run/ca, readOnly: true}
+            {{- end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: tokens, secret: {secretName: {{ include "blixard.tokenSecret" . }}, defaultMode: 0440}}
+        {{- if $cluster }}
+        - {name: ca, secret: {secretName: {{ include "blixard.caSecret" . }}, defaultMode: 0440}}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: {{ quote $server.storage }}}}
+        {{- with $server.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}

@@ -1,0 +1,55 @@
+# Required. Build deploy/Dockerfile and push the image to your registry.
+image: ""
+imagePullSecrets: []
+
+# Existing Secrets. If empty, they are generated once. Set them if you render with `helm template`, as Argo CD does.
+tokenSecret: ""  # keys owner, worker and viewer, each from `blixard token generate`
+caSecret: ""  # keys tls.crt and tls.key of a root CA; only for three or five servers
+
+# Profiles on the nodes, for containers that create sandboxes. If empty, those containers have no such profile.
+seccompProfile: ""  # the path of deploy/seccomp.json below /var/lib/kubelet/seccomp
+appArmorProfile: ""  # blixard-worker, once deploy/apparmor is loaded
+
+server:
+  replicas: 1  # 1, 3 or 5. A single server cannot be scaled to a cluster.
+  storage: 10Gi
+  storageClass: ""  # must be a block device or a local disk, not NFS
+  names: []  # more names for a cluster's certificates
+  sandboxes: false  # whether persistent sandboxes can run in a single server's container
+  env: []  # settings, such as {name: BLIXARD_LOG__LEVEL, value: debug}
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+  nodeSelector: {}
+  tolerations: []
+
+# One Deployment for each group. A group's keys replace those of workerDefaults. `default: null` removes that group.
+workers:
+  default: {}
+
+workerDefaults:
+  image: ""  # defaults to the image above
+  replicas: 2
+  # Above 0, KEDA scales the group between minReplicas and this number, by the demand in its queues.
+  maxReplicas: 0
+  minReplicas: 0
+  slots: 2
+  queues: []  # defaults to all queues
+  graceSeconds: 300  # how long a stopping worker waits for its jobs
+  # If false, the pods meet the restricted Pod Security Standard, and run only jobs with minimal isolation.
+  sandboxes: true
+  env: []
+  resources:
+    requests: {cpu: "1"}
+    limits: {memory: 2560Mi}
+  nodeSelector: {}
+  tolerations: []
+
+ingress:
+  host: ""  # creates an Ingress if set
+  className: ""
+  tlsSecret: ""
+  annotations: {}
+
+serviceMonitor:
+  enabled: false
+  labels: {}

@@ -1,0 +1,72 @@
+"""`blixard deploy`, `blixard undeploy` and `blixard functions`."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+from blixard.cli.output import format_time, note, print_json, print_line, print_list
+from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
+from blixard.errors import InvalidRequest, NotFound
+
+if TYPE_CHECKING:
+    from blixard.protocol.jobs.functions import Deployment
+
+app = CommandGroup()
+
+
+@app.command(
+    help="Deploy an app's functions, so that other programs can submit them by name, and sync its schedules. The app "
+    "is imported on this host. Functions that it no longer declares are removed.",
+    epilog=examples("deploy shop/jobs.py", "deploy shop.jobs:app --prune"),
+)
+def deploy(
+    ctx: Context,
+    file: Annotated[str, argument(metavar="FILE.py", help="Python file that defines the app, or MODULE:NAME.")],
+    prune: Annotated[bool, option("--prune", help="Remove schedules that the app no longer declares.")] = False,
+    as_json: Json = False,
+) -> int:
+    from blixard.cli.commands.automation.schedule import load_apps
+    from blixard.sdk.deployment import deploy_app
+
+    apps, deployments = load_apps(file), []
+    for name in dict.fromkeys(each.name for each in apps if each.functions):
+        functions = [function for each in apps if each.name == name for function in each.functions.values()]
+        scheduled = [function for each in apps if each.name == name for function in each.scheduled]
+        deployments.append(ctx.obj.call(partial(deploy_app, name, functions, scheduled, prune=prune, report=note)))
+    if not deployments:
+        raise InvalidRequest(f"{file} declares no jobs", hint="deploy a file that imports all of the app's jobs")
+    return _show(deployments, as_json=as_json)
+
+
+@app.command(help="Remove an app's deployed functions. Jobs and schedules are kept.", epilog=examples("undeploy shop"))
+def undeploy(
+    ctx: Context, name: Annotated[str, argument(metavar="APP", help="Name of the app.")], as_json: Json = False
+) -> int:
+    if all(view.app != name for view in ctx.obj.call(lambda client: client.functions.list())):
+        raise NotFound(f"there is no deployed app {name!r}", hint="list the apps with `blixard functions`")
+    return _show([ctx.obj.call(lambda client: client.functions.deploy(name, []))], as_json=as_json)
+
+
+@app.command(help="List the deployed functions and their parameters.", epilog=examples("functions", "functions --json"))
+def functions(ctx: Context, as_json: Json = False) -> int:
+    found = ctx.obj.call(lambda client: client.functions.list())
+    rows = [
+        (view.name, ", ".join(map(str, view.parameters)) or "-", view.app, format_time(view.deployed_at))
+        for view in found
+    ]
+    empty = "no deployed functions; deploy an app with `blixard deploy FILE.py`"
+    print_list(found, ("NAME", "PARAMETERS", "APP", "DEPLOYED"), rows, as_json=as_json, empty=empty)
+    return 0
+
+
+def _show(deployments: list[Deployment], *, as_json: bool) -> int:
+    if as_json:
+        print_json(deployments)
+        return 0
+    for deployment in deployments:
+        for view in deployment.functions:
+            print_line(f"{view.name}\tdeployed")
+        for name in deployment.removed:
+            print_line(f"{name}\tremoved")
+    return 0

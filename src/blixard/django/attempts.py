@@ -1,0 +1,72 @@
+"""Runs a Django task as a job function, with its context and signals."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import socket
+import traceback
+from collections.abc import Callable
+from typing import Any  # Tasks have any signature.
+
+from asgiref.sync import sync_to_async
+from django.utils import timezone
+
+from blixard.django.framework import Task, base, make_result, normalize_json, send_signal, set_fields
+from blixard.domain.values.signatures import get_signature
+from blixard.job.current import current_job
+from blixard.job.steps import JobSuspended
+
+
+class _Attempt:
+    def __init__(self, task: Task, args: object, kwargs: object) -> None:
+        job, now = current_job(), timezone.now()
+        self._result = make_result(task, job.id, args, kwargs, started_at=now, last_attempted_at=now)
+        # Django counts attempts by their workers. A job does not know the earlier ones.
+        self._result.worker_ids.extend([""] * (job.attempt - 1) + [socket.gethostname()])
+        self.context = [base.TaskContext(task_result=self._result)] if task.takes_context else []
+
+    def start(self) -> None:
+        set_fields(self._result, status=base.TaskResultStatus.RUNNING)
+        send_signal("task_started", self._result)
+
+    def fail(self, error: BaseException) -> None:
+        if not isinstance(error, JobSuspended):
+            path, trace = f"{type(error).__module__}.{type(error).__qualname__}", traceback.format_exception(error)
+            self._result.errors.append(base.TaskError(exception_class_path=path, traceback="".join(trace)))
+            self.finish(None, base.TaskResultStatus.FAILED)
+
+    def finish(self, value: object, status: str = base.TaskResultStatus.SUCCESSFUL) -> None:
+        set_fields(self._result, status=status, finished_at=timezone.now(), _return_value=value)
+        send_signal("task_finished", self._result)
+
+
+def wrap_task(task: Task) -> Callable[..., Any]:
+    """Return a function that has the task's name and parameters, except for ``context``, and runs one attempt."""
+
+    def run_task(*args: object, **kwargs: object) -> object:
+        attempt = _Attempt(task, args, kwargs)
+        attempt.start()
+        try:
+            value = normalize_json(task.func(*attempt.context, *args, **kwargs))
+        except BaseException as error:
+            attempt.fail(error)
+            raise
+        attempt.finish(value)
+        return value
+
+    async def run_task_async(*args: object, **kwargs: object) -> object:
+        attempt = _Attempt(task, args, kwargs)
+        await sync_to_async(attempt.start)()  # Receivers may use the ORM.
+        try:
+            value = normalize_json(await task.func(*attempt.context, *args, **kwargs))
+        except BaseException as error:
+            await sync_to_async(attempt.fail)(error)
+            raise
+        await sync_to_async(attempt.finish)(value)
+        return value
+
+    wrapper = functools.wraps(task.func)(run_task_async if inspect.iscoroutinefunction(task.func) else run_task)
+    without_context = functools.partial(task.func, None) if task.takes_context else task.func
+    vars(wrapper)["__signature__"] = get_signature(without_context, follow_wrapped=False)
+    return wrapper

@@ -1,0 +1,73 @@
+"""Django's task framework: ``django.tasks``, the ``django-tasks`` backport, or both.
+
+Both read the ``TASKS`` setting, and libraries use the backport on Django 6 too. The backend then creates Django's own
+classes, but sends the signals of both and raises exceptions that both catch.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard  # Tasks have any signature.
+
+from django.core.exceptions import ImproperlyConfigured
+
+_PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
+if not _PACKAGES:
+    raise ImproperlyConfigured("Before Django 6, blixard.django needs the backport: pip install django-tasks")
+if TYPE_CHECKING or "django.tasks" not in _PACKAGES:
+    from django_tasks import base
+    from django_tasks.backends.base import BaseTaskBackend
+    from django_tasks.utils import normalize_json
+else:
+    from django.tasks import base
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.utils.json import normalize_json
+
+__all__ = ["BaseTaskBackend", "base", "normalize_json"]
+Task: TypeAlias = "base.Task[..., Any]"
+TaskResult: TypeAlias = "base.TaskResult[Any]"
+
+
+def _combine_exceptions(*names: str) -> type[Exception]:
+    modules = [import_module(f"{package}.exceptions") for package in _PACKAGES]
+    bases = {getattr(module, name): None for module in modules for name in names if hasattr(module, name)}
+    return type(names[0], tuple(bases), {})
+
+
+InvalidTask = _combine_exceptions("InvalidTask", "InvalidTaskError")
+TaskResultDoesNotExist = _combine_exceptions("TaskResultDoesNotExist")
+
+
+def is_task(value: object) -> TypeGuard[Task]:
+    return any(issubclass(type(value), import_module(f"{package}.base").Task) for package in _PACKAGES)
+
+
+def send_signal(name: str, result: TaskResult) -> None:
+    for package in _PACKAGES:
+        if signals := sys.modules.get(f"{package}.signals"):  # Otherwise it has no receivers.
+            getattr(signals, name).send(type(result.task.get_backend()), task_result=result)
+
+
+def set_fields(frozen: object, **fields: object) -> None:
+    """Update a task or result, as Django's own backends do."""
+    for name, value in fields.items():
+        object.__setattr__(frozen, name, value)
+
+
+def make_result(task: Task, job_id: str, args: Any, kwargs: Any, **fields: object) -> TaskResult:
+    """Return a result that is ``READY``, unless ``fields`` say otherwise. Django converts the arguments to JSON."""
+    result: TaskResult = base.TaskResult(
+        task=task,
+        id=job_id,
+        status=base.TaskResultStatus.READY,
+        args=args,
+        kwargs=kwargs,
+        backend=task.backend,
+        errors=[],
+        worker_ids=[],
+        **dict.fromkeys(("enqueued_at", "started_at", "last_attempted_at", "finished_at")),
+    )
+    set_fields(result, **fields)
+    return result

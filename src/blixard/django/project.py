@@ -1,0 +1,101 @@
+"""The project's app, and how its processes set up Django and find tasks."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from collections.abc import Iterator
+from typing import Any  # Return types vary.
+
+import django
+from django.apps import apps
+from django.conf import settings
+from django.utils import timezone, translation
+from django.utils.module_loading import autodiscover_modules, import_string
+
+from blixard.django.attempts import wrap_task
+from blixard.django.database import Outbox, healthy_connections
+from blixard.django.framework import Task, is_task
+from blixard.django.options import load_options
+from blixard.errors import InvalidRequest
+from blixard.job.context import JobContext
+from blixard.sdk.app import App
+from blixard.sdk.function import JobFunction
+
+PATH_VARIABLE = "DJANGO_BLIXARD_PATH"
+"""Passes on the ``sys.path`` of manage.py. With ``PYTHONPATH``, sandboxed jobs could read the project."""
+_apps: list[App] = []
+
+
+def get_app() -> App:
+    """Return the project's app. If several threads create one, all get the first."""
+    if not _apps:
+        sys.path[:0] = [path for path in os.getenv(PATH_VARIABLE, "").split(os.pathsep) if path not in {"", *sys.path}]
+        app = load_options()[0].create_app()
+        assert app.installation is not None
+        app.installation.setup = _set_up
+        app.installation.resolvers.append(_resolve)
+        app.middleware(_reset_state)
+        _apps.append(app)
+    return _apps[0]
+
+
+def _set_up() -> None:
+    """Load the project, declare its jobs and register the relays."""
+    django.setup()
+    autodiscover_modules("tasks")
+    if urls := getattr(settings, "ROOT_URLCONF", None):
+        importlib.import_module(urls)  # Views may import further tasks and signal receivers.
+    app, backends = get_app(), load_options()
+    assert app.installation is not None
+    app.installation.services += [Outbox(app, name).relay for name in {backend.database for backend in backends}]
+    for backend in backends:
+        for task in map(import_task, backend.tasks):
+            app.job(**backend.for_task(task))(wrap_task(task))
+
+
+def import_task(path: str) -> Task:
+    """Import a task that the settings name. Raises ``InvalidRequest``."""
+    try:
+        task = import_string(path)
+    except ImportError as error:
+        raise InvalidRequest(f"cannot import the task: {error}", field="tasks") from error
+    if not is_task(task):
+        raise InvalidRequest(f"{path} is not a task", field="tasks", hint="decorate the function with @task")
+    if task.module_path != path:
+        raise InvalidRequest(f"{path} is an alias", field="tasks", hint=f"use {task.module_path}")
+    return task
+
+
+def find_task(name: str) -> Task | None:
+    """Return the task ``module:qualname``, or None. Submitters choose the name, so not every module is imported."""
+    module, _, path = name.partition(":")
+    parts = module.split(".")
+    is_expected = module in sys.modules or "tasks" in parts or apps.get_containing_app_config(module)
+    if not is_expected or "__main__" in parts or not all(parts):
+        return None
+    try:
+        found: object = importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        if f"{module}.".startswith(f"{error.name}."):
+            return None
+        raise
+    for part in path.split("."):
+        found = getattr(found, part, None)
+    return found if is_task(found) else None
+
+
+def _resolve(name: str) -> JobFunction[..., Any] | None:
+    app, task = get_app(), find_task(name)  # The import may also declare a function with @app.job.
+    return app.functions.get(name) if task is None else app.job(encoding="json")(wrap_task(task))
+
+
+def _reset_state(_: JobContext) -> Iterator[None]:
+    if get_app().connection.is_in_process:  # The job shares the connection and transaction of a test.
+        yield
+        return
+    translation.deactivate()
+    timezone.deactivate()
+    with healthy_connections():
+        yield

@@ -1,0 +1,1 @@
+"""The backend of installed apps. See DESIGN.md."""

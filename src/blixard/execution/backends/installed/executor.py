@@ -1,0 +1,237 @@
+"""Runs many calls at a time in an app's process: coroutines on its event loop, and other functions in threads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import os
+import queue
+import socket
+import threading
+import traceback
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, NoReturn  # Jobs use arbitrary values.
+
+import msgspec
+
+from blixard.domain.outcome import AttemptError
+from blixard.domain.payload import Encoding
+from blixard.execution.backends.executor.calls import CallOutcome, FunctionCaller, outcome_from_exception
+from blixard.execution.backends.executor.channels import MAX_DELAY_MICROSECONDS, write_journal
+from blixard.execution.backends.executor.messages import (
+    MAX_JOURNAL_ENTRY_BYTES,
+    NUMBER_BYTES,
+    REPLY_TAG,
+    CallBatch,
+    CallResult,
+    CallSpec,
+    ExecutorCall,
+    decode_calls,
+    decode_task,
+    encode,
+)
+from blixard.execution.backends.installed.job import CURRENT, AppJob
+from blixard.execution.backends.installed.messages import UNKNOWN_FUNCTION
+from blixard.execution.backends.outcomes import now
+from blixard.execution.backends.packets import PacketReader, send_packet
+from blixard.job.context import JobContext
+from blixard.job.current import set_job_host
+from blixard.job.hooks import find_hooks
+from blixard.job.naming import undecorate
+
+MAX_CALLERS = 1024
+
+
+class DeclaredCaller(FunctionCaller):
+    """Calls a function that the app has declared."""
+
+    def __init__(
+        self, task: CallSpec, declared: Callable[..., Any], run: Callable[[Coroutine[Any, Any, Any]], Any]
+    ) -> None:
+        super().__init__(task, run=run)
+        self._function = function = undecorate(declared)
+        self._hooks = find_hooks(function)
+        # A pickle could call any function, declared or not.
+        self._allows_pickle = getattr(declared, "__blixard_encoding__", None) == Encoding.PICKLE
+        self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+    def _fail(self, error: BaseException) -> CallOutcome:
+        return _drop_upload_hint(error, super()._fail(error))
+
+
+def _drop_upload_hint(error: BaseException, outcome: CallOutcome) -> CallOutcome:
+    """Remove the executor's advice on missing files and modules, which applies only to uploaded code."""
+    if outcome.error is None or not isinstance(error, OSError | ImportError):
+        return outcome
+    return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=None))
+
+
+_Caller = DeclaredCaller | CallOutcome
+"""A function, or the outcome of every call if it cannot be loaded."""
+
+
+class AppExecutor:
+    """Implements ``JobHost``. Create it on the app's event loop; each job gets a copy of the current context.
+
+    ``find`` returns the declared function with a name, or None.
+    """
+
+    def __init__(
+        self, channel: socket.socket, find: Callable[[str], Callable[..., Any] | None], concurrency: int
+    ) -> None:
+        self._channel, self._find, self._concurrency = channel, find, concurrency
+        self._loop, self._context, self._pid = asyncio.get_running_loop(), contextvars.copy_context(), os.getpid()
+        self._reader = PacketReader(channel)
+        _, (self._tickets, self._journal) = self._reader.receive() or os._exit(1)
+        self._callers: dict[bytes, tuple[CallSpec, DeclaredCaller]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._for_threads: queue.SimpleQueue[tuple[AppJob, _Caller]] = queue.SimpleQueue()
+        self._workflow: AppJob | None = None
+        self._loop_thread, self._sent_at = threading.get_ident(), 0
+        self._lock = threading.Lock()
+        """Protects the following attributes."""
+        self._pending: deque[tuple[str, ExecutorCall, CallSpec, _Caller]] = deque()
+        self._running: dict[int, AppJob] = {}
+        self._ticket = self._idle_threads = 0
+
+    def start(self, commands: Mapping[bytes, Callable[[], object]]) -> None:
+        """Read the channel in a thread, because a coroutine may block the loop while it waits for a reply."""
+        set_job_host(self)
+        self._start_thread(lambda: self._read(commands))
+
+    def current(self) -> JobContext | None:
+        job = CURRENT.get() or self._workflow
+        return None if job is None or job.is_over else job.context
+
+    def exit(self, error: BaseException) -> NoReturn:
+        assert self._workflow is not None
+        try:
+            self._report(self._workflow, outcome_from_exception(error, None))
+        finally:
+            os._exit(0)
+
+    def _start_thread(self, work: Callable[[], None]) -> None:
+        def run() -> None:
+            try:
+                work()
+            except BaseException:  # noqa: BLE001 -- its jobs would never finish, so the worker must see a crash
+                traceback.print_exc()
+            os._exit(1)
+
+        threading.Thread(target=run, name="blixard", daemon=True).start()
+
+    def _read(self, commands: Mapping[bytes, Callable[[], object]]) -> None:
+        while (received := self._reader.receive()) is not None:
+            packet = bytes(received[0])
+            if packet[:1] in commands:
+                self._loop.call_soon_threadsafe(commands[packet], context=self._context.copy())
+            elif packet[:1] != REPLY_TAG:
+                self._accept(decode_calls(packet))
+            else:
+                with self._lock:
+                    job = self._running.get(int.from_bytes(packet[1 : 1 + NUMBER_BYTES], "little"))
+                if job is not None:
+                    job.deliver(packet[1 + NUMBER_BYTES :])
+
+    def _accept(self, batch: CallBatch) -> None:
+        task, caller = self._callers.get(batch.task) or self._load(batch.task)
+        with self._lock:
+            self._pending += [(batch.namespace, call, task, caller) for call in batch.calls]
+            self._start_pending()
+
+    def _load(self, encoded: bytes) -> tuple[CallSpec, _Caller]:
+        task = decode_task(encoded)
+        try:
+            function = self._find(str(task.function))
+        except BaseException as error:  # noqa: BLE001 -- any import-time exception fails the job
+            return task, _drop_upload_hint(error, outcome_from_exception(error, None))
+        if function is None:
+            unknown = AttemptError(
+                type="FunctionNotFound",
+                message=f"the worker's app does not declare {task.function}",
+                hint="restart the worker with the current code, and import the function's module from the app's module",
+                retryable=False,
+            )
+            return task, CallOutcome(UNKNOWN_FUNCTION, error=unknown)
+        if len(self._callers) >= MAX_CALLERS:
+            self._callers.clear()
+        return self._callers.setdefault(encoded, (task, DeclaredCaller(task, function, self._run_on_loop)))
+
+    def _start_pending(self) -> None:
+        """Start the calls that have a ticket, up to the concurrency. The caller holds the lock."""
+        while self._pending and len(self._running) < self._concurrency:
+            try:
+                self._ticket = self._ticket or int.from_bytes(os.read(self._tickets, NUMBER_BYTES), "little")
+            except BlockingIOError:  # Tickets precede their calls, so the worker has reclaimed all of these.
+                self._pending.clear()
+                return
+            namespace, call, task, caller = self._pending.popleft()
+            if call.number == self._ticket:
+                self._ticket = 0
+                job = self._running[call.number] = AppJob(self._channel, namespace, call, task)
+                self._start_job(job, caller)
+
+    def _start_job(self, job: AppJob, caller: _Caller) -> None:
+        if job.task.workflow:
+            self._workflow = job
+        elif isinstance(caller, DeclaredCaller) and caller.is_async:
+            if threading.get_ident() == self._loop_thread:
+                self._create_task(job, caller)
+            else:
+                self._loop.call_soon_threadsafe(self._create_task, job, caller)
+            return
+        self._for_threads.put((job, caller))
+        if self._idle_threads:
+            self._idle_threads -= 1
+        else:
+            self._start_thread(self._run_functions)
+
+    def _create_task(self, job: AppJob, caller: DeclaredCaller) -> None:
+        task = self._loop.create_task(self._await(job, caller), name=job.call.job_id, context=self._context.copy())
+        self._tasks.add(task)
+        task.add_done_callback(self._end_task)
+
+    def _end_task(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:  # The job has no outcome.
+            traceback.print_exception(error)
+            os._exit(1)
+
+    async def _await(self, job: AppJob, caller: DeclaredCaller) -> None:
+        CURRENT.set(job)
+        self._finish(job, await job.make_cancellable(caller.call_async(job.call.arguments)), in_thread=False)
+
+    def _run_functions(self) -> None:
+        while True:
+            job, caller = self._for_threads.get()
+            context = self._context.copy()
+            context.run(CURRENT.set, job)
+            outcome = caller if isinstance(caller, CallOutcome) else context.run(caller.call, job.call.arguments)
+            self._finish(job, outcome, in_thread=True)
+
+    def _run_on_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine that an ordinary function returned, for example a decorator's wrapper."""
+        job = CURRENT.get()
+        assert job is not None
+        return asyncio.run_coroutine_threadsafe(job.make_cancellable(work), self._loop).result()
+
+    def _finish(self, job: AppJob, outcome: CallOutcome, *, in_thread: bool) -> None:
+        if os.getpid() != self._pid:  # A child that the job forked has returned from the job's code.
+            os._exit(outcome.exit_code)
+        self._report(job, outcome)
+        with self._lock:
+            del self._running[job.call.number]
+            self._idle_threads += in_thread
+            self._start_pending()
+
+    def _report(self, job: AppJob, outcome: CallOutcome) -> None:
+        job.finish()
+        end = now()
+        times = job.started_at, end, (end - job.started_at) / 1e6
+        data = encode(CallResult(job.call.number, *times, outcome.exit_code, outcome.result, outcome.error))
+        can_wait = self._pending and end - self._sent_at < MAX_DELAY_MICROSECONDS
+        if not (can_wait and len(data) <= MAX_JOURNAL_ENTRY_BYTES and write_journal(self._journal, data)):
+            self._sent_at = end
+            send_packet(self._channel, data)

@@ -1,0 +1,246 @@
+"""The worker's side of one process of an installed app."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import subprocess
+import sys
+import time
+from collections import deque
+from collections.abc import Sequence
+from typing import Protocol
+
+import msgspec
+
+from blixard.domain.job_io.job_call import ONE_WAY, JobReply, decode_call
+from blixard.domain.outcome import AttemptError, OutcomeKind
+from blixard.domain.worker import LIFESPAN_EXIT_SECONDS
+from blixard.execution.backends.attempt import Attempt
+from blixard.execution.backends.contract import OutputStream
+from blixard.execution.backends.executor import messages
+from blixard.execution.backends.executor.messages import NUMBER_BYTES, CallBatch, CallResult, encode
+from blixard.execution.backends.installed.messages import READY_TAG, STOP
+from blixard.execution.backends.packets import (
+    InvalidPacket,
+    PacketReader,
+    create_memfd,
+    create_socket_pair,
+    receive_after_reset,
+    send_packet,
+)
+from blixard.execution.backends.pipeline import Pipeline
+from blixard.execution.backends.requests import build_executor_call
+from blixard.execution.backends.task_backend import TaskAttempt, TaskRunner
+from blixard.execution.backends.zygote.messages import KILL, Exited, Launch, SpawnFailed, decode_control
+from blixard.launch import module_command
+
+START_SECONDS = 600.0
+UNWIND_SECONDS = 1.0
+"""Time for a job that must stop immediately to handle its cancellation, and then for its process to exit."""
+MAX_PACKETS = 1_000
+"""Packets read at a time. The socket holds fewer, so this includes the output of every journaled result."""
+_STREAMS = {messages.STDOUT_TAG: OutputStream.STDOUT, messages.STDERR_TAG: OutputStream.STDERR}
+
+
+class ProcessListener(Protocol):
+    def on_ready(self, process: AppProcess, name: str) -> None: ...
+    def on_result(self, attempt: TaskAttempt, result: CallResult) -> None: ...
+    def on_exit(self, process: AppProcess) -> None: ...
+
+
+class AppProcess:
+    """Starts a process that runs up to ``limit`` jobs at a time. Raises ``OSError``."""
+
+    def __init__(self, listener: ProcessListener, launch: Launch, limit: int, lock_fd: int | None) -> None:
+        self._listener, self._loop, self.limit = listener, asyncio.get_running_loop(), limit
+        self.attempts: dict[int, TaskAttempt] = {}
+        """The running attempts and then the queued ones, by call number."""
+        self.is_ready = self.is_retiring = self.is_stopping = False
+        self.finished = 0
+        self.active_at = self._loop.time()
+        self.problem = ""
+        """Why the process exited, as a predicate."""
+        self.start_error: AttemptError | None = None
+        self.exited = asyncio.Event()
+        self._numbers, self._outbox = itertools.count(1), deque[bytes]()
+        with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs:
+            self._control, control = map(ours.enter_context, create_socket_pair())
+            self._channel, channel = map(ours.enter_context, create_socket_pair())
+            self._pipeline = ours.enter_context(contextlib.closing(Pipeline()))
+            self._pipeline.join(self._channel)
+            theirs.callback(os.close, memory := create_memfd(encode(launch)))
+            passed = [theirs.enter_context(control).fileno(), memory, theirs.enter_context(channel).fileno()]
+            self._supervisor = subprocess.Popen(
+                [*module_command(f"{__package__}.supervise", "-S"), *map(str, [os.getpid(), *passed])],
+                stdin=subprocess.DEVNULL,
+                pass_fds=passed if lock_fd is None else [*passed, lock_fd],
+                start_new_session=True,
+            )
+            self._resources = ours.pop_all()
+        self._reader = PacketReader(self._channel)
+        self._channel.setblocking(False)
+        self._loop.add_reader(self._channel.fileno(), self.receive)
+        self._loop.add_reader(self._control.fileno(), self._read_control)
+        self._spawned_at = time.monotonic()
+        self._deadline: asyncio.TimerHandle | None = None
+
+    def check_start(self) -> None:
+        """Kill the process if its import or lifespan hangs."""
+        if not self.is_ready and time.monotonic() - self._spawned_at > START_SECONDS:
+            self.kill(f"did not start within {START_SECONDS:g} s")
+
+    def run(self, task: bytes, attempts: Sequence[TaskAttempt]) -> None:
+        """Queue attempts of one spec in the process."""
+        for attempt in attempts:
+            attempt.number = next(self._numbers)
+            self.attempts[attempt.number] = attempt
+        calls = tuple([build_executor_call(each.number, each.execution, places_inputs=False) for each in attempts])
+        self._pipeline.issue_tickets([call.number for call in calls])
+        self.send(encode(CallBatch(attempts[0].execution.ref.namespace, task, calls)))
+
+    def reclaim(self) -> list[TaskAttempt]:
+        """Remove and return the attempts that have not started."""
+        return [self.attempts.pop(number) for number in sorted(self._pipeline.revoke_tickets())]
+
+    def count_queued(self) -> int:
+        return self._pipeline.count_tickets()
+
+    def report_starts(self) -> None:
+        """Start the timeouts of the attempts that are running. Short jobs finish before they need any."""
+        started = list(self.attempts.values())[: len(self.attempts) - self.count_queued()]
+        self.receive()
+        for attempt in started:
+            if attempt.runner is None and not attempt.is_done:
+                self._start(attempt)
+
+    def _start(self, attempt: TaskAttempt) -> None:
+        runner = attempt.runner = _JobRunner(attempt, self)
+        runner.start_timers()
+        attempt.start()
+
+    def send(self, packet: bytes) -> None:
+        self._outbox.append(packet)
+        if len(self._outbox) == 1:
+            self._flush()
+
+    def _flush(self) -> None:
+        try:
+            while self._outbox:
+                send_packet(self._channel, self._outbox[0])
+                self._outbox.popleft()
+        except BlockingIOError:
+            self._loop.add_writer(self._channel.fileno(), self._flush)
+            return
+        except OSError as error:
+            self.kill("" if isinstance(error, ConnectionError) else f"is unreachable: {error}")
+        self._loop.remove_writer(self._channel.fileno())
+
+    def receive(self) -> None:
+        """Handle the output, calls and results that have arrived."""
+        try:
+            self._pipeline.poll()
+            self._read_packets()
+            for result in self._pipeline.pop_results_before(sys.maxsize):
+                self._handle_result(result)
+        except (InvalidPacket, msgspec.DecodeError):
+            self.kill("wrote to Blixard's channel")
+
+    def _read_packets(self) -> None:
+        for _ in range(MAX_PACKETS):
+            try:
+                # A reset is reported before the last packets.
+                received = self._reader.receive() or self._reader.receive()
+            except BlockingIOError:
+                return
+            if received is None:
+                self._loop.remove_reader(self._channel.fileno())
+                return
+            self._handle_packet(bytes(received[0]))
+
+    def _handle_packet(self, packet: bytes) -> None:
+        tag = packet[:1]
+        if tag == READY_TAG:
+            self.active_at = self._loop.time()
+            self._listener.on_ready(self, packet[1:].decode())
+        elif tag == messages.FAILURE_TAG:
+            self.start_error = msgspec.msgpack.decode(packet[1:], type=AttemptError)
+        elif tag != messages.CALL_TAG and tag not in _STREAMS:
+            self._handle_result(messages.decode_result(packet))
+        elif attempt := self.attempts.get(int.from_bytes(packet[1 : 1 + NUMBER_BYTES], "little")):
+            if attempt.runner is None:
+                self._start(attempt)
+            data = packet[1 + NUMBER_BYTES :]
+            attempt.write(_STREAMS[tag], data) if tag in _STREAMS else attempt.call(decode_call(data))
+
+    def _handle_result(self, result: CallResult) -> None:
+        if (attempt := self.attempts.pop(result.number, None)) is not None:
+            self.finished += 1
+            self.active_at = self._loop.time()
+            self._listener.on_result(attempt, result)
+
+    def stop(self, seconds: float = LIFESPAN_EXIT_SECONDS) -> None:
+        """Let the process exit its lifespan, and kill it after ``seconds``. Idempotent."""
+        if not self.is_ready:
+            self.kill()
+        elif not self.is_stopping:
+            self.send(STOP)
+            self._deadline = self._loop.call_later(seconds, self.kill)
+        self.is_retiring = self.is_stopping = True
+
+    def kill(self, problem: str = "") -> None:
+        self.is_retiring, self.problem = True, self.problem or problem
+        with contextlib.suppress(OSError):  # The supervisor has already exited.
+            self._control.send(KILL)
+
+    def _read_control(self) -> None:
+        if data := receive_after_reset(lambda: self._control.recv(65536)):
+            match decode_control(data):
+                case Exited(code=code) if not self.problem:
+                    self.problem = f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
+                case SpawnFailed(message=message):
+                    self.problem = f"could not be started: {message}"
+            return
+        self._supervisor.wait()  # It closes the socket only by exiting.
+        self.is_retiring, self.problem = True, self.problem or "was killed"
+        self.receive()
+        self._listener.on_exit(self)
+        if self._deadline is not None:
+            self._deadline.cancel()
+        self._loop.remove_reader(self._control.fileno())
+        self._loop.remove_reader(self._channel.fileno())
+        self._loop.remove_writer(self._channel.fileno())
+        self._resources.close()
+        self.exited.set()
+
+
+class _JobRunner(TaskRunner):
+    """Stops one job, and kills its process only if the job ignores that."""
+
+    def __init__(self, attempt: TaskAttempt, process: AppProcess) -> None:
+        super().__init__(attempt)
+        self._process = process
+
+    def reply(self, attempt: Attempt, reply: JobReply) -> None:
+        self._process.send(messages.REPLY_TAG + attempt.number.to_bytes(NUMBER_BYTES, "little") + encode(reply))
+
+    def terminate(self) -> None:
+        if not self.is_ending:
+            self.is_ending = True
+            self.reply(self.attempt, JobReply(ONE_WAY))
+
+    def kill(self) -> None:
+        self._timers.append(self._loop.call_later(0 if self.is_ending else UNWIND_SECONDS, self._kill_process))
+        self.terminate()
+
+    def _kill_process(self) -> None:
+        process = self._process
+        process.receive()
+        if self.attempt.is_done:
+            return
+        if all(other.ending is OutcomeKind.LOST for other in process.attempts.values()):
+            process.stop(UNWIND_SECONDS)  # No job needs the lifespan's resources any longer, as at shutdown.
+        else:
+            process.kill(f"was killed because job {self.attempt.execution.ref.job_id} did not stop in time")

@@ -1,0 +1,15 @@
+"""Runs the supervisor of an app's process. Processes are started too rarely to be worth the memory of a zygote."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from blixard.execution.backends.zygote.messages import Role
+from blixard.execution.backends.zygote.supervisor import Supervisor
+
+if __name__ == "__main__":
+    worker, control, launch, channel = map(int, sys.argv[1:])
+    # Only the standard streams survive the exec, so the channel is passed as standard input. Output joins the log.
+    streams = {Role.STDIN: channel, Role.STDOUT: os.dup(2), Role.STDERR: os.dup(2)}
+    Supervisor({Role.CONTROL: control, Role.LAUNCH: launch, **streams}, None).run(worker)

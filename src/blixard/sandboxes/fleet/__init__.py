@@ -1,0 +1,1 @@
+"""Persistent sandboxes on workers: their rows, the links to the workers, and checkpoints."""

@@ -1,0 +1,267 @@
+"""A link: one connection that carries many streams, using the frames and windows of the guest protocol.
+
+Either side opens a stream with ``OPEN``. ``END`` is EOF in one direction, ``CLOSED`` releases the stream, and ``EVENT``
+is a heartbeat. Each stream has its own window, so a stalled one does not delay the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import socket
+import struct
+from collections.abc import Awaitable, Callable, Coroutine
+
+import msgspec
+
+from blixard.domain.rules.limits import KIB, MIB
+from blixard.errors import BlixardError
+from blixard.execution.vm.guest.protocol import (
+    MAX_CHANNEL,
+    PACKET_HEAD,
+    WINDOW,
+    WINDOW_BYTES,
+    FrameKind,
+    FrameReader,
+    Malformed,
+    encode_frame,
+)
+from blixard.protocol.transport.port_streams import ClientStream, relay
+from blixard.protocol.transport.problems import error_from_problem, problem_from_error
+from blixard.sandboxes.host_calls import HostReply, decode_reply
+
+FRAME_BYTES = 64 * KIB
+MAX_MESSAGE_BYTES = 32 * MIB
+MAX_STREAMS = 8192
+HEARTBEAT_SECONDS = 2.0
+MAX_SILENT_HEARTBEATS = 5
+logger = logging.getLogger(__name__)
+
+
+class Stream(ClientStream):
+    """One bidirectional stream. Its methods raise ``ConnectionResetError`` if it is closed before EOF."""
+
+    def __init__(self, link: Link, number: int) -> None:
+        self._link = link
+        self._number = number
+        self._received = bytearray()
+        self._consumed = 0
+        """Bytes that were read but not yet returned to the peer's window."""
+        self._window = WINDOW_BYTES
+        self._changed = asyncio.Event()
+        self._at_eof = self._was_eof_read = self._is_closed = False
+
+    def handle(self, kind: int, body: bytes) -> None:
+        if kind == FrameKind.DATA:
+            self._received += body
+            if len(self._received) + self._consumed > WINDOW_BYTES:
+                raise Malformed("the peer exceeded its window")
+        elif kind == FrameKind.WINDOW:
+            self._window += WINDOW.unpack(body)[0]
+        elif kind == FrameKind.END:
+            self._at_eof = True
+        else:
+            self._is_closed = True
+        self._changed.set()
+
+    async def _wait(self, is_ready: Callable[[], object]) -> None:
+        while not is_ready():
+            self._changed.clear()
+            await self._changed.wait()
+
+    async def read(self, size: int = WINDOW_BYTES) -> bytes:
+        await self._wait(lambda: self._received or self._at_eof or self._is_closed)
+        if not self._received:
+            if not self._at_eof:
+                raise ConnectionResetError("the link was closed")
+            self._was_eof_read = True
+            self._changed.set()
+        data = bytes(self._received[:size])
+        del self._received[:size]
+        self._consumed += len(data)
+        if self._consumed >= WINDOW_BYTES // 2:
+            self._link.send(FrameKind.WINDOW, self._number, WINDOW.pack(self._consumed))
+            self._consumed = 0
+        return data
+
+    async def write(self, data: bytes) -> None:
+        """Send data. It is dropped if the stream is closed; ``read`` reports that after the data already received."""
+        if not data:
+            self._link.send(FrameKind.END, self._number)
+        at = 0
+        while at < len(data):
+            await self._link.drain()
+            await self._wait(lambda: self._window or self._is_closed)
+            if self._is_closed:
+                return await asyncio.sleep(0)
+            piece = data[at : at + min(self._window, FRAME_BYTES)]
+            self._window, at = self._window - len(piece), at + len(piece)
+            self._link.send(FrameKind.DATA, self._number, piece)
+        return None
+
+    async def send(self, message: object) -> None:
+        encoded = msgspec.msgpack.encode(message)
+        await self.write(PACKET_HEAD.pack(len(encoded)) + encoded)
+
+    async def receive(self) -> bytes:
+        (size,) = PACKET_HEAD.unpack(await self._read_exactly(PACKET_HEAD.size))
+        if size > MAX_MESSAGE_BYTES:
+            raise ConnectionResetError(f"message too large: {size} bytes")
+        return await self._read_exactly(size)
+
+    async def _read_exactly(self, size: int) -> bytes:
+        pieces = []
+        while size:
+            if not (piece := await self.read(size)):
+                raise ConnectionResetError("the stream ended within a message")
+            pieces.append(piece)
+            size -= len(piece)
+        return b"".join(pieces)
+
+    async def receive_reply(self) -> bytes:
+        """Return the content of a ``HostReply``, or raise its error."""
+        reply = decode_reply(await self.receive())
+        if reply.problem is not None:
+            raise error_from_problem(reply.problem)
+        return reply.reply
+
+    async def relay(self, port: socket.socket) -> None:
+        """Relay between this stream and a socket until either is closed."""
+        await race(relay(self, port), self._wait_finished())
+
+    async def copy_to(self, other: Stream) -> None:
+        """Copy data and EOF until this stream is closed."""
+        while data := await self.read():
+            await other.write(data)
+        await other.write(b"")
+        await self._wait_finished()
+
+    async def _wait_finished(self) -> None:
+        await self._wait(lambda: self._is_closed and (self._was_eof_read or not (self._at_eof or self._received)))
+
+    def close(self) -> None:
+        if self._link.streams.pop(self._number, None) is not None and not self._is_closed:
+            self._link.send(FrameKind.CLOSED, self._number)
+        self.handle(FrameKind.CLOSED, b"")
+
+
+class Tasks:
+    """Background tasks whose failures are logged."""
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name="serve sandboxes")
+        self._tasks.add(task)
+        task.add_done_callback(self._finish)
+        return task
+
+    def _finish(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            logger.error("a sandbox task failed", exc_info=error)
+
+    async def cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+class Link:
+    """One end of a link. The side that dialed numbers its streams with odd numbers."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, has_dialed: bool) -> None:
+        self.streams: dict[int, Stream] = {}
+        self.closed = asyncio.Event()
+        self._reader = reader
+        self._writer = writer
+        self._numbers = itertools.count(1 if has_dialed else 2, 2)
+        self._unsent: list[bytes] = []
+        self._silent_heartbeats = 0
+
+    def open(self) -> Stream:
+        """Open a stream, which the caller must close."""
+        if self.closed.is_set():
+            raise ConnectionResetError("the link was closed")
+        number = next(self._numbers) & MAX_CHANNEL
+        self.send(FrameKind.OPEN, number)
+        return self.streams.setdefault(number, Stream(self, number))
+
+    def send(self, kind: int, number: int, body: bytes = b"") -> None:
+        if not self._unsent:  # One write for all frames of a call wakes the peer only once.
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._unsent.append(encode_frame(kind, number, body))
+
+    def _flush(self) -> None:
+        if not self._writer.is_closing():
+            self._writer.write(b"".join(self._unsent))
+        self._unsent.clear()
+
+    async def drain(self) -> None:
+        with contextlib.suppress(OSError):  # ``run`` notices it too, and closes the streams.
+            await self._writer.drain()
+
+    def close(self) -> None:
+        self.closed.set()
+        self._writer.transport.abort()
+        for stream in self.streams.values():
+            stream.handle(FrameKind.CLOSED, b"")
+
+    async def run(self, serve: Callable[[Stream], Awaitable[None]] | None, tasks: Tasks) -> None:
+        """Serve the peer's streams until the link breaks. They run in ``tasks``, so a call outlives its link."""
+        try:
+            await race(self._read(serve, tasks), self._send_heartbeats())
+        except (Malformed, struct.error) as error:
+            logger.warning("closing a link after an invalid frame: %s", error)
+        except OSError as error:
+            logger.info("lost a link: %s", error)
+        finally:
+            self.close()
+
+    async def _read(self, serve: Callable[[Stream], Awaitable[None]] | None, tasks: Tasks) -> None:
+        frames = FrameReader(FRAME_BYTES)
+        while data := await self._reader.read(WINDOW_BYTES):
+            self._silent_heartbeats = 0
+            for kind, number, body in frames.feed(data):
+                if kind == FrameKind.EVENT:
+                    continue
+                if (stream := self.streams.get(number)) is not None:
+                    stream.handle(kind, body)
+                elif kind == FrameKind.OPEN and serve is not None and len(self.streams) < MAX_STREAMS:
+                    tasks.start(_serve(serve, self.streams.setdefault(number, Stream(self, number))))
+                elif kind == FrameKind.OPEN:
+                    self.send(FrameKind.CLOSED, number)
+
+    async def _send_heartbeats(self) -> None:
+        # Counting instead of measuring keeps the link open when it is this process that stalls.
+        while self._silent_heartbeats < MAX_SILENT_HEARTBEATS:
+            self._silent_heartbeats += 1
+            self.send(FrameKind.EVENT, 0)
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+
+
+async def _serve(serve: Callable[[Stream], Awaitable[None]], stream: Stream) -> None:
+    try:
+        with contextlib.suppress(ConnectionResetError):
+            await serve(stream)
+    except Exception as error:  # Catch everything, so that the caller gets a reply.
+        if not isinstance(error, BlixardError):
+            logger.exception("a call over a link failed")
+        await stream.send(HostReply(problem=problem_from_error(error)))
+    finally:
+        stream.close()
+
+
+async def race(*work: Awaitable[object]) -> None:
+    """Wait for the first to finish, cancel the others, and raise its error."""
+    tasks = [asyncio.ensure_future(each) for each in work]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    done.pop().result()

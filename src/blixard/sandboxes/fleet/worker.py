@@ -1,0 +1,132 @@
+"""The part of a worker that runs persistent sandboxes: it keeps a link open for as long as the session lasts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import os
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import blixard
+from blixard.core.services.clock import SystemClock
+from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.domain.requirements import Isolation
+from blixard.errors import BlixardError, ConfigError, Conflict, NotFound
+from blixard.execution.worker.gateways.backoff import Backoff
+from blixard.execution.worker.gateways.gateway import WorkerGateway
+from blixard.execution.worker.processes.program_config import WorkerProgramConfig
+from blixard.filesystem import translate_os_errors, write_private
+from blixard.locks import FileLock
+from blixard.protocol import routes
+from blixard.protocol.transport.connections import make_ssl_context
+from blixard.protocol.transport.failover import split_urls
+from blixard.sandboxes.assembly import HostFactory, open_host
+from blixard.sandboxes.fleet.dialing import Dialer
+from blixard.sandboxes.fleet.holder import Holder, WorkingCopies
+from blixard.sandboxes.fleet.link import Link, Tasks, race
+from blixard.sandboxes.fleet.placement import SandboxOffer
+from blixard.sandboxes.fleet.remote_store import RemoteStore
+from blixard.sandboxes.fleet.worker_calls import WorkerCalls
+from blixard.sandboxes.host_calls import LOCK
+
+DIRECTORY, SECRET = "worker-boxes", "holder.key"
+RECONCILE_SECONDS = 10.0
+LOCK_SECONDS = 5.0
+"""How long to wait for the processes of a killed worker to release the directory."""
+logger = logging.getLogger(__name__)
+
+
+class SandboxWorker:
+    """A ``SessionCompanion``. Its sandboxes run only while the session holds its lease."""
+
+    def __init__(self, host: Holder, config: WorkerProgramConfig, secret: bytes) -> None:
+        self._host = host
+        self._secret = secret
+        self._offer = SandboxOffer(host.capacity, host.isolations, host.compatibility, bool(config.parent))
+        self._urls = split_urls(config.server or "http://blixard")
+        headers = {"Authorization": f"Bearer {config.token}"} if config.token else {}
+        if config.namespace != DEFAULT_NAMESPACE:
+            headers[routes.NAMESPACE_HEADER] = config.namespace
+        self._dialer = Dialer(
+            headers=headers,
+            tls=make_ssl_context(Path(config.ca_file)) if config.ca_file else None,
+            socket=Path(config.socket) if config.socket else None,
+            use_proxies=True,
+        )
+
+    async def serve(self, session: str, is_leased: Callable[[], bool], draining: asyncio.Event) -> None:
+        host, session_tasks = self._host, Tasks()
+        host.is_leased, host.is_draining = is_leased, False
+        host.job_store.set_link(None)
+        session_tasks.start(self._keep_linked(session))
+        try:
+            await draining.wait()
+            # Shielded, because an interrupted pause would lose a VM's memory.
+            await asyncio.shield(host.tasks.start(host.pause_all("the sandbox's worker stopped")))
+            await host.upload_all()
+        finally:
+            await session_tasks.cancel()
+            host.job_store.set_link(None, is_dialing=False)
+            await host.pause_all("the sandbox's worker lost contact with the server")
+
+    async def _keep_linked(self, session: str) -> None:
+        backoff, logged = Backoff(SystemClock()), dict[str, str]()
+        for url in itertools.cycle(self._urls):
+            try:
+                link = await self._dialer.dial(url + routes.WORKER_LINK.url(session=session))
+                await race(link.run(self._host.serve, self._host.tasks), self._use(link))
+                backoff, logged = Backoff(SystemClock()), {}
+            except (BlixardError, OSError) as error:
+                reason = "the server's release does not support them" if type(error) is NotFound else str(error)
+                if logged.get(url) != reason:
+                    logger.warning("cannot accept sandboxes; retrying indefinitely: %s", reason)
+                logged[url] = reason
+            await backoff.pause()
+
+    async def _use(self, link: Link) -> None:
+        """Register, and reconcile until that fails. The worker thus also leaves a node that has lost its quorum."""
+        with contextlib.closing(link.open()) as stream:
+            await stream.send((WorkerCalls.register.__name__, (self._secret, self._offer)))
+            await stream.receive_reply()
+        self._host.job_store.set_link(link)
+        logger.info("accepting up to %d sandboxes", self._offer.capacity)
+        while True:
+            await self._host.reconcile()
+            await asyncio.sleep(RECONCILE_SECONDS)
+
+
+@contextlib.asynccontextmanager
+async def open_sandbox_worker(
+    factory: HostFactory, config: WorkerProgramConfig, gateway: WorkerGateway
+) -> AsyncIterator[SandboxWorker]:
+    data_dir = factory.settings.storage.data_dir
+    directory = data_dir / DIRECTORY
+    async with contextlib.AsyncExitStack() as stack:
+        with translate_os_errors(directory, "the sandboxes"):
+            lock = await _lock(directory)
+            stack.callback(lock.release)
+            if not (directory / SECRET).exists():
+                write_private(directory / SECRET, os.urandom(32))
+            secret, copies = (directory / SECRET).read_bytes(), WorkingCopies(directory, is_owner=True)
+            host = await stack.enter_async_context(
+                open_host(factory, Holder, copies, lock, RemoteStore(gateway, data_dir))
+            )
+        host.capacity, host.tasks = config.sandboxes, Tasks()
+        if hardware := await asyncio.to_thread(factory.describe_vm_compatibility):
+            host.isolations += (Isolation.MAXIMUM,)
+            host.compatibility = f"Blixard {blixard.__version__}, {hardware}"
+        stack.push_async_callback(host.tasks.cancel)
+        host.tasks.start(host.watch())
+        yield SandboxWorker(host, config, secret)
+
+
+async def _lock(directory: Path) -> FileLock:
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + LOCK_SECONDS
+    while loop.time() < deadline:
+        with contextlib.suppress(Conflict):
+            return await asyncio.to_thread(FileLock.acquire, directory / LOCK, str(os.getpid()))
+    raise ConfigError(f"another worker keeps its sandboxes in {directory}", hint="give each worker its own --data-dir")

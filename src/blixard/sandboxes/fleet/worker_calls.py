@@ -1,0 +1,232 @@
+"""The calls that a worker makes over its link. A method's name and positional arguments are the wire format."""
+
+from __future__ import annotations
+
+import datetime as dt
+import hashlib
+import typing
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from blixard.domain.event import SANDBOX_EVENT_TYPES, EventType, SandboxEvent
+from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, TURN_TAG
+from blixard.domain.lease import GrantedSecrets
+from blixard.domain.rules.namespaces import ALL_NAMESPACES, SharedGrants
+from blixard.domain.spec import get_secret_names
+from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, JobNotFound, LeaseLost, NotFound, SandboxNotFound
+from blixard.sandboxes.fleet.link import Stream
+from blixard.sandboxes.fleet.placement import SandboxOffer
+from blixard.sandboxes.fleet.rows import WORKER_LOST, Checkpoint, SandboxRow, SandboxRows, decode_row
+from blixard.sandboxes.host_calls import HostReply
+from blixard.sandboxes.job_store import JobStoreAccess
+from blixard.sandboxes.messages import encode
+from blixard.sandboxes.records import SandboxRecord
+from blixard.sandboxes.request import to_job_spec
+
+if TYPE_CHECKING:
+    from blixard.core.services.control_plane import ControlPlane
+
+F = TypeVar("F", bound=Callable[..., Awaitable[object]])
+READ_BLOB, PUT_BLOB = "read_blob", "put_blob"
+"""The two calls that stream their content."""
+SIGNATURES: dict[str, tuple[Any, Any]] = {}  # The types vary by call.
+"""The types of each call's arguments and result."""
+
+
+def remote(method: F) -> F:
+    *arguments, result = typing.get_type_hints(method).values()
+    SIGNATURES[method.__name__] = tuple.__class_getitem__(tuple(arguments)), result
+    return method
+
+
+class Copies(msgspec.Struct, frozen=True):
+    """The sandboxes that a worker must upload, the copies that it must delete, and those the store does not know."""
+
+    dirty: list[str]
+    obsolete: list[str]
+    unknown: list[str]
+
+
+class WorkerCalls:
+    """Serves one link. A worker reaches only the sandboxes that it holds, and cannot change their options."""
+
+    def __init__(
+        self, plane: ControlPlane, namespace: str, session: str, node: str, check_session: Callable[[], Awaitable[str]]
+    ) -> None:
+        """``check_session`` returns the worker's name, or raises ``SessionExpired``."""
+        self._plane = plane
+        self._namespace = namespace
+        self._session = session
+        self._node = node
+        self._check_session = check_session
+        self._rows = SandboxRows(plane)
+        self._store = JobStoreAccess(lambda: plane, Path(), is_open=True)
+        self._holder = self._name = "unregistered"
+
+    async def serve(self, stream: Stream) -> None:
+        name, arguments = msgspec.msgpack.decode(await stream.receive(), type=tuple[str, msgspec.Raw])
+        self._name = await self._check_session()
+        if name == READ_BLOB:
+            digest = msgspec.msgpack.decode(arguments, type=str)
+            await self._plane.blob_access.check(self._namespace, [digest])
+            async for piece in self._store.read_blob(digest):
+                await stream.send(HostReply(piece))
+            reply = b""
+        elif name == PUT_BLOB:
+            namespace = self._check_namespace(msgspec.msgpack.decode(arguments, type=str))
+            reply = (await self._store.put_blob(namespace, _read_all(stream))).encode()
+        elif name in SIGNATURES:
+            reply = encode(await getattr(self, name)(*msgspec.msgpack.decode(arguments, type=SIGNATURES[name][0])))
+        else:
+            raise NotFound(f"the server does not support the call {name!r}", hint="upgrade the server")
+        await stream.send(HostReply(reply))
+
+    def _serves(self, namespace: str) -> bool:
+        return self._namespace in (ALL_NAMESPACES, namespace)
+
+    def _check_namespace(self, namespace: str) -> str:
+        if not self._serves(namespace):
+            raise Forbidden("the worker does not serve that namespace")
+        return namespace
+
+    async def _get_held(self, sandbox_id: str, run: int | None = None) -> SandboxRow:
+        row = await self._rows.get(sandbox_id)
+        if not self._serves(row.record.namespace):
+            raise SandboxNotFound(sandbox_id)
+        row.check_exists()
+        if row.source is not None and not row.run:
+            row.holder = (await self._get_held(row.source)).holder
+        if row.holder != self._holder or run not in (None, row.run):
+            raise LeaseLost("the sandbox has moved to another worker or run")
+        return row
+
+    @remote
+    async def register(self, secret: bytes, offer: SandboxOffer) -> None:
+        """Identify the worker's directory by a secret, so that no other worker can pose as its holder."""
+        self._holder = hashlib.sha256(secret).hexdigest()[:32]
+        encoded = msgspec.json.encode(offer).decode()
+        await self._plane.sandbox_rows.put_worker(self._holder, self._session, self._node, encoded)
+
+    @remote
+    async def compare_copies(self, epochs: dict[str, int]) -> Copies:
+        found = map(decode_row, await self._plane.sandbox_rows.list_held(self._holder, list(epochs)))
+        rows = [row for row in found if self._serves(row.record.namespace)]
+        held = {row.id for row in rows if row.holder == self._holder}
+        # After a backup was restored, a copy can be newer than its row. It is then kept like an unknown one.
+        obsolete = {row.id for row in rows if row.id not in held and 0 < epochs[row.id] < row.record.epoch}
+        dirty = [row.id for row in rows if row.id in held and row.is_dirty and not row.is_missing]
+        return Copies(dirty, list(obsolete), list(epochs.keys() - held - obsolete))
+
+    @remote
+    async def get_row(self, sandbox_id: str) -> SandboxRow:
+        return await self._get_held(sandbox_id)
+
+    @remote
+    async def begin_run(self, sandbox_id: str, epoch: int) -> SandboxRow:
+        """Mark the sandbox as dirty before anything runs in it. ``epoch`` is that of the copy, or 0 for a new one."""
+        while True:
+            row = await self._get_held(sandbox_id)
+            record = row.record
+            if epoch != record.epoch and (epoch or row.checkpoint is not None):
+                raise LeaseLost("the working copy is obsolete")
+            row.worker, row.session, row.run = self._name, self._session, row.run + 1
+            row.is_dirty, row.is_missing, record.is_warned, record.timed_out = True, False, False, False
+            record.pause, record.used_at = WORKER_LOST, dt.datetime.now(dt.UTC)
+            if await self._rows.save(row, quota=await self._plane.quotas.max_sandboxes(record.namespace)):
+                return row
+
+    @remote
+    async def end_run(self, sandbox_id: str, run: int, copy: SandboxRecord | None) -> None:
+        """Record that the run has stopped. ``copy`` is None if the working copy is gone."""
+        while True:
+            row = await self._get_held(sandbox_id, run)
+            record, was_running = row.record, row.session is not None
+            row.session, row.is_missing = None, copy is None
+            if was_running:
+                record.used_at = dt.datetime.now(dt.UTC)
+            if copy is not None:
+                record.contexts, record.compatibility = copy.contexts, copy.compatibility
+                record.pause, record.timed_out = WORKER_LOST if copy.is_awake else copy.pause, copy.timed_out
+            if await self._rows.save(row):
+                break
+        if was_running and record.pause == WORKER_LOST:
+            await self._rows.add_event(row, EventType.PAUSED, WORKER_LOST)
+
+    @remote
+    async def commit(self, sandbox_id: str, run: int, checkpoint: Checkpoint, chunks: list[str]) -> None:
+        """Replace the checkpoint and mark the sandbox as clean, in one write."""
+        while (row := await self._get_held(sandbox_id, run)).is_dirty:
+            if not await self._plane.sandbox_rows.has_chunks(row.record.namespace, sandbox_id, chunks):
+                raise InvalidRequest("the checkpoint refers to chunks that were not uploaded")
+            row.checkpoint, row.is_dirty = checkpoint, False
+            if await self._rows.save(row, chunks=chunks):
+                return
+
+    @remote
+    async def get_key(self, sandbox_id: str) -> bytes | None:
+        return await self._rows.get_key(await self._get_held(sandbox_id))
+
+    @remote
+    async def put_chunk(self, sandbox_id: str, content: bytes) -> str:
+        return await self._rows.put_chunk((await self._get_held(sandbox_id)).id, content)
+
+    @remote
+    async def get_chunk(self, sandbox_id: str, digest: str) -> bytes:
+        row = await self._get_held(sandbox_id)
+        if not await self._plane.sandbox_rows.has_chunks(row.record.namespace, sandbox_id, [digest]):
+            raise BlobNotFound(digest)
+        return await self._plane.blobs.get(digest)
+
+    @remote
+    async def put_events(self, events: list[SandboxEvent]) -> None:
+        valid = (
+            event for event in events if event.type in SANDBOX_EVENT_TYPES and event.id.startswith(SANDBOX_ID_PREFIX)
+        )
+        await self._store.put_events([event for event in valid if self._serves(event.namespace)])
+
+    @remote
+    async def open_secrets(self, namespace: str, names: list[str], hosts: list[str]) -> GrantedSecrets:
+        for row in map(decode_row, await self._plane.sandbox_rows.list_held(self._holder)):
+            if (row.record.namespace, row.session) == (namespace, self._session):
+                spec = to_job_spec(row.record.asked)
+                if set(names) <= set(get_secret_names(spec)) and set(hosts) <= set(spec.grants.hosts):
+                    return await self._store.open_secrets(namespace, names, hosts)
+        raise Forbidden("no sandbox that runs on this worker has these secrets")
+
+    @remote
+    async def sign(self, namespace: str, text: str) -> str:
+        return await self._store.sign(self._check_namespace(namespace), text)
+
+    @remote
+    async def get_created_at(self, namespace: str) -> int:
+        return await self._store.get_created_at(self._check_namespace(namespace))
+
+    @remote
+    async def get_allowed(self, namespace: str) -> SharedGrants | None:
+        return await self._store.get_allowed(self._check_namespace(namespace))
+
+    @remote
+    async def submit_turn(self, sandbox_id: str, job_id: str, submitter: str) -> None:
+        await self._store.submit_turn((await self._get_held(sandbox_id)).record, job_id, submitter)
+
+    @remote
+    async def explain_turn(self, sandbox_id: str, job_id: str) -> str:
+        return await self._store.explain_turn(await self._check_turn(sandbox_id, job_id), job_id)
+
+    @remote
+    async def cancel_turn(self, sandbox_id: str, job_id: str) -> None:
+        await self._store.cancel_turn(await self._check_turn(sandbox_id, job_id), job_id)
+
+    async def _check_turn(self, sandbox_id: str, job_id: str) -> SandboxRecord:
+        record = (await self._get_held(sandbox_id)).record
+        if (await self._plane.queries.find_by_id(record.namespace, job_id)).spec.tags != (TURN_TAG, sandbox_id):
+            raise JobNotFound(job_id)
+        return record
+
+
+async def _read_all(stream: Stream) -> AsyncIterator[bytes]:
+    while piece := await stream.read():
+        yield piece

@@ -1,0 +1,1 @@
+"""Persistent sandboxes with maximum isolation."""

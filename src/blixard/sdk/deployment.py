@@ -1,0 +1,107 @@
+"""Deploys an app's functions, and submits deployed functions by name."""
+
+from __future__ import annotations
+
+import datetime as dt
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypedDict, Unpack, cast  # Results are arbitrary JSON.
+
+import msgspec
+
+from blixard.client.async_client import AsyncClient
+from blixard.domain.payload import Encoding
+from blixard.domain.values.json_text import require_json
+from blixard.errors import InvalidRequest
+from blixard.protocol.jobs.functions import (
+    Deployment,
+    FunctionCall,
+    FunctionDefinition,
+    FunctionParameter,
+    ParameterKind,
+)
+from blixard.sdk.connection import AppConnection, current_workflow
+from blixard.sdk.function import JobFunction
+from blixard.sdk.handle import JobHandle
+from blixard.sdk.scheduling import sync_schedules
+from blixard.sdk.submitting.arguments import find_signature
+from blixard.sdk.transaction import current_transaction
+
+logger = logging.getLogger(__name__)
+
+
+async def deploy_app(
+    name: str,
+    functions: Sequence[JobFunction[..., Any]],
+    scheduled: Sequence[JobFunction[..., Any]],
+    client: AsyncClient,
+    *,
+    prune: bool,
+    report: Callable[[str], None] = logger.warning,
+) -> Deployment:
+    """Upload and store an app's functions, and then sync its schedules."""
+    definitions = []
+    for template in (function.template for function in functions):
+        if template.options.encoding not in {Encoding.JSON, Encoding.TYPED}:
+            report(f"{template.name} is skipped: only json and typed functions can be submitted by name")
+            continue
+        prepared = await template.prepare(client)
+        job = msgspec.structs.replace(prepared.model, inputs=prepared.inputs)
+        definitions.append(FunctionDefinition(spec=prepared.spec, job=job, parameters=_describe(template.function)))
+    deployment = await client.functions.deploy(name, definitions)
+    await sync_schedules(name, scheduled, client, prune=prune, report=report)
+    return deployment
+
+
+def _describe(function: Callable[..., object]) -> list[FunctionParameter]:
+    if (signature := find_signature(function)) is None:
+        return _describe(lambda *args, **kwargs: (args, kwargs))
+    return [
+        FunctionParameter(
+            name=name, kind=cast("ParameterKind", each.kind.name.lower()), has_default=each.default is not each.empty
+        )
+        for name, each in signature.parameters.items()
+    ]
+
+
+class CallOptions(TypedDict, total=False):
+    id: str
+    delay: float | dt.timedelta
+    priority: int
+
+
+class DeployedFunction:
+    """A reference to a deployed function, returned by ``App.function``. Arguments and results are plain JSON."""
+
+    def __init__(self, connection: AppConnection, name: str, options: Mapping[str, Any]) -> None:
+        self.name = name
+        self._connection = connection
+        self._options = options
+
+    def options(self, **changes: Unpack[CallOptions]) -> DeployedFunction:
+        """Return a copy with a ``delay``, a ``priority``, or an ``id``, which makes ``submit`` idempotent."""
+        for name in changes.keys() - CallOptions.__optional_keys__:
+            hint = "only id, delay and priority can change; set other options where the function is declared"
+            raise InvalidRequest(f"a deployed function has no option {name!r}", field=name, hint=hint)
+        if isinstance(delay := changes.get("delay"), dt.timedelta):
+            changes["delay"] = delay.total_seconds()
+        return DeployedFunction(self._connection, self.name, {**self._options, **changes})
+
+    def submit(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
+        """Durably submit a call. Raises ``NotFound``, or ``InvalidRequest`` if it does not match the parameters."""
+        call, client = self._bind(args, kwargs), self._connection.client
+        return JobHandle(client, client.functions.submit(self.name, call), Encoding.JSON)
+
+    async def submit_async(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
+        """Asynchronous version of ``submit``."""
+        call, client = self._bind(args, kwargs), self._connection.client
+        job_id = await client.call_async(lambda opened: opened.functions.submit(self.name, call))
+        return JobHandle(client, job_id, Encoding.JSON)
+
+    def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> FunctionCall:
+        if current_workflow() is not None or current_transaction(self._connection) is not None:
+            raise InvalidRequest(
+                "a workflow or transaction cannot submit a function by name", hint="import the function and submit it"
+            )
+        plain, named = msgspec.json.decode(require_json([args, kwargs], "the arguments", field="arguments"))
+        return FunctionCall(args=plain, kwargs=named, headers=self._connection.hooks.make_headers(), **self._options)

@@ -1,0 +1,1 @@
+"""Installed apps, whose jobs run in long-lived processes of the application itself."""

@@ -1,0 +1,158 @@
+"""The transactional outbox: rows in an application's database, and the relay that turns them into jobs.
+
+A row holds a job's id and its ``SubmitRequest`` as JSON, which later releases must still read. Resubmitting an id is
+idempotent, so relays take no locks, hold no transaction while they submit, and may be killed at any point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Protocol  # Return types vary.
+
+import msgspec
+
+from blixard.client.async_client import AsyncClient
+from blixard.client.submission import make_job
+from blixard.domain.identifiers.ids import new_job_id
+from blixard.domain.text.terminal_text import escape_controls
+from blixard.errors import Conflict, InvalidRequest, QuotaExceeded
+from blixard.protocol.jobs import GraphRequest, SubmitRequest
+from blixard.protocol.route import NAMESPACE_HEADER
+from blixard.sdk.app import App
+from blixard.sdk.options import JobOptions
+from blixard.sdk.submitting.arguments import BoundCall
+from blixard.sdk.template import JobTemplate
+from blixard.sdk.workflow import PlannedCall
+
+TABLE = "blixard_outbox"
+BATCH_ROWS = 100
+POLL_SECONDS = 0.2
+MAX_BACKOFF_SECONDS = 5.0
+LOG_INTERVAL_SECONDS = 60.0
+MAX_ERROR_LENGTH = 2_000
+_INVALID_ROW = (InvalidRequest, Conflict)
+"""Errors that one row can cause. Any other error, such as a refused token, makes the rows wait."""
+Row = tuple[str, str]
+"""A job's id and its encoded request."""
+
+
+class OutboxTable(Protocol):
+    """An outbox in some database. Each call is its own transaction."""
+
+    async def read(self, limit: int) -> Sequence[Row]:
+        """Return the first rows that have no error, ordered by id."""
+
+    async def delete(self, ids: Sequence[str]) -> None: ...
+
+    async def set_error(self, job_id: str, error: str) -> None: ...
+
+
+def check_options(options: JobOptions) -> None:
+    """Raise ``InvalidRequest`` if an outbox cannot hold a job with these options."""
+    if options.unique_key is not None:
+        raise InvalidRequest(
+            "an outbox does not support unique_key, because the job could get another id",
+            field="unique_key",
+            hint="use submit(), or a unique constraint in your own table",
+        )
+
+
+def make_row(template: JobTemplate, call: BoundCall) -> Row:
+    """Return the row for a new job, without any I/O. Raises ``InvalidRequest``."""
+    check_options(template.options)
+    job_id, model = new_job_id(), call.apply_dependencies(template.options.model())
+    job = msgspec.structs.replace(model, id=job_id, arguments=msgspec.Raw(call.arguments))
+    return job_id, msgspec.json.encode(SubmitRequest(spec=template.installed_spec(), jobs=[job])).decode()
+
+
+def make_call_row(app: App, call: PlannedCall[Any]) -> Row:
+    """Return the row for ``function.call(...)``. Raises ``InvalidRequest`` unless the app declared the function."""
+    if not isinstance(call, PlannedCall) or call.connection is not app.connection:
+        raise InvalidRequest(
+            f"the outbox takes one call of a function of the app {app.name!r}",
+            field="call",
+            hint="pass function.call(...); that job can submit chains, groups and the jobs of other apps",
+        )
+    return make_row(*call.bind())
+
+
+def decode_request(text: str) -> SubmitRequest:
+    """Return a row's request, which has one job. Raises ``InvalidRequest``."""
+    try:
+        request = msgspec.json.decode(text, type=SubmitRequest)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise InvalidRequest(f"cannot decode the request: {error}", field="request") from None
+    if len(request.jobs) != 1:
+        raise InvalidRequest(f"the request has {len(request.jobs)} jobs instead of one", field="request")
+    return request
+
+
+async def relay(app: App, table: OutboxTable) -> None:
+    """Submit the table's rows as they appear, until cancelled."""
+    delay, log_at = POLL_SECONDS, 0.0
+    while True:
+        try:
+            await flush(app, table)
+        except Exception as error:  # noqa: BLE001 -- each database driver has its own errors
+            delay = min(delay * 2, MAX_BACKOFF_SECONDS)
+            if time.monotonic() >= log_at:
+                log_at = time.monotonic() + LOG_INTERVAL_SECONDS
+                _get_logger().warning("cannot relay the outbox, so its jobs wait: %s", _describe(error))
+        else:
+            if log_at:
+                _get_logger().warning("the outbox relay has recovered")
+            delay, log_at = POLL_SECONDS, 0.0
+        await asyncio.sleep(delay)
+
+
+async def flush(app: App, table: OutboxTable) -> None:
+    """Submit and delete all waiting rows. An invalid row stays, with its error."""
+    while rows := await table.read(BATCH_ROWS):
+        await _deliver(app, table, rows)
+
+
+async def _deliver(app: App, table: OutboxTable, rows: Sequence[Row]) -> None:
+    """Submit the rows together. If that is refused, bisect to find the invalid rows, or those that fit the quota."""
+    try:
+        await app.client.call_async(partial(_submit, rows))
+    except (*_INVALID_ROW, QuotaExceeded) as error:
+        if getattr(error, "field", None) == NAMESPACE_HEADER:  # The client's settings are at fault.
+            raise
+        if middle := len(rows) // 2:
+            await _deliver(app, table, rows[:middle])
+            await _deliver(app, table, rows[middle:])
+        elif isinstance(error, QuotaExceeded):
+            raise
+        else:
+            await table.set_error(rows[0][0], _describe(error))
+            _get_logger().error("job %s stays in the outbox: %s", rows[0][0], _describe(error))
+    else:
+        await table.delete([job_id for job_id, _ in rows])
+
+
+async def _submit(rows: Sequence[Row], client: AsyncClient) -> None:
+    requests = []
+    for job_id, text in rows:
+        request = decode_request(text)
+        job = await make_job(
+            client,
+            bytes(request.jobs[0].arguments),
+            msgspec.structs.replace(request.jobs[0], arguments=msgspec.Raw(b"[]")),
+            job_id=job_id,
+        )
+        requests.append(SubmitRequest(spec=request.spec, jobs=[job]))
+    await client.submit_graph(GraphRequest(requests=requests))
+
+
+def _get_logger() -> logging.Logger:
+    """Create the logger late, because ``dictConfig`` disables those that exist when an application starts."""
+    return logging.getLogger("blixard.outbox")
+
+
+def _describe(error: Exception) -> str:
+    text = "; ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
+    return escape_controls(" ".join(text.split()))[:MAX_ERROR_LENGTH]

@@ -1,0 +1,148 @@
+"""What a persistent sandbox does wherever it runs."""
+
+import hashlib
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from blixard import EventFilter, LimitRule, Sandbox, errors
+from blixard.domain.rules.limits import MIB
+from blixard.protocol.boxes import StartProgramRequest, TerminalSize
+from tests.seeds import seeded
+from tests.waiting import PATIENCE, until
+
+pytestmark = pytest.mark.timeout(300)
+SERVER = """
+import hashlib, socket
+server = socket.create_server(("127.0.0.1", 8000))
+print("ready", flush=True)
+connection = server.accept()[0]
+connection.sendall(hashlib.sha256(connection.makefile("rb").read()).digest() * 65536)
+"""
+
+
+def test_commands(create):
+    box = create(env={"MODE": "fast"})
+    done = box.commands.run("cat; echo $MODE >&2; exit 3", stdin="hello")
+    assert (done.exit_code, done.stdout, done.stderr) == (3, "hello", "fast\n")
+    program = box.commands.run("read word; echo $word; exec sleep 1000", background=True, interactive=True)
+    program.write("later\n")
+    assert program.read(wait=PATIENCE) == "later\n"
+    assert box.info().programs == 1
+    program.kill()
+    assert program.wait().exit_code == 128 + signal.SIGKILL
+
+
+def test_terminal(create, client):
+    box = create()
+    request = StartProgramRequest(id="shell", argv=("sh", "-c", "read _; stty size"), terminal=TerminalSize())
+    client.sandboxes.start(box.id, request)
+    client.sandboxes.resize(box.id, "shell", TerminalSize(rows=33, columns=99))
+    client.sandboxes.give(box.id, "shell", b"\n")
+    until(lambda: "33 99" in client.sandboxes.output(box.id, "shell").text)
+
+
+def test_cells(create, move, isolation):
+    box = create()
+    box.run_code("x = 6")
+    assert box.run_code("x * 7").text == "42"
+    move(box)
+    result = box.run_code("x")
+    assert (bool(result.fresh), result.error is None) == (isolation == "standard", isolation == "maximum")
+
+
+@pytest.mark.release
+def test_memory_is_discarded_after_a_pause(create, move):
+    box = create()
+    box.run_code("x = 6")
+    box.pause()
+    box.pause(keep_memory=False)
+    move(box)
+    assert box.run_code("x").fresh
+
+
+def test_files_survive_pauses(create, move, tmp_path):
+    large = seeded().randbytes(5 * MIB)
+    (tmp_path / "input").write_bytes(large[: 2 * MIB])
+    box = create(files={"gone": "x"}, input={"input": tmp_path / "input"})
+    box.files.write("deep/large", large)
+    box.commands.run("echo home > ~/note; ln -s deep/large link", check=True)
+    move(box)
+    box.commands.run("rm gone; echo again >> ~/note; touch deep/new", check=True)
+    move(box)
+    assert box.commands.run("ls; cat ~/note").stdout.split() == ["deep", "input", "link", "home", "again"]
+    assert (box.files.read_bytes("link"), box.files.read_bytes("input")) == (large, large[: 2 * MIB])
+
+
+def test_port(create, client):
+    box, data, received = create(), seeded().randbytes(2 * MIB), bytearray()
+    unsent = [b"", data]
+
+    class Stream:
+        async def read(self):
+            return unsent.pop()
+
+        async def write(self, data):
+            received.extend(data)
+
+    assert box.commands.run(["python3", "-c", SERVER], background=True).read(wait=PATIENCE).startswith("ready")
+    client.sandboxes.connect_port(Stream(), box.id, 8000)
+    assert received == hashlib.sha256(data).digest() * 65536
+    unsent.append(b"")
+    with pytest.raises(errors.NotFound, match="no program is listening"):
+        client.sandboxes.connect_port(Stream(), box.id, 8001)
+
+
+def test_fork_and_snapshot(create, move):
+    box = create(files={"file": "one"})
+    fork = box.fork("copy")
+    box.snapshot("prepared")
+    box.files.write("file", "two")
+    box.kill()
+    move(fork)
+    assert fork.files.read("file") == create(image="prepared").files.read("file") == "one"
+
+
+def test_secrets(create, client, move):
+    client.secrets.set("KEY", "sesame")
+    box = create(secrets=["KEY"])
+    assert box.commands.run("echo $KEY | tee file").stdout == "***\n"
+    client.sandboxes.extend(box.id, secrets=())
+    move(box)
+    assert box.commands.run('echo "[$KEY]"; wc -c < file').stdout.split() == ["[]", "7"]
+    with pytest.raises(errors.InvalidRequest, match="with secrets"):
+        box.fork()
+
+
+def test_life_cycle(create, client):
+    box = create("report", tags=["mine"])
+    with pytest.raises(errors.Conflict, match="already exists"):
+        create("report")
+    with pytest.raises(errors.InvalidRequest, match="secret 'OTHER' not found"):
+        create("failed", secrets=["OTHER"])
+    assert [(view.name, view.state) for view in Sandbox.list(client=client)] == [("report", "running")]
+    box.pause()
+    assert box.extend(keep=3600).reason.startswith("paused: on request")
+    with ThreadPoolExecutor(4) as pool:
+        assert set(pool.map(lambda _: box.resume().state, range(4))) == {"running"}
+    box.kill()
+    with pytest.raises(errors.SandboxEnded, match="on request"):
+        box.commands.run("true")
+    assert create("report").id == Sandbox.connect("report", client=client).id
+
+    def events():
+        return [event.type for event in client.stream_events(after=0, follow=False, where=EventFilter(job=box.id))]
+
+    until(lambda: "ended" in events())
+    assert events() == ["created", "paused", "resumed", "ended"]
+
+
+def test_limit(create, client):
+    client.limits.set("tenants", LimitRule(concurrency=1))
+    first = create(limits=["tenants"])
+    with ThreadPoolExecutor(1) as pool:
+        second = pool.submit(create, "second", limits=["tenants"])
+        until(lambda: len(Sandbox.list(client=client)) == 2 and "allows 1" in client.sandboxes.get("second").reason)
+        first.pause()
+        assert second.result().commands.run("echo on").stdout == "on\n"

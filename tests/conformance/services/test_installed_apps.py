@@ -1,0 +1,69 @@
+"""Placement and permissions of the jobs of installed apps."""
+
+import pytest
+from msgspec.structs import replace
+
+from blixard.domain.job import NewJob
+from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
+from blixard.domain.requirements import Isolation, JobRequirements, WorkerType
+from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
+from blixard.domain.worker import APP_LABEL, Registration
+from blixard.errors import Forbidden, InvalidRequest
+from blixard.protocol.jobs import SubmitRequest
+from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, make_spec, submit
+
+SHOP = make_spec(requirements=JobRequirements(isolation=Isolation.MINIMAL, app="shop"))
+
+
+async def app_worker(plane, app="shop", namespace=NAMESPACE, **options):
+    offer = replace(OFFER, capabilities={WorkerType.PROCESS: ()}, labels=WORKER_FEATURE_LABELS | {APP_LABEL: app})
+    worker = ScriptedWorker(plane, f"session_{namespace}_{app}", offer)
+    await plane.workers.register(namespace, Registration(name=app, offer=offer, session=worker.session), **options)
+    return worker
+
+
+async def reasons(plane, job_id):
+    return [reason.code for reason in (await plane.queries.why(NAMESPACE, job_id)).reasons]
+
+
+async def test_only_the_app_claims_its_jobs(plane, worker):
+    (job,) = await submit(plane, spec=SHOP, submitter="embedded")
+    assert await worker.claim() == await (await app_worker(plane, "blog")).claim() == []
+    assert await reasons(plane, job) == ["no_app_worker"]
+    assert await plane.adoption.adopt(NAMESPACE, [job], "embedded") == 0
+    assert (await (await app_worker(plane)).claim_one()).job_id == job
+
+
+async def test_an_app_claims_no_other_jobs(plane):
+    (job,) = await submit(plane)
+    await submit(plane, spec=make_spec(requirements=JobRequirements(labels={APP_LABEL: "shop"})))
+    await submit(plane, spec=replace(SHOP, requirements=replace(SHOP.requirements, app="*")))
+    assert await (await app_worker(plane)).claim() == []
+    assert await reasons(plane, job) == ["no_workers"]
+
+
+async def test_an_app_serves_one_team(plane):
+    await plane.namespaces.add(NAMESPACE, "team")
+    await plane.submissions.submit("team", SubmitRequest(spec=SHOP, jobs=[NewJob()]))
+    assert await (await app_worker(plane, is_shared=True)).claim() == []
+    own = await app_worker(plane, namespace="team")
+    assert len((await plane.workers.sync("team", own.request(want=1))).claimed) == 1
+    with pytest.raises(Forbidden):
+        await plane.submissions.submit("team", SubmitRequest(spec=make_spec(), jobs=[NewJob()]))
+
+
+async def test_input_files_are_refused(plane):
+    with pytest.raises(InvalidRequest, match="installed app"):
+        await submit(plane, spec=SHOP, inputs=[{"path": "a", "digest": "0" * 64}])
+
+
+async def test_lost_and_postponed_claims_are_counted(plane, clock):
+    worker = await app_worker(plane)
+    await submit(plane, spec=SHOP)
+    await worker.finish(await worker.claim_one(), Outcome(kind=OutcomeKind.LOST))
+    error = AttemptError(type="FunctionNotFound", message="", retry_after=3)
+    await worker.finish(await worker.claim_one(), Outcome(kind=OutcomeKind.RELEASED, error=error))
+    assert await worker.claim() == []
+    clock.advance(3)
+    await plane.maintenance.run_once()
+    assert [(job.lost, job.unstarted_claims) for job in await worker.claim()] == [(1, 1)]

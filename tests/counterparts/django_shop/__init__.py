@@ -1,0 +1,1 @@
+"""A Django app that ``django_rig.py`` copies into new projects, as ``shop``."""

@@ -1,0 +1,70 @@
+"""Evaluates a test's expressions inside the project, one per line."""
+
+import contextlib
+import io
+import json
+import sys
+import traceback
+import unittest
+
+from django import db
+from django.conf import settings
+from django.core import checks, management
+from django.test import TestCase, override_settings
+from django_tasks import default_task_backend
+
+from . import tasks, urls
+
+
+def describe(result):
+    result = default_task_backend.get_result(result) if isinstance(result, str) else result
+    times = [result.enqueued_at, result.started_at, result.last_attempted_at, result.finished_at]
+    return {
+        "status": result.status,
+        "value": result.return_value if result.status == "SUCCESSFUL" else None,
+        "errors": [error.exception_class.__name__ for error in result.errors],
+        "call": [result.task.module_path, result.args, result.kwargs, result.task.queue_name, result.task.priority],
+        "attempts": result.attempts,
+        "times": [time and time.tzinfo is not None for time in times],
+    }
+
+
+def enqueue_immediately(expression):
+    with override_settings(TASKS={"default": settings.TASKS["immediate"]}):
+        result = eval(expression)
+    return result.id, describe(result)
+
+
+def enqueue_in_test_case():
+    class Case(TestCase):
+        def test(self):
+            self.job = tasks.echo.enqueue().id
+            assert tasks.echo.get_result(self.job).status == "READY"
+
+    unittest.TestSuite([case := Case("test")]).debug()
+    return case.job
+
+
+def manage(*arguments):
+    management.call_command(*arguments, stdout=(output := io.StringIO()))
+    return output.getvalue()
+
+
+def check(*options):
+    backends = {str(n): {"BACKEND": "blixard.django.Backend", "OPTIONS": each} for n, each in enumerate(options)}
+    with override_settings(TASKS=backends):
+        return "\n".join(map(str, checks.run_checks(tags=["blixard"])))
+
+
+def serve():
+    names = {**vars(urls), **globals()}
+    for line in sys.stdin:
+        *statements, expression = line.split("; ")
+        try:
+            with contextlib.redirect_stdout(sys.stderr):
+                exec("\n".join(statements), names)
+                reply = {"value": eval(expression, names)}
+        except Exception as error:
+            reply = {"error": f"{traceback.format_exc()}{type(error).__mro__}"}
+        db.connections.close_all()
+        print(json.dumps(reply, default=str), flush=True)

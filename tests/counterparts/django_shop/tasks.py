@@ -1,0 +1,118 @@
+import asyncio
+import os
+import signal
+from contextvars import ContextVar
+from pathlib import Path
+
+import django
+from django.core.files.base import ContentFile
+from django.core.mail import send_mail
+from django.db.models.signals import pre_delete
+from django.dispatch import receiver
+from django.template.loader import render_to_string
+from django.utils import timezone, translation
+
+import blixard
+from blixard.django import app
+from blixard.django.models import OutboxRow
+
+from .models import Order
+
+if django.VERSION >= (6,):
+    from django.tasks import task
+else:
+    from django_tasks import task
+
+request_id = ContextVar("request_id", default=None)
+
+
+@app.on_submit
+def add_request_id(headers):
+    headers["request_id"] = request_id.get()
+
+
+@receiver(pre_delete, sender=OutboxRow)
+def kill_relay(**_):
+    """Die on request, after submitting a row and before deleting it."""
+    if Path("kill-relay").exists():
+        Path("kill-relay").unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@task
+def send_receipt(key):
+    translation.activate("de")
+    timezone.activate("Asia/Tokyo")
+    text = render_to_string("receipt.txt", {"key": key})
+    Order.objects.get(key=key).receipt.save(f"{key}.txt", ContentFile(text))
+    send_mail("Receipt", text, "shop@example.com", ["customer@example.com"])
+    return dict(blixard.current_job().headers)
+
+
+@task
+def describe_process():
+    return translation.get_language(), timezone.get_current_timezone_name(), os.getpid()
+
+
+@task
+def find_order(key):
+    return Order.objects.filter(key=key).exists()
+
+
+@task
+async def find_order_async(key):
+    return await Order.objects.filter(key=key).aexists()
+
+
+@task
+def echo(value=None):
+    return value
+
+
+@task
+def divide(a, b):
+    return a / b
+
+
+@task
+async def divide_async(a, b):
+    return a / b
+
+
+@task
+def return_object():
+    return object()
+
+
+@task(takes_context=True)
+def describe_context(context, value):
+    return context.attempt, context.task_result.status, context.task_result.kwargs
+
+
+@task(takes_context=True)
+def fail_once(context):
+    return 1 / (context.attempt - 1)
+
+
+@task
+async def hang():
+    await asyncio.Event().wait()
+
+
+@task
+def limited():
+    blixard.current_job().sleep(0.01)
+
+
+def undeclared():
+    Path("undeclared").touch()
+
+
+@app.job
+def count_orders(key):
+    return Order.objects.filter(key=key).count()
+
+
+@app.job(workflow=True)
+def count_twice(key):
+    return sum(count_orders.map([key, key]))

@@ -1,0 +1,186 @@
+"""How the backend of installed apps assigns jobs to processes."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+from collections import Counter
+
+import pytest
+
+import blixard
+from blixard.domain.lease import AttemptRef
+from blixard.domain.payload import FunctionPayload
+from blixard.domain.worker import AppOptions
+from blixard.errors import ConfigError
+from blixard.execution.backends.contract import BackendSettings, Execution, StopReason
+from blixard.execution.backends.installed.backend import MAX_UNKNOWN_CLAIMS, AppBackend
+from tests.conformance.backends.harness import Recorder
+from tests.waiting import until_async
+
+SOURCE = """
+import asyncio, contextlib, os, threading, blixard
+
+@contextlib.contextmanager
+def lifespan():
+    assert asyncio._get_running_loop() is None
+    yield
+
+app = blixard.App("shop", installed=True, lifespan=lifespan)
+uploaded = blixard.App("other")
+active, barrier, starts = [], threading.Barrier(5), []
+
+async def service():
+    starts.append(1)
+    assert len(starts) > 1
+    open(f"service-{os.getpid()}", "w").close()
+
+app.installation.services.append(service)
+app.installation.resolvers.append(lambda name: os._exit(3) if name == "shop:poison" else None)
+
+@app.job
+async def count(goal):
+    active.append(1)
+    seen = len(active)
+    if seen == goal:
+        starts.append(goal)
+    while goal not in starts:
+        await asyncio.sleep(0.01)
+    await asyncio.sleep(0.05)
+    active.pop()
+    return seen
+
+@app.job
+def meet(): return barrier.wait()
+
+@app.job
+def pid(): return os.getpid()
+
+@app.job
+def read(): open("missing")
+
+@app.job
+async def asks():
+    def ask():
+        try: blixard.current_job().ask("echo", 1)
+        finally: open("released", "w").close()
+    await asyncio.to_thread(ask)
+
+@app.job
+def opaque(): return object()
+"""
+numbers = itertools.count()
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    (tmp_path / "shop.py").write_text(SOURCE)
+    monkeypatch.chdir(tmp_path)
+
+
+@contextlib.asynccontextmanager
+async def started(tmp_path, reference="shop:app", processes=1, concurrency=1, max_jobs=None):
+    settings = BackendSettings(scratch=tmp_path, slots=processes * concurrency)
+    backend = AppBackend(settings, AppOptions(reference, processes, concurrency, max_jobs), os.environ)
+    try:
+        await backend.start()
+        yield backend
+    finally:
+        await backend.stop()
+
+
+def call(name, *args, app="shop", **fields):
+    spec = blixard.App(app, installed=True).options.spec(name, FunctionPayload(function=f"shop:{name}"))
+    fields.setdefault("arguments", json.dumps([args, {}]).encode())
+    return Execution(ref=AttemptRef("default", f"job_{next(numbers)}", 100), spec=spec, **fields)
+
+
+async def results(backend, executions):
+    outcomes = await asyncio.gather(*(backend.execute(each, Recorder()) for each in executions))
+    return [each.error or json.loads(bytes(each.result)) for each in outcomes]
+
+
+async def test_lost_jobs_have_fewer_neighbors(tmp_path):
+    async with started(tmp_path, concurrency=600) as backend:
+        for lost, limit in enumerate([600, 64, 8, 1]):
+            assert max(await results(backend, [call("count", limit, lost=lost) for _ in range(limit + 2)])) == limit
+
+
+async def test_functions_run_in_threads(tmp_path):
+    async with started(tmp_path, concurrency=5) as backend:
+        assert Counter(await results(backend, [call("meet") for _ in range(10)])) == dict.fromkeys(range(5), 2)
+
+
+async def test_one_process_runs_the_services(tmp_path):
+    async with started(tmp_path, processes=2):
+        await until_async(lambda: list(tmp_path.glob("service-*")), "the failed service to restart")
+    assert len(list(tmp_path.glob("service-*"))) == 1
+
+
+async def test_max_jobs(tmp_path):
+    async with started(tmp_path, concurrency=2, max_jobs=3) as backend:
+        assert list(Counter(await results(backend, [call("pid") for _ in range(7)])).values()) == [3, 3, 1]
+
+
+async def test_no_claims_while_no_process_can_be_replaced(tmp_path):
+    async with started(tmp_path, concurrency=5, max_jobs=1) as backend:
+        running = asyncio.gather(*(backend.execute(call("count", 9), Recorder()) for _ in range(2)))
+        await until_async(lambda: not backend.can_claim())
+    await running
+
+
+async def test_a_finished_job_releases_its_waiting_threads(tmp_path):
+    async with started(tmp_path) as backend:
+        execution, observer = call("asks"), Recorder()
+        observer.answer = lambda _: backend.interrupt(execution.ref, StopReason.CANCEL)
+        await backend.execute(execution, observer)
+        await until_async((tmp_path / "released").exists)
+
+
+async def test_a_lost_lease_spares_the_process(tmp_path):
+    async with started(tmp_path, concurrency=2) as backend:
+        before, execution, observer = await results(backend, [call("pid")]), call("count", 9), Recorder()
+        running = asyncio.create_task(backend.execute(execution, observer))
+        await observer.wait(lambda: observer.started_at)
+        backend.interrupt(execution.ref, StopReason.KILL)
+        assert (await running).kind == "lost"
+        assert await results(backend, [call("pid")]) == before
+
+
+async def test_an_unknown_function_fails_after_ten_minutes(tmp_path):
+    async with started(tmp_path) as backend:
+        calls = [call("new", unstarted_claims=claims) for claims in range(MAX_UNKNOWN_CLAIMS + 1)]
+        *postponed, last = [await backend.execute(each, Recorder()) for each in calls]
+    assert {(each.kind, each.started_at) for each in postponed} == {("released", None)}
+    assert 590 <= sum(each.error.retry_after for each in postponed) <= 600
+    assert (last.kind, last.error.type, last.error.retryable) == ("failed", "FunctionNotFound", False)
+
+
+async def test_a_hanging_import_is_killed(tmp_path, monkeypatch):
+    monkeypatch.setattr("blixard.execution.backends.installed.process.START_SECONDS", 0.1)
+    (tmp_path / "shop.py").write_text("import signal; signal.pause()")
+    with pytest.raises(ConfigError, match="did not start within"):
+        async with started(tmp_path):
+            pass
+
+
+async def test_bad_jobs(tmp_path):
+    pickled = b'{"arguments": [[null], {}], "results": [[[0, 0], "pickle", "gARLAS4="]]}'
+    async with started(tmp_path) as backend:
+        calls = [call("pid", app="other"), call("count", arguments=pickled), call("read"), call("poison")]
+        (opaque,) = await results(backend, [call("opaque")])
+        errors = [(await results(backend, [each]))[0] for each in calls]
+    assert [error.type for error in errors] == ["InvalidRequest", "InvalidArguments", "FileNotFoundError", "WorkerLost"]
+    assert errors[2].hint is None
+    assert opaque.message.endswith("list or dictionary")
+
+
+@pytest.mark.parametrize(
+    ("reference", "message"),
+    [("shpo:app", "'shpo' was not found"), ("shop.py:active", "is a list"), ("shop:uploaded", "not installed")],
+)
+async def test_wrong_reference(tmp_path, reference, message):
+    with pytest.raises(ConfigError, match=message):
+        async with started(tmp_path, reference):
+            pass

@@ -1,0 +1,250 @@
+"""Installed apps with real servers and workers. Each failure happens beside 100 healthy jobs."""
+
+import contextlib
+import importlib.util
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import psutil
+import pytest
+
+import blixard
+from blixard.domain.job import NewJob
+from blixard.domain.payload import FunctionPayload
+from blixard.domain.rules.batch import batch_job_id
+from tests.compat.run_programs import users_environment
+from tests.support.processes import ProcessTree
+from tests.waiting import PATIENCE, until
+
+SOURCE = Path(__file__).parents[1].joinpath("support/shop_app.py").read_text()
+HEALTHY = 100
+
+
+class Project:
+    def __init__(self, home, processes):
+        self.home, self._processes, self._gates = home, processes, 0
+        (home / "events").touch()
+        self.deploy(SOURCE)
+        spec = importlib.util.spec_from_file_location("shop", home / "shop.py")
+        self.shop = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(self.shop)
+        self.client = blixard.Client(lambda: blixard.open_client(data_dir=home / "data"))
+
+    def deploy(self, source):
+        (self.home / "next").write_text(source)
+        (self.home / "next").replace(self.home / "shop.py")
+
+    def start(self, *arguments):
+        command = [sys.executable, "-P", "-m", "blixard", "--data-dir", self.home / "data", *arguments]
+        with (self.home / "log").open("a") as log:
+            return self._processes.start(
+                command,
+                cwd=self.home,
+                env=users_environment(self.home)
+                | {"BLIXARD_SERVER__SHUTDOWN_GRACE": "1", "BLIXARD_LOG__FORMAT": "text"},
+                stdout=subprocess.DEVNULL,
+                stderr=log,
+            )
+
+    def work(self, *options, command=("worker",)):
+        return self.start(*command, "--app", "shop:app", "--processes", "1", "--concurrency", "120", *options)
+
+    @property
+    def log(self):
+        return (self.home / "log").read_text()
+
+    def pids(self, event):
+        lines = map(str.split, (self.home / "events").read_text().splitlines())
+        return [int(pid) for name, pid in lines if name == event]
+
+    def output(self, job_id):
+        return "".join(entry.data.decode() for entry in self.client.logs(job_id).entries)
+
+    @contextlib.contextmanager
+    def healthy_jobs(self, *, rerun=False):
+        """Keep jobs running during the block, then check their results and logs."""
+        self._gates += 1
+        gate = f"gate{self._gates}"
+        batch = self.shop.healthy.submit_batch(range(HEALTHY), [gate] * HEALTHY)
+        until(lambda: len(self.pids(gate)) == HEALTHY, "all jobs to run at once")
+        try:
+            yield
+        finally:
+            (self.home / gate).touch()
+        for index, (number, attempt) in enumerate(batch.results(ordered=True)):
+            assert (number, attempt > 1) == (index, rerun)
+            assert self.output(batch_job_id(batch.id, index)) == f"start {index}\nend {index}\n"
+
+    def submit_named(self, function):
+        spec = self.shop.app.options.spec("named", FunctionPayload(function=function))
+        return self.shop.app.handle(self.client.submit(spec, NewJob(arguments=msgspec.Raw(b"[[],{}]"))))
+
+
+@contextlib.contextmanager
+def open_project(home):
+    with contextlib.closing(ProcessTree()) as processes:
+        project = Project(home, processes)
+        with contextlib.closing(project.client), project.shop.app.using(project.client):
+            yield project
+        print(project.log)
+
+
+@pytest.fixture
+def project(tmp_path_factory):
+    with open_project(tmp_path_factory.mktemp("app")) as project:
+        yield project
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    with open_project(tmp_path_factory.mktemp("app")) as project:
+        server = project.work(command=("serve", "--port", "0"))
+        until(lambda: project.pids("service") or server.poll())
+        assert server.poll() is None, project.log
+        yield project
+        server.terminate()
+        assert server.wait(PATIENCE) == 0
+        assert project.pids("service")[-1] in project.pids("atexit")
+
+
+def running(job):
+    until(lambda: job.state() == "in_progress")
+    return job
+
+
+def outcomes(job):
+    return [attempt.outcome for attempt in job.detail().attempts]
+
+
+def test_jobs_run_in_the_application(served):
+    expected = {"version": 1, "pid": served.pids("service")[-1], "home": str(served.home), "header": "web"}
+    assert [served.shop.describe.submit().result() for _ in range(2)] == [expected] * 2
+    assert served.shop.decorated.submit().result() is True
+    assert "printed by the lifespan" in served.log
+
+
+def test_a_job_submits_installed_and_sandboxed_jobs(served):
+    assert served.shop.delegates.submit().result() == [4, False]
+
+
+def test_streams_and_signals(served):
+    job = served.shop.streams.submit()
+    until(lambda: "suspended" in outcomes(job))
+    job.signal("go", 2)
+    job.result()
+    assert list(job.stream()) == [1, 2]
+
+
+def test_timeouts_and_cancellations_spare_other_jobs(served):
+    with served.healthy_jobs():
+        for function in (served.shop.awaits, served.shop.polls):
+            timed, cancelled = function.options(timeout=0.2).submit(), running(function.submit())
+            cancelled.cancel()
+            for job, error in ((timed, blixard.JobTimedOut), (cancelled, blixard.JobCancelled)):
+                with pytest.raises(error):
+                    job.result()
+                assert served.output(job.id) == "unwound\n"
+
+
+def test_workflows_have_their_own_process(served):
+    with served.healthy_jobs():
+        job = served.shop.flow.submit()
+        job.signal("go")
+        first, pid = job.result()
+        assert served.shop.async_flow.submit().result() == 8
+    assert first == 2
+    assert pid not in served.pids("service")
+    assert "suspended" in outcomes(job)
+
+
+def test_a_job_past_its_grace_period_kills_the_process(served):
+    with served.healthy_jobs(rerun=True), pytest.raises(blixard.JobTimedOut):
+        served.shop.blocks.options(timeout=0.1, grace=0.1).submit().result()
+    assert "did not stop in time" in served.log
+
+
+def test_a_crashing_job_fails_alone(served):
+    with served.healthy_jobs(rerun=True):
+        services = len(served.pids("service"))
+        job = served.shop.crashes.submit()
+        until(lambda: "lost" in outcomes(job))
+    with pytest.raises(blixard.WorkerLost, match="exited with code 9"):
+        job.result()
+    assert outcomes(job).count("lost") == 4
+    until(lambda: len(served.pids("service")) == services + 1)
+
+
+def test_the_last_attempt_runs_alone(served):
+    with served.healthy_jobs(), pytest.raises(blixard.WorkerLost):
+        served.shop.crashes.options(retry=blixard.RetryPolicy(max_lost=0)).submit().result()
+
+
+def test_only_declared_functions_run(served):
+    with served.healthy_jobs():
+        job = served.submit_named("os:abort")
+        until(lambda: "does not declare os:abort" in job.why().summary)
+        job.cancel()
+        with pytest.raises(blixard.JobFailed, match="does not declare encoding='pickle'"):
+            served.shop.double.options(encoding="pickle").submit(1).result()
+
+
+@pytest.mark.parametrize("command", [("worker",), ("serve", "--port", "0", "--no-worker")], ids=["worker", "serve"])
+def test_a_failed_start_exits_with_the_traceback(project, command):
+    project.deploy("import blixard\n1 / 0\n")
+    assert project.work(command=command).wait(PATIENCE) == 2
+    assert 'shop.py", line 2' in project.log
+    assert "importlib" not in project.log
+
+
+def test_a_later_failure_pauses_claims(project):
+    project.work()
+    with project.healthy_jobs(rerun=True):
+        (project.home / "broken").touch()
+        psutil.Process(project.pids("enter")[0]).kill()
+        until(lambda: "retrying in 2 s" in project.log)
+        job = project.shop.double.submit(1)
+        until(lambda: "retrying in 4 s" in project.log)
+        assert outcomes(job) in ([], ["released"])  # A long poll may have been open.
+        (project.home / "broken").unlink()
+    assert job.result() == 2
+    assert "the database is down" in project.log
+
+
+def test_sigterm_and_deploy(project):
+    worker, flow = project.work(), project.shop.flow.submit()
+    until(lambda: project.pids("waiting") and outcomes(flow)[-1] == "suspended")
+    with project.healthy_jobs(rerun=True):
+        blocked, added = running(project.shop.blocks.submit()), project.submit_named("shop:added")
+        until(lambda: "released" in outcomes(added))
+        worker.terminate()
+        assert worker.wait(PATIENCE) == 0
+        assert project.pids("exit") == project.pids("atexit") == project.pids("service")
+        assert outcomes(blocked) == ["released"]
+        waiting = project.shop.describe.submit()
+        with pytest.raises(blixard.WaitTimedOut) as timeout:
+            waiting.result(timeout=0)
+        assert "blixard worker --app" in timeout.value.hint
+        project.deploy(f"{SOURCE}\nVERSION = 2\n@app.job\ndef added(): return 'new'\n")
+        project.work()
+    assert (waiting.result()["version"], added.result()) == (2, "new")
+    flow.signal("go")
+    with pytest.raises(blixard.JobFailed, match="StepChanged"):
+        flow.result()
+    flow.retry(new_code=True)
+    assert flow.result()[0] == 4
+
+
+def test_reload(project):
+    project.deploy("def broken(")
+    worker = project.work("--reload")
+    until(lambda: "SyntaxError" in project.log)
+    project.deploy(SOURCE)
+    with project.healthy_jobs():
+        project.deploy(f"{SOURCE}\nVERSION = 2\n")
+        until(lambda: project.shop.describe.submit().result()["version"] == 2)
+    until(lambda: project.pids("gate1")[0] in project.pids("exit"))
+    running(project.shop.blocks.submit())
+    worker.kill()
+    until(lambda: not any(map(psutil.pid_exists, project.pids("enter"))))

@@ -1,0 +1,20 @@
+"""A tokenless local client keeps using the Unix socket of a server that restarts."""
+
+import socket
+from unittest.mock import AsyncMock
+
+from blixard.protocol.route import PREFIX, SOCKET_NAME
+from blixard.protocol.transport.connections import HttpRequest, NotListening
+from blixard.protocol.transport.loopback import SOCKET_HEADER, LoopbackTransport
+
+
+async def test_the_socket_is_tried_again_after_a_restart(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(SOCKET_NAME)
+    tcp, unix = AsyncMock(), AsyncMock()
+    tcp.send.return_value = AsyncMock(status=401, headers={SOCKET_HEADER: str(tmp_path / SOCKET_NAME)})
+    unix.send.side_effect = ["before", NotListening("restarting"), "after"]
+    transport = LoopbackTransport(tcp, lambda _: unix)
+    request = HttpRequest(method="GET", url=f"http://127.0.0.1:1{PREFIX}/jobs", connect_seconds=1, read_seconds=1)
+    assert [await transport.send(request) for _ in range(2)] == ["before", "after"]

@@ -1,0 +1,100 @@
+"""Checkpoints restore a working copy exactly, and never reach beyond it."""
+
+import asyncio
+import hashlib
+import subprocess
+import zlib
+
+import msgspec
+import pytest
+
+from blixard.domain.rules.limits import MIB
+from blixard.errors import LimitExceeded, Unavailable
+from blixard.sandboxes.fleet.checkpoints import Checkpoints, Chunk, Entry, Manifest
+from tests.seeds import seeded
+
+PREPARE = r"""
+mkdir -p 'a b/empty' closed && echo one > 'a b/file' && echo two > "$(printf 'closed/\377\n')" && ln 'a b/file' hard
+ln -s /nowhere link && mkfifo pipe && echo a > sparse && truncate -s 1T sparse && echo end >> sparse
+touch -d @1000000 hard
+chmod 555 'a b' && chmod 0 closed/*
+"""
+
+
+class Blobs(dict):
+    async def put(self, content):
+        self[digest := hashlib.sha256(content).hexdigest()] = content
+        self.uploaded += len(content)
+        return digest
+
+    async def read(self, digest):
+        return self[digest]
+
+    def open(self, key=None):
+        self.uploaded = 0
+        return Checkpoints(self.put, self.read, key)
+
+
+@pytest.fixture
+def work(tmp_path):
+    (tmp_path / "box/work").mkdir(parents=True)
+    return tmp_path / "box/work"
+
+
+def describe(directory):
+    script = r"find . -printf '%p %y %m %n %l %T@\n' | sort; stat -c %s sparse; tail -c 9 sparse; cksum hard r*"
+    return subprocess.check_output(["sh", "-c", script], cwd=directory)
+
+
+@pytest.mark.parametrize("key", [None, bytes(64)], ids=["plain", "encrypted"])
+async def test_round_trip(work, tmp_path, key):
+    random, blobs = seeded(), Blobs()
+    await asyncio.to_thread(subprocess.run, ["sh", "-ec", PREPARE], cwd=work, check=True)
+    for number, size in enumerate([0, MIB, MIB + 1, *(random.randrange(150_000) for _ in range(40))]):
+        (work / f"r{number}").write_bytes(random.randbytes(size))
+    (work.parent / "record.json").touch()
+    before = describe(work)
+    manifest, chunks = await blobs.open(key).save(work.parent)
+    await blobs.open(key).restore(tmp_path / "copy", manifest)
+    assert describe(tmp_path / "copy/work") == describe(work) == before
+    assert (tmp_path / "copy/work/sparse").stat().st_blocks * 512 < MIB // 2
+    assert (set(chunks), [path.name for path in (tmp_path / "copy").iterdir()]) == (set(blobs), ["work"])
+
+
+async def test_only_changed_chunks_are_uploaded(work):
+    blobs, content = Blobs(), seeded().randbytes(4 * MIB)
+    (work / "large").write_bytes(content)
+    first, _ = await blobs.open().save(work.parent)
+    (work / "large").write_bytes(b"new" + content[3:])
+    await blobs.open().save(work.parent, first)
+    assert MIB < blobs.uploaded < 1.1 * MIB
+
+
+@pytest.mark.parametrize("limit", ["MAX_CHUNKS", "MAX_MANIFEST_CHUNKS"])
+async def test_size_is_limited(work, monkeypatch, limit):
+    monkeypatch.setattr(f"blixard.sandboxes.fleet.checkpoints.{limit}", 0)
+    (work / "file").write_text("x")
+    with pytest.raises(LimitExceeded):
+        await Blobs().open().save(work.parent)
+
+
+@pytest.mark.parametrize(
+    ("entry", "part"),
+    [
+        (Entry(b"../outside", "file"), 2),
+        (Entry(b"work/link/outside", "file"), 2),
+        (Entry(b"work/link", "file"), 2),
+        (Entry(b"record.json", "file"), 2),
+        (Entry(b"home", "symlink", target=b".."), 2),
+        (Entry(b"work/hard", "hardlink", target=b"../outside"), 2),
+        (Entry(b"work/other", "file"), 1),
+    ],
+)
+async def test_an_invalid_manifest_creates_nothing(tmp_path, entry, part):
+    blobs = Blobs()
+    checkpoints = blobs.open()
+    entries = [Entry(b"work", "directory"), Entry(b"work/link", "symlink", target=b"../.."), Entry(b"work/a", "file")]
+    manifest = Manifest([*entries, entry], [Chunk([(part, 0, 1)], digest=await blobs.put(zlib.compress(b"x")))])
+    with pytest.raises(Unavailable, match="invalid"):
+        await checkpoints.restore(tmp_path / "copy", [await blobs.put(zlib.compress(msgspec.msgpack.encode(manifest)))])
+    assert not list(tmp_path.iterdir())

@@ -1,0 +1,87 @@
+"""Streams of a link are independent and bounded."""
+
+import asyncio
+import socket
+import ssl
+
+import pytest
+
+from blixard.execution.vm.guest.protocol import WINDOW_BYTES, FrameKind
+from blixard.protocol.transport.connections import make_ssl_context
+from blixard.sandboxes.fleet import link as module
+from blixard.sandboxes.fleet.dialing import Dialer
+from blixard.sandboxes.fleet.link import FRAME_BYTES, Link, Tasks
+from tests.seeds import seeded
+from tests.support.certificates import make_certificate
+
+
+@pytest.fixture
+async def link():
+    """A link whose peer echoes every stream."""
+    tasks, ends = Tasks(), socket.socketpair()
+    near, far = [Link(*await asyncio.open_connection(sock=end), has_dialed=end is ends[0]) for end in ends]
+    tasks.start(near.run(None, tasks))
+    tasks.start(far.run(lambda stream: stream.copy_to(stream), tasks))
+    yield near
+    await tasks.cancel()
+
+
+async def test_streams_flow_beside_a_stalled_one(link):
+    async def echo(data):
+        stream = link.open()
+        return (await asyncio.gather(stream.send(data), stream.receive()))[1].endswith(data)
+
+    random, stalled = seeded(), link.open()
+    writing = asyncio.create_task(stalled.write(bytes(4 * WINDOW_BYTES)))
+    assert all(await asyncio.gather(*(echo(random.randbytes(random.randrange(2**size))) for size in range(23))))
+    assert not writing.done()
+    stalled.close()
+    await writing
+
+
+async def test_exceeding_a_window_closes_the_link(link):
+    link.open()
+    for _ in range(4 * WINDOW_BYTES // FRAME_BYTES):
+        link.send(FrameKind.DATA, 1, bytes(FRAME_BYTES))
+    await link.closed.wait()
+
+
+@pytest.mark.parametrize("limit", ["MAX_STREAMS", "MAX_MESSAGE_BYTES"])
+async def test_limits(link, monkeypatch, limit):
+    monkeypatch.setattr(module, limit, 0)
+    await (stream := link.open()).send("text")
+    with pytest.raises(ConnectionResetError):
+        await stream.receive()
+
+
+async def test_a_silent_peer_is_dropped(monkeypatch):
+    monkeypatch.setattr(module, "HEARTBEAT_SECONDS", 0)
+    near, far = socket.socketpair()
+    with far:
+        link = Link(*await asyncio.open_connection(sock=near), has_dialed=True)
+        stream = link.open()
+        await link.run(None, Tasks())
+    with pytest.raises(ConnectionResetError):
+        await stream.read()
+
+
+async def test_dialing_through_a_proxy_with_tls(tmp_path, monkeypatch):
+    make_certificate(tmp_path / "cert", tmp_path / "key")
+    tls, heads = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH), []
+    tls.load_cert_chain(tmp_path / "cert", tmp_path / "key")
+
+    async def serve(reader, writer):
+        heads.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        await writer.start_tls(tls)
+        heads.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
+        writer.transport.abort()
+
+    async with await asyncio.start_server(serve, "127.0.0.1") as proxy:
+        address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        monkeypatch.setattr("blixard.sandboxes.fleet.dialing.find_proxy", lambda *_: f"http://a:b@{address}")
+        dialer = Dialer(headers={"Authorization": "token"}, tls=make_ssl_context(tmp_path / "cert"), use_proxies=True)
+        await (await dialer.dial(f"https://{address}/link")).run(None, Tasks())
+    assert heads[0].startswith(f"CONNECT {address} ".encode())
+    assert [(b"Basic YTpi" in head, b"token" in head) for head in heads] == [(True, False), (False, True)]

@@ -1,0 +1,131 @@
+"""What the store lets a worker do with a sandbox's row, and how rows and chunks expire."""
+
+import asyncio
+import datetime as dt
+
+import pytest
+
+from blixard import errors
+from blixard.core.storage.sealing import KeyRing
+from blixard.domain.quota import Quota
+from blixard.domain.rules.limits import MIB
+from blixard.protocol.boxes import CreateSandboxRequest
+from blixard.protocol.events import EventFilter
+from blixard.sandboxes.fleet.placement import SandboxOffer
+from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
+from blixard.sandboxes.fleet.worker_calls import WorkerCalls
+from blixard.sandboxes.records import SandboxRecord
+from blixard.testing import infrastructure
+
+BOX = "box_1"
+
+
+@pytest.fixture
+async def plane(tmp_path):
+    plane = infrastructure.TestInfrastructureFactory(tmp_path).create_control_plane()
+    await plane.open()
+    yield plane
+    await plane.close()
+
+
+async def register(plane, name, namespace="default"):
+    worker = WorkerCalls(plane, namespace, name, "", None)
+    await worker.register(name.encode(), SandboxOffer(1, ()))
+    return worker
+
+
+@pytest.fixture
+def rows(plane):
+    return SandboxRows(plane)
+
+
+@pytest.fixture
+async def holder(plane, rows):
+    """A worker in the first run of ``BOX``."""
+    worker, now = await register(plane, "one"), dt.datetime.now(dt.UTC)
+    asked = CreateSandboxRequest(id=BOX, secrets=("KEY",))
+    record = SandboxRecord(namespace="default", asked=asked, created_at=now, used_at=now)
+    await rows.add(SandboxRow(record=record, holder=worker._holder))
+    await worker.begin_run(BOX, 0)
+    return worker
+
+
+def commit(worker, run, *chunks):
+    return worker.commit(BOX, run, Checkpoint(list(chunks), dt.datetime.now(dt.UTC), False), list(chunks))
+
+
+@pytest.mark.parametrize(("namespace", "error"), [("default", errors.LeaseLost), ("team", errors.SandboxNotFound)])
+async def test_only_the_holder_reaches_a_sandbox(plane, holder, namespace, error):
+    other, chunk = await register(plane, "two", namespace), await holder.put_chunk(BOX, b"private")
+    calls = other.begin_run(BOX, 0), other.end_run(BOX, 1, None), other.get_key(BOX), other.get_chunk(BOX, chunk)
+    results = await asyncio.gather(*calls, commit(other, 1), other.put_chunk(BOX, b"x"), return_exceptions=True)
+    assert set(map(type, results)) == {error}
+    with pytest.raises(errors.Forbidden):
+        await other.open_secrets("default", ["KEY"], [])
+    with pytest.raises(errors.BlobNotFound):
+        await plane.blob_access.check("team", [chunk])
+
+
+async def test_a_holder_reaches_no_other_blob_or_secret(plane, holder):
+    foreign = await plane.blobs.put(b"foreign")
+    with pytest.raises(errors.BlobNotFound):
+        await holder.get_chunk(BOX, foreign)
+    with pytest.raises(errors.InvalidRequest, match="not uploaded"):
+        await commit(holder, 1, foreign)
+    with pytest.raises(errors.Forbidden):
+        await holder.open_secrets("default", ["OTHER"], [])
+
+
+async def test_a_late_commit_is_rejected(rows, holder):
+    epoch = (await holder.begin_run(BOX, 0)).record.epoch
+    with pytest.raises(errors.LeaseLost):
+        await commit(holder, 1)
+    await rows.update(BOX, lambda row: row.move(""))
+    with pytest.raises(errors.LeaseLost):
+        await commit(holder, 2)
+    assert (await holder.compare_copies({BOX: epoch})).obsolete == [BOX]
+    assert (await holder.compare_copies({BOX: epoch + 2})).obsolete == []
+
+
+async def test_chunks_are_referenced_from_their_upload_until_they_are_replaced(plane, rows, holder):
+    chunks = [await holder.put_chunk(BOX, content) for content in (b"old", b"new")]
+    referenced = plane._core.repositories.maintenance.referenced_blobs
+    assert await referenced(chunks) == set(chunks)
+    stale = await rows.get(BOX)
+    await commit(holder, 1, chunks[1])
+    assert not await rows.end(stale, "expired")
+    assert await referenced(chunks) == {chunks[1]}
+    assert await rows.end(await rows.get(BOX), "on request")
+    assert await referenced(chunks) == set()
+
+
+async def test_chunks_count_toward_the_storage_quota(plane, holder):
+    await holder.put_chunk(BOX, bytes(3 * MIB))
+    await plane.quotas.set("default", "default", Quota(storage_mb=1))
+    with pytest.raises(errors.QuotaExceeded, match="of storage"):
+        await plane.quotas.check_storage("default")
+
+
+async def test_the_key_survives_a_rotation(plane, holder):
+    old, new = bytes(32), b"n" * 32
+    plane.keys._path, plane.keys._ring = None, KeyRing([old])
+    key = await holder.get_key(BOX)
+    plane.keys._ring = KeyRing([new, old])
+    await plane.secrets.rekey("default")
+    plane.keys._ring = KeyRing([new])
+    assert await holder.get_key(BOX) == key
+
+
+@pytest.mark.usefixtures("holder")
+async def test_a_lost_sandbox_is_kept_from_then_on_and_expires_after_a_warning(plane, rows, monkeypatch):
+    expected = ["paused", "expiring", "ended"]
+    for days, count in ((30, 1), (5.9, 1), (0.2, 2), (0.2, 2), (0.8, 3)):
+        row = await rows.get(BOX)
+        row.record.used_at -= dt.timedelta(days=days)
+        await rows.save(row)
+        await rows.clean_up("default")
+        page = await plane.events.get_page("default", EventFilter(job=BOX), 0)
+        assert [event.type for event in page.events] == expected[:count]
+    monkeypatch.setattr("blixard.sandboxes.fleet.rows.MAX_ENDED", 0)
+    await rows.clean_up("default")
+    assert await rows.list_all("default") == []

@@ -1,0 +1,82 @@
+"""Declaring the jobs of an installed app."""
+
+import contextlib
+
+import pytest
+from msgspec.structs import replace
+
+import blixard
+from blixard.client.opening import make_client_factory
+from blixard.domain.payload import FunctionPayload
+from blixard.domain.rules.workflow_children import resolve_child_spec
+from blixard.errors import Forbidden, InvalidRequest
+from blixard.sdk.installed.loading import find_declared
+from blixard.testing import inline
+
+app = blixard.App("shop", installed=True)
+
+
+@app.job
+def double(number):
+    return 2 * number
+
+
+@app.job(workflow=True)
+def flow():
+    return double.submit(2).result()
+
+
+@blixard.App("other").job
+def foreign():
+    pass
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [
+        *[("isolation", "standard"), ("env", {"A": "b"}), ("secrets", ["A"]), ("image", "base"), ("warm", True)],
+        *[("memory_mb", 100), ("cpus", 1.0), ("nice", 1), ("allow_net", True)],
+        *((name, ["data"]) for name in ("allow_read", "allow_write", "input", "include")),
+    ],
+)
+def test_options_that_need_a_private_process(option, value):
+    with pytest.raises(InvalidRequest, match="not available in an installed app") as refused:
+        double.options(**{option: value})
+    assert refused.value.field == option
+
+
+def test_only_installed_apps_have_a_lifespan():
+    with pytest.raises(InvalidRequest, match="lifespan"):
+        blixard.App("shop", lifespan=contextlib.nullcontext)
+
+
+def test_only_declared_functions_are_found():
+    found = [find_declared(app, f"{__name__}:{name}") for name in ("double", "foreign", "inline", "app.close")]
+    assert found == [double, None, None, None]
+
+
+def test_inline():
+    with inline(app):
+        assert flow.submit().result() == 4
+
+
+def test_the_setting_overrides_the_default_patience(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+
+    def patience():
+        return make_client_factory({}, app.connection.default_patience).args[0].server.patience
+
+    assert patience() == 5
+    monkeypatch.setenv("BLIXARD_SERVER__PATIENCE", "30")
+    assert patience() == 30
+
+
+def test_children_of_workflows():
+    installed, payload = double.template.installed_spec(), FunctionPayload(function="a:b", bundle="0" * 64)
+    sandboxed = foreign.template.options.spec("parent", payload)
+    unsandboxed = foreign.options(isolation="minimal", env={"A": "b"}).template.options.spec("parent", payload)
+    assert resolve_child_spec(unsandboxed, 0, installed, []) == installed
+    with pytest.raises(Forbidden, match="weaker isolation"):
+        resolve_child_spec(sandboxed, 0, installed, [])
+    with pytest.raises(InvalidRequest, match="needs uploaded code"):
+        resolve_child_spec(installed, 0, replace(sandboxed, payload=installed.payload), [])

@@ -1,0 +1,235 @@
+"""The outbox relay, through SQLAlchemy. ``counterparts/test_django.py`` kills real processes."""
+
+import asyncio
+import contextlib
+import random
+from types import SimpleNamespace
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session, declarative_base
+
+import blixard
+from blixard.protocol.tokens import CreateTokenRequest, Scope
+from blixard.sdk.installed import outbox
+from blixard.sqlalchemy import Outbox
+from blixard.testing import inline, submitted
+from tests.integration.serve_rig import running
+from tests.ports import refusing_port
+from tests.waiting import until_async
+
+FIRST_FORMAT = (
+    '{"spec":{"name":"shop.echo","payload":{"kind":"function","function":"shop:echo"},'
+    '"requirements":{"isolation":"minimal","app":"shop"}},'
+    '"jobs":[{"id":"old","arguments":[[7],{}],"priority":3,"headers":{"request_id":"r1"}}]}'
+)
+"""A row as 0.4.0 writes it. Never change it."""
+
+
+def echo(value):
+    return value
+
+
+@pytest.fixture
+def shop(tmp_path):
+    app, base = blixard.App("shop", installed=True), declarative_base()
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    box = Outbox(app, base, engine)
+    base.metadata.create_all(engine)
+    with submitted(app):
+        yield SimpleNamespace(app=app, engine=engine, box=box, echo=app.job(echo))
+    engine.dispose()
+
+
+def commit(shop, *calls):
+    with Session(shop.engine) as session, session.begin():
+        return [shop.box.add(session, call) for call in calls]
+
+
+def update(shop, job_id, **values):
+    with shop.engine.begin() as connection:
+        connection.execute(shop.box.table.update().filter_by(id=job_id).values(**values))
+
+
+def rows(shop):
+    with shop.engine.connect() as connection:
+        return {row.id: row.error for row in connection.execute(shop.box.table.select())}
+
+
+def jobs(shop):
+    return sorted(job.id for job in shop.app.client.jobs(limit=1000).jobs)
+
+
+@contextlib.asynccontextmanager
+async def relaying(app):
+    task = asyncio.create_task(app.installation.services[-1]())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+def test_only_committed_rows_become_jobs(shop):
+    with Session(shop.engine) as session:
+        shop.box.add(session, shop.echo.call("rolled back"))
+        session.flush()
+        session.rollback()
+        kept = shop.box.add(session, shop.echo.call("kept"))
+        savepoint = session.begin_nested()
+        shop.box.add(session, shop.echo.call("in a savepoint"))
+        session.flush()
+        savepoint.rollback()
+        shop.box.flush()
+        assert jobs(shop) == []
+        session.commit()
+    shop.box.flush()
+    assert (jobs(shop), rows(shop)) == ([kept], {})
+
+
+async def test_async_session(shop):
+    engine = create_async_engine(shop.engine.url.set(drivername="sqlite+aiosqlite"))
+    box = Outbox(shop.app, declarative_base(), engine)
+    async with AsyncSession(engine) as session, session.begin():
+        job_id = box.add(session, shop.echo.call(1))
+    await box.flush_async()
+    await engine.dispose()
+    assert (jobs(shop), rows(shop)) == ([job_id], {})
+
+
+def test_job_has_the_headers_and_options_of_its_request(shop):
+    request = {"request_id": "r1"}
+    shop.app.on_submit(lambda headers: headers.update(request))
+    (first,) = commit(shop, shop.echo.options(priority=3, queue="mail").call(1))
+    request["request_id"] = "r2"
+    (second,) = commit(shop, shop.echo.call(shop.echo.handle(first)))
+    shop.box.flush()
+    job = shop.app.client.job(first)
+    assert (job.headers, job.priority, job.queue) == ({"request_id": "r1"}, 3, "mail")
+    assert shop.app.client.job(second).state == "blocked"
+
+
+def test_large_arguments(shop):
+    with inline(shop.app):
+        (job_id,) = commit(shop, shop.echo.call("x" * 900_000))
+        shop.box.flush()
+        assert shop.echo.handle(job_id).result() == "x" * 900_000
+
+
+async def test_concurrent_relays_and_oversized_batches(shop):
+    ids = commit(shop, *(shop.echo.call("x" * 50_000) for _ in range(outbox.BATCH_ROWS + 1)))
+    await asyncio.gather(shop.box.flush_async(), shop.box.flush_async())
+    assert (jobs(shop), rows(shop)) == (ids, {})
+
+
+def test_relay_interrupted_before_deleting(shop, monkeypatch):
+    ids = commit(shop, shop.echo.call(1), shop.echo.options(delay=60).call("x" * 100_000))
+    with monkeypatch.context() as patch:
+        patch.setattr(shop.box._rows, "delete", lambda _: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            shop.box.flush()
+    assert jobs(shop) == list(rows(shop)) == ids
+    shop.box.flush()
+    assert (jobs(shop), rows(shop)) == (ids, {})
+
+
+def test_invalid_row_keeps_its_error(shop):
+    first, invalid, last = commit(shop, shop.echo.call(1), shop.echo.options(limits=["api"]).call(2), shop.echo.call(3))
+    shop.box.flush()
+    assert jobs(shop) == [first, last]
+    assert "blixard limit set api" in rows(shop)[invalid]
+    shop.app.client.limits.set("api", blixard.LimitRule(concurrency=1))
+    update(shop, invalid, error=None)
+    shop.box.flush()
+    assert jobs(shop) == [first, invalid, last]
+
+
+def test_damaged_rows_block_no_others(shop):
+    chance = random.Random(0)
+    texts = ["", "[" * 5000, '{"' + "\\u0000" * 5000 + '":1}', FIRST_FORMAT.partition('"jobs"')[0] + '"jobs":[]}']
+    texts += [FIRST_FORMAT[:cut] + FIRST_FORMAT[cut + 3 :] for cut in chance.sample(range(len(FIRST_FORMAT)), 30)]
+    *damaged, healthy = commit(shop, *map(shop.echo.call, range(len(texts) + 1)))
+    for job_id, text in zip(damaged, texts, strict=True):
+        update(shop, job_id, request=text)
+    shop.box.flush()
+    assert healthy in jobs(shop)
+    assert sorted([*rows(shop), *jobs(shop)]) == [*damaged, healthy]
+    assert all(error.isprintable() and len(error) <= outbox.MAX_ERROR_LENGTH for error in rows(shop).values())
+
+
+def test_first_row_format_stays_readable(shop):
+    (job_id,) = commit(shop, shop.echo.call(1))
+    update(shop, job_id, request=FIRST_FORMAT)
+    shop.box.flush()
+    assert rows(shop) == {}
+    assert shop.app.client.job(job_id).call == "echo(7)"
+
+
+async def test_rows_wait_for_the_quota(shop, caplog):
+    shop.app.client.set_quota("default", waiting=3)
+    ids = commit(shop, *map(shop.echo.call, range(5)))
+    async with relaying(shop.app):
+        await until_async(lambda: "QuotaExceeded" in caplog.text)
+        assert (jobs(shop), rows(shop)) == (ids[:3], dict.fromkeys(ids[3:]))
+        shop.app.client.set_quota("default", waiting=5)
+        await until_async(lambda: "recovered" in caplog.text)
+    assert jobs(shop) == ids
+
+
+async def test_rows_wait_during_an_outage(shop, caplog, monkeypatch):
+    delays = []
+
+    async def record(seconds):
+        delays.append(seconds)
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr(outbox, "asyncio", SimpleNamespace(sleep=record))
+    monkeypatch.setattr("blixard.client.links.outage.START_SECONDS", 0)
+    ids = commit(shop, shop.echo.call(1))
+    with refusing_port() as port, blixard.App("down", server=f"http://127.0.0.1:{port}", patience=0).client as down:
+        async with relaying(shop.app):
+            with shop.app.using(down):
+                await until_async(lambda: len(delays) >= 6)
+                assert rows(shop) == dict.fromkeys(ids)
+            await until_async(lambda: not rows(shop))
+    assert delays[:6] == [0.4, 0.8, 1.6, 3.2, 5, 5]
+    assert caplog.text.count("jobs wait: ServerUnreachable") == 1
+    assert jobs(shop) == ids
+
+
+@pytest.mark.integration
+def test_rows_wait_for_an_accepted_token(shop, tmp_path, monkeypatch):
+    ids = commit(shop, shop.echo.call(1))
+    with running(tmp_path / "data") as server, blixard.App("owner", data_dir=tmp_path / "data").client as owner:
+        reader, submitter, everything = (
+            owner.create_token(CreateTokenRequest(name=scope, scopes=(scope,))).secret
+            for scope in (Scope.READ, Scope.SUBMIT, Scope.OWNER)
+        )
+
+        def flush(token, namespace="default"):
+            monkeypatch.setenv("BLIXARD_SERVER__NAMESPACE", namespace)
+            with blixard.App("relay", server=server.url, token=token).client as client, shop.app.using(client):
+                shop.box.flush()
+
+        for refused in ((reader[:-4] + "0000",), (reader,), (everything, "missing"), (everything, "*")):
+            with pytest.raises(blixard.CallerError):
+                flush(*refused)
+            assert rows(shop) == dict.fromkeys(ids)
+        flush(submitter)
+        assert [job.id for job in owner.jobs().jobs] == ids
+
+
+def test_refusals(shop):
+    uploaded = blixard.App("uploaded")
+    for call, message in (
+        (shop.echo.options(unique_key="key").call(1), "unique_key"),
+        (shop.echo.call(), "missing a required argument"),
+        (shop.echo(1), "one call"),
+        (blixard.group(shop.echo.call(1)), "one call"),
+        (uploaded.job(echo).call(1), "of the app 'shop'"),
+    ):
+        with pytest.raises(blixard.InvalidRequest, match=message):
+            commit(shop, call)
+    with pytest.raises(blixard.InvalidRequest, match="installed app"):
+        Outbox(uploaded, declarative_base(), shop.engine)

@@ -1,0 +1,28 @@
+"""Guest images that the previous release built still boot, although the virtual hardware has changed."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import previous_release
+from tests.vm.leaser import CACHE, default_image, share_finding
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_an_image_boots_by_digest_and_by_name(tmp_path):
+    default_image()
+    shutil.copytree(CACHE / "images/parts", tmp_path / "vm/images/parts")  # Saves the download if they fit.
+    share_finding(tmp_path / "vm")
+    environment = os.environ | {"BLIXARD_STORAGE__DATA_DIR": str(tmp_path), "BLIXARD_VM__DEFAULT_MEMORY": "256MiB"}
+
+    def run(*command):
+        return subprocess.check_output(command, env=environment, cwd=tmp_path, text=True).split()
+
+    name, digest = run(previous_release.blixard(), "image", "build", "old")
+    for image in (digest, name):
+        options = "--isolation", "maximum", "--image", image
+        assert run(sys.executable, "-m", "blixard", "run", *options, "--", "id", "-un") == ["job"]

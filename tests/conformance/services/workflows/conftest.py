@@ -12,6 +12,7 @@ from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.domain.lease import FinishedAttempt
 from blixard.domain.payload import FunctionPayload
+from blixard.domain.requirements import JobRequirements
 from blixard.domain.state_machine import JobState
 from blixard.protocol.jobs import JobFilter, SubmitRequest
 from blixard.testing.inline_run import JobVariables, PausedWorkflows, run_call
@@ -29,7 +30,7 @@ class Rig:
         self.clock = clock
         self.job_calls = Counter()
         self._worker = InlineWorker(plane, clock)
-        self._worker.expect({})
+        self._worker.expect(JobRequirements())
         self._variables = JobVariables()
         self.paused = PausedWorkflows(replay=True)
 

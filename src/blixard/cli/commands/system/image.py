@@ -31,7 +31,7 @@ SHORT_DIGEST = 12
 Name = Annotated[str, argument(metavar="NAME", help="Name of the image.")]
 Packages = Annotated[list[str] | None, option(metavar="P", help="Debian package to install in a VM image. Repeatable.")]
 Suite = Annotated[str, option(metavar="S", help=f"Debian release: {', '.join(GUEST_PYTHON)}.")]
-Size = Annotated[int, option(metavar="MB", help="Size of the read-only file system (0 to fit the contents).")]
+Size = Annotated[int, option(metavar="MB", help="File system size, or 0 to fit.")]
 Mirror = Annotated[str, option(metavar="URL", help="Debian mirror. Default: this host's mirror.")]
 Refresh = Annotated[bool, option("--refresh", help="Rebuild a VM image with the latest packages.")]
 

@@ -111,6 +111,7 @@ def test_mistakes_are_told_in_one_error_with_exit_code_2(filled: Shell, argument
 
 def test_unknown_commands_suggest_the_nearest(shell: Shell) -> None:
     assert "did you mean `blixard jobs`?" in shell.run("jbos").err
+    assert "did you mean `blixard map`?" in shell.run("mpa").err
     assert "did you mean `blixard run hello.py`?" in shell.run("hello.py").err
 
 

@@ -322,6 +322,7 @@ def test_files_that_cannot_be_placed_are_refused(mapping: Shell, here: Path) -> 
         (["facts.py:measure", "missing.txt"], "input list not found: missing.txt"),
         (["facts.py:measure", "."], "is a directory"),
         (["facts.py", "list.txt"], "not of the form FILE.py:FUNCTION\nhint: for example facts.py:measure"),
+        (["--", "cat", "list.txt"], "xargs -n 1 blixard submit -- cat"),
         (["facts", "list.txt"], "not of the form FILE.py:FUNCTION"),
         (["facts.py:nope", "list.txt"], "has no function 'nope'"),
         (["missing.py:f", "list.txt"], "no such file: missing.py"),

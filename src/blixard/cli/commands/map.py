@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import shlex
+import shutil
 import time
 from pathlib import Path
 from typing import Annotated
@@ -157,6 +158,12 @@ def _check_arguments(function: str, lists: list[str]) -> None:
     if ".py:" in lists[0] and ".py:" not in function:
         line = shlex.join([lists[0], function, *lists[1:]])
         raise InvalidRequest("the function must come before the list", field="function", hint=f"blixard map {line}")
+    if ".py" not in function and shutil.which(function):
+        raise InvalidRequest(
+            f"a map calls a Python function, but {function!r} is a command",
+            field="function",
+            hint=f"call it with subprocess.run, or submit separate jobs: xargs -n 1 blixard submit -- {function}",
+        )
     split_reference(function)
     if len(lists) > 1:
         files = "--files " if all(Path(each).is_file() for each in lists) else ""

@@ -119,7 +119,8 @@ def unknown_command_error(name: str) -> Exception:
 
     from blixard.errors import InvalidRequest
 
-    close = _SUGGESTIONS.get(name) or next(iter(difflib.get_close_matches(name, COMMANDS, n=1)), None)
+    transposed = [command for command in COMMANDS if sorted(command) == sorted(name)]
+    close = _SUGGESTIONS.get(name) or next(iter(transposed or difflib.get_close_matches(name, COMMANDS, n=1)), None)
     hint = f"did you mean `blixard {close}`?" if close else "run `blixard --help-all` to list all commands"
     if name.endswith((".py", ".wasm")) or ".py:" in name:
         hint = f"did you mean `blixard run {name}`?"

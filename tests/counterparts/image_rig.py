@@ -8,10 +8,15 @@ from pathlib import Path
 import msgspec
 
 from blixard import Client, open_client
+from blixard.client.lock_files import load_image
+from blixard.config.settings import ImageSettings
 from blixard.domain.job import NewJob
 from blixard.domain.payload import FunctionPayload, ScriptPayload
 from blixard.domain.spec import JobSpec
+from blixard.execution.backends.contract import BackendSettings
 from blixard.execution.bundling.archive import pack
+from blixard.execution.images.cache import ImageCache
+from blixard.execution.images.contract import ImageRequest
 from tests.integration.serve_rig import running
 from tests.support.microvm import vm_settings
 from tests.waiting import PATIENCE
@@ -98,3 +103,18 @@ def start_site(index, uid, *, has_vms=False, **settings):
             yield Site(client, data)
             server.process.terminate()
             server.end()
+
+
+async def resolve_image(directory, index, image, **options):
+    """Build an image in ``directory`` without a server, and return its pins."""
+    image, blob = load_image(image)
+    (directory / "blob").write_bytes(blob or b"")
+    (directory / "scratch").mkdir(exist_ok=True)
+    request = ImageRequest(namespace="default", image=image, lock=directory / "blob", **options)
+    images = ImageCache(
+        directory / "images", ImageSettings(index=index), BackendSettings(scratch=directory / "scratch")
+    )
+    try:
+        return await images.resolve(request, lambda *_: None)
+    finally:
+        await images.close()

@@ -16,8 +16,6 @@ from pathlib import Path
 import pytest
 from uv import find_uv_bin
 
-from blixard import Image, InvalidRequest
-from blixard.client.lock_files import load_image
 from blixard.execution.images.store import ImageDirectory
 from tests.counterparts.index_rig import make_sdist, make_wheel
 from tests.integration.serve_rig import running
@@ -398,30 +396,3 @@ def test_a_failed_job_names_an_omitted_dependency(place):
     assert "requires `alpha`" in place.run(f"blixard run {TEXT} job.py").stderr
     assert "requires `alpha`" in place.run(f"blixard run {TEXT} broken.py", fails=True).stderr
     assert "requires `alpha`" not in place.run(f"blixard run {TEXT} job.py").stderr
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "is_stale"),
-    [
-        (project("corp", "alpha"), project("corp"), True),
-        (project("corp"), project("corp", "alpha; sys_platform == 'linux'"), True),
-        (project("alpha; python_version > '3.11'"), project("alpha<2; python_version > '3.11'"), True),
-        (project("corp; os_name == 'posix'"), project("corp; os_name == 'posix'", more=EXPLICIT), True),
-        (project("corp"), project("corp", more=f"{PRIVATE}default = true"), True),
-        (project("corp"), project("corp", more='[tool.uv]\nindex-url = "<private>"'), True),
-        (project("corp"), project("corp", more=PRIVATE), False),
-        (project("corp", more='[tool.uv]\nindex-url = "<private>/"'), None, False),
-        (project("corp", more=f'{EXPLICIT}[[tool.uv.index]]\nurl = "<mirror>"\ndefault = true'), None, False),
-        (project("Corp", "alpha; python_version < '3.11'", more=OPTIONAL), None, False),
-        (project("alpha<2; python_version < '3.12'", "alpha>1; python_version >= '3.12'"), None, False),
-        (project("alpha; os_name == 'posix'", more="[tool.uv]\nenvironments = [\"os_name == 'nt'\"]"), None, False),
-    ],
-    ids=range(12),
-)
-def test_a_lock_is_stale_as_for_uv(place, before, after, is_stale):
-    place.write({"pyproject.toml": before})
-    place.run("uv lock")
-    place.write({"pyproject.toml": after or before})
-    place.run("uv lock --check", fails=is_stale)
-    with pytest.raises(InvalidRequest, match="out of date") if is_stale else contextlib.nullcontext():
-        load_image(Image(lock=str(place.directory / "pyproject.toml")))

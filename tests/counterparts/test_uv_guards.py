@@ -1,20 +1,16 @@
 """Dependency files cannot run build code next to passwords or the shared cache, and bases keep their packages."""
 
-import contextlib
+import platform
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from blixard.client.lock_files import load_image
-from blixard.config.settings import ImageSettings
 from blixard.domain.image import Image
 from blixard.errors import ImageBuildFailed
-from blixard.execution.backends.contract import BackendSettings
 from blixard.execution.images import uv_runner
-from blixard.execution.images.cache import ImageCache
-from blixard.execution.images.contract import ImageRequest
 from tests.counterparts.base_rig import debian_base
+from tests.counterparts.image_rig import resolve_image
 from tests.counterparts.index_rig import PASSWORD, USER, make_sdist, make_wheel, pypiserver
 
 PROJECT = '[project]\nname = "shop"\nversion = "1"\nrequires-python = ">=3.11"\ndependencies = ["{}"]\n'
@@ -39,23 +35,12 @@ def indexes(tmp_path_factory):
 def build(tmp_path, indexes, monkeypatch):
     """Return a function that builds an image from files, of which it selects the first, and returns its pins."""
     monkeypatch.chdir(tmp_path)
-    Path("scratch").mkdir()
 
-    def load(files, image):
+    def build(files, image=None, **options):
         for name, text in files.items():
             Path(name).write_text(text)
-        image, blob = load_image(msgspec.structs.replace(image or Image(), lock=next(iter(files), None)))
-        Path("blob").write_bytes(blob or b"")
-        return image
-
-    async def build(files, image=None, **options):
-        request = ImageRequest(namespace="default", image=load(files, image), lock=tmp_path / "blob", **options)
-        images = ImageCache(
-            tmp_path / "images", ImageSettings(index=indexes[0]), BackendSettings(scratch=tmp_path / "scratch")
-        )
-        async with contextlib.AsyncExitStack() as stack:
-            stack.push_async_callback(images.close)
-            return await images.resolve(request, lambda *_: None)
+        image = msgspec.structs.replace(image or Image(), lock=next(iter(files), None))
+        return resolve_image(tmp_path, indexes[0], image, **options)
 
     return build
 
@@ -107,7 +92,8 @@ async def test_a_base_keeps_its_packages(build, indexes):
 
 
 @pytest.mark.release
-async def test_a_base_constrains_packages(build, monkeypatch):
+@pytest.mark.parametrize("secrets", [{}, SECRETS], ids=["public", "private"])
+async def test_a_base_constrains_packages(build, indexes, monkeypatch, secrets):
     from blixard.execution.images import build as builder
 
     async def prepare(*arguments, original=builder.prepare_base, **options):
@@ -116,7 +102,8 @@ async def test_a_base_constrains_packages(build, monkeypatch):
 
     monkeypatch.setattr(builder, "prepare_base", prepare)
     image = Image(base=debian_base(), commands=["echo 'alpha<2' >/c.txt"], packages=["alpha"])
-    pins = await build({"pyproject.toml": PROJECT.format("corp") + "[tool.uv]\npackage = true"}, image)
+    image = msgspec.structs.replace(image, index=indexes[0], secrets=list(secrets))
+    pins = await build({"pyproject.toml": PROJECT.format("corp") + "[tool.uv]\npackage = true"}, image, secrets=secrets)
     assert pins.packages.items() >= {"alpha": "1.0", "corp": "1.0", "shop": "1"}.items()
 
 
@@ -130,3 +117,42 @@ async def test_the_python_of_a_base_sees_no_password(build, tmp_path):
     with pypiserver(packages, is_private=True) as index:
         image = Image(base=debian_base(), commands=[command], packages=["spy"], index=index, secrets=list(SECRETS))
         assert (await build({}, image, secrets=SECRETS)).packages["spy"] == "1.0"
+
+
+def write_base_packages(directory):
+    """Fill an index, and return a command that installs version 1.0 of ``kept`` and ``replaced`` in a base."""
+    for name in ("kept", "replaced"):
+        make_wheel(directory, name, "2.0")
+    wheel = make_wheel(
+        directory, "tool", "1.0", requires=["kept", "replaced>1; python_version == '3.13'"], scripts="tool = tool:main"
+    )
+    wheel.rename(directory / f"tool-1.0-cp313-cp313-manylinux_2_41_{platform.machine()}.whl")
+    return r"""mkdir -p /usr/local/lib/python3.13/dist-packages; cd /usr/local/lib/python3.13/dist-packages
+    for name in kept replaced; do
+        info=$name-1.0.dist-info; mkdir $info $name; touch $name/__init__.py
+        printf 'Metadata-Version: 2.1\nName: %s\nVersion: 1.0\n' $name >$info/METADATA
+        printf '%s,,\n' $name/__init__.py $info/METADATA $info/RECORD >$info/RECORD
+    done"""
+
+
+async def test_a_password_changes_nothing_in_a_base(build, tmp_path):
+    (packages := tmp_path / "packages").mkdir()
+    command = write_base_packages(packages)
+    with pypiserver(packages, is_private=True) as index:
+        image = Image(base=debian_base(), commands=[command], packages=["tool"], index=index, secrets=list(SECRETS))
+        pins = await build({}, image, secrets=SECRETS)
+    assert pins.packages.items() >= {"kept": "1.0", "replaced": "2.0", "tool": "1.0"}.items()
+    assert "replaced==1.0 with replaced==2.0" in " ".join(pins.notes)
+    [local] = tmp_path.glob("images/default/*/root/usr/local")
+    assert (local / "bin/tool").read_text().startswith("#!/usr/bin/python3\n")
+    assert {path.name for path in local.glob("lib/*/*/replaced*")} == {"replaced.py", "replaced-2.0.dist-info"}
+
+
+async def test_the_git_of_a_base_sees_no_password(build, indexes):
+    git = r"#!/bin/sh\nenv | grep -q _PASSWORD= && echo saw a password >&2\nexit 1\n"
+    command = f"printf '{git}' >/usr/bin/git && chmod +x /usr/bin/git"
+    packages = [f"tool @ git+{indexes[1]}/missing.git"]
+    image = Image(base=debian_base(), commands=[command], packages=packages, index=indexes[1], secrets=list(SECRETS))
+    with pytest.raises(ImageBuildFailed, match="Git operation failed") as raised:
+        await build({}, image, secrets=SECRETS)
+    assert "saw a password" not in raised.value.message

@@ -192,14 +192,6 @@ def test_hosts_are_requested():
     assert read("uv.lock", index="https://mirror.example")[0].hosts == ()
 
 
-def test_a_stale_lock_is_used_only_by_name():
-    Path("uv.lock").write_text(UV_LOCK)
-    Path("pyproject.toml").write_text(PROJECT.replace('"rich"', '"rich>2"'))
-    assert read("uv.lock")[1].is_locked
-    with pytest.raises(InvalidRequest, match="out of date"):
-        read("pyproject.toml")
-
-
 @pytest.mark.parametrize(
     "lock",
     [
@@ -265,22 +257,10 @@ def test_a_mistyped_manifest_is_missing():
         read("pyprojet.toml")
 
 
-@pytest.mark.parametrize("source", ['index = "private"', 'git = "https://a.example/rich"'])
-def test_a_lock_with_another_source_is_stale(source):
-    indexes = '[{name = "private", url = "https://a.example"}, {name = "same", url = "https://index.example/simple"}]'
-    manifest = f"{PROJECT}[tool.uv]\nindex = {indexes}\nsources.rich."
-    Path("uv.lock").write_text(UV_LOCK)
-    Path("pyproject.toml").write_text(manifest + 'index = "same"')
-    assert read("pyproject.toml")[1].is_locked
-    Path("pyproject.toml").write_text(manifest + source)
-    with pytest.raises(InvalidRequest, match="rich from another source"):
-        read("pyproject.toml")
-
-
-def test_a_lock_without_a_members_dependency_is_stale():
-    Path("tool").mkdir()
-    Path("tool/pyproject.toml").write_text(PROJECT.replace("shop", "tool").replace("rich", "attrs"))
-    Path("pyproject.toml").write_text(f'{PROJECT}[tool.uv.workspace]\nmembers = ["tool"]')
-    Path("uv.lock").write_text(f'{UV_LOCK}[manifest]\nmembers = ["shop", "tool"]')
-    with pytest.raises(InvalidRequest, match="does not have attrs"):
-        read("pyproject.toml")
+def test_a_dynamic_version_is_not_that_of_a_published_release():
+    Path("pyproject.toml").write_text('[project]\nname = "pytest"\ndynamic = ["version"]')
+    assert read("pyproject.toml")[1].tables["pyproject.toml"]["project"]["version"] == "0"
+    (installed := Path(".venv/lib/python3.11/site-packages/pytest-99.dist-info")).mkdir(parents=True)
+    for name, text in {"METADATA": "Version: 99", "INSTALLER": "uv", "direct_url.json": "{}"}.items():
+        (installed / name).write_text(text)
+    assert read("pyproject.toml", dev=False)[1].tables["pyproject.toml"]["project"]["version"] == "99"

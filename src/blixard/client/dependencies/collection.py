@@ -28,6 +28,7 @@ class Collection:
         self.tables: dict[Path, Table] = {}
         self.contents: dict[Path, bytes] = {}
         self.stubs: set[Path] = set()
+        self.tags: dict[Path, str] = {}
         self.projects: list[Path] = []
         """The directories of all local projects."""
         self.hosts: set[str] = set()
@@ -90,7 +91,7 @@ class Collection:
     def pack(self) -> bytes:
         """Return the blob, which does not depend on where the files are."""
         parents = (path.parent for path in (*self.tables, *self.contents))
-        root = os.path.commonpath([self.directory, *self.visited, *parents])
+        root = os.path.commonpath([self.directory, *self.visited, *self.tags, *parents])
 
         def name(path: Path) -> str:
             return path.relative_to(root).as_posix()
@@ -99,6 +100,7 @@ class Collection:
         files.tables = {name(path): table for path, table in self.tables.items()}
         files.contents = {name(path): content for path, content in self.contents.items() if path not in self.tables}
         files.directory, files.stubs = name(self.directory), sorted(map(name, self.stubs))
+        files.tags = {name(path): tag for path, tag in self.tags.items()}
         files.project = None if self.project is None else name(self.project)
         return files.encode()
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.metadata
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -117,7 +117,8 @@ def add_package(found: Collection, path: Path) -> None:
     manifest = found.read_toml(path / MANIFEST)
     project, settings = manifest.get("project", {}), get_settings(manifest)
     stub = {"dependency-groups": manifest.get("dependency-groups", {}), "tool": {"uv": settings}}
-    if "name" in project and (found.files.is_locked or _DEPENDENCIES.isdisjoint(project.get("dynamic", ()))):
+    is_frozen = found.files.is_locked and found.files.lock_check is None
+    if "name" in project and (is_frozen or _DEPENDENCIES.isdisjoint(project.get("dynamic", ()))):
         stub["project"] = {key: value for key, value in project.items() if key in _METADATA}
         stub["project"]["version"] = project.get("version") or _find_version(found, path, manifest)
         if found.project != path / MANIFEST or settings.get("package", "build-system" in manifest):
@@ -137,16 +138,32 @@ def _add_sources(found: Collection, directory: Path, manifest: Table) -> None:
     for path in list_sources(directory):
         if path.name not in CONFIG_FILES and found.exists(path.parent):
             found.add_file(path)
-    found.files.notes.append("a local project has no static dependencies, so editing its files rebuilds the image")
+    if root := _run_git(directory, "rev-parse", "--show-cdup"):
+        found.tags[join_path(directory, root.strip())] = _find_tag(directory) or "v0"
+    note = "a local project has no static dependencies, so editing its files rebuilds the image"
+    if found.files.lock_check is not None:
+        found.files.lock_check = "online"
+        note += "; specify uv.lock to avoid that" * ("project" in manifest)
+    found.files.notes.append(note)
+
+
+def _run_git(directory: Path, *arguments: str) -> str:
+    """Return Git's output, or an empty string if it fails."""
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        command = ["git", *arguments]
+        return os.fsdecode(subprocess.check_output(command, cwd=directory, stderr=subprocess.DEVNULL, timeout=60))
+    return ""
+
+
+def _find_tag(directory: Path) -> str:
+    """Return the latest release's tag. Counting the commits since then would rebuild the image for each."""
+    return _run_git(directory, "describe", "--tags", "--abbrev=0", "--match=[0-9]*", "--match=v[0-9]*").strip()
 
 
 def list_sources(directory: Path) -> Iterator[Path]:
     """Yield a project's files, except for hidden files, environments, and what Git ignores."""
-    command = ["git", "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
-    ignored = set()
-    with contextlib.suppress(OSError, subprocess.SubprocessError):
-        output = subprocess.check_output(command, cwd=directory, stderr=subprocess.DEVNULL, timeout=60)
-        ignored = {directory / os.fsdecode(name) for name in output.split(b"\0") if not name.endswith(b"version.py")}
+    output = _run_git(directory, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
+    ignored = {directory / name for name in output.split("\0") if not name.endswith("version.py")}
     for parent, directories, names in os.walk(directory):
         for entries in (directories, names):
             entries[:] = [
@@ -160,7 +177,7 @@ def list_sources(directory: Path) -> Iterator[Path]:
 
 
 def _find_version(found: Collection, directory: Path, manifest: Table) -> str:
-    """Return a dynamic version without running the build backend: from the code, or else the client's installation."""
+    """Return a dynamic version without running the build backend: from the code, the client's installation or Git."""
     name = manifest["project"]["name"]
     module = re.sub(r"[-.]", "_", name).lower()
     paths = [manifest.get("tool", {}).get("hatch", {}).get("version", {}).get("path", f"{module}.py")]
@@ -169,9 +186,15 @@ def _find_version(found: Collection, directory: Path, manifest: Table) -> str:
     for path in (directory / each for each in paths):
         if found.exists(path) and (match := _VERSION.search(path.read_text("utf-8", "replace"))):
             return match[1]
-    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-        return importlib.metadata.version(name)
+    import importlib.metadata  # Imported lazily: it is slow, and most versions are static.
+
+    venv = find_workspace(found, directory) / ".venv"
+    environments = [venv / "Lib/site-packages", *venv.glob("lib/*/site-packages")]
+    for installed in importlib.metadata.distributions(name=name, path=[*map(str, environments), *sys.path]):
+        if installed.read_text("direct_url.json") or not installed.read_text("INSTALLER"):  # not a published release
+            return installed.version
+    version = match[1] if (match := re.match(r"v?(\d+(\.\d+)*((a|b|rc)\d+)?)", _find_tag(directory))) else "0"
     found.files.notes.append(
-        f"{name} has version 0, because its version is dynamic and the client has not installed it"
+        f"{name} has version {version}, because its version is dynamic and the client has not installed it"
     )
-    return "0"
+    return version

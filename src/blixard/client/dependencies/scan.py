@@ -9,16 +9,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
-from packaging.utils import canonicalize_name
 
-from blixard.client.dependencies.collection import Collection, file_error, read_text
+from blixard.client.dependencies.collection import Collection, file_error, join_path, read_text
 from blixard.client.dependencies.projects import MANIFEST, add_package, add_table, find_workspace, get_settings
 from blixard.client.dependencies.requirements import SETUP_FILES, RequirementsScanner
 from blixard.client.dependencies.script_header import find_headers
 from blixard.client.dependencies.selection import select_packages
-from blixard.client.dependencies.stale_locks import check_default_index, check_project, check_requirements
 from blixard.domain.image import Image, RequirementLine, get_url_host
-from blixard.domain.values.dependency_files import CONFIG_FILES, NO_HASH, Table, list_indexes
+from blixard.domain.values.dependency_files import CONFIG_FILES, NO_HASH, PROJECT, Table, list_indexes
 from blixard.errors import InvalidRequest
 
 MAX_CACHED_SCANS = 8
@@ -105,8 +103,6 @@ def _scan(paths: list[Path], image: Image) -> DependencyScan:
         if files.is_locked and not (image.packages or files.requirements):  # Nothing is left to resolve.
             found.hosts = hosts
     files.indexes = [*(each for each in scanner.indexes if not (index and each.default)), *configured, *files.indexes]
-    if files.is_locked and projects[0].suffix != ".lock" and not index:
-        check_default_index(found, projects[0], configured)
     _mark_missing_hashes(found)
     files.preferred_python = _find_preferred_python(found)
     is_plain = not projects and all(each.explicit for each in configured)
@@ -143,15 +139,12 @@ def _add_project(found: Collection, path: Path, image: Image) -> Table:
     project = manifest.get("project", {})
     if not found.files.is_locked:
         _check_manifest(found, path, manifest)
+    elif path.name == MANIFEST:
+        found.files.lock_check = "offline"
     add_package(found, found.directory)
     found.files.requires_python = project.get("requires-python")
     if found.files.is_locked:
-        lock = _add_lock(found, root / "uv.lock", lambda lock: select_packages(lock, manifest, image))
-        if path.name == MANIFEST:
-            members = lock.get("manifest", {}).get("members", ())
-            for member in (found.read_toml(each / MANIFEST) for each in found.projects):
-                if member == manifest or canonicalize_name(member.get("project", {}).get("name", "")) in members:
-                    check_project(root / "uv.lock", lock, member)
+        _add_lock(found, root / "uv.lock", lambda lock: select_packages(lock, manifest, image))
     return {}
 
 
@@ -178,8 +171,10 @@ def _add_script(found: Collection, path: Path) -> Table:
     if len(headers) != 1:
         raise file_error(script, "it must have one `# /// script` header", "add packages with `uv add --script`")
     header, files.is_locked = tomllib.loads(headers[0]), found.exists(lock_path)
-    # The worker supplies Blixard.
+    files.lock_check = "offline" if files.is_locked and path == script else None
+    # The worker supplies Blixard, but a lock must match its header.
     declared = [each for each in header.get("dependencies", ()) if not re.match(r"(?i)blixard(?![\w.-])", each)]
+    declared = header.get("dependencies", []) if files.lock_check else declared
     add_table(found, script, header | {"dependencies": declared, "tool": {"uv": get_settings(header)}})
     files.requires_python, files.expected = header.get("requires-python"), list(found.tables[script]["dependencies"])
     if files.is_locked:
@@ -187,8 +182,6 @@ def _add_script(found: Collection, path: Path) -> Table:
         files.expected += [
             f"{each['name']}=={each['version']}" for each in lock.get("package", ()) if "version" in each
         ]
-        if path == script:
-            check_requirements(lock_path, lock, declared, get_settings(header), f"run `uv lock --script {script.name}`")
     return get_settings(found.tables[script])
 
 
@@ -197,6 +190,8 @@ def _add_lock(found: Collection, path: Path, select: Callable[[Table], list[Tabl
     add_table(found, path, found.read_toml(path))
     lock, files = found.tables[path], found.files
     files.requires_python = lock.get("requires-python")
+    if files.lock_check is not None:
+        _match_stubs(found, path.parent, lock)
     packages = select(lock)
     files.registries = sorted({each["source"].get("registry", "").rstrip("/") for each in packages} - {""})
     urls = list(files.registries)
@@ -206,6 +201,17 @@ def _add_lock(found: Collection, path: Path, select: Callable[[Table], list[Tabl
     found.index_hosts = set(map(get_url_host, urls)) - direct
     found.hosts = (found.index_hosts | direct) - {""}
     return lock
+
+
+def _match_stubs(found: Collection, root: Path, lock: Table) -> None:
+    """Remove the differences between projects and their stubs for which uv would consider a lock out of date."""
+    for package in lock.get("package", ()):
+        for kind in package["source"].keys() & {"editable", "directory", "virtual"}:
+            directory = join_path(root, package["source"][kind].removeprefix(PROJECT))
+            if version := found.tables.get(directory / MANIFEST, {}).get("project", {}).get("version"):
+                package.setdefault("version", version)
+            if kind == "virtual" and "build-system" not in found.read_toml(directory / MANIFEST):
+                found.stubs.discard(directory)
 
 
 def _mark_missing_hashes(found: Collection) -> None:

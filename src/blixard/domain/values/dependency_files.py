@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -43,7 +43,11 @@ class DependencyFiles(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, 
     """The selected requirements files, relative to ``directory``."""
     stubs: list[str] = []
     """The directories of the projects that are installed without their code."""
+    tags: dict[str, str] = {}
+    """The latest tag of each Git repository with a project that is built, by the repository's directory."""
     is_locked: bool = False
+    lock_check: Literal["offline", "online"] | None = None
+    """How uv checks that the lock is current. It needs an index to build a project with dynamic dependencies."""
     is_hashed: bool = False
     """Whether every line of the requirements files has a hash."""
     indexes: list[PackageIndex] = []

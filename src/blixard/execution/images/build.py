@@ -210,9 +210,9 @@ class JobImageBuilder:
         assert mounted is not None
         executable = built.executable if python is None else python.executable
         installer = PackageInstaller(build, executable, msgspec.structs.replace(mounted, files=None))
-        if python is None and (built.in_vm or find_credentials(build.secrets, "INDEX")[1]):
-            # uv runs the target interpreter, which would expose the password to .pth files in the base image.
-            # A finished image's VM has no uv.
+        has_login = find_credentials(build.secrets, "INDEX")[1] or "@" in (build.image.index or "")
+        if python is None and (built.in_vm or has_login):
+            # No password enters a base, and a finished image's VM has no uv.
             installer = PackageInstaller(build, worker_python().executable, MountedImage())
         size = await add_runtime(build, installer, built, mounted, is_own_python=python == worker_python())
         await asyncio.to_thread(self._directory.update, msgspec.structs.replace(built, size=built.size + size))

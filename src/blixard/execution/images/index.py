@@ -90,7 +90,7 @@ def find_index(
                 continue  # It is relative to a parent directory, whose settings uv finds.
         entries.append(PackageIndex(url, default=each.default, format=each.format))
 
-    # uv runs the base image's interpreter, which could save the worker's password where jobs can read it.
+    # A password rules out source builds, which a base is often chosen for.
     shared = _find_logins(used) if image.base is None and image.index is None else {}
     variables: dict[str, str] = {}
     for url, login in (shared | _find_logins(named) | _assign_secrets(image, files, secrets)).items():
@@ -109,6 +109,17 @@ def find_index(
         files=mounts,
         problem=None if any(each.default for each in searched) else problem,
     )
+
+
+def list_lock_indexes(files: DependencyFiles, setting: str) -> list[Table]:
+    """Return the worker's indexes that a current lock may use besides the project's. Blocks."""
+    settings = (table.get("tool", {}).get("uv", table) for table in files.tables.values())
+    # If no index is configured, uv accepts any, so a worker's mirror does not invalidate a lock.
+    if not (files.indexes or any("find-links" in each for each in settings)):
+        return []
+    has_default = any(each.default for each in files.indexes)
+    own = _find_own(setting, needs_pip=False)[0]
+    return [{"url": strip_login(each.url)} for each in own if not (has_default and each.default)]
 
 
 def _list_named(image: Image, files: DependencyFiles) -> list[PackageIndex]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import posixpath
 import re
@@ -13,13 +14,16 @@ import msgspec
 from blixard.domain.image import MAX_PACKAGES, RequirementLine, format_requirements, get_url_host, parse_requirements
 from blixard.domain.values.dependency_files import NO_HASH, PROJECT, DependencyFiles, Table
 from blixard.errors import ImageBuildFailed
+from blixard.execution.images.contract import STALE_LOCK
+from blixard.execution.images.index import list_lock_indexes
 from blixard.execution.images.project_files import format_toml
 from blixard.execution.images.steps import MAX_SHOWN_CHARACTERS, Build, StepFailed
-from blixard.execution.images.uv_runner import UvRunner
+from blixard.execution.images.uv_runner import UvRunner, needs_source_build
 from blixard.execution.images.worker_indexes import strip_login
 
 _EMPTY_LOCK: Table = {"lock-version": "1.0", "created-by": "blixard", "packages": []}
 _ORIGIN = re.compile(r"^([\w.-]+)==.*\n\s+# from (\S+)", re.MULTILINE)
+_STALE = re.compile(r"existing lockfile due to (.*?):?$", re.MULTILINE)
 _FROZEN = re.compile(r"^([\w.-]+)((?:==| @ ).*)", re.MULTILINE)
 
 
@@ -46,7 +50,7 @@ class PackageInstallation:
 
     async def run(self, *, resolves: bool) -> str | None:
         """Install the packages. With ``resolves``, return a lock that installs the same ones."""
-        preinstalled = before = await self._freeze() if self._uv.has_base else {}
+        preinstalled = before = await self._freeze() if self._build.image.base else {}
         lock = await self._export()
         await self._install_lock(lock)
         if self._sources:
@@ -71,10 +75,29 @@ class PackageInstallation:
             lock = _check_lock(files.tables.get(files.project, {}), self._directory)
             return lock | {"packages": [each for each in lock["packages"] if each["name"] != "blixard"]}
         options = [*self._selection, *["--no-dev"] * (not self._build.image.dev), *["--frozen"] * files.is_locked]
-        options += [f"--script={PROJECT}/{files.project}"] * files.project.endswith(".py")
+        script = [f"--script={PROJECT}/{files.project}"] * files.project.endswith(".py")
+        if files.lock_check is not None:
+            await self._refuse_stale_lock(script)
+        options += script
         options += ["--no-emit-workspace"] * (files.project not in files.tables)
         options += ["--format=pylock.toml", "--no-emit-package=blixard", *self._uv.python]
         return _check_lock(await self._run("resolving packages", "export", *options), self._directory)
+
+    async def _refuse_stale_lock(self, script: list[str]) -> None:
+        """Raise ``ImageBuildFailed`` if ``uv run`` would update the lock."""
+        command = ["lock", "--check", "--verbose", *script, *self._uv.python, "--directory", self._directory]
+        is_online = self._files.lock_check == "online"
+        indexes = await asyncio.to_thread(list_lock_indexes, self._files, self._build.settings.index)
+        try:
+            await self._uv.run("checking the lock", *command, is_online=is_online, settings={"index": indexes})
+        except StepFailed as error:
+            if not (reason := _STALE.search(error.output)) and needs_source_build(error):
+                raise
+            name = posixpath.basename(script[0]) if script else "uv"
+            hint = f"run `uv lock{f' --script {name}' * bool(script)}`, or specify {name}.lock to install it as it is"
+            raise ImageBuildFailed(
+                f"{name}{STALE_LOCK}: {reason[1][:500]}" if reason else error.message, hint=hint
+            ) from error
 
     async def _install_lock(self, lock: Table) -> None:
         packages = await self._install_stubs(lock)

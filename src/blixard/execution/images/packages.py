@@ -16,6 +16,7 @@ from blixard.domain.payload import ELSEWHERE
 from blixard.errors import ImageBuildFailed
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.backends.sandbox.plan import CODE, IMAGE, VENV
+from blixard.execution.images.base_replica import BaseReplica
 from blixard.execution.images.installation import PackageInstallation
 from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import FILES
@@ -118,6 +119,14 @@ class PackageInstaller:
         if not lines and build.files is None:
             await uv.prepare()
             return uv, None
+        replica = None
+        if self._has_base:
+            if not await asyncio.to_thread(lambda: build.index.logins):
+                build.report("installing packages")
+                await uv.prepare()
+                return uv, await PackageInstallation(build, uv, lines, ()).run(resolves=resolves)
+            replica = BaseReplica(build, self._python, self._system)
+            uv = replica.uv
 
         async def prepare() -> bool:
             await uv.prepare()
@@ -131,18 +140,26 @@ class PackageInstaller:
         if hint and not (has_guard or options):
             raise ImageBuildFailed("this version of uv cannot be kept from running build code", hint=hint)
         build.report("installing packages")
-        if hint or (has_guard and not self._has_base):
+        if replica is not None:
+            await replica.prepare()
+        if hint or has_guard:
             try:
-                return uv, await PackageInstallation(build, uv, lines, options).run(resolves=resolves)
+                lock = await PackageInstallation(build, uv, lines, options).run(resolves=resolves)
             except StepFailed as error:
                 if not needs_source_build(error):
                     raise
                 if hint:
                     package = re.search(r"Failed to (?:download and )?build (`.*?`)", error.output)
                     message = f"{package[1]} must be built from source" if package else error.message
+                    if build.files is not None and build.files.lock_check == "online":
+                        hint += "; to install a project without building it, specify its uv.lock"
                     raise ImageBuildFailed(message, hint=hint) from error
+            else:
+                if replica is not None:
+                    await replica.copy()
+                return uv, lock
             build.report("building packages from source")
-        if build.in_vm and not self._has_base:
+        if build.in_vm:
             self._python, self._system = GUEST_EXECUTABLE, await open_system(build, {})
         uv = UvRunner(build, self._python, self._system, is_guarded=False)
         await uv.prepare()

@@ -57,7 +57,7 @@ def write_dependency_files(files: DependencyFiles, root: Path) -> set[str]:
     # A stub is installed without the guard against build code, so its manifest must be one that is rewritten here.
     stubs = {posixpath.normpath(f"{stub}/pyproject.toml") for stub in files.stubs}
     is_script = (files.project or "").endswith(".py")
-    names = [files.directory, *files.contents, *files.tables]
+    names = [files.directory, *files.contents, *files.tables, *files.tags]
     if (
         len(names) > MAX_DEPENDENCY_FILES
         or any(name != posixpath.normpath(name) or name.partition("/")[0] in {"", ".."} for name in names)

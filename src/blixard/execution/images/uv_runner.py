@@ -14,8 +14,7 @@ from types import MappingProxyType
 import msgspec
 from uv import find_uv_bin
 
-from blixard.domain.image import find_credentials
-from blixard.domain.values.dependency_files import PROJECT
+from blixard.domain.values.dependency_files import PROJECT, Table
 from blixard.errors import ImageBuildFailed, ImageUnavailable
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.backends.files.workspace import remove_tree
@@ -46,7 +45,9 @@ _UNREACHABLE = re.compile(
     r"error sending request|HTTP status server error|429 Too Many Requests|network timeout|error decoding response"
 )
 _REASON = re.compile(r"\S+ cannot be reached: .*|Failed to (fetch|download).*")
-_NOISE = re.compile(r"^(Using C?Python|warning: No `requires-python`) .*\n", re.MULTILINE)
+_NOISE = re.compile(r"^(Using C?Python|warning: No `requires-python`|DEBUG(?!.*lockfile due to)) .*\n", re.MULTILINE)
+_TAG = 'cd "$0" && git init && git add -Af && git -c user.name=build -c user.email= commit -m build && git tag -- "$1"'
+"""Build backends such as setuptools-scm take a project's version and its list of files from Git."""
 _HINTS = {
     r"git\+ssh:": "builds have no SSH keys; use git+https://",
     # The sandbox resolves and accepts only allowed hosts, even if they are down. It rejects their private addresses.
@@ -55,7 +56,7 @@ _HINTS = {
     ),
     r"--index-strategy": "the first index that has a package supplies it; if you trust all of the indexes, add "
     "--index-strategy unsafe-best-match (in Python: index_strategy)",
-    r"setuptools.scm was unable": "the build has no Git history; run `uv lock`, or require its wheel",
+    r"setuptools.scm was unable": "the build needs Git and a tag; or specify the project's uv.lock or wheel",
 }
 
 
@@ -66,13 +67,13 @@ def needs_source_build(error: StepFailed) -> bool:
 class UvRunner:
     """Runs uv for the interpreter ``python``, which ``system`` provides: a base, or a Python of this host.
 
-    A guarded runner cannot run build code. Only it gets passwords and the namespace's cache.
+    A guarded runner cannot run build code. Only it gets passwords and the namespace's cache, and never in a base.
     """
 
     def __init__(self, build: Build, python: str, system: MountedImage, *, is_guarded: bool) -> None:
         self._build = build
         self._interpreter = python
-        self._is_guarded = is_guarded
+        self._is_guarded = is_guarded and system.root is None
         environment = {name: value for name, value in system.environment.items() if name not in _OVERRIDING}
         self.system = msgspec.structs.replace(system, environment=environment)
         self.has_base = system.root is not None
@@ -82,20 +83,25 @@ class UvRunner:
         self._generated, self._project, self._empty = (
             build.make_directory(private / name) for name in ("generated", "project", "empty")
         )
-        # uv runs the base image's interpreter, which must not write to the namespace's cache.
-        is_shared = is_guarded and not self.has_base
         # The workspace holds both the cache and the environment, because hard links cannot cross mounts.
-        self._workspace = build.make_directory((build.directory.parent if is_shared else private) / UV)
+        self._workspace = build.make_directory((build.directory.parent if self._is_guarded else private) / UV)
         for name in ("cache", _BUILDS):
             build.make_directory(self._workspace / name)
         self.python = ["--python", python if self.has_base else VENV]
+        self.environment = self._workspace / ("prefix" if self._is_guarded else "venv")
+
+    @property
+    def target(self) -> list[str]:
         # uv runs the environment's Python, so packages go into a copy of it, where their .pth files have no effect.
-        self.target = [*self.python, *[f"--prefix={IMAGE}/prefix"] * is_shared]
-        self.environment = self._workspace / ("prefix" if is_shared else "venv")
+        return [*self.python, *[f"--prefix={IMAGE}/prefix"] * self._is_guarded]
 
     async def prepare(self) -> None:
         """Write the dependency files, and create an empty environment unless the image has a base."""
         await asyncio.to_thread(self._write_project)
+        for directory, tag in self._build.files.tags.items() if self._build.files and not self._is_guarded else ():
+            command = ["/bin/sh", "-c", _TAG, f"{PROJECT}/{directory}", tag]
+            with contextlib.suppress(StepFailed):  # Most backends work without Git.
+                await self._build.run("tagging a project", command, write={self._project: PROJECT}, image=self.system)
         if not self.has_base:
             for path in (self._workspace / "venv", self.environment):
                 await asyncio.to_thread(remove_tree, str(path))
@@ -103,10 +109,20 @@ class UvRunner:
             if self._is_guarded:
                 shutil.copytree(self._workspace / "venv", self.environment, symlinks=True)
                 self._chown_tree(self.environment)
-        elif self._is_guarded and find_credentials(self._build.secrets, "INDEX")[1]:
-            # uv queries an interpreter only once, in a step without passwords, but a wrapper script in every step.
-            found = await self.run("finding Python", "python", "find", "--no-project", self._interpreter)
-            self.python = self.target = ["--python", found.strip()]
+
+    def use_wrapper(self, path: str, script: str) -> None:
+        """Make uv query a script in the empty environment instead of its Python."""
+        for root in (self._workspace / "venv", self.environment):
+            (file := root / Path(path).relative_to(VENV)).write_text(script, "utf-8")
+            file.chmod(0o755)
+        self.python = ["--python", path]
+
+    async def run_script(self, what: str, script: str, *arguments: str) -> str:
+        """Run Python code whose first argument is the path of uv, and return its output."""
+        command = [self._interpreter, "-I", "-c", script, GUEST_UV if self.in_vm else _PROGRAM, *arguments]
+        read = {} if self.in_vm else {Path(find_uv_bin()): _PROGRAM}
+        await self.run(what, "--version")  # Reports a base in which uv cannot run.
+        return (await self._build.run(what, command, read=read, image=self.system)).decode(errors="replace")
 
     def _write_project(self) -> None:
         if self._build.files is not None:
@@ -135,13 +151,12 @@ class UvRunner:
             if marker.read_text() == version:
                 return True
         probe = self.write("probe/setup.py", "").removesuffix("/setup.py")
-        command = ["pip", "install", "--dry-run", "--no-build-isolation", "--break-system-packages", *self.python]
+        command = ["pip", "install", "--dry-run", "--no-build-isolation", *self.python]
         try:
             await self.run("checking uv", *command, "--editable", probe)
         except StepFailed as error:
             if _BUILD_BLOCKED.search(error.output):
-                if not self.in_vm:  # Nothing in a VM vouches for builds on the host.
-                    marker.write_text(version)
+                marker.write_text(version)
                 return True
         return False
 
@@ -158,9 +173,17 @@ class UvRunner:
         return []
 
     async def run(
-        self, what: str, *arguments: str, is_online: bool = False, write: Mapping[Path, str] = MappingProxyType({})
+        self,
+        what: str,
+        *arguments: str,
+        is_online: bool = False,
+        settings: Table | None = None,
+        write: Mapping[Path, str] = MappingProxyType({}),
     ) -> str:
-        """Run uv and return its output. Only an online step has settings, passwords and network access."""
+        """Run uv and return its output. Only an online step has passwords and network access.
+
+        An offline step reads the project's settings only if it has ``settings``, which take the place of the worker's.
+        """
         read, environment = {self._generated: _GENERATED}, _ENVIRONMENT
         if not self.in_vm:
             read, write = read | {Path(find_uv_bin()): _PROGRAM}, {self._workspace: IMAGE, **write}
@@ -171,9 +194,10 @@ class UvRunner:
                 raise ImageBuildFailed(
                     index.problem, hint="check `pip config list`, set images.index, or name an index"
                 )
-            self.write("uv/uv.toml", format_toml(index.settings))
-            read, hosts = read | index.files, index.hosts
+            read, hosts, settings = read | index.files, index.hosts, index.settings
             environment = environment | index.environment | (index.logins if self._is_guarded else {})
+        if settings is not None:
+            self.write("uv/uv.toml", format_toml(settings))
         if self._is_guarded:
             read[self._empty] = f"{IMAGE}/{_BUILDS}"
         try:
@@ -181,7 +205,8 @@ class UvRunner:
                 what,
                 [
                     GUEST_UV if self.in_vm else _PROGRAM,
-                    *(() if is_online else ("--no-config", "--offline")),
+                    *["--no-config"] * (settings is None),
+                    *["--offline"] * (not is_online),
                     *arguments,
                 ],
                 read=read,

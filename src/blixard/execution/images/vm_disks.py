@@ -48,6 +48,13 @@ async def open_system(build: Build, environment: dict[str, str]) -> MountedImage
     return msgspec.structs.replace(system, disks=disks)
 
 
+async def replace_tools(build: Build, system: MountedImage, source: Path, place: str) -> MountedImage:
+    """Stop the build's VM, and return the system for another one that has ``source`` below ``IMAGE`` instead of uv."""
+    await build.vm.finish()
+    await _pack(build, source, place, disk := build.directory / _FILES)
+    return msgspec.structs.replace(system, disks=msgspec.structs.replace(system.disks, files=str(disk)))
+
+
 async def replace_with_disks(build: Build) -> None:
     """Finish a build for VMs: its files become disks, and its root an empty directory."""
     directory, files = build.directory / _DISKS, build.directory / FILES

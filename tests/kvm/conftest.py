@@ -1,3 +1,4 @@
+import functools
 from pathlib import Path
 
 import pytest
@@ -33,14 +34,19 @@ def pytest_runtest_makereport(item):
 
 
 @pytest.fixture(scope="session")
-def prepared():
-    """Create the service user as the docs say, and return the output of ``vm setup`` for each hypervisor."""
+def prepare():
+    """Create the service user as the docs say, and return a function that runs ``vm setup`` for a hypervisor."""
     run(*documented_command("useradd"))
     run(*documented_command("usermod"))
     (DATA_DIR / "vm").mkdir()
     run("cp", "-r", CACHE / "vm/images", DATA_DIR / "vm")
     run("chown", "-R", "blixard:", DATA_DIR)
-    return {name: set_up(name) for name in HYPERVISORS}
+    return functools.cache(set_up)
+
+
+@pytest.fixture(scope="session")
+def prepared(prepare):
+    return {name: prepare(name) for name in HYPERVISORS}
 
 
 def set_up(hypervisor):

@@ -24,7 +24,7 @@ SETTINGS = {
 }
 
 
-def run(*command, user="root", check=True, cwd="/", **variables):
+def run(*command, user="root", check=True, cwd="/", seconds=SECONDS, **variables):
     """Run a command as the user, in an environment like that of a login."""
     account = pwd.getpwnam(user)
     environment = {"PATH": os.environ["PATH"], "HOME": account.pw_dir, "XDG_RUNTIME_DIR": f"/run/user/{account.pw_uid}"}
@@ -38,7 +38,7 @@ def run(*command, user="root", check=True, cwd="/", **variables):
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=SECONDS,
+        timeout=seconds,
         check=False,
     )
     assert done.returncode == 0 or not check, f"{command} exited with {done.returncode}:\n{done.stdout}{done.stderr}"

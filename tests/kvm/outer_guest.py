@@ -42,7 +42,7 @@ DEBIAN_PACKAGES = (
         "uidmap",
     ),
 )
-TEST_LIBRARIES = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "hypothesis", "psutil")
+TEST_LIBRARIES = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "httpx", "hypothesis", "psutil")
 SITE_PACKAGES = "lib/python3.11/site-packages"
 
 # Neither Debian nor conda-forge packages Firecracker. This wheel holds a third party's copy of release 1.12.1, which

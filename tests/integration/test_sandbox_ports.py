@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -316,7 +317,10 @@ def test_without_a_server_a_port_is_forwarded_too(tmp_path: Path) -> None:
         with forwarded(tmp_path, "greeter", 5000) as address:
             assert talk(address) == b"3000000 bytes"
         start_page(box)
-        assert httpx.get(box.url(8000) + "here", trust_env=False).json()["path"] == "/here"
+        # In the main thread, pytest's signal handler keeps calls from taking the path that they take in a program.
+        with ThreadPoolExecutor() as threads:
+            url = threads.submit(box.url, 8000).result()
+        assert httpx.get(url + "here", trust_env=False).json()["path"] == "/here"
         box.kill()
 
 

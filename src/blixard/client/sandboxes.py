@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from blixard.client.calls import BlockingGroup, Calls, blocking
+from blixard.client.calls import BlockingCalls, BlockingGroup, Calls, blocking
 from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.requirements import Isolation
@@ -276,6 +276,14 @@ class BlockingSandboxes(BlockingGroup):
     remove = blocking(SandboxCalls.remove)
     files = blocking(SandboxCalls.files)
     extend = blocking(SandboxCalls.extend)
-    link_port = blocking(SandboxCalls.link_port)
     connect_port = blocking(SandboxCalls.connect_port)
     list = blocking(SandboxCalls.list)
+
+    def __init__(self, client: BlockingCalls) -> None:
+        super().__init__(client.ask, "sandboxes")
+        self._client = client
+
+    def link_port(self, sandbox: str, port: int, *, seconds: float = DEFAULT_LINK_SECONDS) -> PortLink:
+        """Return a URL that opens a port of the sandbox in a browser."""
+        # The proxy of embedded mode needs the client's own loop. That of the calling thread only runs during calls.
+        return self._client.call(lambda client: client.sandboxes.link_port(sandbox, port, seconds=seconds))

@@ -31,6 +31,7 @@ from blixard.execution.vm.guest.protocol import (
     Malformed,
     encode_frame,
 )
+from blixard.execution.vm.window import Window
 
 if TYPE_CHECKING:
     from blixard.execution.vm.hypervisor.contract import Machine
@@ -229,10 +230,8 @@ class GuestChannel:
         self.is_started = False
         self._link = link
         self._listener = listener
-        self._credit = WINDOW_BYTES
+        self._window = Window(lambda body: self._post(encode_frame(FrameKind.WINDOW, number, body)))
         self._more_credit = asyncio.Event()
-        self._receive_window = WINDOW_BYTES
-        self._unacknowledged = 0
         self._eof_streams: set[int] = set()
 
     async def send(self, stream: int, data: bytes | memoryview, *, spare: int = 0) -> None:
@@ -242,19 +241,18 @@ class GuestChannel:
         """
         view = memoryview(data)
         while view and not self.exited.done():
-            if self._credit <= spare:
+            if self._window.credit <= spare:
                 await self._wait_for_credit()
                 continue
-            chunk = view[: min(CHUNK_BYTES, self._credit - spare)]
+            chunk = view[: self._window.take(min(len(view), CHUNK_BYTES, self._window.credit - spare))]
             view = view[len(chunk) :]
-            self._credit -= len(chunk)
             await self._link.send(encode_frame(FrameKind.DATA, self.number, bytes([stream]) + chunk))
 
     async def load(self, stream: int, data: bytes) -> None:
         """Like ``send``, but use the guest's inbox for large payloads. Only ``load`` may send concurrently."""
         view = memoryview(data)
         while self._link.has_inbox and len(view) >= INBOX_MIN_BYTES and not self.exited.done():
-            if self._credit < WINDOW_BYTES:  # the guest has not read the inbox yet
+            if self._window.credit < WINDOW_BYTES:  # the guest has not read the inbox yet
                 await self._wait_for_credit()
                 continue
             chunk, view = view[:INBOX_BYTES], view[INBOX_BYTES:]
@@ -284,11 +282,7 @@ class GuestChannel:
 
     def acknowledge(self, count: int) -> None:
         """Acknowledge ``count`` bytes, allowing the guest to send that many more."""
-        self._unacknowledged += count
-        if self._unacknowledged >= WINDOW_BYTES // 2:
-            self._receive_window += self._unacknowledged
-            self._post(encode_frame(FrameKind.WINDOW, self.number, WINDOW.pack(self._unacknowledged)))
-            self._unacknowledged = 0
+        self._window.acknowledge(count)
 
     def handle_frame(self, kind: int, body: bytes) -> None:
         """Handle a frame from the guest. Raises ``Malformed``."""
@@ -296,7 +290,8 @@ class GuestChannel:
             case FrameKind.DATA:
                 self._handle_data(body)
             case FrameKind.WINDOW:
-                self._handle_window(body)
+                self._window.update(body)
+                self._more_credit.set()
             case FrameKind.EVENT:
                 self._handle_event(body)
             case FrameKind.CLOSED:
@@ -318,9 +313,9 @@ class GuestChannel:
 
     def _handle_data(self, body: bytes) -> None:
         size = len(body) - 1
-        self._receive_window -= size
-        if size <= 0 or self._receive_window < 0 or self.exited.done():
-            raise Malformed("data is empty, exceeds the window, or arrived after the exit")
+        if size <= 0 or self.exited.done():
+            raise Malformed("data is empty, or arrived after the exit")
+        self._window.receive(size)
         if body[0] not in (DataStream.STDOUT, DataStream.STDERR, DataStream.PACKET, DataStream.FILES, DataStream.TOLD):
             raise Malformed(f"data on unexpected stream {body[0]}")
         if self._listener.data(body[0], body[1:]):
@@ -331,15 +326,6 @@ class GuestChannel:
             raise Malformed("invalid or duplicate EOF")
         self._eof_streams.add(body[0])
         self._listener.data(body[0], b"")
-
-    def _handle_window(self, body: bytes) -> None:
-        if len(body) != WINDOW.size:
-            raise Malformed("window update has no size")
-        (count,) = WINDOW.unpack(body)
-        if self._credit + count > WINDOW_BYTES:
-            raise Malformed("window exceeds the initial window size")
-        self._credit += count
-        self._more_credit.set()
 
     def _handle_event(self, body: bytes) -> None:
         match _decode_event(body).event:

@@ -466,10 +466,10 @@ async def test_a_snapshot_does_not_make_unused_memory_count_as_used(machines, ri
     machine = await machines.clone(template)
     await run(machine, "mine=before")
     before = machine.private_memory()
-    snapshot = await machines.hypervisor.snapshot(machine, tmp_path / "templates" / "snapshot")
+    await machines.hypervisor.snapshot(machine, snapshot := tmp_path / "snapshot")
     copied_from_template = 0 if share_memory else (template.directory / MEMORY).stat().st_blocks * 512
     assert machine.private_memory() - before < copied_from_template + 8 * CHUNK
-    assert [await run(each, "echo $mine") for each in (machine, await machines.clone(snapshot))] == 2 * ["before"]
+    assert [await run(each, "echo $mine") for each in (machine, await machines.restore(snapshot))] == 2 * ["before"]
 
 
 async def cancel_during(work, monkeypatch, module, name, probe):
@@ -510,9 +510,9 @@ async def test_a_cancelled_snapshot_resumes_the_vm_only_after_freeing_its_memory
 
 @only_qemu
 async def test_a_cancelled_save_keeps_the_memory_open_until_it_is_written(machines, tmp_path, monkeypatch):
-    """Otherwise, the template could get the contents of another file, with a valid checksum."""
+    """Otherwise, the snapshot could get the contents of another file, with a valid checksum."""
     snapshot = machines.hypervisor.snapshot(await machines.clone(), tmp_path / "templates" / "snapshot")
-    assert await cancel_during(snapshot, monkeypatch, base, "write_template", are_open)
+    assert await cancel_during(snapshot, monkeypatch, base, "write_suspended", are_open)
 
 
 @only_qemu

@@ -194,7 +194,8 @@ class FakeHypervisor:
     async def restore(self, machine_id: str, shape: MachineShape, directory: Path, disks: VmDisks) -> Machine:
         saved = Template(key="", shape=shape, directory=Path(str(disks.memory), "suspended"))
         machine = await self.clone(machine_id, saved, directory, disks)
-        shutil.rmtree(saved.directory)
+        if disks.state is not None:
+            shutil.rmtree(saved.directory)
         return machine
 
     async def save(self, machine: Machine, template: Path) -> Template:
@@ -206,11 +207,11 @@ class FakeHypervisor:
         finally:
             await machine.destroy()
 
-    async def snapshot(self, machine: Machine, template: Path) -> Template:
+    async def snapshot(self, machine: Machine, saved: Path) -> None:
         assert isinstance(machine, FakeMachine)
         self._check("snapshot", machine.shape)
         machine.check()
-        return self._write(machine, template)
+        self._write(machine, saved / "suspended")
 
     def template_path(self, shape: MachineShape, templates: Path) -> Path:
         key = f"{shape.image.digest} {shape.memory_mb} {shape.vcpus} {shape.network}"

@@ -11,6 +11,7 @@ from typing import Protocol
 
 import pytest
 
+from blixard.execution.vm.disks import VmDisks
 from blixard.execution.vm.hypervisor.base import BaseHypervisor
 from blixard.execution.vm.hypervisor.contract import Accelerator, Hypervisor, Machine, MachineShape, Template
 from blixard.execution.vm.hypervisor.firecracker import FirecrackerHypervisor
@@ -159,6 +160,11 @@ class Machines:
         machine = await self.hypervisor.clone(name, chosen, place)
         self._made.append(machine)
         return machine
+
+    async def restore(self, saved: Path) -> Machine:
+        name, place = self.place()
+        self._made.append(await self.hypervisor.restore(name, self.rig.shape, place, VmDisks(memory=str(saved))))
+        return self._made[-1]
 
     async def end(self) -> None:
         for machine in self._made:

@@ -81,9 +81,10 @@ async def test_a_snapshot_lets_the_machine_go_on_and_a_fork_part_from_it(machine
             await machines.hypervisor.snapshot(machine, machines.directory / "templates" / "fork")
         assert await run(machine, "echo $mine") == "before"
         return
-    template = await machines.hypervisor.snapshot(machine, machines.directory / "templates" / "fork")
+    await machines.hypervisor.snapshot(machine, machines.directory / "templates" / "fork")
     await run(machine, "mine=after")
-    fork = await machines.clone(template)
+    await run(await machines.restore(machines.directory / "templates" / "fork"), "mine=first")
+    fork = await machines.restore(machines.directory / "templates" / "fork")
     assert await run(fork, "echo $mine") == "before"
     assert await run(fork, "echo $origin") == "template"
     assert await run(machine, "echo $mine") == "after"

@@ -39,6 +39,7 @@ from blixard.execution.vm.messages import (
     VmStateChanged,
     VmUnhealthy,
 )
+from blixard.execution.vm.policy import VmShape
 
 TICK_SECONDS = 1.0
 MAX_EVENTS = 1_000
@@ -79,6 +80,7 @@ class VmCoordinator:
         self.phase = CoordinatorPhase.CREATED
         self.views: dict[str, VmView] = {}
         """A read-only view of each VM, derived from the messages. Only the router has the authoritative state."""
+        self.shapes: dict[str, VmShape] = {}
         self.events: deque[VmEvent] = deque(maxlen=MAX_EVENTS)
         self._clock = clock
         self._limit = limit
@@ -132,6 +134,10 @@ class VmCoordinator:
             return await future
         finally:
             self._waiting.pop(message.ticket, None)
+
+    def notify(self, message: Message) -> None:
+        """Send a message that has no result."""
+        self._post(message)
 
     def _register(self, make: Callable[[str], Command]) -> tuple[Command, asyncio.Future[object]]:
         message = make(new_id("ticket"))
@@ -293,6 +299,7 @@ class VmCoordinator:
                 self._update_view(vm_id, health=VmHealth.UNHEALTHY)
             case VmRemoved(vm_id=vm_id):
                 self.views.pop(vm_id, None)
+                self.shapes.pop(vm_id, None)
             case MachineGone(kind=kind):
                 self._failed += kind is EndKind.FAILED
         if isinstance(message, RECORDED_EVENTS):
@@ -301,7 +308,7 @@ class VmCoordinator:
     def _update_state(self, message: VmStateChanged) -> None:
         known = self.views.get(message.vm_id)
         self._started += known is None
-        shape = message.shape
+        shape = self.shapes[message.vm_id] = message.shape
         self.views[message.vm_id] = VmView(
             id=message.vm_id,
             state=message.state,

@@ -23,5 +23,10 @@ class VmDisks(msgspec.Struct, frozen=True, kw_only=True):
     system: str | None = None
     """The guest image's disk that a suspended VM had. If this is set, the VM resumes from ``memory``."""
 
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether a VM with these disks has state of its own, so that no other can replace it."""
+        return self.state is not None or self.memory is not None
+
 
 NO_DISKS = VmDisks()

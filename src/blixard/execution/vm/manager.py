@@ -15,10 +15,12 @@ from blixard.domain.requirements import VmMode
 from blixard.domain.vm import VmHealth, VmState, VmStats, VmView
 from blixard.errors import Conflict, InternalError, WrongPhase
 from blixard.execution.vm.agent_link import connect as connect_agent
+from blixard.execution.vm.checkpoints import LocalCheckpoints
 from blixard.execution.vm.control import ControlServer
 from blixard.execution.vm.coordinator import Component, CoordinatorPhase, VmCoordinator, VmEvent
 from blixard.execution.vm.health import HealthChecker
 from blixard.execution.vm.hypervisor.contract import Hypervisor, HypervisorInfo, Machine, Template
+from blixard.execution.vm.kept import KeptLeases
 from blixard.execution.vm.lease import DEFAULT_IMAGE, VmLease, VmRequirements
 from blixard.execution.vm.messages import (
     CheckNow,
@@ -28,10 +30,6 @@ from blixard.execution.vm.messages import (
     ReachVm,
     Reader,
     ResumeVm,
-    ReturnVm,
-    RouteJob,
-    SnapshotVm,
-    StartServiceVm,
     StartSpare,
     StopVm,
     SuspendVm,
@@ -81,6 +79,8 @@ class VmManager:
         self._starting: asyncio.Lock = asyncio.Lock()
         self._is_shut_down = False
         self._coordinator = VmCoordinator(clock, config.routing.max_vms, self._make_components)
+        self._leases = KeptLeases(self._coordinator, config, clock)
+        self._checkpoints = LocalCheckpoints(self._coordinator)
 
     @property
     def phase(self) -> CoordinatorPhase:
@@ -165,8 +165,7 @@ class VmManager:
         """See ``VmLeaser``. ``vm_id`` selects a specific service VM; ``Conflict`` is raised if it is not free."""
         if need.image == DEFAULT_IMAGE:
             need = msgspec.structs.replace(need, image=self.config.image)
-        lease = await self._coordinator.request(lambda ticket: RouteJob(ticket=ticket, need=need, vm_id=vm_id))
-        return cast("Lease", lease)
+        return await self._leases.acquire(need, vm_id)
 
     async def expect_job(self) -> None:
         """Start a VM for an upcoming job with default settings, without waiting for it."""
@@ -177,15 +176,13 @@ class VmManager:
         """See ``VmLeaser``."""
         if not isinstance(lease, Lease):
             raise InternalError("cannot release a lease that this manager did not issue")
-        await self._coordinator.request_release(
-            lambda ticket: ReturnVm(ticket=ticket, lease=lease.ticket, broken=broken)
-        )
+        await self._leases.release(lease, broken=broken)
 
     # Machines
 
     async def start_vm(self, need: VmRequirements) -> str:
         """Start a service VM and return its id once it is ready. Raises ``Unavailable`` if there is no capacity."""
-        return cast("str", await self._request(lambda ticket: StartServiceVm(ticket=ticket, need=need)))
+        return await self._leases.start(need)
 
     async def stop_vm(self, vm_id: str, *, cause: str = "stopped manually") -> None:
         """Stop a VM and wait for its cleanup. A running attempt is lost with ``cause``. Raises ``VmNotFound``."""
@@ -200,7 +197,7 @@ class VmManager:
 
     async def snapshot_vm(self, vm_id: str) -> str:
         """Snapshot a VM and return the snapshot's name. It is kept until this manager stops."""
-        return cast("str", await self._request(lambda ticket: SnapshotVm(ticket=ticket, vm_id=vm_id)))
+        return await self._checkpoints.save(vm_id, self.directory)
 
     async def suspend_vm(self, vm_id: str) -> None:
         """Save a VM's memory next to its disks, and stop it. Raises the errors of ``Hypervisor.suspend``."""
@@ -208,7 +205,7 @@ class VmManager:
 
     async def fork_vm(self, source: str) -> str:
         """Start a copy of a VM or snapshot for manual use, never for jobs. Return its id once it is ready."""
-        return cast("str", await self._request(lambda ticket: SnapshotVm(ticket=ticket, vm_id=source, then_fork=True)))
+        return await self._checkpoints.fork(source, self.directory)
 
     async def get_agent_link(self, vm_id: str) -> AgentLink:
         """Return the connection to a VM's agent. Raises ``VmNotFound``, ``Conflict`` or ``MachineLost``."""

@@ -6,6 +6,7 @@ A ``ticket`` identifies the call that awaits the result. ``at`` is in seconds on
 from __future__ import annotations
 
 import enum
+from pathlib import Path
 
 import msgspec
 
@@ -30,10 +31,20 @@ class Command(Message, frozen=True, kw_only=True):
 
 
 class RouteJob(Command, frozen=True, kw_only=True):
-    """Assign an ephemeral VM or one of the namespace's service VMs to a job. ``vm_id`` selects a specific VM."""
+    """Lease a VM to a job: the first of ``kept`` that is idle, else a spare or a new one."""
 
     need: VmRequirements
-    vm_id: str | None = None
+    kept: tuple[str, ...] | None = None
+    """VMs whose leases the job may reuse. None means that such jobs need a new VM each, and benefit from spares."""
+    refusal: BlixardError | None = None
+    """Restricts the job to ``kept``, and is its error once they are all gone."""
+
+
+class OfferLease(Message, frozen=True, kw_only=True):
+    """Add a VM to ``kept`` of the waiting requests with these needs."""
+
+    vm_id: str
+    needs: tuple[VmRequirements, ...]
 
 
 class AbandonRoute(Message, frozen=True, kw_only=True):
@@ -46,13 +57,15 @@ class ReturnVm(Command, frozen=True, kw_only=True):
     """Release a VM after its job has finished. ``lease`` is the ticket of the ``RouteJob``."""
 
     lease: str
-    broken: bool = False
+    cause: str | None
+    """Why the VM stops. None keeps the lease, which is then idle."""
 
 
-class StartServiceVm(Command, frozen=True, kw_only=True):
-    """Start a service VM for a namespace."""
+class StartLease(Command, frozen=True, kw_only=True):
+    """Start a VM with an idle lease, without waiting for capacity. The result is its id."""
 
     need: VmRequirements
+    note: str = ""
 
 
 class StartSpare(Command, frozen=True, kw_only=True):
@@ -76,14 +89,13 @@ class StopRouting(Command, frozen=True, kw_only=True):
 
 
 class StartMachine(Message, frozen=True, kw_only=True):
-    """Clone a snapshot or the shape's template, creating the template if necessary.
+    """Resume a VM from its saved memory, or clone the shape's template, creating the template if necessary.
 
     ``warm`` is set when no job is waiting: the VM first runs a no-op job, which speeds up its first real one.
     """
 
     vm_id: str
     shape: VmShape
-    template: str | None = None
     warm: bool = False
 
 
@@ -109,14 +121,10 @@ class ResumeVm(Command, frozen=True, kw_only=True):
 
 
 class SnapshotVm(Command, frozen=True, kw_only=True):
-    """Snapshot a running VM. The result is the snapshot's name.
-
-    With ``then_fork``, also start a copy for manual use and return its id instead. ``vm_id`` may then name an existing
-    snapshot.
-    """
+    """Save a copy of a running VM to the directory ``path``. The result is the shape that resumes from it."""
 
     vm_id: str
-    then_fork: bool = False
+    path: Path
 
 
 class SuspendVm(Command, frozen=True, kw_only=True):
@@ -170,7 +178,7 @@ class EndKind(enum.StrEnum):
 
 
 class VmStateChanged(Message, frozen=True, kw_only=True):
-    """A VM's state has changed. ``is_spare`` means that it is available for the next matching job."""
+    """A VM's state has changed."""
 
     vm_id: str
     state: VmState
@@ -181,7 +189,6 @@ class VmStateChanged(Message, frozen=True, kw_only=True):
     labels: dict[str, str] = {}
     jobs: int = 0
     note: str = ""
-    is_spare: bool = False
 
 
 class VmRemoved(Message, frozen=True, kw_only=True):
@@ -221,14 +228,6 @@ class MachinePaused(Message, frozen=True, kw_only=True):
 class MachineResumed(Message, frozen=True, kw_only=True):
     ticket: str
     vm_id: str
-
-
-class SnapshotTaken(Message, frozen=True, kw_only=True):
-    ticket: str
-    vm_id: str
-    name: str
-    shape: VmShape
-    then_fork: bool
 
 
 class HealthCheckPassed(Message, frozen=True, kw_only=True):
@@ -281,7 +280,7 @@ class MemoryMeasured(Message, frozen=True, kw_only=True):
 
 
 class VmShouldRecycle(Message, frozen=True, kw_only=True):
-    """A service VM has reached its uptime or memory limit and should be replaced once it is idle."""
+    """A VM has reached a limit, and should stop unless it has a job."""
 
     vm_id: str
     cause: str
@@ -316,7 +315,7 @@ class Reader(enum.StrEnum):
 _OBSERVERS = (Reader.HEALTH, Reader.MONITOR)
 READERS: dict[type[Message], tuple[Reader, ...]] = {
     **dict.fromkeys(
-        (RouteJob, AbandonRoute, ReturnVm, StartServiceVm, StartSpare, StopVm, StopRouting), (Reader.ROUTER,)
+        (RouteJob, AbandonRoute, ReturnVm, StartLease, OfferLease, StartSpare, StopVm, StopRouting), (Reader.ROUTER,)
     ),
     **dict.fromkeys((StartMachine, ReseedMachine, StopMachine, PingMachine, MeasureMachine), (Reader.POOL,)),
     **dict.fromkeys((VmAssigned, PauseVm, ResumeVm, SnapshotVm, SuspendVm, ReachVm, PrepareShape), (Reader.POOL,)),
@@ -326,11 +325,11 @@ READERS: dict[type[Message], tuple[Reader, ...]] = {
     VmRemoved: _OBSERVERS,
     MachineReady: (Reader.HEALTH, Reader.ROUTER),
     MachineGone: (Reader.HEALTH, Reader.ROUTER),
-    **dict.fromkeys((MachinePaused, MachineResumed, SnapshotTaken), (Reader.ROUTER,)),
+    **dict.fromkeys((MachinePaused, MachineResumed), (Reader.ROUTER,)),
     **dict.fromkeys((HealthCheckPassed, HealthCheckFailed), (Reader.HEALTH,)),
     **dict.fromkeys((VmDegraded, VmRecovered, VmUnhealthy, VmShouldRecycle, IdleVmDetected), (Reader.ROUTER,)),
     **dict.fromkeys((CircuitBreakerOpened, CircuitBreakerHalfOpened, CircuitBreakerClosed), (Reader.ROUTER,)),
-    MemoryMeasured: (Reader.MONITOR,),
+    MemoryMeasured: (),
 }
 """The recipients of each message type."""
 RECORDED_EVENTS = (
@@ -338,7 +337,6 @@ RECORDED_EVENTS = (
     MachineGone,
     MachinePaused,
     MachineResumed,
-    SnapshotTaken,
     VmAssigned,
     VmDegraded,
     VmRecovered,

@@ -1,13 +1,11 @@
-"""Detects VMs that have been idle for too long, and service VMs that exceed their uptime or memory limit."""
+"""Detects idle VMs that are too old or have been unused for too long, and schedules memory measurements."""
 
 from __future__ import annotations
 
-from blixard.domain.requirements import VmMode
 from blixard.domain.vm import VmState
 from blixard.execution.vm.messages import (
     IdleVmDetected,
     MeasureMachine,
-    MemoryMeasured,
     Message,
     Tick,
     VmRemoved,
@@ -16,20 +14,16 @@ from blixard.execution.vm.messages import (
 )
 from blixard.execution.vm.policy import MonitorRules, RoutingRules
 
-MIB = 1024 * 1024
-
 
 class WatchedMachine:
     def __init__(self, message: VmStateChanged, at: float) -> None:
         self.latest = message
         self.created_at = at
         self.free_since = at
-        self.recycle_requested = False
-        """Whether recycling has been requested."""
 
 
 class ResourceMonitor:
-    """A state machine without I/O that turns ticks, states and measurements into idle and recycle events.
+    """A state machine without I/O that turns ticks and states into idle and recycle events.
 
     The router acts on them; they never interrupt a running job.
     """
@@ -49,8 +43,6 @@ class ResourceMonitor:
                 self._track_state(message)
             case VmRemoved(vm_id=vm_id):
                 self._watched.pop(vm_id, None)
-            case MemoryMeasured(vm_id=vm_id, private_memory=size) if watched := self._watched.get(vm_id):
-                return self._check_memory(vm_id, watched, size)
         return []
 
     def _track_state(self, message: VmStateChanged) -> None:
@@ -70,20 +62,11 @@ class ResourceMonitor:
         return found
 
     def _check_age(self, vm_id: str, watched: WatchedMachine) -> list[Message]:
-        if watched.latest.state is VmState.STOPPING:
+        if watched.latest.state is not VmState.READY:
             return []
         age, free = self._now - watched.created_at, self._now - watched.free_since
-        if watched.latest.mode is VmMode.SERVICE and age >= self._routing.max_uptime and not watched.recycle_requested:
-            watched.recycle_requested = True
+        if age >= self._routing.max_uptime:
             return [VmShouldRecycle(vm_id=vm_id, cause=f"the VM has been up for {age:.0f} s")]
-        if watched.latest.state is VmState.READY and free >= self._routing.idle_shutdown:
+        if free >= self._routing.idle_shutdown:
             return [IdleVmDetected(vm_id=vm_id, cause=f"unused for {free:.0f} s")]
         return []
-
-    def _check_memory(self, vm_id: str, watched: WatchedMachine, size: int) -> list[Message]:
-        limit = int(watched.latest.shape.memory_mb * MIB * self._rules.memory_share)
-        if watched.latest.mode is not VmMode.SERVICE or size <= limit or watched.recycle_requested:
-            return []
-        watched.recycle_requested = True
-        cause = f"the VM is using {size // MIB} MiB of its {watched.latest.shape.memory_mb} MiB"
-        return [VmShouldRecycle(vm_id=vm_id, cause=cause)]

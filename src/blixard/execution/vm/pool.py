@@ -10,7 +10,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from blixard.errors import BlixardError, Conflict, InternalError, LimitExceeded, MachineLost, NotFound, VmNotFound
+import msgspec
+
+from blixard.errors import BlixardError, Conflict, InternalError, MachineLost, NotFound, VmNotFound
 from blixard.execution.backends.sandbox.plan import HOST_NAME
 from blixard.execution.vm.agent_link import GuestNetwork, new_identity
 from blixard.execution.vm.hypervisor.contract import Hypervisor, Machine, Template
@@ -33,7 +35,6 @@ from blixard.execution.vm.messages import (
     Refused,
     ReseedMachine,
     ResumeVm,
-    SnapshotTaken,
     SnapshotVm,
     StartMachine,
     StopMachine,
@@ -41,7 +42,6 @@ from blixard.execution.vm.messages import (
     SuspendVm,
     VmAssigned,
 )
-from blixard.execution.vm.policy import VmShape
 from blixard.execution.vm.templates import Connect, Spawn, TemplateCache
 
 if TYPE_CHECKING:
@@ -51,7 +51,6 @@ RESEED_SECONDS = 20.0
 CLOCK_SECONDS = 5.0
 CAUSE_SECONDS = 0.5
 """After the agent connection breaks, how long to wait for the VM to exit, which gives a more precise cause."""
-MAX_SNAPSHOTS = 20
 GUEST_NETWORK = GuestNetwork(address="10.0.2.15/24", gateway="10.0.2.2", dns="10.0.2.3")
 """The addresses that QEMU's user-mode networking assigns to every guest."""
 T = TypeVar("T")
@@ -68,7 +67,6 @@ class Guest:
     def __init__(self, command: StartMachine, directory: Path) -> None:
         self.id = command.vm_id
         self.shape = command.shape
-        self.template = command.template
         self.needs_warm_up = command.warm
         self.directory = directory
         self.machine: Machine | None = None
@@ -78,7 +76,7 @@ class Guest:
         self.stop_cause = ""
         self.is_ready = False
         self.is_paused = False
-        self.system_disk = Path()
+        self.system_disk = Path(command.shape.disks.system or "")
         """The disk of the guest image that the VM was cloned with."""
         self.suspension = asyncio.Lock()
         """Held while the VM is being suspended, which delays its cleanup."""
@@ -166,8 +164,6 @@ class VmPool:
         self._emit = emit
         self._spawn = spawn
         self._guests: dict[str, Guest] = {}
-        self._snapshots: dict[str, tuple[Template, VmShape]] = {}
-        self._snapshot_count = 0
         self.permits = Permits(limit)
 
     def handle(self, message: Message) -> list[Message]:
@@ -258,37 +254,16 @@ class VmPool:
                 await guest.link.set_clock(CLOCK_SECONDS)
 
     async def _snapshot(self, message: SnapshotVm) -> None:
-        name, shape = message.vm_id, None
-        if message.then_fork and name in self._snapshots:
-            shape = self._snapshots[name][1]
-        else:
-            guest = self._find(message.vm_id)
-            async with guest.control:
-                name, shape = await self._save(guest)
-        self._emit(
-            SnapshotTaken(
-                ticket=message.ticket, vm_id=message.vm_id, name=name, shape=shape, then_fork=message.then_fork
-            )
-        )
-        if not message.then_fork:
-            self._emit(Succeeded(ticket=message.ticket, value=name))
-
-    async def _save(self, guest: Guest) -> tuple[str, VmShape]:
-        machine, _ = guest.require_running()
+        guest = self._find(message.vm_id)
         if guest.shape.disks.state is not None:
             hint = "to copy a sandbox, use `blixard sandbox fork` or `blixard sandbox snapshot`"
             raise Conflict(f"virtual machine {guest.id!r} has a writable disk, which copies cannot share", hint=hint)
-        if len(self._snapshots) >= MAX_SNAPSHOTS:
-            raise LimitExceeded(
-                f"the limit of {MAX_SNAPSHOTS} snapshots has been reached (MAX_SNAPSHOTS)",
-                hint="snapshots are deleted when their worker stops",
-            )
-        self._snapshot_count += 1
-        name = f"{guest.id}.{self._snapshot_count}"
-        template = await self._hypervisor.snapshot(machine, self._runtime / f"snapshot-{name}")
-        self._snapshots[name] = (template, guest.shape)
-        await self._set_clock(guest)
-        return name, guest.shape
+        async with guest.control:
+            machine, _ = guest.require_running()
+            await self._hypervisor.snapshot(machine, message.path)
+            await self._set_clock(guest)
+        disks = msgspec.structs.replace(guest.shape.disks, memory=str(message.path), system=str(guest.system_disk))
+        self._emit(Succeeded(ticket=message.ticket, value=msgspec.structs.replace(guest.shape, disks=disks)))
 
     async def _suspend(self, message: SuspendVm) -> None:
         guest = self._find(message.vm_id)
@@ -354,7 +329,7 @@ class VmPool:
         """
         guest.directory.mkdir(mode=0o700)
         disks = guest.shape.disks
-        source = await (self._templates.resolve(guest.shape) if disks.system else self._get_template(guest))
+        source = await (self._templates.resolve(guest.shape) if disks.system else self._templates.get(guest.shape))
         try:
             async with asyncio.timeout(self._start_timeout):
                 if isinstance(source, Template):
@@ -372,16 +347,11 @@ class VmPool:
         try:
             machine = await self._hypervisor.clone(guest.id, template, guest.directory, guest.shape.disks)
         except NotFound:  # the template is missing or corrupt: recreate it and retry once
-            if guest.template:
-                raise
             self._templates.evict(template)
             template = await self._templates.get(guest.shape)
             machine = await self._hypervisor.clone(guest.id, template, guest.directory, guest.shape.disks)
         guest.system_disk = template.shape.image.root
         return machine
-
-    async def _get_template(self, guest: Guest) -> Template:
-        return self._snapshots[guest.template][0] if guest.template else await self._templates.get(guest.shape)
 
     async def _reseed(self, guest: Guest) -> None:
         assert guest.link is not None

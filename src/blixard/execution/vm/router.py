@@ -1,5 +1,7 @@
 """Makes all decisions about which VM each job gets, one message at a time.
 
+A VM is either a spare or leased. A lease that is kept between jobs is idle, and is taken back when capacity is short.
+
 The router tracks every VM from before it starts until its cleanup is complete, and each tracked VM holds a permit. It
 does no I/O and never blocks, so each decision is atomic and tests can drive it with messages alone.
 """
@@ -13,14 +15,11 @@ from blixard.domain.requirements import VmMode
 from blixard.domain.vm import VmState
 from blixard.errors import (
     BlixardError,
-    Conflict,
     MachineLost,
-    NotSupportedHere,
     Unavailable,
     VmNotFound,
     VmUnavailable,
 )
-from blixard.execution.vm.disks import NO_DISKS
 from blixard.execution.vm.lease import TooLarge, VmRequirements
 from blixard.execution.vm.messages import (
     AbandonRoute,
@@ -34,13 +33,13 @@ from blixard.execution.vm.messages import (
     MachineReady,
     MachineResumed,
     Message,
+    OfferLease,
     Refused,
     ReseedMachine,
     ReturnVm,
     RouteJob,
-    SnapshotTaken,
+    StartLease,
     StartMachine,
-    StartServiceVm,
     StartSpare,
     StopMachine,
     StopRouting,
@@ -59,9 +58,6 @@ from blixard.execution.vm.policy import (
     MAX_WAITING,
     RoutingRules,
     VmShape,
-    has_labels,
-    satisfies,
-    select_mode,
     select_shape,
 )
 
@@ -69,25 +65,23 @@ from blixard.execution.vm.policy import (
 class PendingRequest:
     """A job's pending request for a VM."""
 
-    def __init__(self, request: RouteJob, shape: VmShape, mode: VmMode) -> None:
+    def __init__(self, request: RouteJob, shape: VmShape) -> None:
         self.ticket = request.ticket
         self.need = request.need
-        self.vm_id = request.vm_id
+        self.kept = dict.fromkeys(request.kept or ())
+        self.refusal = request.refusal
         self.shape = shape
-        self.mode = mode
         self.tries = 0
 
 
 class Vm:
-    """The router's record of a VM. ``holder`` is the ticket of the job that it is assigned to."""
+    """The router's record of a VM. ``lease`` is what it was leased for, and ``holder`` the ticket of its job."""
 
-    def __init__(self, vm_id: str, shape: VmShape, mode: VmMode) -> None:
+    def __init__(self, vm_id: str, shape: VmShape) -> None:
         self.id = vm_id
         self.shape = shape
-        self.mode = mode
         self.state = VmState.STARTING
-        self.namespace = ""
-        self.labels: dict[str, str] = {}
+        self.lease: VmRequirements | None = None
         self.pending: PendingRequest | None = None
         self.holder: str | None = None
         self.caller: str | None = None
@@ -96,22 +90,22 @@ class Vm:
         """Tickets of the calls that are waiting for the VM to stop."""
         self.jobs = 0
         self.note = ""
-        self.retiring = ""
         self.is_degraded = False
         self.is_paused = False
-        self.is_held = False
-        """Whether this is a fork for manual use, which never gets jobs."""
         self.was_ready = False
 
     @property
     def is_spare(self) -> bool:
-        return self.mode is VmMode.EPHEMERAL and self.holder is None and not self.is_held and not self.retiring
+        return self.lease is None and self.state is not VmState.STOPPING
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the VM can be stopped without losing anything."""
+        return self.state is VmState.READY and not (self.is_paused or self.shape.disks.is_exclusive)
 
     @property
     def is_free(self) -> bool:
-        return self.state is VmState.READY and not (
-            self.is_paused or self.is_degraded or self.retiring or self.is_held or self.holder
-        )
+        return self.is_idle and not self.is_degraded
 
 
 class VmRouter:
@@ -161,16 +155,16 @@ class VmRouter:
                 self._abandon(message.ticket)
             case ReturnVm():
                 self._release(message)
-            case StartServiceVm():
-                self._start_service(message)
+            case OfferLease():
+                self._offer(message)
+            case StartLease():
+                self._start_lease(message)
             case StartSpare():
                 self._start_spare(message)
             case StopVm():
                 self._handle_stop_request(message)
             case StopRouting():
                 self._stop_all(message)
-            case SnapshotTaken() if message.then_fork:
-                self._fork(message)
             case MachineReady() | MachinePaused() | MachineResumed() | MachineGone():
                 self._on_machine_event(message)
             case _:
@@ -198,11 +192,11 @@ class VmRouter:
 
     def _on_health_event(self, message: Message) -> None:
         match message:
-            case VmShouldRecycle(vm_id=vm_id, cause=cause) if vm := self._vms.get(vm_id):
-                self._retire(vm, cause)
-            case IdleVmDetected(vm_id=vm_id, cause=cause) if (vm := self._vms.get(vm_id)) and self._is_idle(vm):
-                if vm.is_spare:
-                    self._pool_suspended = True
+            case VmShouldRecycle(vm_id=vm_id, cause=cause) if (vm := self._vms.get(vm_id)) and vm.holder is None:
+                self._pool_suspended |= vm.is_spare
+                self._stop(vm, cause)
+            case IdleVmDetected(vm_id=vm_id, cause=cause) if (vm := self._vms.get(vm_id)) and vm.is_idle:
+                self._pool_suspended |= vm.is_spare
                 self._stop(vm, cause)
             case VmDegraded(vm_id=vm_id) | VmRecovered(vm_id=vm_id) if vm := self._vms.get(vm_id):
                 vm.is_degraded = isinstance(message, VmDegraded)
@@ -230,12 +224,17 @@ class VmRouter:
             raise VmUnavailable(self._stopped)
         if len(self._waiting) >= MAX_WAITING:
             raise Unavailable(f"{MAX_WAITING} jobs are already waiting for a virtual machine (MAX_WAITING)")
-        shape, mode = select_shape(request.need), select_mode(request.need, self._rules)
+        shape = select_shape(request.need)
         self._check_size(shape)
-        if mode is VmMode.EPHEMERAL and shape.disks.state is None:  # A state disk belongs to one VM.
+        if request.kept is None and not shape.disks.is_exclusive:
             self._wanted = shape
             self._pool_suspended = False
-        return PendingRequest(request, shape, mode)
+        return PendingRequest(request, shape)
+
+    def _offer(self, message: OfferLease) -> None:
+        for pending in self._waiting.values():
+            if pending.need in message.needs:
+                pending.kept[message.vm_id] = None
 
     def _check_size(self, shape: VmShape) -> None:
         if shape.memory_mb > self._rules.memory_mb:
@@ -250,48 +249,29 @@ class VmRouter:
         vm = self._find_by_ticket(ticket)
         if vm is None:
             return
-        if vm.shape.disks.state is not None:
-            self._finish_job(vm, broken=False)
-        elif vm.state is VmState.STARTING and not vm.was_ready and vm.mode is VmMode.EPHEMERAL:
-            vm.holder, vm.pending, vm.namespace, vm.labels = (
-                None,
-                None,
-                "",
-                {},
-            )  # The VM has not run a job, so it becomes a spare.
-            self._emit_state(vm)
-        elif vm.state is VmState.STARTING and vm.mode is VmMode.SERVICE:
-            vm.holder, vm.pending = None, None
+        if vm.state is VmState.STARTING and not vm.was_ready and not vm.shape.disks.is_exclusive:
+            vm.holder, vm.pending, vm.lease = None, None, None  # The VM has not run a job, so it becomes a spare.
             self._emit_state(vm)
         else:
-            self._finish_job(vm, broken=False)
+            was_kept = vm.state is VmState.BUSY and vm.pending is not None and vm.id in vm.pending.kept
+            self._finish_job(vm, None if was_kept else "the job was withdrawn")
 
     def _release(self, message: ReturnVm) -> None:
         vm = self._find_by_ticket(message.lease)
-        if vm is None:
-            self._emit(Succeeded(ticket=message.ticket))  # already stopped or released
-            return
-        if message.broken or vm.mode is VmMode.EPHEMERAL:
+        if vm is not None:  # otherwise it has already been stopped or released
+            vm.jobs += vm.state is VmState.BUSY
+            self._finish_job(vm, message.cause)
+        if vm is not None and vm.state is VmState.STOPPING:
             vm.stop_tickets.append(message.ticket)
         else:
             self._emit(Succeeded(ticket=message.ticket))
-        self._finish_job(vm, broken=message.broken)
 
-    def _finish_job(self, vm: Vm, *, broken: bool) -> None:
-        """Handle the end of a job: stop an ephemeral, broken or retiring VM, and free any other."""
+    def _finish_job(self, vm: Vm, cause: str | None) -> None:
+        """Stop the VM or, without a ``cause``, keep its lease."""
         vm.holder, vm.pending = None, None
-        if vm.state is VmState.STOPPING:
-            return
-        vm.jobs += vm.state is VmState.BUSY
-        if vm.mode is VmMode.SERVICE and vm.jobs >= self._rules.max_jobs_per_vm:
-            vm.retiring = vm.retiring or f"the VM has run {vm.jobs} jobs"
-        if broken:
-            self._stop(vm, "a job left the VM in an unknown state")
-        elif vm.mode is VmMode.EPHEMERAL:
-            self._stop(vm, "the job finished")
-        elif vm.retiring:
-            self._stop(vm, vm.retiring)
-        else:
+        if cause is not None:
+            self._stop(vm, cause)
+        elif vm.state is VmState.BUSY:
             self._set_state(vm, VmState.READY)
 
     def _find_by_ticket(self, ticket: str) -> Vm | None:
@@ -309,7 +289,7 @@ class VmRouter:
             except BlixardError as error:
                 self._reject(pending, error)
                 continue
-            if is_served or pending.vm_id is not None or not self._can_start(pending):
+            if is_served or not self._can_start(pending):
                 continue
             capacity_claimed = True
             if stopping:
@@ -318,60 +298,26 @@ class VmRouter:
                 self._evict_idle(pending)
 
     def _serve(self, pending: PendingRequest, *, may_start: bool) -> bool:
-        if pending.vm_id is not None:
-            self._assign(self._requested_vm(pending), pending)
-            return True
-        vm = self._find_service(pending) if pending.mode is VmMode.SERVICE else self._find_spare(pending)
+        kept = [vm for vm in map(self._vms.get, pending.kept) if vm is not None and self._may_reuse(vm, pending)]
+        vm = next((vm for vm in kept if vm.is_free), None) or (None if pending.refusal else self._find_spare(pending))
         if vm is not None:
             self._assign(vm, pending)
             return True
-        if not self._can_start(pending):
-            self._check_satisfiable(pending)
-        elif may_start and self._has_capacity(pending.shape):
+        if not self._can_start(pending) and not kept:
+            hint = "run `blixard doctor`; the start will be retried automatically"
+            raise pending.refusal or VmUnavailable(self._broken[pending.shape], hint=hint)
+        if may_start and self._can_start(pending) and self._has_capacity(pending.shape):
             self._start_vm_on_demand(pending)
             return True
         return False
 
+    def _may_reuse(self, vm: Vm, pending: PendingRequest) -> bool:
+        # A VM that was still starting when the job named it may have become a spare, and then another tenant's.
+        is_own = vm.lease is not None and vm.lease.namespace == pending.need.namespace
+        return is_own and vm.state is not VmState.STOPPING
+
     def _can_start(self, pending: PendingRequest) -> bool:
-        # A service VM that was started ahead cannot have the disks of a job's image.
-        is_allowed = pending.mode is VmMode.EPHEMERAL or self._rules.auto_create or pending.shape.disks != NO_DISKS
-        return is_allowed and (pending.shape not in self._broken or pending.shape in self._trial)
-
-    def _check_satisfiable(self, pending: PendingRequest) -> None:
-        """For a job that may not start a VM, raise an error unless an existing one could eventually serve it."""
-        if pending.mode is VmMode.SERVICE and any(self._can_serve(vm, pending.need) for vm in self._vms.values()):
-            return
-        if pending.shape in self._broken:
-            raise VmUnavailable(
-                self._broken[pending.shape], hint="run `blixard doctor`; the start will be retried automatically"
-            )
-        raise NotSupportedHere(
-            "no service VM matches this job, and vm.auto_create is off",
-            hint="start a service VM, or set vm.auto_create",
-        )
-
-    def _requested_vm(self, pending: PendingRequest) -> Vm:
-        vm = self._vms.get(pending.vm_id or "")
-        if vm is None:
-            raise VmNotFound(pending.vm_id or "")
-        if not vm.is_free or not self._can_serve(vm, pending.need):
-            raise Conflict(f"virtual machine {vm.id!r} is {vm.state} and cannot accept this job")
-        return vm
-
-    def _can_serve(self, vm: Vm, need: VmRequirements) -> bool:
-        """Return whether this service VM can run jobs with this need. VMs are never shared across namespaces."""
-        return (
-            vm.mode is VmMode.SERVICE
-            and not vm.retiring
-            and not vm.is_held
-            and vm.namespace == need.namespace
-            and satisfies(vm.shape, need)
-            and has_labels(vm.labels, need.labels)
-        )
-
-    def _find_service(self, pending: PendingRequest) -> Vm | None:
-        candidates = [vm for vm in self._vms.values() if vm.is_free and self._can_serve(vm, pending.need)]
-        return min(candidates, key=lambda vm: (vm.shape.memory_mb, vm.shape.vcpus, -vm.jobs), default=None)
+        return pending.refusal is None and (pending.shape not in self._broken or pending.shape in self._trial)
 
     def _find_spare(self, pending: PendingRequest) -> Vm | None:
         spares = [vm for vm in self._vms.values() if vm.is_spare and vm.shape == pending.shape and not vm.is_paused]
@@ -380,10 +326,11 @@ class VmRouter:
 
     def _assign(self, vm: Vm, pending: PendingRequest) -> None:
         self._waiting.pop(pending.ticket, None)
-        vm.pending, vm.holder, vm.namespace = pending, pending.ticket, pending.need.namespace
+        was_spare = vm.is_spare
+        vm.pending, vm.holder, vm.lease = pending, pending.ticket, vm.lease or pending.need
         if vm.state is VmState.STARTING:  # a spare that is still starting is handed over once it is ready
             self._emit_state(vm)
-        elif vm.mode is VmMode.EPHEMERAL:
+        elif was_spare:
             self._set_state(vm, VmState.STARTING)
             self._emit(ReseedMachine(vm_id=vm.id))
         else:
@@ -399,36 +346,28 @@ class VmRouter:
         return len(self._vms) < self._rules.max_vms and used + shape.memory_mb <= self._rules.memory_mb
 
     def _evict_idle(self, pending: PendingRequest) -> None:
-        """Stop an idle VM to free capacity: a spare if there is one, else the service VM that was idle longest."""
-        idle = [vm for vm in self._vms.values() if self._is_idle(vm)]
+        """Stop an idle VM to free capacity: a spare if there is one, else the lease that was idle longest."""
+        idle = [vm for vm in self._vms.values() if vm.is_idle]
         victim = min(idle, key=lambda vm: not vm.is_spare, default=None)
         if victim is not None:
             self._stop(victim, f"freeing capacity for a job in namespace {pending.need.namespace!r}")
 
-    def _is_idle(self, vm: Vm) -> bool:
-        return vm.state is VmState.READY and vm.holder is None and not vm.is_paused and not vm.is_held
-
     def _start_vm_on_demand(self, pending: PendingRequest) -> None:
         self._waiting.pop(pending.ticket, None)
         pending.tries += 1
-        vm = self._add(pending.shape, pending.mode)
-        vm.pending, vm.holder, vm.namespace, vm.labels = (
-            pending,
-            pending.ticket,
-            pending.need.namespace,
-            dict(pending.need.labels),
-        )
+        vm = self._add(pending.shape)
+        vm.pending, vm.holder, vm.lease = pending, pending.ticket, pending.need
         self._start(vm)
 
-    def _add(self, shape: VmShape, mode: VmMode) -> Vm:
-        vm = Vm(self._new_id(), shape, mode)
+    def _add(self, shape: VmShape) -> Vm:
+        vm = Vm(self._new_id(), shape)
         self._vms[vm.id] = vm
         self._trial.discard(shape)
         return vm
 
-    def _start(self, vm: Vm, template: str | None = None, *, warm: bool = False) -> None:
+    def _start(self, vm: Vm, *, warm: bool = False) -> None:
         self._emit_state(vm)
-        self._emit(StartMachine(vm_id=vm.id, shape=vm.shape, template=template, warm=warm))
+        self._emit(StartMachine(vm_id=vm.id, shape=vm.shape, warm=warm))
 
     def _fill_pool(self) -> None:
         """Start a spare VM if no job is waiting. Spares start one at a time, since jobs have priority."""
@@ -438,16 +377,16 @@ class VmRouter:
         spares = sum(vm.is_spare and vm.shape == shape for vm in self._vms.values())
         is_starting = any(vm.state is VmState.STARTING for vm in self._vms.values())
         if spares < self._rules.pool and not is_starting and self._has_capacity(shape):
-            self._start(self._add(shape, VmMode.EPHEMERAL), warm=True)
+            self._start(self._add(shape), warm=True)
 
     # VMs started without a job
 
     def _start_spare(self, message: StartSpare) -> None:
         if not self._stopped and self._has_capacity(message.shape):
-            self._start(self._add(message.shape, VmMode.EPHEMERAL))
+            self._start(self._add(message.shape))
         self._emit(Succeeded(ticket=message.ticket))
 
-    def _start_service(self, message: StartServiceVm) -> None:
+    def _start_lease(self, message: StartLease) -> None:
         try:
             shape = select_shape(message.need)
             self._check_size(shape)
@@ -455,21 +394,9 @@ class VmRouter:
         except BlixardError as error:
             self._emit(Refused(ticket=message.ticket, error=error))
             return
-        vm = self._add(shape, VmMode.SERVICE)
-        vm.namespace, vm.labels, vm.caller = message.need.namespace, dict(message.need.labels), message.ticket
+        vm = self._add(shape)
+        vm.lease, vm.caller, vm.note = message.need, message.ticket, message.note
         self._start(vm)
-
-    def _fork(self, message: SnapshotTaken) -> None:
-        origin = self._vms.get(message.vm_id)
-        try:
-            self._check_capacity(message.shape)
-        except BlixardError as error:
-            self._emit(Refused(ticket=message.ticket, error=error))
-            return
-        vm = self._add(message.shape, VmMode.SERVICE)
-        vm.namespace = origin.namespace if origin else ""
-        vm.caller, vm.is_held, vm.note = message.ticket, True, f"a copy of {message.vm_id}"
-        self._start(vm, message.name)
 
     def _check_capacity(self, shape: VmShape) -> None:
         if self._stopped:
@@ -492,8 +419,6 @@ class VmRouter:
             vm.caller = None
         if vm.holder is not None:
             self._emit_assignment(vm)
-        elif vm.retiring:
-            self._stop(vm, vm.retiring)
         else:
             self._set_state(vm, VmState.READY)
 
@@ -520,13 +445,6 @@ class VmRouter:
         else:
             self._emit(Refused(ticket=pending.ticket, error=error))
 
-    def _retire(self, vm: Vm, cause: str) -> None:
-        if vm.state is VmState.STOPPING:
-            return
-        vm.retiring = vm.retiring or cause
-        if vm.state is VmState.READY and vm.holder is None:
-            self._stop(vm, cause)
-
     def _handle_stop_request(self, message: StopVm) -> None:
         vm = self._vms.get(message.vm_id)
         if vm is None:
@@ -548,7 +466,7 @@ class VmRouter:
             return
         if vm.pending is not None and vm.state is VmState.BUSY:
             vm.pending = None  # the holder is notified through its lease
-        vm.retiring = vm.note = cause
+        vm.note = cause
         self._set_state(vm, VmState.STOPPING)
         self._emit(StopMachine(vm_id=vm.id, cause=cause))
 
@@ -571,13 +489,12 @@ class VmRouter:
                 vm_id=vm.id,
                 state=shown,
                 shape=vm.shape,
-                mode=vm.mode,
-                namespace=vm.namespace,
+                mode=vm.lease.mode if vm.lease else VmMode.EPHEMERAL,
+                namespace=vm.lease.namespace if vm.lease else "",
                 job_id=vm.pending.need.job_id if vm.pending else "",
-                labels=vm.labels,
+                labels=vm.lease.labels if vm.lease else {},
                 jobs=vm.jobs,
                 note=vm.note,
-                is_spare=vm.is_spare,
             )
         )
 

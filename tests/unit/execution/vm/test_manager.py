@@ -203,7 +203,7 @@ async def test_a_service_machine_is_replaced_after_its_jobs_and_never_during_one
 async def test_a_service_machine_past_its_time_finishes_its_job_first(tmp_path: Path) -> None:
     async with running(tmp_path, max_uptime=0.01) as rig:
         lease = await rig.acquire(service())
-        await rig.until(lambda: any(event.type == "VmShouldRecycle" for event in rig.manager.events()))
+        await rig.until(lambda: rig.links[lease.id].pings > 1)
         assert rig.manager.get_vm(lease.id).state is VmState.BUSY
         assert not lease.lost.done()
         await rig.manager.release(lease, broken=False)

@@ -25,7 +25,6 @@ from blixard.execution.vm.messages import (
     MachineGone,
     MachineReady,
     MeasureMachine,
-    MemoryMeasured,
     Message,
     PingMachine,
     Refused,
@@ -38,7 +37,7 @@ from blixard.execution.vm.messages import (
     VmStateChanged,
     VmUnhealthy,
 )
-from blixard.execution.vm.monitor import MIB, ResourceMonitor
+from blixard.execution.vm.monitor import ResourceMonitor
 from blixard.execution.vm.policy import MEMORY_SIZES_MB, HealthRules, MonitorRules, RoutingRules, VmShape, select_shape
 from blixard.execution.vm.pool import Permits
 
@@ -218,12 +217,12 @@ def test_what_is_no_fault_of_machines_opens_no_breaker() -> None:
 # Monitor
 
 
-def watch(state: VmState, mode: VmMode = VmMode.SERVICE) -> ResourceMonitor:
+def watch(state: VmState) -> ResourceMonitor:
     monitor = ResourceMonitor(
         MonitorRules(interval=10, memory_share=0.5), RoutingRules(max_uptime=100, idle_shutdown=30)
     )
     monitor.handle(Tick(at=1000.0))
-    monitor.handle(book(state, mode=mode))
+    monitor.handle(book(state))
     return monitor
 
 
@@ -243,21 +242,16 @@ def test_idle_is_who_was_ready_for_long() -> None:
     assert judged(monitor.handle(Tick(at=1090))) == []
 
 
-def test_a_service_machine_past_its_time_is_told_of_once() -> None:
+def test_an_old_vm_is_recycled_only_without_a_job() -> None:
     monitor = watch(VmState.BUSY)
-    assert judged(monitor.handle(Tick(at=1099))) == []
-    assert judged(monitor.handle(Tick(at=1100))) == [VmShouldRecycle]
-    assert judged(monitor.handle(Tick(at=1101))) == []
-    assert judged(watch(VmState.BUSY, VmMode.EPHEMERAL).handle(Tick(at=5000))) == []
+    assert judged(monitor.handle(Tick(at=1100))) == []
+    monitor.handle(book(VmState.READY))
+    assert judged(monitor.handle(Tick(at=1101))) == [VmShouldRecycle]
 
 
-def test_memory_is_measured_and_weighed() -> None:
+def test_memory_is_measured_regularly() -> None:
     monitor = watch(VmState.BUSY)
     assert monitor.handle(Tick(at=1010)) == [MeasureMachine(vm_id="vm_1")]
     assert monitor.handle(Tick(at=1015)) == []
-    assert monitor.handle(MemoryMeasured(vm_id="vm_1", private_memory=128 * MIB)) == []
-    (found,) = monitor.handle(MemoryMeasured(vm_id="vm_1", private_memory=128 * MIB + 1))
-    assert isinstance(found, VmShouldRecycle)
-    assert monitor.handle(MemoryMeasured(vm_id="vm_1", private_memory=256 * MIB)) == []
     monitor.handle(VmRemoved(vm_id="vm_1"))
     assert monitor.handle(Tick(at=2000)) == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 
+import msgspec
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, precondition, rule
@@ -11,6 +12,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invaria
 from blixard.domain.requirements import VmMode
 from blixard.domain.vm import VmState
 from blixard.errors import MachineLost
+from blixard.execution.vm.disks import VmDisks
 from blixard.execution.vm.lease import VmRequirements
 from blixard.execution.vm.messages import (
     AbandonRoute,
@@ -24,13 +26,13 @@ from blixard.execution.vm.messages import (
     MachineReady,
     MachineResumed,
     Message,
+    OfferLease,
     Refused,
     ReseedMachine,
     ReturnVm,
     RouteJob,
-    SnapshotTaken,
+    StartLease,
     StartMachine,
-    StartServiceVm,
     StartSpare,
     StopMachine,
     StopRouting,
@@ -44,7 +46,7 @@ from blixard.execution.vm.messages import (
     VmStateChanged,
     VmUnhealthy,
 )
-from blixard.execution.vm.policy import RoutingRules, VmShape, select_shape
+from blixard.execution.vm.policy import RoutingRules, VmShape, satisfies, select_shape
 from blixard.execution.vm.router import VmRouter
 
 MAX_VMS, MEMORY_MB = 4, 2048
@@ -77,7 +79,7 @@ class RouterMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.numbers = itertools.count()
-        rules = RoutingRules(max_vms=MAX_VMS, memory_mb=MEMORY_MB, pool=2, max_jobs_per_vm=3)
+        rules = RoutingRules(max_vms=MAX_VMS, memory_mb=MEMORY_MB, pool=2)
         self.router = VmRouter(rules, lambda: f"vm{next(self.numbers)}")
         self.machines: dict[str, MachineModel] = {}
         self.needs: dict[str, VmRequirements] = {}
@@ -150,8 +152,19 @@ class RouterMachine(RuleBasedStateMachine):
         ticket = f"job{next(self.numbers)}"
         self.needs[ticket] = need
         self.open.add(ticket)
-        self.send(RouteJob(ticket=ticket, need=need))
+        kept = tuple(vm_id for vm_id in self.machines if self.fits(vm_id, need))
+        self.send(RouteJob(ticket=ticket, need=need, kept=kept if need.mode is VmMode.SERVICE else None))
         return ticket
+
+    def fits(self, vm_id: str, need: VmRequirements) -> bool:
+        """Includes spares and other tenants' VMs, since a VM can change hands after a job has named it."""
+        return need.mode is VmMode.SERVICE and satisfies(self.machines[vm_id].shape, need)
+
+    @precondition(lambda self: self.machines)
+    @rule(data=st.data())
+    def offer(self, data: st.DataObject) -> None:
+        vm_id = self.pick(data, list(self.machines))
+        self.send(OfferLease(vm_id=vm_id, needs=tuple(need for need in self.needs.values() if self.fits(vm_id, need))))
 
     @rule(ticket=consumes(tickets))
     def abandon(self, ticket: str) -> None:
@@ -167,13 +180,14 @@ class RouterMachine(RuleBasedStateMachine):
         self.leases.pop(ticket, None)
         caller = f"call{next(self.numbers)}"
         self.callers.add(caller)
-        self.send(ReturnVm(ticket=caller, lease=ticket, broken=broken))
+        keeps = self.needs[ticket].mode is VmMode.SERVICE and not broken
+        self.send(ReturnVm(ticket=caller, lease=ticket, cause=None if keeps else "finished"))
 
     @rule(need=needs)
     def start_service(self, need: VmRequirements) -> None:
         caller = f"call{next(self.numbers)}"
         self.callers.add(caller)
-        self.send(StartServiceVm(ticket=caller, need=need))
+        self.send(StartLease(ticket=caller, need=msgspec.structs.replace(need, mode=VmMode.SERVICE)))
 
     @rule(need=needs)
     def expect(self, need: VmRequirements) -> None:
@@ -189,14 +203,9 @@ class RouterMachine(RuleBasedStateMachine):
         self.callers.add(caller)
         self.send(StopVm(ticket=caller, vm_id=self.pick(data, [*self.machines, "vm-unknown"])))
 
-    @precondition(lambda self: self.machines)
-    @rule(data=st.data())
-    def fork(self, data: st.DataObject) -> None:
-        caller = f"call{next(self.numbers)}"
-        self.callers.add(caller)
-        vm_id = self.pick(data, list(self.machines))
-        shape = self.machines[vm_id].shape
-        self.send(SnapshotTaken(ticket=caller, vm_id=vm_id, name="copy", shape=shape, then_fork=True))
+    @rule(need=needs)
+    def fork(self, need: VmRequirements) -> None:
+        self.start_service(msgspec.structs.replace(need, disks=VmDisks(memory="saved")))
 
     # What machines do
 
@@ -285,7 +294,7 @@ class RouterMachine(RuleBasedStateMachine):
         idle = [
             vm
             for vm in self.router._vms.values()
-            if vm.state is VmState.READY and not (vm.holder or vm.is_paused or vm.is_held)
+            if vm.state is VmState.READY and not (vm.holder or vm.is_paused or vm.shape.disks.memory)
         ]
         room = len(self.machines) < MAX_VMS
         used = sum(m.shape.memory_mb for m in self.machines.values())

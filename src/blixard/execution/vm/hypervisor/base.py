@@ -158,11 +158,11 @@ class BaseHypervisor(ABC):
     async def suspend(self, machine: Machine) -> None:
         assert isinstance(machine, ConfinedMachine)
         assert machine.disks.memory is not None
-        assert machine.disks.state is not None
         saved = Path(machine.disks.memory)
         with Descriptors() as owned, translate_os_errors(saved, "the VM's memory"):
             memory, state = await _save_and_destroy(machine, owned)
-            await finish_in_thread(sync, Path(machine.disks.state))
+            if machine.disks.state is not None:
+                await finish_in_thread(sync, Path(machine.disks.state))
             await finish_in_thread(write_suspended, saved, memory, state, self._describe_hardware(machine.shape))
 
     async def restore(self, machine_id: str, shape: MachineShape, directory: Path, disks: VmDisks) -> Machine:
@@ -175,7 +175,8 @@ class BaseHypervisor(ABC):
             except CorruptTemplate as error:
                 await finish_in_thread(discard_suspended, saved)
                 raise NotFound(str(error)) from error
-            await finish_in_thread(discard_suspended, saved)
+            if disks.state is not None:
+                await finish_in_thread(discard_suspended, saved)
             return await self._restore(launch, memory, state)
 
     def describe_compatibility(self) -> str:
@@ -263,7 +264,7 @@ class BaseHypervisor(ABC):
         return Template(key=template.name, shape=machine.shape, directory=template)
 
     @abstractmethod
-    async def snapshot(self, machine: Machine, template: Path) -> Template:
+    async def snapshot(self, machine: Machine, saved: Path) -> None:
         """See ``Hypervisor``."""
 
     def kill_orphans(self, directory: Path) -> int:

@@ -129,13 +129,13 @@ class Hypervisor(Protocol):
         """Durably save a VM to the directory ``memory`` of its disks, and destroy it. Raises like ``snapshot``."""
 
     async def restore(self, machine_id: str, shape: MachineShape, directory: Path, disks: VmDisks) -> Machine:
-        """Continue a suspended VM. Its saved memory is deleted first, because the state disk is about to change.
+        """Continue a suspended VM. If it has a state disk, which is about to change, its memory is deleted first.
 
         Raises like ``clone``. ``NotFound`` means that the memory is corrupt, or from an incompatible host.
         """
 
-    async def snapshot(self, machine: Machine, template: Path) -> Template:
-        """Save a copy of a live VM, which is paused only while it is copied. Cloning the result forks the VM.
+    async def snapshot(self, machine: Machine, saved: Path) -> None:
+        """Suspend a copy of a live VM to the directory ``saved``. The VM is paused only while it is copied.
 
         Raises ``NotEnoughMemory``, the errors of ``save``, or ``NotSupportedHere`` if the hypervisor cannot do this.
         """

@@ -107,8 +107,8 @@ class FirecrackerHypervisor(BaseHypervisor):
                 await machine.connect_agent()  # Connect now, since a paused guest cannot accept connections.
         return machine
 
-    async def snapshot(self, machine: Machine, template: Path) -> Template:
-        del template
+    async def snapshot(self, machine: Machine, saved: Path) -> None:
+        del saved
         raise NotSupportedHere(
             f"Firecracker cannot snapshot the running VM {machine.id}: that would reset its agent's connection",
             hint=f"to snapshot or fork a VM, {USE_QEMU}",

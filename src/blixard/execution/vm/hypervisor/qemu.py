@@ -13,10 +13,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import msgspec
+
 from blixard.execution.vm.hypervisor import accelerator as probing
 from blixard.execution.vm.hypervisor.base import BaseHypervisor
 from blixard.execution.vm.hypervisor.confinement import QEMU
-from blixard.execution.vm.hypervisor.contract import Accelerator, Machine, Template
+from blixard.execution.vm.hypervisor.contract import Accelerator, Machine
 from blixard.execution.vm.hypervisor.definition import VERSION, BootSource
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory
 from blixard.execution.vm.hypervisor.launch import MachineLaunch, unreadable_image_error
@@ -83,10 +85,10 @@ class QemuHypervisor(BaseHypervisor):
                 await machine.load(f"fd:{qemu_end.fileno()}", run=True, ignore_shared=True)
             return machine
 
-    async def snapshot(self, machine: Machine, template: Path) -> Template:
+    async def snapshot(self, machine: Machine, saved: Path) -> None:
         assert isinstance(machine, QemuMachine)
-        directory = template.with_name(f".snapshot-{template.name}-{os.urandom(4).hex()}")
-        launch = await self._prepare(machine.id, machine.shape, directory, machine.disks)
+        directory, disks = saved / "copy", msgspec.structs.replace(machine.disks, memory=str(saved))
+        launch = await self._prepare(machine.id, machine.shape, directory, disks)
         qemu_end, host_end = socket.socketpair()
         with qemu_end, host_end, Descriptors() as owned:
             memory = owned.own(create_memory("ram", machine.shape.memory_mb << 20))
@@ -95,7 +97,7 @@ class QemuHypervisor(BaseHypervisor):
             async with destroy_on_error(copy):
                 await _migrate_into(machine, copy, incoming=qemu_end.fileno(), outgoing=host_end.fileno())
                 await copy.free_unused_memory()
-        return await self.save(copy, template)
+        await self.suspend(copy)
 
 
 @asynccontextmanager

@@ -14,14 +14,14 @@ import pytest
 
 from blixard.execution.backends.contract import BackendSettings
 from tests import oci_files
-from tests.conformance.backends.harness import BackendHarness, Rig
-from tests.conformance.backends.harness_microvm import HARNESSES
+from tests.conformance.backends.harness import Rig
 from tests.vm.leaser import CACHE, default_image, share_finding
 
-BY_NAME = {harness.name: harness for harness in HARNESSES}
 
+async def make_rig(name: str, root: Path, **settings: int) -> Rig:
+    from tests.conformance.backends.harness_microvm import HARNESSES  # The kvm tier lacks their Wasm guest.
 
-async def make_rig(harness: BackendHarness, root: Path, **settings: int) -> Rig:
+    (harness,) = (each for each in HARNESSES if each.name == name)
     scratch = root / "scratch"
     scratch.mkdir(mode=0o700, exist_ok=True)
     made = BackendSettings(scratch=scratch, slots=2, grace_seconds=3.0, **{**harness.settings, **settings})
@@ -34,7 +34,7 @@ async def make_rig(harness: BackendHarness, root: Path, **settings: int) -> Rig:
 async def service() -> AsyncIterator[Rig]:
     """One machine that serves job after job."""
     with tempfile.TemporaryDirectory(prefix="vm-backend-") as name:
-        made = await make_rig(BY_NAME["microvm-service"], Path(name))
+        made = await make_rig("microvm-service", Path(name))
         yield made
         await made.backend.stop()
         assert machines() == []

@@ -25,7 +25,7 @@ from blixard.execution.vm.lease import VmLease, VmRequirements
 from tests.conformance.backends.harness import Rig, Running
 from tests.conformance.backends.harness_microvm import OwnMachines
 from tests.release import cells
-from tests.support.microvm import BY_NAME, machines, make_rig, service
+from tests.support.microvm import machines, make_rig, service
 from tests.vm.leaser import DirectLease
 from tests.waiting import until_async
 
@@ -38,7 +38,7 @@ WAIT = "import time\nprint('ready', flush=True)\nwhile True: time.sleep(0.05)\n"
 async def rig() -> AsyncIterator[Rig]:
     """Fresh clones."""
     with tempfile.TemporaryDirectory(prefix="vm-backend-") as name:
-        made = await make_rig(BY_NAME["microvm-script"], Path(name))
+        made = await make_rig("microvm-script", Path(name))
         yield made
         await made.backend.stop()
         assert machines() == []

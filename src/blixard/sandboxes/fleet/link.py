@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import logging
 import socket
-import struct
 from collections.abc import Awaitable, Callable, Coroutine
 
 import msgspec
@@ -21,13 +21,13 @@ from blixard.errors import BlixardError
 from blixard.execution.vm.guest.protocol import (
     MAX_CHANNEL,
     PACKET_HEAD,
-    WINDOW,
     WINDOW_BYTES,
     FrameKind,
     FrameReader,
     Malformed,
     encode_frame,
 )
+from blixard.execution.vm.window import Window
 from blixard.protocol.transport.port_streams import ClientStream, relay
 from blixard.protocol.transport.problems import error_from_problem, problem_from_error
 from blixard.sandboxes.host_calls import HostReply, decode_reply
@@ -47,19 +47,16 @@ class Stream(ClientStream):
         self._link = link
         self._number = number
         self._received = bytearray()
-        self._consumed = 0
-        """Bytes that were read but not yet returned to the peer's window."""
-        self._window = WINDOW_BYTES
+        self._window = Window(functools.partial(link.send, FrameKind.WINDOW, number))
         self._changed = asyncio.Event()
         self._at_eof = self._was_eof_read = self._is_closed = False
 
     def handle(self, kind: int, body: bytes) -> None:
         if kind == FrameKind.DATA:
+            self._window.receive(len(body))
             self._received += body
-            if len(self._received) + self._consumed > WINDOW_BYTES:
-                raise Malformed("the peer exceeded its window")
         elif kind == FrameKind.WINDOW:
-            self._window += WINDOW.unpack(body)[0]
+            self._window.update(body)
         elif kind == FrameKind.END:
             self._at_eof = True
         else:
@@ -80,10 +77,7 @@ class Stream(ClientStream):
             self._changed.set()
         data = bytes(self._received[:size])
         del self._received[:size]
-        self._consumed += len(data)
-        if self._consumed >= WINDOW_BYTES // 2:
-            self._link.send(FrameKind.WINDOW, self._number, WINDOW.pack(self._consumed))
-            self._consumed = 0
+        self._window.acknowledge(len(data))
         return data
 
     async def write(self, data: bytes) -> None:
@@ -93,11 +87,11 @@ class Stream(ClientStream):
         at = 0
         while at < len(data):
             await self._link.drain()
-            await self._wait(lambda: self._window or self._is_closed)
+            await self._wait(lambda: self._window.credit or self._is_closed)
             if self._is_closed:
                 return await asyncio.sleep(0)
-            piece = data[at : at + min(self._window, FRAME_BYTES)]
-            self._window, at = self._window - len(piece), at + len(piece)
+            piece = data[at : at + self._window.take(min(len(data) - at, FRAME_BYTES))]
+            at += len(piece)
             self._link.send(FrameKind.DATA, self._number, piece)
         return None
 
@@ -214,7 +208,7 @@ class Link:
         """Serve the peer's streams until the link breaks. They run in ``tasks``, so a call outlives its link."""
         try:
             await race(self._read(serve, tasks), self._send_heartbeats())
-        except (Malformed, struct.error) as error:
+        except Malformed as error:
             logger.warning("closing a link after an invalid frame: %s", error)
         except OSError as error:
             logger.info("lost a link: %s", error)

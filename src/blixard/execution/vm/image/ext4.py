@@ -45,7 +45,13 @@ def create_empty_disk(path: Path, size: int, *, has_journal: bool) -> None:
 
 def pack_directory(source: Path, path: Path) -> None:
     """Create a read-only file system with a directory's content. Raises like ``create_empty_disk``."""
-    sizes = [Path(parent, name).lstat().st_size for parent, a, b in os.walk(source) for name in (*a, *b)]
+    sizes, directories = [], [str(source)]
+    while directories:
+        with os.scandir(directories.pop()) as entries:
+            for entry in entries:
+                sizes.append(entry.stat(follow_symlinks=False).st_size)
+                if entry.is_dir(follow_symlinks=False):
+                    directories.append(entry.path)
     inodes = len(sizes) * 11 // 10 + 1024  # mke2fs rounds the number down in each block group.
     size = (sum(sizes) + inodes * 2 * BLOCK) * 11 // 10 + SPARE_BYTES  # Unused blocks are holes.
     _make(path, size, "-O", FEATURES, "-N", str(inodes), "-E", "no_copy_xattrs", "-d", str(source))

@@ -286,4 +286,5 @@ class BlockingSandboxes(BlockingGroup):
     def link_port(self, sandbox: str, port: int, *, seconds: float = DEFAULT_LINK_SECONDS) -> PortLink:
         """Return a URL that opens a port of the sandbox in a browser."""
         # The proxy of embedded mode needs the client's own loop. That of the calling thread only runs during calls.
-        return self._client.call(lambda client: client.sandboxes.link_port(sandbox, port, seconds=seconds))
+        link: PortLink = self._client.call(lambda client: client.sandboxes.link_port(sandbox, port, seconds=seconds))
+        return link

@@ -27,6 +27,7 @@ PRELOADED_MODULES = (
     "blixard.sandboxes.records",
     "blixard.sandboxes.request",
     "blixard.core.services",
+    "blixard.core.storage.repositories",
     "blixard.execution.vm.control",
     "blixard.execution.vm.owner",
 )

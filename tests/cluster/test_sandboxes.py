@@ -1,12 +1,13 @@
 """Persistent sandboxes while a cluster's nodes fail."""
 
 import hashlib
-import zlib
 
 import pytest
 
-from blixard import Sandbox
-from tests.support.fleet import clustered_fleet
+from blixard import Sandbox, errors
+from blixard.sandboxes.fleet.checkpoints import zstd
+from tests.support import previous_release
+from tests.support.fleet import clustered_fleet, connect
 from tests.support.microvm import vm_variables
 from tests.waiting import until
 
@@ -25,7 +26,7 @@ def test_sandboxes_survive_a_worker_the_leader_and_a_corrupt_replica(tmp_path):
         running = Sandbox.create(client=fleet.client, labels={"name": "two"})
         running.run_code("x = 42")
 
-        digest = hashlib.sha256(zlib.compress(b"kept", 1)).hexdigest()
+        digest = hashlib.sha256(zstd.compress(b"kept", 1)).hexdigest()
         chunk, _ = (
             until(lambda n=n: next((n.data_dir / "blobs").rglob(f"*{digest[8:]}"), None)) for n in (second, third)
         )
@@ -57,3 +58,47 @@ def test_a_vm_keeps_its_variables_without_its_worker_and_the_leader(tmp_path):
         first.stop()
         fleet.run(fleet.run(fleet.cluster.find_leader()).kill())
         assert (box.run_code("x").text, box.info().worker) == ("42", "two")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("isolation", ["standard", "maximum"])
+def test_without_a_quorum_a_worker_pauses_and_commits_later(tmp_path, isolation):
+    with clustered_fleet(tmp_path) as fleet:
+        env = vm_variables(tmp_path / "vm") if isolation == "maximum" else {}
+        worker = fleet.add_worker("one", env=env)
+        box = Sandbox.create(client=fleet.client, isolation=isolation, files={"file": "kept"})
+        box.run_code("x = 42")
+        linked, *others = fleet.cluster.nodes
+        for node in others:
+            fleet.run(node.kill())
+        until(lambda: "lost contact" in (worker.copy_of(box) / "record.json").read_text())
+        with connect(linked.url, ca_file=linked.address.ca_file) as client, pytest.raises(errors.Unavailable):
+            client.sandboxes.write(box.id, "file", b"refused")
+        for node in others:
+            fleet.run(node.start())
+        until(lambda: box.info().checkpoint_at)
+        worker.stop()
+        fleet.add_worker("two", env=env)
+        assert (box.files.read("file"), box.info().worker) == ("kept", "two")
+        assert box.run_code("'x' in dir()").text == str(isolation == "maximum")
+
+
+@pytest.mark.release
+def test_sandboxes_are_enabled_once_every_node_is_upgraded(tmp_path, monkeypatch):
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv().glob("lib/*/site-packages/blixard")))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "old"))
+    with clustered_fleet(tmp_path) as fleet:
+        monkeypatch.delenv("PYTHONPATH")
+        *upgraded, last = fleet.cluster.nodes
+        for node in upgraded:
+            fleet.run(node.stop())
+            fleet.run(fleet.cluster.bring_back(node))
+        worker = fleet.add_worker("one", url=f"{last.url},{upgraded[0].url}")
+        assert "release does not support them" in worker.log
+        with pytest.raises(errors.NotSupportedHere, match=f"node 3 runs Blixard {previous_release.VERSION}"):
+            Sandbox.create(client=fleet.client)
+        fleet.run(last.stop())
+        fleet.run(fleet.cluster.bring_back(last))
+        with connect(last.url, ca_file=last.address.ca_file) as client:
+            assert Sandbox.create(client=client, files={"file": "kept"}).files.read("file") == "kept"

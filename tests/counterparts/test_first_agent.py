@@ -6,14 +6,14 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import datetime as dt
 import shlex
 from pathlib import Path
 
+import apsw
 import mcp
-import msgspec
 
-from blixard.sandboxes.records import RECORD, SandboxRecord
 from tests.support.mcp_agent import BLIXARD
 
 README = Path(__file__).parents[2] / "README.md"
@@ -46,10 +46,12 @@ async def use(agent: mcp.Client, tool: str, **arguments: object) -> list[object]
 
 def let_a_night_pass(home: Path) -> None:
     """Make the sandbox believe that it was last used yesterday."""
-    (path,) = home.rglob(RECORD)
-    record = msgspec.json.decode(path.read_bytes(), type=SandboxRecord)
-    record.used_at -= dt.timedelta(days=1)
-    path.write_bytes(msgspec.json.encode(record))
+    (path,) = home.rglob("blixard.db")
+    yesterday = (dt.datetime.now(dt.UTC) - dt.timedelta(days=1)).isoformat()
+    with contextlib.closing(apsw.Connection(str(path))) as store:
+        store.set_busy_timeout(60_000)
+        store.execute("UPDATE sandboxes SET body = json_set(body, '$.record.used_at', ?)", (yesterday,))
+        assert store.changes() == 1
 
 
 def test_an_agent_analyses_a_file_and_goes_on_the_next_day(tmp_path: Path) -> None:

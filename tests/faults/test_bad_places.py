@@ -152,6 +152,9 @@ box stop old >/dev/null; echo "stopped $?"
 box list --all --json >"$3"
 rm "$1/filling"
 box exec report -- ls; echo "free $?"
+box exec report -- sh -c 'cat /dev/zero > big' 2>/dev/null
+dd if=/dev/zero of="$1/filling" bs=1k 2>/dev/null
+box exec report -- rm big && box create old >/dev/null; echo "recovered $?"
 """
 
 
@@ -161,7 +164,7 @@ def test_a_full_disk_takes_no_new_sandbox_and_loses_none(tmp_path: Path) -> None
     place.mkdir()
     words = [*NAMESPACE, "sh", "-c", FULL_OF_SANDBOXES, "sh", str(place), PROGRAM, str(listed)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=3 * PATIENCE, check=False, cwd=tmp_path)
-    said = ["created 125", "kept", "went on 0", "copied 125", "stopped 0", "file", "free 0"]
+    said = ["created 125", "kept", "went on 0", "copied 125", "stopped 0", "file", "free 0", "recovered 0"]
     assert done.stdout.splitlines() == said, done.stderr
     assert [(box["name"], box["state"]) for box in json.loads(listed.read_text())] == [
         ("old", "ended"),

@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import subprocess
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
@@ -19,7 +18,9 @@ from blixard.domain.spec import JobSpec
 from blixard.protocol.boxes import StartProgramRequest
 from blixard.protocol.tokens import CreateTokenRequest
 from blixard.protocol.workers import Scope
+from blixard.sandboxes.fleet.checkpoints import zstd
 from blixard.server.mcp.tools import PREFIX, AgentLimits, Toolset
+from tests.integration.sandbox_rig import hosts
 from tests.integration.terminal_rig import PROGRAM
 from tests.support import previous_release
 from tests.support.fleet import connect, served_fleet
@@ -218,9 +219,9 @@ def test_a_corrupt_chunk_is_named(fleet, box):
     before = blobs(fleet)
     box.files.write("file", "unique to this test")
     box.pause()
-    (chunk,) = [path for path in blobs(fleet) - before if b"unique" in zlib.decompress(path.read_bytes())]
+    (chunk,) = [path for path in blobs(fleet) - before if b"unique" in zstd.decompress(path.read_bytes())]
     chunk.chmod(0o600)
-    chunk.write_bytes(zlib.compress(b"something different"))
+    chunk.write_bytes(zstd.compress(b"something different"))
     with fleet.cordoned(fleet.holder(box)), pytest.raises(errors.Unavailable, match=f"chunk .*{chunk.name}"):
         box.resume()
 
@@ -294,8 +295,8 @@ def test_no_chunk_reveals_a_secret(fleet):
     assert chunks
     for content in (path.read_bytes() for path in chunks):
         assert b"sesame" not in content
-        with pytest.raises(zlib.error):
-            zlib.decompress(content)
+        with pytest.raises(zstd.ZstdError):
+            zstd.decompress(content)
 
 
 def test_sandboxes_of_the_previous_release_move_to_a_worker(tmp_path):
@@ -311,6 +312,28 @@ def test_sandboxes_of_the_previous_release_move_to_a_worker(tmp_path):
         words = "sandbox", "exec", "old", "--", "sh", "-c", "cat file; echo $MODE"
         assert blixard(tmp_path / "server", *words, program=previous_release.blixard()) == "keptfast\n"
         assert Sandbox.create(client=fleet.client, image="prepared").files.read("file") == "kept"
+
+
+@pytest.mark.release
+def test_a_lingering_host_of_the_previous_release_is_replaced(tmp_path, monkeypatch):
+    data_dir = tmp_path / "data"
+    monkeypatch.setenv("BLIXARD_SANDBOX__LINGER", "120")
+    for words in (("create", "old"), ("exec", "old", "--", "touch", "kept")):
+        blixard(data_dir, "sandbox", *words, program=previous_release.blixard())
+    assert hosts(data_dir)
+    monkeypatch.setenv("BLIXARD_SANDBOX__LINGER", "0")
+    assert blixard(data_dir, "sandbox", "exec", "old", "--", "ls") == "kept\n"
+    assert not hosts(data_dir)
+
+
+@pytest.mark.release
+def test_local_sandboxes_join_a_restored_store_only_with_their_files(tmp_path):
+    blixard(tmp_path / "data", "sandbox", "create", "report", "--env", "MODE=fast")
+    blixard(tmp_path / "data", "backup", tmp_path / "backup")
+    blixard(tmp_path / "new", "restore", tmp_path / "backup")
+    assert blixard(tmp_path / "new", "sandbox", "list", "--json").strip() == "[]"
+    (tmp_path / "data/boxes").rename(tmp_path / "new/boxes")
+    assert blixard(tmp_path / "new", "sandbox", "exec", "report", "--", "printenv", "MODE") == "fast\n"
 
 
 @pytest.mark.release

@@ -166,7 +166,7 @@ def clustered_fleet(directory, *, worker=False):
 
 
 def _inject(trigger):
-    from blixard.sandboxes.fleet.remote_store import RemoteStore
+    from blixard.sandboxes.fleet.store import RemoteStore
     from blixard.sandboxes.fleet.worker_calls import SIGNATURES, WorkerCalls
 
     def is_due(step):

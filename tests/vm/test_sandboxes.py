@@ -176,7 +176,7 @@ def test_an_altered_snapshot_keeps_only_its_disk(create, client):
     box = create(files={"file": "kept"})
     box.run_code("x = 1")
     blob = client.get_blob(box.snapshot("signed").image.files)
-    copy = create(image=Image(files=client.put_blob(blob[:-1] + b"x")))
+    copy = create(image=Image(files=client.put_blob(blob[:-3] + b'x"}')))
     assert evaluate(copy, "'x' in dir(), open('file').read()") == "False kept"
 
 

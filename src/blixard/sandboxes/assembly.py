@@ -16,10 +16,10 @@ from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.images.contract import ImageProvider
 from blixard.execution.worker.home import WorkerHome
 from blixard.locks import FileLock
+from blixard.sandboxes.copies import WorkingCopies
+from blixard.sandboxes.fleet.store import HostStore
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.images import SandboxImages
-from blixard.sandboxes.job_store import HostStore
-from blixard.sandboxes.records import SandboxRecords
 
 if TYPE_CHECKING:
     from blixard.execution.vm.service import VmService
@@ -46,7 +46,7 @@ class HostFactory(Protocol):
 
 @contextlib.asynccontextmanager
 async def open_host(
-    factory: HostFactory, kind: type[H], records: SandboxRecords, lock: FileLock, job_store: HostStore
+    factory: HostFactory, kind: type[H], records: WorkingCopies, lock: FileLock, job_store: HostStore
 ) -> AsyncIterator[H]:
     """Yield a host for the directory that ``lock`` protects. The caller must stop it before leaving the block."""
     settings, scratch = factory.settings, lock.path.with_name(SCRATCH)
@@ -60,8 +60,7 @@ async def open_host(
     def get_machines() -> SandboxMachines:
         from blixard.sandboxes.vm.machines import SandboxMachines  # Imported lazily: few hosts run VMs.
 
-        largest = settings.sandbox.disk + settings.images.max_size + settings.vm.memory
-        return SandboxMachines(get_vms(), factory.create_vm_settings(home), job_store, largest)
+        return SandboxMachines(get_vms(), factory.create_vm_settings(home), job_store)
 
     await backend.start()
     storing = asyncio.create_task(job_store.run(), name="store events")

@@ -11,18 +11,17 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from blixard.domain.identifiers.ids import check_id
-from blixard.domain.requirements import Isolation, check_image_name
+from blixard.domain.image import Image
+from blixard.domain.requirements import check_image_name
 from blixard.domain.rules.limits import MAX_WAIT_SECONDS, MIB
-from blixard.errors import LimitExceeded, NotFound, SandboxNotFound, StoreUnavailable
+from blixard.errors import LimitExceeded, NotFound, StoreUnavailable
 from blixard.protocol import boxes as protocol
 from blixard.protocol import cells
 from blixard.protocol.cells import ContextView, RunCellRequest
-from blixard.protocol.images import NamedImage
 from blixard.protocol.route import Route
 from blixard.sandboxes.host import SandboxHost
-from blixard.sandboxes.host_calls import FORGET_ALL, HostCall, PortCall
-from blixard.sandboxes.records import SandboxRecord, filter_sandboxes, not_listening_error, sandbox_ended_error
-from blixard.sandboxes.request import check_request
+from blixard.sandboxes.host_calls import HostCall, PortCall
+from blixard.sandboxes.records import SandboxRecord, not_listening_error, sandbox_ended_error
 
 Q = TypeVar("Q")
 P = TypeVar("P")
@@ -65,8 +64,7 @@ async def create(call: SandboxCall[protocol.CreateSandboxRequest]) -> protocol.S
 
 
 async def list_sandboxes(call: SandboxCall[None]) -> list[protocol.SandboxView]:
-    views = [call.host.view(record) for record in call.host.records.list_all(call.request.namespace)]
-    return filter_sandboxes(views, call.parse_query(protocol.SandboxesQuery))
+    return [call.host.view(record) for record in call.host.records.list_all(call.request.namespace)]
 
 
 async def show(call: SandboxCall[None]) -> protocol.SandboxView:
@@ -74,16 +72,6 @@ async def show(call: SandboxCall[None]) -> protocol.SandboxView:
     view = call.host.view(record)
     wait_reason = await call.host.job_store.explain(record)
     return view if wait_reason is None else msgspec.structs.replace(view, reason=f"waiting to start: {wait_reason}")
-
-
-async def end(call: SandboxCall[None]) -> protocol.SandboxView:
-    record = call.record
-    await call.host.end(record, "on request")
-    return call.host.view(record)
-
-
-async def purge_namespace(call: SandboxCall[None]) -> None:
-    await call.host.purge_namespace(call.request.namespace)
 
 
 async def pause(call: SandboxCall[None]) -> protocol.SandboxView:
@@ -110,15 +98,14 @@ async def extend(call: SandboxCall[protocol.ExtendSandboxRequest]) -> protocol.S
     return call.host.view(record)
 
 
-async def snapshot(call: SandboxCall[protocol.SnapshotSandboxRequest]) -> NamedImage:
-    name = check_image_name(call.body.image, field="image")
-    record = call.live_record
-    return await call.host.job_store.put_image(record.namespace, name, await call.host.snapshot(record), record.id)
+async def snapshot(call: SandboxCall[protocol.SnapshotSandboxRequest]) -> Image:
+    """Return the image for the calling node to store, since workers may not replace named images."""
+    check_image_name(call.body.image, field="image")
+    return await call.host.snapshot(call.live_record)
 
 
 async def fork(call: SandboxCall[protocol.ForkSandboxRequest]) -> protocol.SandboxView:
     request = msgspec.structs.replace(call.live_record.asked, inputs=(), **msgspec.structs.asdict(call.body))
-    check_request(request, Isolation.STANDARD)
     if call.host.records.find_by_id(request.id) is None:  # A known id means that the request is a retry.
         return call.host.view(await call.host.fork(call.live_record, request, call.request.owner))
     return call.host.view(await call.host.create(call.request.namespace, request, call.request.owner))
@@ -228,8 +215,6 @@ _ROUTES: tuple[tuple[Route[Any, Any], Callable[[SandboxCall[Any]], Awaitable[Any
     (protocol.CREATE_SANDBOX, create),
     (protocol.SANDBOXES, list_sandboxes),
     (protocol.SANDBOX, show),
-    (protocol.DELETE_SANDBOX, end),
-    (FORGET_ALL, purge_namespace),
     (protocol.PAUSE_SANDBOX, pause),
     (protocol.RESUME_SANDBOX, resume),
     (protocol.EXTEND_SANDBOX, extend),
@@ -249,30 +234,18 @@ _ROUTES: tuple[tuple[Route[Any, Any], Callable[[SandboxCall[Any]], Awaitable[Any
     (protocol.REMOVE_SANDBOX_FILE, remove_file),
     (protocol.LIST_SANDBOX_FILES, list_files),
 )
-_READ_ONLY_ROUTES = (protocol.SANDBOXES.name, protocol.SANDBOX.name, protocol.PROGRAMS.name)
-"""Routes that do not count as using a sandbox."""
 _HANDLERS = {route.name: (route, handler) for route, handler in _ROUTES}
-
-
-def _find_for_port(host: SandboxHost, request: PortCall) -> SandboxRecord:
-    if request.namespace is not None:
-        return host.records.find(request.namespace, request.sandbox)
-    known = host.records.find_by_id(request.sandbox)
-    if known is None or request.tag not in known.asked.tags:
-        raise SandboxNotFound(request.sandbox)
-    return known
 
 
 @contextlib.asynccontextmanager
 async def connect_port(host: SandboxHost, request: PortCall) -> AsyncIterator[socket.socket]:
     """Yield a connection to a port. A paused sandbox is resumed only if it has ``auto_resume``."""
-    record = _find_for_port(host, request)
+    record = host.records.find(request.namespace, request.sandbox)
     if record.ended_at is not None:
         raise sandbox_ended_error(record)
     run = host.last_run(record)
     if (run is None or run.has_stopped) and not record.asked.auto_resume:
         raise not_listening_error()
-    host.add_client(request.owner)
     async with host.use_run(record) as run, run.connect_port(request.port) as connected:
         yield connected
 
@@ -284,8 +257,6 @@ async def dispatch(host: SandboxHost, call: HostCall) -> bytes:
             f"the sandbox host has no route {call.route!r}", hint="the sandbox host runs a different Blixard release"
         )
     route, serve = _HANDLERS[call.route]
-    if call.route not in _READ_ONLY_ROUTES:
-        host.add_client(call.owner)
     body = msgspec.msgpack.decode(call.body, type=route.request)
     query = msgspec.msgpack.decode(call.query, type=route.query)
     return msgspec.msgpack.encode(await serve(SandboxCall(host, call, body, query)))

@@ -1,4 +1,4 @@
-"""The sandbox host, which creates, runs, pauses and deletes the persistent sandboxes of a data directory."""
+"""Runs the working copies of a worker. ``fleet/holder.py`` ties them to their rows in the store."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_RUNNING_SANDBOXES, MIB, MIN_FREE_SANDBOX_BYTES
 from blixard.domain.rules.placement import missing_labels
 from blixard.domain.text.quantities import format_duration, format_size, plural
+from blixard.domain.values.vm_snapshot import read_vm_snapshot
 from blixard.domain.worker import WorkerOffer
 from blixard.errors import (
     Conflict,
@@ -38,22 +39,21 @@ from blixard.errors import (
 )
 from blixard.execution.backends.contract import ExecutionBackend
 from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
-from blixard.sandboxes.images import LOCK, SandboxImages
-from blixard.sandboxes.job_store import HostStore
-from blixard.sandboxes.messages import VM_SNAPSHOT_MAGIC
+from blixard.sandboxes.copies import WorkingCopies, disk_usage
+from blixard.sandboxes.fleet.store import HostStore
+from blixard.sandboxes.images import SandboxImages
 from blixard.sandboxes.records import (
+    KILLED,
+    LOCK,
     PAUSE_ONE,
     VM,
     WRITABLE,
     SandboxRecord,
-    SandboxRecords,
-    disk_usage,
-    quota_error,
     read_only_error,
     sandbox_ended_error,
 )
 from blixard.sandboxes.request import get_build_image
-from blixard.sandboxes.run import FREE_SPACE_HINT, KILLED, SandboxRun
+from blixard.sandboxes.run import FREE_SPACE_HINT, SandboxRun
 
 if TYPE_CHECKING:
     from blixard.sandboxes.vm.machines import SandboxMachines
@@ -65,7 +65,6 @@ CHECK_SECONDS = 5.0
 """Interval between idle checks, and between disk usage checks while programs are running."""
 QUIET_SECONDS = 60.0
 """Interval between disk usage checks while no program is running."""
-CLEANUP_SECONDS = 600.0
 BUSY_CPU_FRACTION = 0.01
 """Fraction of a CPU below which programs are considered idle."""
 TIMED_OUT = "the sandbox reached its timeout"
@@ -86,7 +85,7 @@ class SandboxHost:
 
     def __init__(
         self,
-        records: SandboxRecords,
+        records: WorkingCopies,
         backend: ExecutionBackend,
         spools: Path,
         disk: int,
@@ -110,25 +109,18 @@ class SandboxHost:
         self._max_awake = max_awake
         self._runs: dict[str, SandboxRun] = {}
         """The latest run of each sandbox by id, newest last. Finished runs still hold their programs."""
-        self._owners: dict[str, str] = {}
-        """Maps each temporary sandbox to the client whose exit deletes it."""
-        self._clients: set[str] = set()
-        """Connected clients that have used sandboxes."""
-        self._is_unused = False
-        """Whether the last such client has disconnected. Sandboxes then linger for a while."""
         self._locks: dict[str, asyncio.Lock] = {}
         self._creating = weakref.WeakValueDictionary[str, asyncio.Lock]()
         """Makes a retried request wait for the first, which may be building an image."""
         self._numbers = itertools.count(1)
-        self._starting = Counter[str]()
-        """Number of sandboxes that are starting, per namespace. They count as running."""
+        self._starting = set[str]()
+        """Ids of the sandboxes that are starting. They count as running."""
         self._waiting: set[str] = set()
         """Ids of the sandboxes that are waiting for a turn in the job queue."""
         self._sizes: dict[str, int] = {}
         """Each sandbox's last measured disk usage in bytes, plus what was uploaded since."""
         self._forks: dict[str, Path] = {}
         """The copied VM from which each fork will start."""
-        self._cleaned_at = -CLEANUP_SECONDS
         self._deadline_changed = asyncio.Event()
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
@@ -141,12 +133,6 @@ class SandboxHost:
         if run is None or run.has_stopped:
             return record.view()
         programs = len(run.running)
-        if self._is_unused and not programs and not record.in_vm:
-            reason = (
-                f"paused: no client is using it; the next call resumes it with its files ({record.expiry}) and, for a "
-                "few minutes, its variables"
-            )
-            return msgspec.structs.replace(record.view(), reason=reason)
         idle = record.asked.idle_timeout
         rest = f"the sandbox pauses after {format_duration(idle)} of inactivity"
         if run.calls or run.background:
@@ -160,20 +146,13 @@ class SandboxHost:
             return await self._create(namespace, request, owner)
 
     async def _create(self, namespace: str, request: CreateSandboxRequest, owner: str) -> SandboxRecord:
+        del owner
         if (known := self.records.find_by_id(request.id)) is not None:
             if known.namespace != namespace:
                 raise Conflict(f"sandbox {request.id} already exists", hint="use a new id")
             return known
-        if missing := missing_labels(request.labels, self._offer):
-            raise InvalidRequest(
-                f"the sandbox host lacks the label {', '.join(missing)}",
-                field="labels",
-                hint="omit the label, or add it to the server's worker.labels",
-            )
-        self._check_free_space(sum(map(len, request.files.values())))
-        record = self.records.add(namespace, request)
-        if request.temporary and owner:
-            self._owners[record.id] = owner
+        self._check_new(request)
+        record = self.records.add(SandboxRecord.new(namespace, request))
         try:
             is_restored = await self._restore_vm(record)
             async with self.use_run(record) as run:
@@ -189,11 +168,22 @@ class SandboxHost:
                     await self._upload_file(record, run, file)
                 run.extend_deadline()
         except BaseException:
-            await self.end(record, "the sandbox failed to start", has_event=False)
-            self.records.delete(record)
+            await self.end(record, "the sandbox failed to start")
             raise
         self._add_event(record, EventType.CREATED)
         return record
+
+    def _check_new(self, request: CreateSandboxRequest) -> None:
+        if missing := missing_labels(request.labels, self._offer):
+            raise InvalidRequest(
+                f"the sandbox host lacks the label {', '.join(missing)}",
+                field="labels",
+                hint="omit the label, or add it to the server's worker.labels",
+            )
+        self._check_free_space(sum(map(len, request.files.values())))
+
+    def _is_creating(self, sandbox_id: str) -> bool:
+        return (lock := self._creating.get(sandbox_id)) is not None and lock.locked()
 
     async def _restore_vm(self, record: SandboxRecord) -> bool:
         """Give a new sandbox the VM that it is a copy of, and return whether there is one."""
@@ -204,12 +194,12 @@ class SandboxHost:
         if not isinstance(image, Image) or image.files is None:
             return False
         async with self._lock(record):
-            if not (await anext(self.job_store.read_blob(image.files), b"")).startswith(VM_SNAPSHOT_MAGIC):
+            if (snapshot := await read_vm_snapshot(self.job_store.read_blob(image.files))) is None:
                 return False
             if not record.in_vm:
                 hint = 'add --isolation maximum (in Python: isolation="maximum")'
                 raise InvalidRequest("the image is a snapshot of a virtual machine", field="image", hint=hint)
-            await self.get_machines().unpack(record.namespace, image.files, directory)
+            await self.get_machines().unpack(record.namespace, snapshot, directory)
         return True
 
     def _check_free_space(self, size: int) -> None:
@@ -347,50 +337,19 @@ class SandboxHost:
             await run.finish(immediately=immediately)
         self._evict_old_runs()
 
-    async def end(self, record: SandboxRecord, reason: str, *, has_event: bool = True) -> None:
-        """Permanently delete a sandbox and its files, storing an event if ``has_event`` is true. Idempotent."""
+    async def end(self, record: SandboxRecord, reason: str) -> None:
+        """Stop a sandbox and delete its working copy. Idempotent."""
         self._images.cancel(record)
         async with self._lock(record):
-            if record.ended_at is not None:
-                return
             run = self._runs.pop(record.id, None)
             if run is not None:
                 run.pause = None
                 await run.finish()
                 run.discard_all()
-            self._owners.pop(record.id, None)
             self._sizes.pop(record.id, None)
-            await asyncio.to_thread(self.records.end, record, reason)
-            if has_event:
-                self._add_event(record, EventType.ENDED, reason)
+            record.ended_at, record.end = dt.datetime.now(dt.UTC), reason
+            await self.records.delete(record.id)
         self._locks.pop(record.id, None)
-
-    async def purge_namespace(self, namespace: str) -> None:
-        """Delete a namespace's sandboxes and records, so that a new namespace of that name starts empty. Idempotent."""
-        for record in self.records.list_all(namespace):
-            await self.end(record, "the namespace was removed", has_event=False)
-            await asyncio.to_thread(self.records.delete, record)
-
-    @property
-    def is_needed(self) -> bool:
-        """Whether any sandbox is running and the data directory still exists."""
-        return self.spools.exists() and any(not run.has_stopped for run in self._runs.values())
-
-    def add_client(self, owner: str) -> None:
-        """Record that a client is using sandboxes. ``owner`` is empty for clients that connect through a server."""
-        self._clients.add(owner)
-        self._is_unused = False
-
-    async def remove_client(self, owner: str) -> bool:
-        """Delete a disconnected client's temporary sandboxes. Return whether the client had used any sandbox."""
-        was_active = owner in self._clients
-        self._clients.discard(owner)
-        self._is_unused = self._is_unused or (was_active and not self._clients)
-        gone = [record for record in self.records.list_all() if self._owners.get(record.id) == owner]
-        ends = (self.end(record, "the creating client exited") for record in gone)
-        for error in filter(None, await asyncio.gather(*ends, return_exceptions=True)):
-            logger.error("failed to delete a temporary sandbox", exc_info=error)
-        return was_active
 
     async def stop(self) -> None:
         """Pause all sandboxes."""
@@ -417,7 +376,7 @@ class SandboxHost:
                     hint="keep its files, and remove the grant or the image that needs it: "
                     f"`blixard sandbox extend {record.asked.name or record.id} --drop-revoked`",
                 )
-            self._starting[record.namespace] += 1
+            self._starting.add(record.id)
             try:
                 await self._ensure_capacity(record.namespace)
                 if record.in_vm:
@@ -429,7 +388,7 @@ class SandboxHost:
                     run.adopt(before)
                 self._runs[record.id] = run
             finally:
-                self._starting[record.namespace] -= 1
+                self._starting.remove(record.id)
             if run.restart_reason is not None:
                 self._add_event(record, EventType.RESUMED, f"restarted from its files, because {run.restart_reason}")
             elif record.used_at != record.created_at:
@@ -476,7 +435,7 @@ class SandboxHost:
         record.pause, record.used_at = reason, dt.datetime.now(dt.UTC)
         record.is_awake, record.is_warned, record.timed_out = is_awake, False, reason.startswith(TIMED_OUT)
         record.compatibility = (self.compatibility or "local") if self.records.has_memory(record) else ""
-        self.records.try_save(record)
+        self.records.save(record)
 
     def _record_use(self, run: SandboxRun) -> None:
         run.used, run.last_cpu_seconds = time.monotonic(), None
@@ -487,9 +446,8 @@ class SandboxHost:
         Prefer one in the same namespace, and otherwise one in the namespace with the most idle sandboxes. Raise
         ``LimitExceeded`` if all are busy.
         """
-        await self._enforce_quota(namespace)
         active = self._active_runs()
-        if len(active) + self._starting.total() <= self.capacity:
+        if len(active) + len(self._starting) <= self.capacity:
             return
         idle = await self._find_idle(active)
         if not idle:
@@ -510,16 +468,6 @@ class SandboxHost:
                 return
             if not (idle := await self._find_idle(active)):
                 raise LimitExceeded("busy sandboxes have reached vm.max_vms or vm.memory", hint=PAUSE_ONE)
-            await self._pause_least_recent(idle)
-
-    async def _enforce_quota(self, namespace: str) -> None:
-        """Pause idle sandboxes until the namespace's quota admits another. Raise ``QuotaExceeded`` if all are busy."""
-        if not self._active_runs(namespace):
-            return  # Skip the store lookup, since every quota allows at least one sandbox.
-        limit = await self.job_store.get_sandbox_quota(namespace)
-        while limit is not None and len(active := self._active_runs(namespace)) + self._starting[namespace] > limit:
-            if not (idle := await self._find_idle(active)):
-                raise quota_error(namespace, len(active), limit)
             await self._pause_least_recent(idle)
 
     def _active_runs(self, namespace: str | None = None) -> list[SandboxRun]:
@@ -559,15 +507,11 @@ class SandboxHost:
     # -- timeouts and disk usage -------------------------------------------------------------------------------------
 
     async def watch(self) -> None:
-        """Pause idle sandboxes, enforce disk limits and delete expired sandboxes, until cancelled."""
+        """Pause idle sandboxes and enforce disk limits, until cancelled."""
         while True:
             active = self._active_runs()
             self._deadline_changed.clear()
             try:
-                self.records.save_pending()
-                if time.monotonic() - self._cleaned_at > CLEANUP_SECONDS:
-                    self._cleaned_at = time.monotonic()
-                    await self._clean_up()
                 await asyncio.gather(*map(self._check, active))
             except (OSError, StoreUnavailable) as error:  # for example, the disk became read-only
                 logger.warning("failed to check sandboxes; will retry: %s", error)
@@ -576,26 +520,6 @@ class SandboxHost:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(CHECK_SECONDS, shortest / 4, *deadlines)):
                     await self._deadline_changed.wait()
-
-    async def _clean_up(self) -> None:
-        """Delete paused sandboxes that have expired, and emit a warning event for those about to expire."""
-        for record in self.records.list_all():
-            run = self._runs.get(record.id)
-            if record.ended_at or self._lock(record).locked() or not (run is None or run.has_stopped):
-                continue
-            if record.is_awake:  # the previous host was killed, at an unknown time
-                record.is_awake, record.used_at = False, dt.datetime.now(dt.UTC)
-                self.records.try_save(record)
-                self._add_event(record, EventType.PAUSED, record.pause)
-            if record.is_expired:
-                await self.end(
-                    record, f"the sandbox expired after being paused for {format_duration(record.asked.keep)}"
-                )
-            elif record.needs_warning:
-                record.is_warned = True
-                self.records.try_save(record)
-                self._add_event(record, EventType.EXPIRING, record.expiry)
-        await asyncio.to_thread(self.records.clean_up)
 
     async def _check(self, run: SandboxRun) -> None:
         now, idle_timeout = time.monotonic(), run.record.asked.idle_timeout
@@ -607,7 +531,7 @@ class SandboxHost:
             await self.pause(run.record, run.turn.lost)
         elif revoked := await self.job_store.find_revoked(run.record):
             await self.pause(run.record, revoked)
-        elif run.seconds_left == 0 and not (run.packing.locked() or run.record.id in self._creating):
+        elif run.seconds_left == 0 and not (run.packing.locked() or self._is_creating(run.record.id)):
             await self.pause(run.record, TIMED_OUT)
         elif now - run.since > MAX_RUN_SECONDS:
             await self.pause(run.record, "the sandbox reached the maximum run time of one day")

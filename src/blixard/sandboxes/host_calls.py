@@ -14,7 +14,6 @@ import msgspec
 
 from blixard.errors import Unavailable
 from blixard.execution.backends.packets import short_path
-from blixard.protocol.route import NOTHING, Route
 from blixard.protocol.transport.connections import ConnectionBroken
 from blixard.protocol.transport.plain_http import DirectConnection
 from blixard.protocol.transport.problems import Problem, error_from_problem
@@ -35,15 +34,10 @@ MAX_IDLE = 16
 """Maximum number of idle connections to keep for reuse."""
 
 
-FORGET_ALL = Route(
-    name="forget_sandboxes",
-    summary="Delete all sandboxes of a namespace and their records",
-    method="DELETE",
-    path="/sandboxes",
-    request=NOTHING,
-    reply=NOTHING,
-)
-"""Internal route that only the server calls, when it deletes a namespace."""
+FORGET_ALL = "forget_sandboxes"
+"""Internal call that deletes a worker's copies of the sandboxes of a namespace."""
+DRAIN = "drain_sandboxes"
+"""Internal call that makes the local worker turn its sandboxes into checkpoints."""
 EVICT = "evict_sandbox"
 """Internal call that asks a worker to pause one idle sandbox of a namespace."""
 
@@ -53,6 +47,8 @@ class Attach(msgspec.Struct, frozen=True, tag="stay", array_like=True):
 
     owner: str
     is_server: bool = False
+    has_rows: bool = False
+    """False for a client of release 0.3.0, which would bypass the store."""
 
 
 class HostCall(msgspec.Struct, frozen=True, tag="ask", array_like=True):
@@ -74,15 +70,13 @@ class HostCall(msgspec.Struct, frozen=True, tag="ask", array_like=True):
 class PortCall(msgspec.Struct, frozen=True, tag="port", array_like=True):
     """A request for a connection to a port of a running sandbox.
 
-    The socket is passed with the reply, and counts as in use while this call's connection stays open. If ``namespace``
-    is None, the sandbox may be in any namespace but must have the tag ``tag``.
+    The socket is passed with the reply, and counts as in use while this call's connection stays open.
     """
 
-    namespace: str | None
+    namespace: str
     sandbox: str
     port: int
     owner: str
-    tag: str = ""
 
 
 class HostReply(msgspec.Struct, frozen=True, array_like=True):

@@ -97,7 +97,7 @@ class HostConnection:
             try:
                 connected = undo.enter_context(connect(self._directory))
                 connected.settimeout(START_SECONDS)
-                connected.sendall(encode_frame(Attach(self.id, is_server)))
+                connected.sendall(encode_frame(Attach(self.id, is_server, has_rows=True)))
                 if not connected.recv(64):
                     return None
             except OSError:

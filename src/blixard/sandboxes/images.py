@@ -14,13 +14,10 @@ from blixard.errors import ImageBuildFailed, ImageUnavailable, SandboxEnded
 from blixard.execution.backends.contract import MountedImage
 from blixard.execution.images.contract import ImageProvider, ImageRequest
 from blixard.execution.threads import finish_in_thread
-from blixard.sandboxes.job_store import HostStore
+from blixard.sandboxes.fleet.store import HostStore
 from blixard.sandboxes.messages import ContextPython
-from blixard.sandboxes.records import VM, SandboxRecord
+from blixard.sandboxes.records import LOCK, VM, SandboxRecord
 from blixard.sandboxes.request import get_build_image
-
-LOCK = "requirements.txt"
-"""A sandbox's copy of its image's lock. The blob may have been pruned by the time the image has to be rebuilt."""
 
 
 class PinnedImage(msgspec.Struct, frozen=True):

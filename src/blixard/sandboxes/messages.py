@@ -28,8 +28,6 @@ SOCKET_DIR = "/run/blixard/door"
 """The directory inside the sandbox that contains the host's socket."""
 IS_OPEN, IS_CLOSED = b"1", b"0"
 """The first byte on a port connection, which indicates whether a program is listening."""
-VM_SNAPSHOT_MAGIC = b"BLIXARD-VM-1\n"
-"""The start of the snapshot of a sandbox in a VM. Other snapshots are gzip files."""
 _LENGTH = struct.Struct("!I")
 
 

@@ -21,23 +21,27 @@ import msgspec
 import uvloop
 
 from blixard.config.settings import Settings
-from blixard.errors import BlixardError, Conflict
+from blixard.errors import BlixardError, Conflict, Unavailable
 from blixard.execution.backends.packets import short_path
 from blixard.execution.worker.open_files import raise_open_file_limit
 from blixard.infrastructure import ProductionInfrastructureFactory
 from blixard.local_peers import PeerKind, identify_unix_peer, peer_rejected_error
 from blixard.locks import FileLock
+from blixard.protocol import boxes
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.sandboxes import host_calls
 from blixard.sandboxes.assembly import open_host
-from blixard.sandboxes.calls import connect_port, dispatch
-from blixard.sandboxes.host import CHECK_SECONDS, SandboxHost
-from blixard.sandboxes.job_store import JobStoreAccess
-from blixard.sandboxes.records import SandboxRecords
+from blixard.sandboxes.copies import WorkingCopies
+from blixard.sandboxes.fleet.link import Tasks
+from blixard.sandboxes.fleet.local_holder import LocalHolder, LocalStore
+from blixard.sandboxes.host import CHECK_SECONDS
 from blixard.telemetry import configure_plain_logging
+from blixard.upgrade_guard import RESTART
 
 FIRST_CLIENT_SECONDS = 20.0
 """Timeout for the first connection from the client that started this process."""
+_PASSIVE = frozenset(route.name for route in (boxes.SANDBOXES, boxes.SANDBOX, boxes.PROGRAMS))
+"""Routes that do not count as using a sandbox."""
 logger = logging.getLogger(__name__)
 
 
@@ -48,11 +52,14 @@ class HostServer:
     client that used them disconnects.
     """
 
-    def __init__(self, host: SandboxHost, lease: float, linger: float = 0.0) -> None:
+    def __init__(self, host: LocalHolder, lease: float, linger: float = 0.0) -> None:
         self._host = host
         self._lease = lease
         self._linger = linger
         self._attached: set[asyncio.StreamWriter] = set()
+        self._users: set[str] = set()
+        """Connected clients that have used sandboxes. A server's id is empty."""
+        self._outdated: set[str] = set()
         self._waits_until = 0.0
         """Deadline for a restarted server to reconnect."""
         self._lingers_until = 0.0
@@ -85,18 +92,27 @@ class HostServer:
 
     async def _handle_call(self, call: host_calls.HostCall) -> host_calls.HostReply:
         try:
-            return host_calls.HostReply(reply=await dispatch(self._host, call))
+            if call.owner in self._outdated:
+                return host_calls.HostReply(problem=problem_from_error(Unavailable(RESTART)))
+            if call.route not in _PASSIVE:
+                self._add_user(call.owner)
+            return host_calls.HostReply(reply=await self._host.dispatch(call))
         except Exception as error:  # Catch everything, so that a failed call does not crash the host.
             if not isinstance(error, BlixardError):
                 logger.exception("call to %s failed", call.route)
             return host_calls.HostReply(problem=problem_from_error(error))
+
+    def _add_user(self, owner: str) -> None:
+        self._users.add(owner)
+        self._host.is_unused = False
 
     async def _serve_port(
         self, port_call: host_calls.PortCall, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Pass a port connection to the client. The sandbox counts as in use until this connection closes."""
         try:
-            async with connect_port(self._host, port_call) as connected:
+            async with self._host.connect_port(port_call) as connected:
+                self._add_user(port_call.owner)
                 host_calls.send_with_socket(writer, connected)
                 connected.close()  # Drop our copy, so that the connection ends when the client closes it.
                 await reader.read()
@@ -111,6 +127,9 @@ class HostServer:
             writer.close()
             return
         self._attached.add(writer)
+        caller = "" if client.is_server else client.owner
+        if not client.has_rows:
+            self._outdated.add(caller)
         if client.is_server:
             self._waits_until = 0.0
         self._changed.set()
@@ -118,7 +137,11 @@ class HostServer:
         with contextlib.suppress(ConnectionError):
             await host_calls.send(writer, host_calls.HostReply())
             received = await reader.read()
-        was_active = await self._host.remove_client(client.owner)
+        self._outdated.discard(caller)
+        if was_active := client.owner in self._users:
+            self._users.remove(client.owner)
+            self._host.is_unused = not self._users
+        await self._host.remove_temporary(client.owner)
         self._attached.discard(writer)
         if client.is_server and received == host_calls.GOODBYE:
             self._lingers_until = 0.0
@@ -154,16 +177,24 @@ class HostServer:
 
 async def serve(settings: Settings, directory: Path, lock: FileLock) -> None:
     factory = ProductionInfrastructureFactory(settings)
-    job_store = JobStoreAccess(factory.create_control_plane, settings.storage.data_dir)
-    async with open_host(factory, SandboxHost, SandboxRecords(directory, is_owner=True), lock, job_store) as host:
+    async with contextlib.AsyncExitStack() as stack:
+        plane = factory.create_control_plane()
+        stack.push_async_callback(plane.close)
+        copies, store = WorkingCopies(directory), LocalStore(plane, directory)
+        host = await stack.enter_async_context(open_host(factory, LocalHolder, copies, lock, store))
+        host.tasks = Tasks()
+        stack.push_async_callback(host.tasks.cancel)
+        await host.recover()
+        host.tasks.start(host.maintain())
         await _serve_host(host, directory / host_calls.SOCKET, settings)
 
 
-async def _serve_host(host: SandboxHost, path: Path, settings: Settings) -> None:
+async def _serve_host(host: LocalHolder, path: Path, settings: Settings) -> None:
     clients = HostServer(host, settings.leases.duration, settings.sandbox.linger)
     watching = asyncio.create_task(host.watch(), name="check the sandboxes")
     with _listen(path) as listener:
-        server = await asyncio.start_unix_server(clients.serve, sock=listener)
+        # As the host's tasks, unfinished creations are cancelled while the store is still open.
+        server = await asyncio.start_unix_server(lambda *ends: host.tasks.start(clients.serve(*ends)), sock=listener)
         _print(host_calls.READY)
         ending = asyncio.create_task(clients.close_when_empty(), name="wait for the last client")
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ending.cancel)
@@ -174,6 +205,7 @@ async def _serve_host(host: SandboxHost, path: Path, settings: Settings) -> None
         if not isinstance(end, asyncio.CancelledError):
             logger.error("the sandbox monitor crashed", exc_info=end)
     await host.stop()
+    await host.upload_all()
 
 
 @contextlib.contextmanager

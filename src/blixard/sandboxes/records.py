@@ -1,42 +1,23 @@
-"""On-disk sandbox records. Each sandbox has a directory with its record and its files.
-
-Only the sandbox host writes records; other processes may read them.
-"""
+"""The options and state of a sandbox, and the names in its directory."""
 
 from __future__ import annotations
 
-import contextlib
 import datetime as dt
-import logging
-import os
-import re
-import stat
-from collections.abc import Iterable, Sequence
-from pathlib import Path
+from collections.abc import Iterable
 
 import msgspec
 
-from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.image import Image
 from blixard.domain.quota import RETRY_SECONDS
 from blixard.domain.requirements import ANY_VALUE, Isolation
-from blixard.domain.rules.limits import MAX_CONTEXTS, MAX_SANDBOXES
 from blixard.domain.rules.namespaces import SharedGrants
 from blixard.domain.text.quantities import plural
 from blixard.errors import (
-    Conflict,
     Forbidden,
-    LimitExceeded,
     NotFound,
     QuotaExceeded,
     SandboxEnded,
-    SandboxNotFound,
-    StoreFull,
-    StoreUnavailable,
 )
-from blixard.execution.backends.files.workspace import remove_tree
-from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
-from blixard.filesystem import translate_os_errors
 from blixard.protocol.boxes import (
     WARNING_SECONDS,
     CreateSandboxRequest,
@@ -45,14 +26,13 @@ from blixard.protocol.boxes import (
     SandboxState,
     SandboxView,
 )
-from blixard.sandboxes.request import MAX_KEEP_SECONDS, check_durations, check_permissions, drop_revoked
 
 ENDED_SECONDS = 7 * 24 * 3600.0
 """How long the record of a deleted sandbox is kept."""
 MAX_ENDED = 1_000
 PAUSE_ONE = "try again later, or pause a sandbox with `blixard sandbox pause`"
 RECORD, TEMP_SUFFIX = "record.json", ".new"
-"""The record's file name, and the suffix of the temporary file that replaces it.
+"""The file that labels a working copy, and the suffix of the temporary file that replaces it.
 
 If both files exist, the disk was full, and the temporary file's mtime shows when the sandbox was last used.
 """
@@ -72,10 +52,9 @@ The empty path is the sandbox's ``work_mount``.
 """
 VM, PROGRAMS = "vm", "programs"
 """The directory with the disks of a sandbox in a VM, and a file that is in it only while its memory is saved."""
-_ID = re.compile(r"box_[\w.:-]{0,251}", re.ASCII)
-_RECORD_PREFIX = re.compile(rb'\{"namespace":"([\w.:-]+)"(?:,"asked":\{"id":"\w+"(?:,"name":"([\w.:-]+)")?)?')
-"""Matches the start of a record, which survives if the file is truncated."""
-logger = logging.getLogger(__name__)
+LOCK = "requirements.txt"
+"""A sandbox's copy of its image's lock. The blob may have been pruned by the time the image has to be rebuilt."""
+KILLED = "the sandbox host process was killed"
 
 
 class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -105,6 +84,11 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     epoch: int = 0
     """Counts its moves between workers. A working copy from an earlier epoch is obsolete."""
 
+    @classmethod
+    def new(cls, namespace: str, request: CreateSandboxRequest) -> SandboxRecord:
+        now = dt.datetime.now(dt.UTC)
+        return cls(namespace=namespace, asked=msgspec.structs.replace(request, files={}), created_at=now, used_at=now)
+
     @property
     def id(self) -> str:
         return self.asked.id
@@ -131,6 +115,8 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     def extend(self, request: ExtendSandboxRequest, allowed: SharedGrants | None) -> bool:
         """Apply the request, dropping grants beyond ``allowed``. Return whether the permissions changed."""
+        from blixard.sandboxes.request import check_durations, check_permissions, drop_revoked  # slow to import
+
         old, fields = self.asked, msgspec.structs.asdict(request)
         del fields["drop_revoked"]
         new = msgspec.structs.replace(old, **{name: value for name, value in fields.items() if value is not None})
@@ -183,196 +169,6 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         return f"kept until {self.expires_at:%Y-%m-%d %H:%M} UTC"
 
 
-class SandboxRecords:
-    """The records in a directory.
-
-    The host sets ``is_owner``. As the only writer, it reads the records from disk once and caches them.
-    """
-
-    def __init__(self, directory: Path, *, is_owner: bool) -> None:
-        self._directory = directory
-        self._known = {record.id: record for record in self._read()} if is_owner else None
-        self._unsaved: set[str] = set()
-
-    def path(self, sandbox_id: str) -> Path:
-        return self._directory / sandbox_id
-
-    def has_memory(self, record: SandboxRecord) -> bool:
-        """Return whether the sandbox is paused with its programs."""
-        return record.in_vm and (self.path(record.id) / VM / PROGRAMS).exists()
-
-    def list_all(self, namespace: str | None = None) -> list[SandboxRecord]:
-        """Return the records, newest first."""
-        # Copy, since other threads mutate the dict.
-        found = self._read() if self._known is None else list(self._known.values())
-        matching = [record for record in found if namespace in (None, record.namespace)]
-        return sorted(matching, key=lambda record: record.created_at, reverse=True)
-
-    def _read(self, pattern: str = "box_*") -> list[SandboxRecord]:
-        found = []
-        for path in self._directory.glob(f"{pattern}/{RECORD}"):
-            try:
-                record = _decode(path.read_bytes(), path)
-                with contextlib.suppress(FileNotFoundError):  # the usual case
-                    missed = path.with_suffix(TEMP_SUFFIX).stat().st_mtime
-                    record.used_at = max(record.used_at, dt.datetime.fromtimestamp(missed, dt.UTC))
-                found.append(record)
-            except FileNotFoundError:
-                continue  # deleted in the meantime
-        return found
-
-    def find(self, namespace: str, name: str) -> SandboxRecord:
-        """Return the sandbox with this id or name, or raise ``SandboxNotFound``.
-
-        If several sandboxes have had the name, prefer the one that still exists, and otherwise the newest.
-        """
-        if (known := self.find_by_id(name)) is not None and known.namespace == namespace:
-            return known
-        records = self.list_all(namespace)
-        found = [record for record in records if name in (record.id, record.asked.name)]
-        if not found:
-            raise SandboxNotFound(name)
-        return min(found, key=lambda record: (record.id != name, record.ended_at is not None))
-
-    def find_by_id(self, sandbox_id: str) -> SandboxRecord | None:
-        if self._known is not None:
-            return self._known.get(sandbox_id)
-        return next(iter(self._read(sandbox_id)), None) if _ID.fullmatch(sandbox_id) else None
-
-    def add(self, namespace: str, request: CreateSandboxRequest) -> SandboxRecord:
-        """Create a record. Raise ``Conflict`` if the name is taken, or ``LimitExceeded`` if there are too many."""
-        self._check_new(namespace, request)
-        now = dt.datetime.now(dt.UTC)
-        record = SandboxRecord(
-            namespace=namespace, asked=msgspec.structs.replace(request, files={}), created_at=now, used_at=now
-        )
-        try:
-            self.save(record)
-        except StoreUnavailable:
-            self.delete(record)
-            raise
-        return record
-
-    def _check_new(self, namespace: str, request: CreateSandboxRequest) -> None:
-        check_new(request.name, [record.asked.name for record in self.list_all(namespace) if record.ended_at is None])
-
-    def record_context(self, record: SandboxRecord, name: str) -> None:
-        if name not in record.contexts:
-            record.contexts = (*record.contexts, name)[-MAX_CONTEXTS:]
-            self.try_save(record)
-
-    def create_directories(self, record: SandboxRecord) -> None:
-        """Create any missing sandbox directories. The writable ones are owned by the sandbox's user."""
-        directory = self.path(record.id)
-        if record.in_vm:
-            (directory / VM).mkdir(mode=0o700, exist_ok=True)
-            return
-        for part in PARTS:
-            (directory / part).mkdir(mode=0o755, exist_ok=True)
-        for part in WRITABLE:
-            if os.geteuid() == 0:
-                os.chown(directory / part, UNPRIVILEGED_ID, UNPRIVILEGED_ID)
-            mode = (directory / part).stat().st_mode
-            if mode & 0o700 != 0o700:  # a command removed the owner's permissions
-                (directory / part).chmod(stat.S_IMODE(mode) | 0o700)
-        for name, (part, _) in LINKS.items():
-            with contextlib.suppress(FileExistsError):
-                (directory / name).symlink_to(part)
-
-    def save(self, record: SandboxRecord) -> None:
-        """Replace the record atomically and durably.
-
-        On failure, raise ``StoreUnavailable`` or ``StoreFull`` and leave the old record in place.
-        """
-        path = self.path(record.id) / RECORD
-        with translate_os_errors(self._directory, "sandbox records"):
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            temporary = path.with_suffix(TEMP_SUFFIX)
-            with temporary.open("wb") as file:
-                file.write(msgspec.json.encode(record))
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(path)
-        assert self._known is not None
-        self._known[record.id] = record
-        self._unsaved.discard(record.id)
-
-    def try_save(self, record: SandboxRecord) -> None:
-        """Save the record if possible. If the disk is full, ``save_pending`` retries later."""
-        try:
-            self.save(record)
-        except StoreUnavailable as error:
-            if record.id not in self._unsaved:
-                logger.warning("cannot save the state of %s; will retry: %s", record.id, error)
-            self._unsaved.add(record.id)
-
-    def save_pending(self) -> None:
-        """Retry the saves that failed in ``try_save``."""
-        for record in [record for record in self.list_all() if record.id in self._unsaved] if self._unsaved else ():
-            self.try_save(record)
-
-    def end(self, record: SandboxRecord, reason: str) -> None:
-        """Mark the sandbox as ended, then delete its files. After a crash in between, ``clean_up`` deletes them."""
-        record.ended_at, record.end = dt.datetime.now(dt.UTC), reason
-        try:
-            self.save(record)
-        except StoreFull:  # the user may be deleting the sandbox to free space
-            self._remove_files(record)
-            (self.path(record.id) / RECORD).unlink(missing_ok=True)
-            self.try_save(record)
-        except StoreUnavailable:  # the sandbox still exists and can be deleted later
-            record.ended_at = None
-            raise
-        self._remove_files(record)
-
-    def clean_up(self) -> None:
-        """Delete the leftover files of ended sandboxes, and records that are too old or too many."""
-        now = dt.datetime.now(dt.UTC)
-        ended = 0
-        for record in self.list_all():
-            if record.ended_at is None:
-                continue
-            ended += 1
-            self._remove_files(record)
-            if ended > MAX_ENDED or (now - record.ended_at).total_seconds() > ENDED_SECONDS:
-                self.delete(record)
-
-    def delete(self, record: SandboxRecord) -> None:
-        assert self._known is not None
-        self._known.pop(record.id, None)
-        self._unsaved.discard(record.id)
-        remove_tree(str(self.path(record.id)))
-
-    def _remove_files(self, record: SandboxRecord) -> None:
-        for part in (*PARTS, VM):
-            remove_tree(str(self.path(record.id) / part))
-        for name in LINKS:
-            (self.path(record.id) / name).unlink(missing_ok=True)
-
-
-def _decode(content: bytes, path: Path) -> SandboxRecord:
-    """Decode a record. Replace a corrupt one with a record without grants, so that the files remain accessible."""
-    try:
-        return msgspec.json.decode(content, type=SandboxRecord)
-    except msgspec.DecodeError as error:
-        logger.warning("%s is corrupt: %s", path, error)
-    known = _RECORD_PREFIX.match(content)
-    namespace, name = known.groups(b"") if known else (b"", b"")
-    now = dt.datetime.now(dt.UTC)
-    return SandboxRecord(
-        namespace=namespace.decode() or DEFAULT_NAMESPACE,
-        asked=CreateSandboxRequest(
-            id=path.parent.name,
-            name=name.decode() or None,
-            keep=MAX_KEEP_SECONDS,
-            isolation=Isolation.MAXIMUM if path.with_name(VM).exists() else Isolation.STANDARD,
-        ),
-        created_at=now,
-        used_at=now,
-        pause=f"{path} is corrupt, so the sandbox has lost its grants, secrets and limits",
-    )
-
-
 def filter_sandboxes(views: Iterable[SandboxView], query: SandboxesQuery) -> list[SandboxView]:
     """Return the sandboxes that match a query."""
     labels = dict(text.partition("=")[::2] if "=" in text else (text, ANY_VALUE) for text in query.label)
@@ -383,20 +179,6 @@ def filter_sandboxes(views: Iterable[SandboxView], query: SandboxesQuery) -> lis
         and all(name in view.labels and value in (ANY_VALUE, view.labels[name]) for name, value in labels.items())
         and (query.tag is None or query.tag in view.tags)
     ]
-
-
-def check_new(name: str | None, existing: Sequence[str | None]) -> None:
-    """Raise an error unless a sandbox can be added to a namespace whose sandboxes have the names ``existing``."""
-    if name is not None and name in existing:
-        raise Conflict(
-            f"sandbox {name!r} already exists",
-            hint=f"use the existing sandbox, delete it (`blixard sandbox delete {name}`), or choose another name",
-        )
-    if len(existing) >= MAX_SANDBOXES:
-        raise LimitExceeded(
-            f"there are {len(existing)} sandboxes; the limit is {MAX_SANDBOXES}",
-            hint="list them with `blixard sandbox list`, and delete some with `blixard sandbox delete`",
-        )
 
 
 def quota_error(namespace: str, used: int, limit: int) -> QuotaExceeded:
@@ -430,32 +212,3 @@ def sandbox_ended_error(record: SandboxRecord) -> SandboxEnded:
     return SandboxEnded(
         f"sandbox {name} has been deleted: {record.end}", hint="create a new one with `blixard sandbox create`"
     )
-
-
-def disk_usage(directory: Path) -> int:
-    """Return the disk usage of a directory tree in bytes.
-
-    ``os.fwalk`` is unsuitable because it is recursive, and programs can nest directories beyond the recursion limit.
-    """
-    size, name, parent_fd = 0, str(directory), None
-    levels: list[tuple[int, list[str]]] = []
-    try:
-        while True:
-            with contextlib.suppress(OSError):
-                fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
-                levels.append((fd, []))
-                with os.scandir(fd) as entries:
-                    for entry in entries:
-                        with contextlib.suppress(OSError):
-                            size += entry.stat(follow_symlinks=False).st_blocks * 512
-                            if entry.is_dir(follow_symlinks=False):
-                                levels[-1][1].append(entry.name)
-            while levels and not levels[-1][1]:
-                os.close(levels.pop()[0])
-            if not levels:
-                return size
-            parent_fd = levels[-1][0]
-            name = levels[-1][1].pop()
-    finally:
-        for fd, _ in levels:
-            os.close(fd)

@@ -45,7 +45,7 @@ from blixard.sandboxes import messages
 from blixard.sandboxes.cells import CellContexts, to_program_request
 from blixard.sandboxes.images import PinnedImage
 from blixard.sandboxes.programs import SandboxProgram
-from blixard.sandboxes.records import HOME, LINKS, SOCKET_DIR, WORK, SandboxRecord
+from blixard.sandboxes.records import HOME, KILLED, LINKS, SOCKET_DIR, WORK, SandboxRecord
 from blixard.sandboxes.request import to_job_spec
 
 if TYPE_CHECKING:
@@ -66,7 +66,6 @@ CELL_WAIT_SECONDS = 1.0
 ABANDONED_TERMINAL_SECONDS = 60.0
 """A terminal is hung up if no client reads its output for this long."""
 FREE_SPACE_HINT = "free up disk space, for example with `blixard sandbox delete NAME`"
-KILLED = "the sandbox host process was killed"
 STOPPED = "the sandbox stopped"
 MESSAGES_PER_YIELD = 64
 """Number of messages to read from one agent before yielding to other tasks."""

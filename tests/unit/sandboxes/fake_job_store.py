@@ -6,17 +6,16 @@ from collections.abc import AsyncIterator, Sequence
 
 from blixard.domain.event import SandboxEvent
 from blixard.domain.lease import GrantedSecrets
+from blixard.sandboxes.fleet.store import RemoteStore
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.images import SandboxImages
-from blixard.sandboxes.job_store import JobStoreAccess
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.turns import SandboxLease
 
 
-class FakeJobStore(JobStoreAccess):
+class FakeJobStore(RemoteStore):
     def __init__(self) -> None:
         self.events: list[SandboxEvent] = []
-        self.most: dict[str, int] = {}
         self.allowed = None
 
     def add_event(self, event: SandboxEvent) -> None:
@@ -36,9 +35,6 @@ class FakeJobStore(JobStoreAccess):
     async def get_allowed(self, namespace):
         del namespace
         return self.allowed
-
-    async def get_sandbox_quota(self, namespace: str) -> int | None:
-        return self.most.get(namespace)
 
     async def explain(self, record: SandboxRecord) -> str | None:
         del record

@@ -13,7 +13,8 @@ from blixard.domain.rules.limits import MIB
 from blixard.errors import Conflict
 from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.sandboxes import messages
-from blixard.sandboxes.records import SandboxRecords
+from blixard.sandboxes.copies import WorkingCopies
+from blixard.sandboxes.records import SandboxRecord
 from blixard.server.mcp.server import McpServer
 from tests.support.keeper import Possessed
 from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host
@@ -21,7 +22,7 @@ from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host
 
 async def test_the_id_of_another_namespace_shows_nothing(tmp_path: Path) -> None:
     backend = Possessed(lambda order: messages.encode_frame(messages.AgentReply(order.number)))
-    host = make_host(SandboxRecords(tmp_path, is_owner=True), backend, tmp_path, MIB, FakeJobStore())
+    host = make_host(WorkingCopies(tmp_path), backend, tmp_path, MIB, FakeJobStore())
     asked = CreateSandboxRequest(id=new_id("box"), name="secret")
     await host.create("one", asked, "")
     with pytest.raises(Conflict):
@@ -30,8 +31,8 @@ async def test_the_id_of_another_namespace_shows_nothing(tmp_path: Path) -> None
 
 
 def test_a_box_that_locked_itself_out_opens_again(tmp_path: Path) -> None:
-    records = SandboxRecords(tmp_path, is_owner=True)
-    record = records.add("default", CreateSandboxRequest(id=new_id("box")))
+    records = WorkingCopies(tmp_path)
+    record = records.add(SandboxRecord.new("default", CreateSandboxRequest(id=new_id("box"))))
     records.create_directories(record)
     work = records.path(record.id) / "work"
     work.chmod(0)

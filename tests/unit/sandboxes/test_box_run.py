@@ -28,9 +28,10 @@ from blixard.protocol.boxes import (
 )
 from blixard.protocol.cells import RunCellRequest
 from blixard.sandboxes import messages
+from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.messages import INPUT_WINDOW
 from blixard.sandboxes.programs import SandboxProgram
-from blixard.sandboxes.records import SandboxRecords
+from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.run import ABANDONED_TERMINAL_SECONDS, SandboxRun
 from tests.support.keeper import Possessed, Talk
 
@@ -67,8 +68,8 @@ class Lingering(Possessed):
 
 
 async def start(directory: Path, talk: Talk | None, backend: Possessed | None = None) -> SandboxRun:
-    records = SandboxRecords(directory, is_owner=True)
-    record = records.add("default", CreateSandboxRequest(id=new_id("box")))
+    records = WorkingCopies(directory)
+    record = records.add(SandboxRecord.new("default", CreateSandboxRequest(id=new_id("box"))))
     records.create_directories(record)
     run = SandboxRun(record, records.path(record.id), backend or Possessed(talk), 1)
     await run.start()

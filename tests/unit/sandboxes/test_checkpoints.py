@@ -3,14 +3,13 @@
 import asyncio
 import hashlib
 import subprocess
-import zlib
 
 import msgspec
 import pytest
 
 from blixard.domain.rules.limits import MIB
 from blixard.errors import LimitExceeded, Unavailable
-from blixard.sandboxes.fleet.checkpoints import Checkpoints, Chunk, Entry, Manifest
+from blixard.sandboxes.fleet.checkpoints import Checkpoints, Chunk, Entry, Manifest, Untrusted, zstd
 from tests.seeds import seeded
 
 PREPARE = r"""
@@ -94,7 +93,34 @@ async def test_an_invalid_manifest_creates_nothing(tmp_path, entry, part):
     blobs = Blobs()
     checkpoints = blobs.open()
     entries = [Entry(b"work", "directory"), Entry(b"work/link", "symlink", target=b"../.."), Entry(b"work/a", "file")]
-    manifest = Manifest([*entries, entry], [Chunk([(part, 0, 1)], digest=await blobs.put(zlib.compress(b"x")))])
+    manifest = Manifest([*entries, entry], [Chunk([(part, 0, 1)], digest=await blobs.put(zstd.compress(b"x")))])
     with pytest.raises(Unavailable, match="invalid"):
-        await checkpoints.restore(tmp_path / "copy", [await blobs.put(zlib.compress(msgspec.msgpack.encode(manifest)))])
+        await checkpoints.restore(tmp_path / "copy", [await blobs.put(zstd.compress(msgspec.msgpack.encode(manifest)))])
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("in_vm", "kept"), [(False, {"work/file": "x"}), (True, {"vm/state.ext4": "x", "vm/manifest.json": ""})]
+)
+@pytest.mark.parametrize("lock", ["x", "forged"])
+async def test_an_untrusted_checkpoint_gives_only_the_sandboxs_own_files(work, tmp_path, in_vm, kept, lock):
+    saved = "memory", "state", "manifest.json", "programs", "image.json", "system.ext4", "base.ext4", "state.ext4"
+    (work.parent / "vm").mkdir()
+    for name in ("work/file", "other", *(f"vm/{name}" for name in saved)):
+        (work.parent / name).write_text("x")
+    (work.parent / "requirements.txt").write_text(lock)
+    checkpoints, copy = Blobs().open(), tmp_path / "copy"
+    manifest, _ = await checkpoints.save(work.parent)
+    await checkpoints.restore(copy, manifest, Untrusted(in_vm, MIB, hashlib.sha256(b"x").hexdigest()))
+    found = {str(path.relative_to(copy)): path.read_text() for path in copy.rglob("*") if path.is_file()}
+    assert found == kept | ({"requirements.txt": "x"} if lock == "x" else {})
+
+
+@pytest.mark.parametrize(("name", "byte"), [("work/file", b"x"), ("vm/state.ext4", b"\0")])
+async def test_an_untrusted_checkpoint_must_fit_the_disk_limit(work, tmp_path, name, byte):
+    (work.parent / "vm").mkdir()
+    (work.parent / name).write_bytes(byte * 3 * MIB)
+    checkpoints = Blobs().open()
+    manifest, _ = await checkpoints.save(work.parent)
+    with pytest.raises(LimitExceeded, match="disk limit of 1 MiB"):
+        await checkpoints.restore(tmp_path / "copy", manifest, Untrusted(name.startswith("vm"), MIB))

@@ -1,14 +1,9 @@
-"""What the host does by its clocks: the disk limit of a box holds for whatever writes, and paused ones are kept for a
-time.
-"""
+"""The host enforces disk limits and timeouts, and makes room for new sandboxes."""
 
 from __future__ import annotations
 
 import asyncio
-import datetime as dt
-import errno
 import itertools
-import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -17,19 +12,20 @@ import pytest
 from blixard.domain.event import SandboxEvent
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.limits import MIB
-from blixard.errors import InvalidRequest, LimitExceeded, QuotaExceeded
-from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, StartProgramRequest
+from blixard.errors import InvalidRequest, LimitExceeded
+from blixard.protocol.boxes import CreateSandboxRequest, StartProgramRequest
 from blixard.sandboxes import messages
+from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.host import SandboxHost
-from blixard.sandboxes.records import SandboxRecord, SandboxRecords
+from blixard.sandboxes.records import SandboxRecord
 from tests.support.keeper import Possessed
 from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host
 from tests.waiting import PATIENCE
 
 
 def make(directory: Path) -> tuple[SandboxHost, SandboxRecord]:
-    records = SandboxRecords(directory, is_owner=True)
-    record = records.add("default", CreateSandboxRequest(id=new_id("box")))
+    records = WorkingCopies(directory)
+    record = records.add(SandboxRecord.new("default", CreateSandboxRequest(id=new_id("box"))))
     records.create_directories(record)
     backend = Possessed(lambda order: messages.encode_frame(messages.AgentReply(order.number)))
     return make_host(records, backend, directory, MIB, FakeJobStore()), record
@@ -69,80 +65,6 @@ async def test_files_that_are_deleted_and_open_count(tmp_path: Path) -> None:
     assert "exceeded its disk limit" in record.pause
 
 
-async def test_what_happens_to_a_box_is_told_in_order(tmp_path: Path) -> None:
-    host, _ = make(tmp_path)
-    record = await host.create("default", CreateSandboxRequest(id=new_id("box"), name="one"), "")
-    await host.pause(record, "on request")
-    async with host.use_run(record):
-        pass
-    await host.end(record, "on request")
-    assert [(event.type, event.name, event.reason) for event in told(host)] == [
-        ("created", "one", None),
-        ("paused", "one", "on request"),
-        ("resumed", "one", None),
-        ("ended", "one", "on request"),
-    ]
-
-
-async def test_a_removed_namespace_leaves_none_behind_not_even_ended_ones(tmp_path: Path) -> None:
-    host, stays = make(tmp_path)
-    for name in ("ended", "lives"):
-        record = await host.create("data", CreateSandboxRequest(id=new_id("box"), name=name), "")
-        if name == "ended":
-            await host.end(record, "on request")
-    assert len(host.records.list_all("data")) == 2
-    for _ in range(2):
-        await host.purge_namespace("data")
-        assert host.records.list_all() == [stays]
-
-
-async def test_a_day_before_files_are_removed_it_is_told_once_and_then_they_go(tmp_path: Path) -> None:
-    host, record = make(tmp_path)
-    (host.records.path(record.id) / "work/a").write_text("kept")
-    for days, types in ((5.9, []), (0.2, ["expiring"]), (0.2, ["expiring"]), (0.8, ["expiring", "ended"])):
-        record.used_at -= dt.timedelta(days=days)
-        await host._clean_up()
-        assert [event.type for event in told(host)] == types
-        assert (host.records.path(record.id) / "work/a").exists() is ("ended" not in types)
-
-
-async def test_one_that_is_extended_is_kept_from_then_on_and_stays_paused(tmp_path: Path) -> None:
-    host, record = make(tmp_path)
-    record.used_at -= dt.timedelta(days=6.5)
-    await host._clean_up()
-    await host.extend(record, ExtendSandboxRequest(keep=10 * 24 * 3600.0))
-    await host._clean_up()
-    assert record.ended_at is None
-    assert record.expires_at > dt.datetime.now(dt.UTC) + dt.timedelta(days=9.9)
-    assert host.last_run(record) is None
-    with pytest.raises(InvalidRequest, match=r"keep must be between .* got -1"):
-        await host.extend(record, ExtendSandboxRequest(keep=-1))
-
-
-async def test_a_pause_that_a_killed_host_could_not_tell_is_told_by_the_next(tmp_path: Path) -> None:
-    host, record = make(tmp_path)
-    async with host.use_run(record):
-        pass
-    again = make_host(SandboxRecords(tmp_path, is_owner=True), Possessed(None), tmp_path, MIB, FakeJobStore())
-    for _ in range(2):
-        await again._clean_up()
-        assert [(event.type, event.reason) for event in told(again)] == [
-            ("paused", "the sandbox host process was killed")
-        ]
-    await host.stop()
-
-
-async def test_one_whose_host_was_killed_is_kept_from_then_on(tmp_path: Path) -> None:
-    host, _ = make(tmp_path)
-    record = await host.create("default", CreateSandboxRequest(id=new_id("box"), keep=60.0), "")
-    record.used_at -= dt.timedelta(hours=1)
-    host.records.save(record)
-    again = make_host(SandboxRecords(tmp_path, is_owner=True), Possessed(None), tmp_path, MIB, FakeJobStore())
-    await again._clean_up()
-    assert again.records.find("default", record.id).ended_at is None
-    await host.stop()
-
-
 async def test_one_that_does_not_answer_holds_up_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program can stop the keeper of its box."""
     monkeypatch.setattr("blixard.sandboxes.run.MEASURE_SECONDS", 0.5)
@@ -154,7 +76,7 @@ async def test_one_that_does_not_answer_holds_up_no_other(tmp_path: Path, monkey
         asked.append(order)
         return messages.encode_frame(messages.AgentReply(order.number, messages.encode(0.0))) if len(asked) > 1 else b""
 
-    host = make_host(SandboxRecords(tmp_path, is_owner=True), Possessed(talk), tmp_path, MIB, FakeJobStore())
+    host = make_host(WorkingCopies(tmp_path), Possessed(talk), tmp_path, MIB, FakeJobStore())
     for _ in range(2):
         await host.create("default", CreateSandboxRequest(id=new_id("box"), idle_timeout=1), "")
     paused = asyncio.Event()
@@ -210,7 +132,7 @@ async def test_if_room_is_short_those_that_work_in_the_background_pause_last(
         return messages.encode_frame(messages.AgentReply(order.number))
 
     host, records = (
-        make_host(SandboxRecords(tmp_path, is_owner=True), Possessed(talk), tmp_path, MIB, FakeJobStore()),
+        make_host(WorkingCopies(tmp_path), Possessed(talk), tmp_path, MIB, FakeJobStore()),
         [],
     )
     for wait in (8.0, 0.0, None):
@@ -235,34 +157,6 @@ async def test_if_room_is_short_those_that_work_in_the_background_pause_last(
         await host.end(record, "the test is over")
 
 
-async def test_a_quota_pauses_the_idlest_sandbox_of_the_same_namespace(tmp_path: Path) -> None:
-    def talk(order: messages.AgentCommand) -> bytes:
-        return messages.encode_frame(messages.AgentReply(order.number))
-
-    store = FakeJobStore()
-    host = make_host(SandboxRecords(tmp_path, is_owner=True), Possessed(talk), tmp_path, MIB, store)
-
-    async def create(namespace: str) -> SandboxRecord:
-        host._backend = Possessed(talk)
-        return await host.create(namespace, CreateSandboxRequest(id=new_id("box")), "")
-
-    other, *own = [await create(namespace) for namespace in ("default", "data", "data", "data")]
-    store.most = {"data": 2}
-    newest = await create("data")
-    assert [
-        record.pause == "the sandbox was evicted to make room for another sandbox" for record in (other, *own, newest)
-    ] == [*(False, True, True, False, False)]
-    for record in (own[2], newest):
-        async with host.use_run(record) as run:
-            run.add_program(StartProgramRequest(id="program_1", argv=("work",), wait=8.0), tmp_path)
-    with pytest.raises(QuotaExceeded, match="is limited to 2 running sandboxes") as caught:
-        await create("data")
-    assert (caught.value.quota, caught.value.used, caught.value.allowed) == ("sandboxes", 2, 2)
-    await create("default")
-    for record in host.records.list_all():
-        await host.end(record, "the test is over")
-
-
 async def test_programs_that_compute_in_the_background_are_not_ended_for_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -278,7 +172,7 @@ async def test_programs_that_compute_in_the_background_are_not_ended_for_others(
         return Possessed(talk)
 
     host, records = (
-        make_host(SandboxRecords(tmp_path, is_owner=True), answer(float), tmp_path, MIB, FakeJobStore()),
+        make_host(WorkingCopies(tmp_path), answer(float), tmp_path, MIB, FakeJobStore()),
         [],
     )
     for seconds in (lambda: next(used), lambda: 7.0):
@@ -300,19 +194,8 @@ async def test_programs_that_compute_in_the_background_are_not_ended_for_others(
         await host.end(record, "the test is over")
 
 
-async def test_a_client_leaves_although_the_disk_refuses_to_end_its_box(tmp_path: Path) -> None:
-    host, _ = make(tmp_path)
-    record = await host.create("default", CreateSandboxRequest(id=new_id("box"), temporary=True), "me")
-    place = host.records.path(record.id)
-    place.rename(tmp_path / "elsewhere")
-    place.write_text("no directory")
-    async with asyncio.timeout(30):
-        await host.remove_client("me")
-        await host.stop()
-
-
 async def test_one_that_cannot_start_is_not_told_of(tmp_path: Path) -> None:
-    host = make_host(SandboxRecords(tmp_path, is_owner=True), Possessed(None), tmp_path, MIB, FakeJobStore())
+    host = make_host(WorkingCopies(tmp_path), Possessed(None), tmp_path, MIB, FakeJobStore())
     with pytest.raises(InvalidRequest, match="cannot start"):
         await host.create("default", CreateSandboxRequest(id=new_id("box")), "")
     assert told(host) == []
@@ -323,28 +206,3 @@ async def test_a_label_that_this_machine_lacks_is_named(tmp_path: Path) -> None:
     host, _ = make(tmp_path)
     with pytest.raises(InvalidRequest, match="lacks the label zone=a"):
         await host.create("default", CreateSandboxRequest(id=new_id("box"), labels={"zone": "a"}), "")
-
-
-async def test_a_disk_that_became_read_only_ends_no_box(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    host, record = make(tmp_path)
-    record.used_at -= dt.timedelta(days=8)
-    looks = asyncio.Semaphore(0)
-
-    def refuse(*_: object) -> None:
-        looks.release()
-        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-
-    monkeypatch.setattr("blixard.sandboxes.host.CLEANUP_SECONDS", 0.0)
-    monkeypatch.setattr("blixard.sandboxes.host.CHECK_SECONDS", 0.01)
-    with monkeypatch.context() as read_only:
-        read_only.setattr("os.fsync", refuse)
-        watching = asyncio.create_task(host.watch())
-        async with asyncio.timeout(PATIENCE):
-            await looks.acquire()
-            await looks.acquire()
-        assert not watching.done()
-        watching.cancel()
-        await asyncio.gather(watching, return_exceptions=True)
-        assert record.ended_at is None
-    await host._clean_up()
-    assert record.ended_at is not None

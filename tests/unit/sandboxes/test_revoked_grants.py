@@ -6,7 +6,8 @@ from blixard.domain.grants import Grants
 from blixard.domain.image import Image
 from blixard.domain.rules.namespaces import SharedGrants
 from blixard.protocol.boxes import CreateSandboxRequest
-from blixard.sandboxes.records import SandboxRecords
+from blixard.sandboxes.copies import WorkingCopies
+from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.request import check_permissions, drop_revoked
 from tests.unit.sandboxes.fake_job_store import FakeJobStore
 
@@ -24,7 +25,7 @@ from tests.unit.sandboxes.fake_job_store import FakeJobStore
 )
 async def test_dropping_revoked_grants_lets_the_sandbox_start(tmp_path, before, after):
     store = FakeJobStore()
-    record = SandboxRecords(tmp_path, is_owner=True).add("team", CreateSandboxRequest(id="box_1", **before))
+    record = WorkingCopies(tmp_path).add(SandboxRecord.new("team", CreateSandboxRequest(id="box_1", **before)))
     assert not await store.find_revoked(record)
     store.allowed = SharedGrants(read=("/in",), write=("/out",), hosts=("a.test:1",))
     assert await store.find_revoked(record)

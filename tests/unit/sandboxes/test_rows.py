@@ -9,8 +9,11 @@ from blixard import errors
 from blixard.core.storage.sealing import KeyRing
 from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
+from blixard.domain.rules.namespaces import ALL_NAMESPACES
+from blixard.domain.values.vm_snapshot import VmSnapshot
 from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.protocol.events import EventFilter
+from blixard.protocol.images import PutImageRequest
 from blixard.sandboxes.fleet.placement import SandboxOffer
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
@@ -29,7 +32,7 @@ async def plane(tmp_path):
 
 
 async def register(plane, name, namespace="default"):
-    worker = WorkerCalls(plane, namespace, name, "", None)
+    worker = WorkerCalls(plane, namespace, name)
     await worker.register(name.encode(), SandboxOffer(1, ()))
     return worker
 
@@ -123,9 +126,54 @@ async def test_a_lost_sandbox_is_kept_from_then_on_and_expires_after_a_warning(p
         row = await rows.get(BOX)
         row.record.used_at -= dt.timedelta(days=days)
         await rows.save(row)
-        await rows.clean_up("default")
+        await rows.clean_up(lambda _: True)
         page = await plane.events.get_page("default", EventFilter(job=BOX), 0)
         assert [event.type for event in page.events] == expected[:count]
     monkeypatch.setattr("blixard.sandboxes.fleet.rows.MAX_ENDED", 0)
-    await rows.clean_up("default")
+    await rows.clean_up(lambda _: True)
     assert await rows.list_all("default") == []
+
+
+async def test_a_shared_worker_trusts_only_checkpoints_of_shared_workers(plane, rows, holder):
+    shared = await register(plane, "shared", ALL_NAMESPACES)
+    await holder.commit(BOX, 1, Checkpoint([], dt.datetime.now(dt.UTC), False, is_trusted=True), [])
+    assert (await holder.get_row(BOX)).checkpoint.is_trusted
+    row = await rows.update(BOX, lambda row: row.move(shared._holder))
+    assert not (await shared.get_row(BOX)).checkpoint.is_trusted
+    await shared.begin_run(BOX, row.record.epoch)
+    await commit(shared, 2)
+    assert (await shared.get_row(BOX)).checkpoint.is_trusted
+
+
+async def test_a_shared_worker_trusts_only_snapshots_of_shared_workers(plane):
+    own, shared = workers = await register(plane, "own", "team"), await register(plane, "shared", ALL_NAMESPACES)
+    for signer, expected in ((own, [True, False]), (shared, [True, True])):
+        signature = await signer.sign("team", ["a"])
+        assert [await worker.verify("team", ["a"], signature) for worker in workers] == expected
+        assert not await signer.verify("team", ["b"], signature)
+        assert not await shared.verify("default", ["a"], signature)
+
+
+async def test_a_snapshot_keeps_its_chunks_and_reaches_no_others(plane):
+    shared = await register(plane, "shared", ALL_NAMESPACES)
+    own, foreign = [await shared.put_snapshot_chunk(name, name.encode()) for name in ("team", "other")]
+
+    async def put(name, chunk):
+        files = await plane.blob_access.put("team", VmSnapshot([chunk], [chunk], "").encode())
+        await plane.images.put("team", name, PutImageRequest(files=files))
+
+    for call in (put("stolen", foreign), shared.get_snapshot_chunk("team", foreign)):
+        with pytest.raises(errors.BlobNotFound):
+            await call
+    await put("first", own)
+    await put("second", own)
+    for name, left in (("first", {own}), ("second", set())):
+        await plane.images.remove("team", name)
+        assert await plane._core.repositories.maintenance.referenced_blobs([own]) == left
+
+
+async def test_the_size_of_a_snapshots_blob_is_limited(plane, monkeypatch):
+    monkeypatch.setattr("blixard.domain.values.vm_snapshot.MAX_BYTES", 100)
+    files = await plane.blobs.put(VmSnapshot([], [], "x" * 100).encode())
+    with pytest.raises(errors.InvalidRequest, match="snapshot is invalid"):
+        await plane.images.put("default", "large", PutImageRequest(files=files))

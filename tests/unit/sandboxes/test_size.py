@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from blixard.execution.backends.files.workspace import remove_tree
-from blixard.sandboxes.records import disk_usage
+from blixard.sandboxes.copies import disk_usage
 
 
 def test_directories_nested_deeper_than_the_stack_are_measured(tmp_path: Path) -> None:

@@ -141,7 +141,7 @@ class LocalLink(Link):
     async def connect_port(self, client: ClientStream, sandbox: str, port: int) -> None:
         from blixard.protocol.transport.port_streams import relay
 
-        async with self._plane.sandboxes.connect_port(self._namespace, sandbox, port, is_served=False) as connected:
+        async with self._plane.sandboxes.connect_port(self._namespace, sandbox, port) as connected:
             await relay(client, connected)
 
     async def events(self, cursor: EventCursor, where: EventFilter, *, follow: bool) -> AsyncIterator[StreamEvent]:

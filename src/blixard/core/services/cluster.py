@@ -49,6 +49,10 @@ class ClusterService:
     async def mark_synced(self) -> None:
         """Record that this node has copied all job files that existed when it joined."""
 
+    async def list_versions(self) -> dict[int, str]:
+        """Return the version with which each node last started."""
+        return {}
+
     async def view(self) -> ClusterView:
         """Return the cluster's status. Works without a leader."""
         size = 0 if self._data_dir is None else total_size(self._data_dir.glob("blixard.db*"))

@@ -15,6 +15,7 @@ from blixard.domain.image import Image, check_image
 from blixard.domain.requirements import check_image_name
 from blixard.domain.rules.limits import MAX_IMAGES, MAX_SPEC_BYTES
 from blixard.domain.spec import JobSpec, replace_image
+from blixard.domain.values.vm_snapshot import read_vm_snapshot
 from blixard.errors import ImageNotFound, InvalidRequest, LimitExceeded
 from blixard.protocol.images import NamedImage, PutImageRequest
 
@@ -23,6 +24,7 @@ class ImageService:
     def __init__(self, core: Core, secrets: SecretService) -> None:
         self._images = core.repositories.images
         self._blob_access = core.blob_access
+        self._blobs = core.blobs
         self._secrets = secrets
         self._clock = core.clock
 
@@ -42,8 +44,13 @@ class ImageService:
         await self._secrets.check_exist(namespace, request.secrets)
         for digest in request.blobs():
             await self._blob_access.ensure(namespace, digest)
+        snapshot = None if request.files is None else await read_vm_snapshot(self._blobs.read(request.files))
+        chunks = [] if snapshot is None else snapshot.chunks
+        await self._blob_access.check(namespace, chunks)
+        for digest in chunks:
+            await self._blobs.ensure(digest)
         stored = StoredImage(name, body.decode(), self._clock.now(), sandbox)
-        if not await self._images.put(namespace, stored, max_count=MAX_IMAGES):
+        if not await self._images.put(namespace, stored, chunks, max_count=MAX_IMAGES):
             raise LimitExceeded(
                 f"the namespace already has {MAX_IMAGES} named images (MAX_IMAGES)",
                 field="name",

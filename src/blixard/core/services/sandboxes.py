@@ -41,7 +41,7 @@ class SandboxService(Protocol):
         """Call a sandbox route and return its reply."""
 
     def connect_port(
-        self, namespace: str | None, sandbox: str, port: int, *, is_served: bool = True, tag: str = ""
+        self, namespace: str | None, sandbox: str, port: int, *, tag: str = ""
     ) -> AbstractAsyncContextManager[socket.socket]:
         """Connect to a port of a running sandbox."""
 
@@ -58,7 +58,7 @@ class SandboxService(Protocol):
         """Return the function that forwards another node's streams to a worker that is linked to this node."""
 
     async def reopen(self) -> None:
-        """Reconnect to the sandboxes that a killed server left running."""
+        """Act as a server from now on, and reconnect to the sandboxes that a killed one left running."""
 
     async def clean_up(self) -> dict[str, int]:
         """Clean up expired sandboxes, and return counters for the maintenance log."""

@@ -46,6 +46,11 @@ class Capacity:
         self._adjust(resources, -1)
         return True
 
+    def reserve_memory(self, memory_mb: int) -> bool:
+        if fits := memory_mb <= self.free_memory_mb:
+            self._used_memory_mb += memory_mb
+        return fits
+
     def release(self, spec: JobSpec) -> None:
         cpus, memory_mb = _get_requirements(spec)
         self._used_cpus -= cpus

@@ -61,7 +61,13 @@ class SessionEnd(enum.Enum):
 class SessionCompanion(Protocol):
     """Work besides jobs that relies on the session's lease: persistent sandboxes."""
 
-    async def serve(self, session: str, is_leased: Callable[[], bool], draining: asyncio.Event) -> None:
+    async def serve(
+        self,
+        session: str,
+        is_leased: Callable[[], bool],
+        draining: asyncio.Event,
+        reserve_memory: Callable[[int], bool],
+    ) -> None:
         """Run until ``draining`` is set and the work is handed over. Cancelled if the session ends first."""
 
 
@@ -135,7 +141,9 @@ class Session:
                     self._tasks.create_task(self._watch_lease(), name="watch the lease"),
                 ]
                 if companion is not None:
-                    serving = companion.serve(self.id, lambda: self._lease_left() > 0, self._draining)
+                    serving = companion.serve(
+                        self.id, lambda: self._lease_left() > 0, self._draining, self._reserve_memory
+                    )
                     self._companion = self._tasks.create_task(serving, name="serve sandboxes")
                     self._companion.add_done_callback(lambda _: self._check_finished())
                 try:
@@ -347,6 +355,12 @@ class Session:
         self._draining.set()
         if not self._attempts and not self._reporting and (self._companion is None or self._companion.done()):
             self._over.set()
+
+    def _reserve_memory(self, memory_mb: int) -> bool:
+        if is_reserved := self._attempts.reserve_memory(memory_mb):
+            self._progress_is_due = True  # A report ends the long poll, which still offers the previous amount.
+            self._schedule_sync()
+        return is_reserved
 
     def _cancel_companion(self) -> None:
         if self._companion is not None and not self._companion.cancelling():

@@ -16,8 +16,9 @@ import hashlib
 import hmac
 import os
 import stat
+import sys
 import zlib
-from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal
@@ -25,10 +26,17 @@ from typing import Literal
 import msgspec
 
 from blixard.domain.rules.limits import KIB, MIB
+from blixard.domain.text.quantities import format_size
+from blixard.domain.values.dependency_files import MAX_DEPENDENCY_BYTES
 from blixard.errors import BlobNotFound, LimitExceeded, StoreUnavailable, Unavailable
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
 from blixard.filesystem import translate_os_errors
-from blixard.sandboxes.records import LINKS, RECORD, SOCKET_DIR, TEMP_SUFFIX, WRITABLE
+from blixard.sandboxes.records import LINKS, LOCK, RECORD, SOCKET_DIR, TEMP_SUFFIX, VM, WRITABLE
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 CHUNK_BYTES = MIB
 BLOCK_BYTES = 4 * KIB
@@ -71,6 +79,43 @@ class Manifest(msgspec.Struct):
     chunks: list[Chunk] = []
 
 
+class Untrusted(msgspec.Struct, frozen=True):
+    """Restricts a checkpoint to the files that the sandbox's own programs could have written."""
+
+    in_vm: bool
+    disk: int
+    lock: str | None = None
+    """The digest of the image's lock."""
+
+    def select(self, entry: Entry) -> Entry | None:
+        name = os.fsdecode(entry.path)
+        if name == LOCK and entry.kind == "file":
+            return Entry(entry.path, "file", size=min(entry.size, MAX_DEPENDENCY_BYTES))
+        if not self.in_vm:
+            return entry if entry.path.startswith(_INSIDE) or (name in WRITABLE and entry.kind == "directory") else None
+        from blixard.execution.backends.microvm.persistent import STATE_DISK  # Imported lazily: few hosts run VMs.
+        from blixard.execution.vm.hypervisor.saved import MANIFEST
+
+        if (name, entry.kind) == (VM, "directory"):
+            return Entry(entry.path, "directory", 0o700)
+        if (name, entry.kind) == (f"{VM}/{STATE_DISK}", "file"):  # Only the guest parses it.
+            self.check_size(entry.size)
+            return Entry(entry.path, "file", size=entry.size)
+        # An empty manifest lets the first run report that there was memory.
+        return Entry(entry.path, "file") if name == f"{VM}/{MANIFEST}" else None
+
+    def check_size(self, size: int) -> None:
+        if size > self.disk:
+            raise LimitExceeded(
+                f"the sandbox exceeds this worker's disk limit of {format_size(self.disk)}",
+                hint="increase sandbox.disk",
+            )
+
+    def drop_forged_lock(self, path: Path) -> None:
+        if path.exists() and hashlib.sha256(path.read_bytes()).hexdigest() != self.lock:
+            path.unlink()
+
+
 class Checkpoints:
     """Saves and restores one sandbox. ``put`` stores a blob and returns its digest. ``key`` encrypts the chunks."""
 
@@ -105,20 +150,29 @@ class Checkpoints:
         own = [await self._upload(encoded[at : at + CHUNK_BYTES]) for at in starts]
         return own, sorted({*own, *(chunk.digest for chunk in manifest.chunks)})
 
-    async def restore(self, directory: Path, digests: Sequence[str]) -> None:
+    async def restore(self, directory: Path, digests: Sequence[str], untrusted: Untrusted | None = None) -> None:
         """Durably create ``directory`` from a manifest. Raise ``Unavailable`` if a chunk is missing or corrupt."""
         manifest, root = await self._load(digests), os.fsencode(directory)
-        chunks, loop = iter(manifest.chunks), asyncio.get_running_loop()
+        selected = manifest.entries if untrusted is None else map(untrusted.select, manifest.entries)
+        entries = {index: entry for index, entry in enumerate(selected) if entry is not None}
+        chunks = (chunk for chunk in manifest.chunks if any(part[0] in entries for part in chunk.parts))
+        loop, written = asyncio.get_running_loop(), 0
 
         async def download() -> None:
+            nonlocal written
             for chunk in chunks:
                 content = await self._download(chunk.digest)
-                await loop.run_in_executor(thread, _write_chunk, root, manifest.entries, chunk, content)
+                size = await loop.run_in_executor(thread, _write_chunk, root, entries, chunk, content)
+                written += size
+                if untrusted is not None:
+                    untrusted.check_size(written // 2)  # Programs can overshoot the limit between two checks.
 
         with translate_os_errors(directory, "the files"), ThreadPoolExecutor(1) as thread:
-            await loop.run_in_executor(thread, _create_entries, root, manifest.entries)
+            await loop.run_in_executor(thread, _create_entries, root, list(entries.values()))
             await _in_parallel(download)
-            await loop.run_in_executor(thread, _finish_entries, root, manifest.entries)
+            await loop.run_in_executor(thread, _finish_entries, root, list(entries.values()))
+            if untrusted is not None:
+                untrusted.drop_forged_lock(directory / LOCK)
 
     async def _load(self, digests: Sequence[str]) -> Manifest:
         encoded = b"".join([await self._download(digest) for digest in digests[:MAX_MANIFEST_CHUNKS]])
@@ -135,11 +189,11 @@ class Checkpoints:
     async def _download(self, digest: str) -> bytes:
         try:
             return await asyncio.to_thread(self._decode, digest, await self._get(digest))
-        except (BlobNotFound, StoreUnavailable, ValueError, zlib.error) as error:
+        except (BlobNotFound, StoreUnavailable, ValueError, zstd.ZstdError) as error:
             raise _corrupt_error(digest, error) from error
 
     def _encode(self, content: bytes) -> bytes:
-        packed = zlib.compress(content, 1)
+        packed = zstd.compress(content, 1)
         if self._key is None:
             return packed
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -159,7 +213,7 @@ class Checkpoints:
                 blob = AESGCM(self._key[:32]).decrypt(blob[:NONCE_BYTES], blob[NONCE_BYTES:], None)
             except InvalidTag:
                 raise ValueError("it cannot be decrypted") from None
-        return zlib.decompressobj().decompress(blob, CHUNK_BYTES)
+        return zstd.ZstdDecompressor().decompress(blob, CHUNK_BYTES)
 
 
 async def _in_parallel(work: Callable[[], Awaitable[None]]) -> None:
@@ -304,16 +358,20 @@ def _create_entries(root: bytes, entries: Sequence[Entry]) -> None:
                     file.truncate(entry.size)
 
 
-def _write_chunk(root: bytes, entries: Sequence[Entry], chunk: Chunk, content: bytes) -> None:
-    start = 0
+def _write_chunk(root: bytes, entries: Mapping[int, Entry], chunk: Chunk, content: bytes) -> int:
+    """Write the parts that lie within ``entries``, and return the disk space that they take."""
+    start = written = 0
     for index, at, length in chunk.parts:
         piece, start = content[start : start + length], start + length
+        if index not in entries or not 0 <= at <= entries[index].size - length:
+            continue
         step = BLOCK_BYTES if _ZEROS[:BLOCK_BYTES] in piece else length  # Filled holes could exceed the disk limit.
         with open(os.path.join(root, entries[index].path), "r+b") as file:
             for offset in range(0, len(piece), step):
                 if not _ZEROS.startswith(block := piece[offset : offset + step]):
                     file.seek(at + offset)
-                    file.write(block)
+                    written += max(file.write(block), BLOCK_BYTES)
+    return written
 
 
 def _finish_entries(root: bytes, entries: Sequence[Entry]) -> None:

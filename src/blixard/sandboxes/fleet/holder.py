@@ -7,32 +7,38 @@ import contextlib
 import datetime as dt
 import functools
 import logging
+import socket
 import weakref
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 
 import msgspec
 
-from blixard.errors import BlixardError, LeaseLost, SandboxEnded, SandboxNotFound, SessionExpired
+from blixard.errors import (
+    BlixardError,
+    LeaseLost,
+    LimitExceeded,
+    SandboxEnded,
+    SandboxNotFound,
+    SessionExpired,
+    StoreUnavailable,
+)
 from blixard.execution.backends.files.workspace import remove_tree
+from blixard.filesystem import sync_path, translate_os_errors
 from blixard.protocol.boxes import DELETE_SANDBOX, PAUSE_SANDBOX, SANDBOX, CreateSandboxRequest
 from blixard.sandboxes.calls import connect_port, dispatch
-from blixard.sandboxes.fleet.checkpoints import Checkpoints
+from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
 from blixard.sandboxes.fleet.link import Stream, Tasks
-from blixard.sandboxes.fleet.remote_store import RemoteStore
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.host import SandboxHost
-from blixard.sandboxes.host_calls import EVICT, HostCall, HostReply, PortCall, decode_request
+from blixard.sandboxes.host_calls import EVICT, FORGET_ALL, HostCall, HostReply, PortCall, decode_request
 from blixard.sandboxes.messages import encode
-from blixard.sandboxes.records import SandboxRecord, SandboxRecords
+from blixard.sandboxes.records import PAUSE_ONE, SandboxRecord
+from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import SandboxRun
 
+RECONCILE_SECONDS = 10.0
 logger = logging.getLogger(__name__)
-
-
-class WorkingCopies(SandboxRecords):
-    def _check_new(self, namespace: str, request: CreateSandboxRequest) -> None:
-        """Check nothing: the node has, and an obsolete copy may still have the name."""
 
 
 class Holder(SandboxHost):
@@ -41,9 +47,10 @@ class Holder(SandboxHost):
     ``LeaseLost`` tells the node that a call had no effect, and that it must read the row again.
     """
 
-    job_store: RemoteStore
     tasks: Tasks
     is_leased: Callable[[], bool]
+    reserve_memory: Callable[[int], bool] | None = None
+    """Takes MiB from those that the worker offers to jobs, or returns them if negative."""
     is_draining = True
 
     @functools.cached_property
@@ -64,27 +71,29 @@ class Holder(SandboxHost):
         if not self.is_leased():
             raise LeaseLost("its lease has expired")
         if isinstance(call, PortCall):
-            await self._attach(call.sandbox)
-            async with connect_port(self, call) as connected:
+            async with self.connect_port(call) as connected:
                 await stream.send(HostReply())
                 await stream.relay(connected)
         else:
-            await stream.send(HostReply(await self._dispatch(call)))
+            await stream.send(HostReply(await self.dispatch(call)))
 
-    async def _dispatch(self, call: HostCall) -> bytes:
+    @contextlib.asynccontextmanager
+    async def connect_port(self, call: PortCall) -> AsyncIterator[socket.socket]:
+        await self._attach(call.sandbox)
+        async with connect_port(self, call) as connected:
+            yield connected
+
+    async def dispatch(self, call: HostCall) -> bytes:
         if call.route == EVICT:
-            if idle := await self._find_idle(self._active_runs(call.namespace)):
-                await self._pause_least_recent(idle)
-                await asyncio.gather(*(self._try_upload(run.record.id) for run in idle if run.has_stopped))
-            return encode(bool(idle))
+            return encode(await self._evict(call.namespace))
+        if call.route == FORGET_ALL:
+            for record in self.records.list_all(call.namespace):
+                await self.remove(record.id)
+            return encode(None)
         if (sandbox_id := call.parameters.get("sandbox")) is None:
             return await dispatch(self, call)
         if call.route == DELETE_SANDBOX.name:
-            if (record := self.records.find_by_id(sandbox_id)) is not None:
-                self._images.cancel(record)
-            async with self._gate(sandbox_id):
-                await self._discard(sandbox_id)
-            await self.job_store.flush_events()
+            await self.remove(sandbox_id)
             return encode(None)
         if call.route != SANDBOX.name:  # A view must not wait for a start.
             await self._attach(sandbox_id)
@@ -95,14 +104,32 @@ class Holder(SandboxHost):
             await self._upload(sandbox_id)
             return reply
 
+    async def _evict(self, namespace: str) -> bool:
+        if idle := await self._find_idle(self._active_runs(namespace)):
+            await self._pause_least_recent(idle)
+        await self.upload_all(namespace)  # Stopped runs count toward the quota until they are reported.
+        return bool(idle)
+
+    async def remove(self, sandbox_id: str) -> None:
+        if (record := self.records.find_by_id(sandbox_id)) is not None:
+            self._images.cancel(record)
+        async with self._gate(sandbox_id):
+            await self._discard(sandbox_id)
+        with contextlib.suppress(StoreUnavailable):
+            await self.job_store.flush_events()
+
     # -- runs --------------------------------------------------------------------------------------------------------
 
     async def _create(self, namespace: str, request: CreateSandboxRequest, owner: str) -> SandboxRecord:
-        if (known := self.records.find_by_id(request.id)) is not None:
+        if self.records.find_by_id(request.id) is not None:
             async with self._gate(request.id):
-                if known.epoch != (await self.job_store.call(WorkerCalls.get_row, request.id)).record.epoch:
+                if await self._find_copy(await self.job_store.call(WorkerCalls.get_row, request.id)) is None:
                     await self._discard(request.id)
-        return await super()._create(namespace, request, owner)
+        try:
+            return await super()._create(namespace, request, owner)
+        finally:
+            if self.records.find_by_id(request.id) is None:
+                self._unsaved.discard(request.id)
 
     async def _ensure_running(self, record: SandboxRecord, *, may_wake: bool) -> SandboxRun:
         async with self._gate(record.id):
@@ -111,13 +138,28 @@ class Holder(SandboxHost):
             return await super()._ensure_running(record, may_wake=may_wake)
 
     async def _start(self, record: SandboxRecord) -> SandboxRun:
-        self._unsaved.add(record.id)
-        try:
-            record.epoch = (await self.job_store.call(WorkerCalls.begin_run, record.id, record.epoch)).record.epoch
-            return await super()._start(record)
-        except BlixardError:
-            self.tasks.start(self._try_upload(record.id))
-            raise
+        with contextlib.ExitStack() as reservation:
+            if record.in_vm and (reserve := self.reserve_memory) is not None:
+                size = self.get_machines().get_memory_mb(record)
+                while not reserve(size):
+                    if not (idle := await self._find_idle([run for run in self._active_runs() if run.record.in_vm])):
+                        raise LimitExceeded(f"the worker has no {size} MiB of worker.memory left", hint=PAUSE_ONE)
+                    await self._pause_least_recent(idle)
+                reservation.callback(reserve, -size)
+            self._unsaved.add(record.id)
+            try:
+                await self._begin_run(record)
+                run = await super()._start(record)
+            except BlixardError:
+                if not self._is_creating(record.id):
+                    self.tasks.start(self._try_upload(record.id))
+                raise
+            held = reservation.pop_all()
+            run.on_stop(lambda _: held.close())
+            return run
+
+    async def _begin_run(self, record: SandboxRecord) -> None:
+        record.epoch = (await self.job_store.call(WorkerCalls.begin_run, record.id, record.epoch)).record.epoch
 
     def _on_run_stopped(self, run: SandboxRun) -> None:
         super()._on_run_stopped(run)
@@ -138,8 +180,11 @@ class Holder(SandboxHost):
 
         await asyncio.gather(*map(pause, self.records.list_all()))
 
-    async def upload_all(self) -> None:
-        await asyncio.gather(*map(self._try_upload, self._unsaved))
+    async def upload_all(self, namespace: str | None = None) -> None:
+        chosen = self._unsaved - self._starting
+        if namespace is not None:
+            chosen &= {record.id for record in self.records.list_all(namespace)}
+        await asyncio.gather(*map(self._try_upload, chosen))
 
     # -- working copies ----------------------------------------------------------------------------------------------
 
@@ -149,25 +194,27 @@ class Holder(SandboxHost):
         return set()
 
     async def _attach(self, sandbox_id: str) -> None:
-        """Make the working copy and its options current, unless the sandbox is running."""
-        if self._is_running(sandbox_id):
+        """Make the working copy and its options current, unless the sandbox is running or starting."""
+        if self._is_running(sandbox_id) or sandbox_id in self._starting:
             return
         async with self._gate(sandbox_id):
-            if self._is_running(sandbox_id):
-                return
-            row = await self.job_store.call(WorkerCalls.get_row, sandbox_id)
-            if not row.run:
-                raise LeaseLost("the sandbox is still being created")
-            if (copy := await self._find_copy(row)) is None:
-                await self._restore(row)
-            else:
-                copy.asked, copy.had_secrets = row.record.asked, row.record.had_secrets
+            if not self._is_running(sandbox_id):
+                await self._refresh(sandbox_id)
+
+    async def _refresh(self, sandbox_id: str) -> None:
+        row = await self.job_store.call(WorkerCalls.get_row, sandbox_id)
+        if not row.run or self._is_creating(sandbox_id):
+            raise LeaseLost("the sandbox is still being created")
+        if (copy := await self._find_copy(row)) is None:
+            await self._restore(row)
+        else:
+            copy.asked, copy.had_secrets = row.record.asked, row.record.had_secrets
 
     async def _find_copy(self, row: SandboxRow) -> SandboxRecord | None:
         """Return the current working copy. Raise ``Unavailable`` if it is gone and the checkpoint is older."""
         copy = self.records.find_by_id(row.id)
-        if copy is not None and row.is_dirty and not copy.epoch:  # Its record was corrupt or not saved.
-            copy.namespace, copy.epoch = row.record.namespace, row.record.epoch
+        if copy is not None and row.is_dirty and not copy.epoch:  # Its label was lost, or is from release 0.3.0.
+            copy = self.records.add(msgspec.structs.replace(row.record, is_awake=row.session is not None))
         if copy is not None and copy.ended_at is None and copy.epoch == row.record.epoch:
             return copy
         if row.is_dirty:
@@ -184,14 +231,18 @@ class Holder(SandboxHost):
 
     async def _restore(self, row: SandboxRow) -> None:
         await self._discard(row.id)
-        try:
-            if (saved := row.checkpoint) is not None:
-                key = await self.job_store.call(WorkerCalls.get_key, row.id) if saved.is_encrypted else None
-                await self._open_checkpoints(row.id, key).restore(self.records.path(row.id), saved.manifest)
-            self.records.save(row.record)  # Last, because a directory without a record is incomplete.
-        except BaseException:
-            await self._discard(row.id)
-            raise
+        if (saved := row.checkpoint) is not None:
+            key = await self.job_store.call(WorkerCalls.get_key, row.id) if saved.is_encrypted else None
+            lock = None if (image := get_build_image(row.record.asked)) is None else image.lock
+            limits = None if saved.is_trusted else Untrusted(row.record.in_vm, self._disk, lock)
+            partial = self.spools / row.id
+            with translate_os_errors(partial, "the files"):
+                try:
+                    await self._open_checkpoints(row.id, key).restore(partial, saved.manifest, limits)
+                    await asyncio.to_thread(sync_path, partial.rename(self.records.path(row.id)).parent)
+                finally:
+                    await asyncio.to_thread(remove_tree, str(partial))
+        self.records.save(self.records.add(row.record))
 
     async def _upload(self, sandbox_id: str) -> None:
         if self._is_running(sandbox_id):
@@ -201,12 +252,16 @@ class Holder(SandboxHost):
         if row.is_dirty:
             await store.flush_events()
             await store.call(WorkerCalls.end_run, row.id, row.run, await self._find_copy(row))
-            key = await store.call(WorkerCalls.get_key, row.id)
-            previous = () if row.checkpoint is None else row.checkpoint.manifest
-            manifest, chunks = await self._open_checkpoints(row.id, key).save(self.records.path(row.id), previous)
-            checkpoint = Checkpoint(manifest, dt.datetime.now(dt.UTC), key is not None)
-            await store.call(WorkerCalls.commit, row.id, row.run, checkpoint, chunks)
+            await self._commit(row)
         self._unsaved.discard(sandbox_id)
+
+    async def _commit(self, row: SandboxRow) -> None:
+        key = await self.job_store.call(WorkerCalls.get_key, row.id)
+        # An untrusted manifest could pair the hash of a chunk that this worker is about to save with other content.
+        previous = row.checkpoint.manifest if row.checkpoint is not None and row.checkpoint.is_trusted else ()
+        manifest, chunks = await self._open_checkpoints(row.id, key).save(self.records.path(row.id), previous)
+        checkpoint = Checkpoint(manifest, dt.datetime.now(dt.UTC), key is not None)
+        await self.job_store.call(WorkerCalls.commit, row.id, row.run, checkpoint, chunks)
 
     async def _try_upload(self, sandbox_id: str) -> None:
         try:
@@ -221,9 +276,9 @@ class Holder(SandboxHost):
     async def _discard(self, sandbox_id: str) -> None:
         self._unsaved.discard(sandbox_id)
         if (record := self.records.find_by_id(sandbox_id)) is not None:
-            await self.end(record, "on request", has_event=False)
-            await asyncio.to_thread(self.records.delete, record)
-        await asyncio.to_thread(remove_tree, str(self.records.path(sandbox_id)))
+            await self.end(record, "on request")
+        else:
+            await self.records.delete(sandbox_id)
 
     async def reconcile(self) -> None:
         """Upload stopped sandboxes that are still dirty, and delete the copies that the store has replaced."""
@@ -238,12 +293,5 @@ class Holder(SandboxHost):
         expired = [key for key in copies.unknown if records[key].is_expired and not self._is_running(key)]
         for sandbox_id in (*copies.obsolete, *expired):
             async with self._gate(sandbox_id):
-                if self.records.find_by_id(sandbox_id) is records[sandbox_id] and sandbox_id not in self._creating:
+                if self.records.find_by_id(sandbox_id) is records.get(sandbox_id) and not self._is_creating(sandbox_id):
                     await self._discard(sandbox_id)
-
-    async def _clean_up(self) -> None:
-        """Delete what an interrupted restore left behind. The store decides when sandboxes expire."""
-        for path in list(self.spools.parent.glob("box_*")):
-            if self.records.find_by_id(path.name) is None and not (gate := self._gate(path.name)).locked():
-                async with gate:
-                    await self._discard(path.name)

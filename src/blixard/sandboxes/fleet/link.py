@@ -30,13 +30,15 @@ from blixard.execution.vm.guest.protocol import (
 from blixard.execution.vm.window import Window
 from blixard.protocol.transport.port_streams import ClientStream, relay
 from blixard.protocol.transport.problems import error_from_problem, problem_from_error
-from blixard.sandboxes.host_calls import HostReply, decode_reply
+from blixard.sandboxes.host_calls import HostCall, HostReply, PortCall, decode_reply
 
 FRAME_BYTES = 64 * KIB
 MAX_MESSAGE_BYTES = 32 * MIB
 MAX_STREAMS = 8192
 HEARTBEAT_SECONDS = 2.0
 MAX_SILENT_HEARTBEATS = 5
+FLUSH_SECONDS = 2.0
+"""How long a port connection may still deliver data after its user has closed it."""
 logger = logging.getLogger(__name__)
 
 
@@ -175,6 +177,7 @@ class Link:
         self._numbers = itertools.count(1 if has_dialed else 2, 2)
         self._unsent: list[bytes] = []
         self._silent_heartbeats = 0
+        self._tasks = Tasks()
 
     def open(self) -> Stream:
         """Open a stream, which the caller must close."""
@@ -183,6 +186,25 @@ class Link:
         number = next(self._numbers) & MAX_CHANNEL
         self.send(FrameKind.OPEN, number)
         return self.streams.setdefault(number, Stream(self, number))
+
+    async def call(self, call: HostCall) -> bytes:
+        with contextlib.closing(self.open()) as stream:
+            await stream.send(call)
+            return await stream.receive_reply()
+
+    async def connect_port(self, call: PortCall, stack: contextlib.AsyncExitStack) -> socket.socket:
+        """Return a socket that is relayed to a sandbox's port until ``stack`` is closed."""
+        with contextlib.ExitStack() as undo:
+            stream = undo.enter_context(contextlib.closing(self.open()))
+            await stream.send(call)
+            await stream.receive_reply()
+            near, far = socket.socketpair()
+            near.setblocking(False)
+            undo.enter_context(far).setblocking(False)
+            relaying, ends = self._tasks.start(stream.relay(far)), undo.pop_all()
+        relaying.add_done_callback(lambda _: ends.close())
+        stack.callback(lambda: asyncio.get_running_loop().call_later(FLUSH_SECONDS, relaying.cancel))
+        return stack.enter_context(near)
 
     def send(self, kind: int, number: int, body: bytes = b"") -> None:
         if not self._unsent:  # One write for all frames of a call wakes the peer only once.
@@ -206,6 +228,7 @@ class Link:
 
     async def run(self, serve: Callable[[Stream], Awaitable[None]] | None, tasks: Tasks) -> None:
         """Serve the peer's streams until the link breaks. They run in ``tasks``, so a call outlives its link."""
+        self._tasks = tasks
         try:
             await race(self._read(serve, tasks), self._send_heartbeats())
         except Malformed as error:

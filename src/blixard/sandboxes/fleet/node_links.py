@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -51,14 +52,14 @@ class NodeLinks:
         return self.find(worker.session)
 
     def accept_worker(self, namespace: str, session: str, check_session: Callable[[], Awaitable[str]]) -> LinkHandler:
-        calls = WorkerCalls(self._plane, namespace, session, self._url, check_session)
+        calls = WorkerCalls(self._plane, namespace, session, self._url)
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             if (previous := self.find(session)) is not None:
                 previous.close()
             link = self._direct[session] = Link(reader, writer, has_dialed=False)
             try:
-                await race(link.run(calls.serve, self.tasks), watch_session())
+                await race(link.run(functools.partial(calls.serve, check_session), self.tasks), watch_session())
             finally:
                 if self._direct.get(session) is link:
                     del self._direct[session]

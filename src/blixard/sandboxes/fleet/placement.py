@@ -7,11 +7,14 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from blixard.domain.requirements import Isolation
-from blixard.domain.rules.placement import missing_labels
+from blixard.domain.rules.placement import SHARED, missing_labels
 from blixard.domain.worker import WorkerOffer
 from blixard.errors import Unavailable
 from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.sandboxes.records import SandboxRecord
+
+LOCAL = "(local)"
+"""The holder and the session of a standalone data directory's host process. No remote worker can have this id."""
 
 
 class SandboxOffer(msgspec.Struct, frozen=True):
@@ -27,12 +30,12 @@ class FleetWorker(msgspec.Struct, kw_only=True):
 
     holder: str
     session: str
-    node: str
-    name: str
-    sandboxes: SandboxOffer
-    offer: WorkerOffer
-    is_open: bool
-    running: set[str]
+    node: str = ""
+    name: str = ""
+    sandboxes: SandboxOffer = SandboxOffer(0, ())
+    offer: WorkerOffer = WorkerOffer(capabilities={})
+    is_open: bool = True
+    running: set[str] = set()
 
     def find_mismatch(self, request: CreateSandboxRequest) -> str:
         """Return why the worker cannot take the sandbox, or an empty string if it can."""
@@ -52,14 +55,15 @@ def has_path_grants(request: CreateSandboxRequest) -> bool:
 
 
 def choose_worker(
-    record: SandboxRecord, holder: str, workers: Sequence[FleetWorker], failed: Collection[str] = ()
+    record: SandboxRecord, holder: str, workers: Sequence[FleetWorker], failed: Collection[str], *, is_trusted: bool
 ) -> FleetWorker | None:
     """Return the best worker, avoiding the sessions in ``failed``. A full one pauses its longest-idle sandbox."""
 
     def rank(worker: FleetWorker) -> tuple[float, ...]:
         offer = worker.sandboxes
         load = len(worker.running - {record.id}) / max(offer.capacity, 1)
-        loses_memory = record.compatibility not in ("", offer.compatibility)
+        usable = offer.compatibility if is_trusted or SHARED not in worker.offer.labels else ""
+        loses_memory = record.compatibility not in ("", usable)
         return loses_memory, worker.session in failed, offer.is_on_server, load >= 1, worker.holder != holder, load
 
     return min((worker for worker in workers if not worker.find_mismatch(record.asked)), key=rank, default=None)

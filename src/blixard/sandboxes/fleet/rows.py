@@ -1,22 +1,27 @@
-"""The store's rows for sandboxes on workers. Every update is conditional on the version that was read."""
+"""The store's rows for sandboxes. Every update is conditional on the version that was read."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime as dt
 import hashlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from blixard.domain.event import EventType, SandboxEvent
+from blixard.domain.rules.limits import MAX_SANDBOXES
 from blixard.domain.text.quantities import format_duration
-from blixard.errors import SandboxNotFound, Unavailable
-from blixard.protocol.boxes import SANDBOXES, SandboxesQuery, SandboxState, SandboxView
-from blixard.sandboxes.fleet.placement import FleetWorker, has_path_grants
-from blixard.sandboxes.records import ENDED_SECONDS, MAX_ENDED, SandboxRecord, quota_error, sandbox_ended_error
+from blixard.errors import Conflict, LimitExceeded, SandboxNotFound, StoreFull, Unavailable
+from blixard.filesystem import translate_os_errors
+from blixard.locks import is_free
+from blixard.protocol.boxes import CreateSandboxRequest, SandboxState, SandboxView
+from blixard.sandboxes.fleet.placement import LOCAL, FleetWorker, has_path_grants
+from blixard.sandboxes.records import ENDED_SECONDS, KILLED, MAX_ENDED, SandboxRecord, quota_error, sandbox_ended_error
 
 if TYPE_CHECKING:
     from blixard.core.services.control_plane import ControlPlane
@@ -30,6 +35,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
     manifest: list[str]
     at: dt.datetime
     is_encrypted: bool
+    is_trusted: bool = False
+    """Whether a shared worker wrote it. Only a node sets this."""
 
 
 class SandboxRow(msgspec.Struct, kw_only=True):
@@ -51,6 +58,27 @@ class SandboxRow(msgspec.Struct, kw_only=True):
     source: str | None = None
     """For a fork, the sandbox whose holder creates it."""
 
+    @classmethod
+    def new(cls, namespace: str, request: CreateSandboxRequest, holder: str = "") -> SandboxRow:
+        return cls(record=SandboxRecord.new(namespace, request), holder=holder)
+
+    @property
+    def is_local(self) -> bool:
+        return self.holder == LOCAL and self.checkpoint is None
+
+    @property
+    def may_be_local(self) -> bool:
+        """Whether it has never left the server's host. It could not move again after returning there."""
+        return self.worker is None and self.checkpoint is None
+
+    @property
+    def is_due(self) -> bool:
+        return self.record.is_expired or self.record.needs_warning
+
+    @property
+    def lost_reason(self) -> str:
+        return KILLED if self.is_local else WORKER_LOST
+
     @property
     def id(self) -> str:
         return self.record.id
@@ -58,7 +86,12 @@ class SandboxRow(msgspec.Struct, kw_only=True):
     @property
     def is_pinned(self) -> bool:
         """Whether only the holder has what the sandbox needs."""
-        return self.is_dirty or bool(self.holder and self.run and has_path_grants(self.record.asked))
+        needs_paths = bool(self.holder and self.run and has_path_grants(self.record.asked))
+        return self.is_dirty or self.is_local or needs_paths
+
+    @property
+    def place(self) -> str:
+        return "the sandbox host" if self.is_local else f"worker {self.worker}"
 
     def check_exists(self) -> None:
         if self.record.ended_at is not None:
@@ -79,7 +112,9 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         """Return the view. ``live`` is the one that its worker has reported."""
         view = self.record.view()
         if self.is_running(workers):
-            view = live or self.record.view(reason=f"running: worker {self.worker} is not responding")
+            view = live or self.record.view(reason=f"running: {self.place} is not responding")
+        elif self.is_local and live is not None and live.state is not SandboxState.PAUSED:
+            view = live  # It started while the disk was full.
         elif not self.run and self.record.ended_at is None:
             view = msgspec.structs.replace(view, state=SandboxState.PENDING, reason="pending: waiting for a worker")
         elif self.is_missing or (self.is_pinned and self.find_holder(workers) is None):
@@ -93,12 +128,11 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         if self.checkpoint is not None:
             saved = f"its last checkpoint is from {self.checkpoint.at:%Y-%m-%d %H:%M:%S} UTC"
         what = "latest files" if self.is_dirty else "granted paths"
-        where = (
-            f"missing from worker {self.worker}" if self.is_missing else f"on worker {self.worker}, which is offline"
-        )
+        where = f"missing from {self.place}" if self.is_missing else f"on {self.place}, which is offline"
+        remedy = f"restore boxes/{self.id}" if self.is_local else "start that worker with its data directory"
         return Unavailable(
             f"the sandbox's {what} are {where}; {saved}",
-            hint="start that worker with its data directory, or accept the loss with "
+            hint=f"{remedy}, or accept the loss with "
             f"`blixard sandbox resume {self.record.asked.name or self.id} --rollback`",
         )
 
@@ -107,46 +141,105 @@ decode_row = msgspec.json.Decoder(SandboxRow).decode
 
 
 class SandboxRows:
-    def __init__(self, plane: ControlPlane) -> None:
+    """``directory`` is that of the local holder, if there is one."""
+
+    def __init__(self, plane: ControlPlane, directory: Path | None = None) -> None:
         self._plane = plane
         self._table = plane.sandbox_rows
+        self._directory = directory
+
+    async def find(self, namespace: str | None, name: str, *, is_local: bool = False) -> SandboxRow | None:
+        """Return the sandbox with this name, or with this id in any namespace. ``is_local`` allows a stale read."""
+        body = await self._table.find(namespace, name, is_local=is_local)
+        return None if body is None else await self._load(body)
 
     async def get(self, sandbox_id: str) -> SandboxRow:
-        if (body := await self._table.find(None, sandbox_id)) is None:
+        if (row := await self.find(None, sandbox_id)) is None:
             raise SandboxNotFound(sandbox_id)
-        return decode_row(body)
+        return row
 
     async def list_all(self, namespace: str) -> list[SandboxRow]:
-        return list(map(decode_row, await self._table.list_all(namespace)))
+        return [await self._load(body) for body in await self._table.list_all(namespace)]
+
+    async def list_held(self, holder: str, others: Sequence[str] = ()) -> list[SandboxRow]:
+        return [await self._load(body) for body in await self._table.list_held(holder, others)]
+
+    async def find_unknown(self, ids: Sequence[str]) -> list[str]:
+        return await self._table.find_unknown(ids) if ids else []
+
+    async def _load(self, body: str) -> SandboxRow:
+        """Decode a row, and apply a deletion that a full disk has kept out of the store."""
+        row = decode_row(body)
+        if self._directory is not None and row.is_local and os.access(self._get_tombstone(row), os.F_OK):
+            with contextlib.suppress(StoreFull):
+                if await self.end(row, "on request"):
+                    await asyncio.to_thread(os.unlink, self._get_tombstone(row))
+                    await self.add_event(row, EventType.ENDED, row.record.end)
+        return row
+
+    def _get_tombstone(self, row: SandboxRow) -> str:
+        """Return the path of an empty file, which takes no disk space."""
+        return f"{self._directory}/del{row.id.removeprefix('box')}"
 
     async def list_workers(self, namespace: str) -> list[FleetWorker]:
-        return [msgspec.json.decode(body, type=FleetWorker) for body in await self._table.list_workers(namespace)]
+        workers = [msgspec.json.decode(body, type=FleetWorker) for body in await self._table.list_workers(namespace)]
+        if self._directory is not None:  # The local worker starts on demand, and its lock is its lease.
+            session = "" if is_free(self._directory / "host.lock") else LOCAL
+            workers.append(FleetWorker(holder=LOCAL, session=session))
+        return workers
 
-    async def add(self, row: SandboxRow) -> bool:
+    async def add(self, row: SandboxRow, max_count: int | None = None) -> bool:
         """Store a new row. Return False if its id or name is taken."""
-        row.record.epoch = self._plane.clock.now()  # A failed attempt with the same id may have left a working copy.
-        return await self._table.add(row.id, msgspec.json.encode(row).decode())
+        # A failed attempt with the same id may have left a working copy.
+        row.record.epoch = row.record.epoch or self._plane.clock.now()
+        return await self._table.add(row.record.namespace, row.id, msgspec.json.encode(row).decode(), max_count)
+
+    async def create(self, row: SandboxRow) -> SandboxRow:
+        """Store a new row, or return the one that an earlier attempt stored."""
+        namespace, name = row.record.namespace, row.record.asked.name
+        for _ in range(2):  # The listing applies pending deletions.
+            if await self.add(row, MAX_SANDBOXES):
+                return row
+            if (known := await self.find_retried(namespace, row.id)) is not None:
+                return known
+            names = [each.record.asked.name for each in await self.list_all(namespace) if not each.record.ended_at]
+        if name is not None and (name in names or len(names) < MAX_SANDBOXES):
+            raise Conflict(
+                f"sandbox {name!r} already exists",
+                hint=f"use the existing sandbox, delete it (`blixard sandbox delete {name}`), or choose another name",
+            )
+        raise LimitExceeded(
+            f"there are {len(names)} sandboxes; the limit is {MAX_SANDBOXES}",
+            hint="list them with `blixard sandbox list`, and delete some with `blixard sandbox delete`",
+        )
+
+    async def find_retried(self, namespace: str, sandbox_id: str) -> SandboxRow | None:
+        if (row := await self.find(None, sandbox_id)) is not None and row.record.namespace != namespace:
+            raise Conflict(f"sandbox {sandbox_id} already exists", hint="use a new id")
+        return row
+
+    async def abandon(self, sandbox_id: str) -> None:
+        """Remove the row of a sandbox whose working copy is gone, without an event."""
+        try:
+            await self._table.delete(sandbox_id)
+        except StoreFull:
+            await self._bury(await self.get(sandbox_id))
+            raise
+
+    async def _bury(self, row: SandboxRow) -> None:
+        if self._directory is not None and row.is_local:
+            with translate_os_errors(self._directory, "the sandboxes"):
+                await asyncio.to_thread(Path(self._get_tombstone(row)).touch)
 
     async def save(self, row: SandboxRow, *, quota: int | None = None, chunks: list[str] | None = None) -> bool:
         """Store a row unless it has changed since it was read. With ``chunks``, release all its other chunks."""
         namespace, row.version = row.record.namespace, row.version + 1
         body = msgspec.json.encode(row).decode()
-        local = 0 if quota is None else await self._count_local(namespace)
-        if await self._table.update(
-            namespace, row.id, row.version - 1, body, quota=quota and quota - local, chunks=chunks
-        ):
+        if await self._table.update(namespace, row.id, row.version - 1, body, quota=quota, chunks=chunks):
             return True
-        if quota is not None and (used := local + await self._table.count_running(namespace, row.id)) >= quota:
+        if quota is not None and (used := await self._table.count_running(namespace, row.id)) >= quota:
             raise quota_error(namespace, used, quota)
         return False
-
-    async def _count_local(self, namespace: str) -> int:
-        """Return how many sandboxes run on a standalone server's own host."""
-        if self._plane.replication is not None:
-            return 0
-        query = SandboxesQuery(state=(SandboxState.RUNNING,))
-        views = await self._plane.sandboxes.call(SANDBOXES, namespace, {}, None, query, is_served=True, may_wake=False)
-        return sum(view.worker is None for view in views)
 
     async def update(self, sandbox_id: str, change: Callable[[SandboxRow], object]) -> SandboxRow:
         """Apply ``change`` to the current row of an existing sandbox."""
@@ -161,6 +254,27 @@ class SandboxRows:
         row.record.ended_at, row.record.end, row.checkpoint = dt.datetime.now(dt.UTC), reason, None
         row.move("")
         return await self.save(row, chunks=[])
+
+    async def delete(
+        self, sandbox_id: str, reason: str, discard: Callable[[SandboxRow], Awaitable[object]]
+    ) -> SandboxRow:
+        """End a sandbox, and have its holder ``discard`` the working copy. Idempotent."""
+        while (row := await self.get(sandbox_id)).record.ended_at is None:
+            before = msgspec.structs.replace(row)
+            try:
+                if not await self.end(row, reason):
+                    continue
+            except StoreFull:
+                if self._directory is None or not before.is_local:
+                    raise
+                await discard(before)  # The user may be deleting the sandbox to free space.
+                await self._bury(before)
+            else:
+                await discard(before)
+                with contextlib.suppress(StoreFull):
+                    await self.add_event(row, EventType.ENDED, reason)
+                break
+        return row
 
     async def add_event(self, row: SandboxRow, kind: EventType, reason: str | None) -> None:
         namespace, name, now = row.record.namespace, row.record.asked.name, self._plane.clock.now()
@@ -181,15 +295,19 @@ class SandboxRows:
             raise SandboxNotFound(row.id)
         return ring.open(sealed, purpose)
 
-    async def clean_up(self, namespace: str) -> None:
-        """Record lost runs, delete expired sandboxes, warn about those that expire soon, and delete old rows."""
+    async def clean_up(self, select: Callable[[SandboxRow], bool]) -> None:
+        """Delete old rows. Among the selected sandboxes, record lost runs, warn before expiry, and end expired ones."""
+        for namespace in await self._table.list_namespaces():
+            await self._clean_up(namespace, select)
+
+    async def _clean_up(self, namespace: str, select: Callable[[SandboxRow], bool]) -> None:
         rows, now = await self.list_all(namespace), dt.datetime.now(dt.UTC)
         workers = await self.list_workers(namespace)
         ended = sorted(((row.record.ended_at, row.id) for row in rows if row.record.ended_at), reverse=True)
         for number, (at, sandbox_id) in enumerate(ended):
             if number >= MAX_ENDED or (now - at).total_seconds() > ENDED_SECONDS:
                 await self._table.delete(sandbox_id)
-        for row in rows:
+        for row in filter(select, rows):
             record = row.record
             if row.is_running(workers):
                 continue

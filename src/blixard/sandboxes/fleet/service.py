@@ -1,24 +1,24 @@
-"""Serves the calls to sandboxes on workers: places each sandbox, and forwards its calls to the holder."""
+"""Serves the calls to sandboxes: places each sandbox, and forwards its calls to the holder."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime as dt
+import functools
 import socket
 import time
-from collections.abc import AsyncIterator
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
 from blixard.domain.event import EventType
+from blixard.domain.image import Image
 from blixard.errors import (
     BlixardError,
-    Conflict,
     LeaseLost,
     NotFound,
+    NotSupportedHere,
     QuotaExceeded,
     SandboxNotFound,
     SessionExpired,
@@ -28,23 +28,24 @@ from blixard.errors import (
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.protocol import boxes, cells
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxView
-from blixard.protocol.images import NamedImage, PutImageRequest
-from blixard.sandboxes.fleet.link import Link, Stream
-from blixard.sandboxes.fleet.node_links import NodeLinks
-from blixard.sandboxes.fleet.placement import FleetWorker, choose_worker, no_worker_error
+from blixard.protocol.images import PutImageRequest
+from blixard.sandboxes.fleet.host_link import HostLink
+from blixard.sandboxes.fleet.placement import LOCAL, FleetWorker, choose_worker, has_path_grants, no_worker_error
 from blixard.sandboxes.fleet.rows import SandboxRow, SandboxRows
-from blixard.sandboxes.host_calls import EVICT, FORGET_ALL, HostCall, PortCall
+from blixard.sandboxes.host_calls import DRAIN, EVICT, FORGET_ALL, HostCall, PortCall
 from blixard.sandboxes.messages import encode
-from blixard.sandboxes.records import SandboxRecord, not_listening_error, read_only_error
+from blixard.sandboxes.records import SandboxRecord, filter_sandboxes, not_listening_error, read_only_error
 
 if TYPE_CHECKING:
+    from blixard.config.settings import Settings
     from blixard.core.services.control_plane import ControlPlane
+    from blixard.sandboxes.fleet.link import Link
+    from blixard.sandboxes.fleet.node_links import NodeLinks
 
+T = TypeVar("T")
 VIEW_SECONDS = 3.0
 """How long a listing waits for a worker."""
 NOTIFY_SECONDS = 20.0
-FLUSH_SECONDS = 2.0
-"""How long a port connection may still deliver data after its user has closed it."""
 MARGIN_SECONDS = 10.0
 """A call waits this much longer than a lease for its worker to return or be declared lost."""
 _ABOUT_PROGRAMS = frozenset(
@@ -64,75 +65,127 @@ class _NoHolder(Exception):
 
 
 class Fleet:
-    def __init__(self, plane: ControlPlane, data_dir: Path, lease_seconds: float) -> None:
-        self.rows = SandboxRows(plane)
-        self.links = NodeLinks(plane, data_dir)
+    def __init__(self, plane: ControlPlane, settings: Settings, local: HostLink | None) -> None:
+        self.rows = SandboxRows(plane, None if local is None else local.directory)
+        self.local = local
         self._plane = plane
-        self._lease_seconds = lease_seconds
+        self._settings = settings
+        self._lease_seconds = settings.leases.duration
+        self._is_upgraded = False
+        self._owner = "" if local is None else local.owner
         self._placed: dict[object, tuple[str, str]] = {}
         """The session and sandbox of each call in progress, which count as load before the worker begins the run."""
 
+    @functools.cached_property
+    def links(self) -> NodeLinks:
+        from blixard.sandboxes.fleet.node_links import NodeLinks  # Imported lazily: embedded mode has no links.
+
+        return NodeLinks(self._plane, self._settings.storage.data_dir)
+
+    async def reopen(self) -> None:
+        """Attach to a host that a killed server left running, or drain it if ``sandbox.local`` is disabled."""
+        assert self.local is not None
+        if not self._settings.sandbox.local and await self.rows.list_held(LOCAL):
+            await self.local.call(self.build_call(DRAIN, "", {}))
+            await self.local.close()
+        elif self.local.is_up:
+            await asyncio.to_thread(self.local.connection.reopen)
+
+    async def clean_up(self) -> int:
+        """Expire sandboxes. Return how many local ones are due, which only their holder can confirm."""
+        await self.rows.clean_up(lambda row: self.local is None or not row.is_local)
+        if self.local is None or self.local.is_up:
+            return 0
+        if due := sum(row.is_due for row in await self.rows.list_held(LOCAL)):
+            await self.local.open()
+        return due
+
+    async def close(self) -> None:
+        if "links" in vars(self):
+            await self.links.tasks.cancel()
+        if self.local is not None:
+            await self.local.close()
+
+    def build_call(
+        self,
+        route: str,
+        namespace: str,
+        parameters: dict[str, str],
+        body: object = None,
+        query: object = None,
+        *,
+        may_wake: bool = True,
+    ) -> HostCall:
+        return HostCall(route, namespace, parameters, encode(body), encode(query or {}), self._owner, may_wake)
+
     # -- views -------------------------------------------------------------------------------------------------------
 
-    async def list_views(self, namespace: str) -> list[SandboxView]:
+    async def list_views(self, namespace: str, query: boxes.SandboxesQuery) -> list[SandboxView]:
         rows, workers = await self.rows.list_all(namespace), await self.rows.list_workers(namespace)
-        sessions = {row.session for row in rows}
+        sessions = {LOCAL if row.is_local else row.session for row in rows}
+        asked = [worker for worker in workers if worker.session in sessions]
         replies = await asyncio.gather(
-            *(
-                self._notify(w, boxes.SANDBOXES.name, namespace, seconds=VIEW_SECONDS)
-                for w in workers
-                if w.session in sessions
-            )
+            *(self._notify(worker, boxes.SANDBOXES.name, namespace, seconds=VIEW_SECONDS) for worker in asked)
         )
         live = {
-            (worker.session, view.id): view
-            for worker, reply in zip((w for w in workers if w.session in sessions), replies, strict=True)
+            (worker.holder, view.id): view
+            for worker, reply in zip(asked, replies, strict=True)
             for view in (msgspec.msgpack.decode(reply, type=list[SandboxView]) if reply else ())
         }
-        return [row.view(workers, live.get((row.session or "", row.id))) for row in rows]
+        views = filter_sandboxes((row.view(workers, live.get((row.holder, row.id))) for row in rows), query)
+        return sorted(views, key=lambda view: view.created_at, reverse=True)
 
     async def _view(self, sandbox_id: str, live: bytes | None = None) -> SandboxView:
         row = await self.rows.get(sandbox_id)
         workers = await self.rows.list_workers(namespace := row.record.namespace)
-        if live is None and row.is_running(workers):
-            live = await self._notify(
-                row.find_holder(workers), boxes.SANDBOX.name, namespace, row.id, seconds=VIEW_SECONDS
-            )
+        holder = row.find_holder(workers)
+        if live is None and holder is not None and holder.session in (row.session, LOCAL):
+            live = await self._notify(holder, boxes.SANDBOX.name, namespace, row.id, seconds=VIEW_SECONDS)
         return row.view(workers, msgspec.msgpack.decode(live, type=SandboxView) if live else None)
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
     async def create(self, call: HostCall, request: CreateSandboxRequest, source: SandboxRow | None) -> SandboxView:
         """Create a sandbox, or a fork of ``source``, leaving nothing behind if that fails. Idempotent."""
+        if (row := await self.rows.find_retried(call.namespace, request.id)) is None:
+            row = SandboxRow.new(call.namespace, request)
+            if source is not None:
+                row.source, row.holder = source.id, LOCAL if source.is_local else ""
+            elif (best := self._choose(row, await self.rows.list_workers(call.namespace), set())) is not None:
+                row.holder = best.holder
+        if row.is_local:  # That worker adds the row itself.
+            return msgspec.msgpack.decode(await self._forward(source or row, call), type=SandboxView)
+        await self._check_upgraded()
         await self._plane.quotas.check_storage(call.namespace)
-        now, asked = dt.datetime.now(dt.UTC), msgspec.structs.replace(request, files={})
-        record = SandboxRecord(namespace=call.namespace, asked=asked, created_at=now, used_at=now)
-        row = SandboxRow(record=record, source=None if source is None else source.id)
-        if not await self.rows.add(row):
-            try:
-                row = await self.rows.get(request.id)
-            except SandboxNotFound:
-                raise Conflict(f"sandbox {request.name!r} already exists", hint="choose another name") from None
-            if row.record.namespace != call.namespace:
-                raise Conflict(f"sandbox {request.id} already exists", hint="use a new id")
-            if row.checkpoint is not None or row.record.ended_at is not None:
-                return await self._view(row.id)
+        row = await self.rows.create(row)
+        if row.checkpoint is not None or row.record.ended_at is not None:
+            return await self._view(row.id)
         has_run = bool(row.run)
         try:
             reply = await self._forward(source or row, call)
         except BlixardError:
             if not has_run:
-                await self._plane.sandbox_rows.delete(row.id)
+                await self.rows.abandon(row.id)
             raise
         return await self._view(row.id, reply)
+
+    async def _check_upgraded(self) -> None:
+        """A node of release 0.3 would refuse a client that fails over to it, and skip sandboxes in a key rotation."""
+        for node, version in () if self._is_upgraded else (await self._plane.cluster.list_versions()).items():
+            if version.startswith("0.3."):
+                raise NotSupportedHere(
+                    f"persistent sandboxes are unavailable while node {node} runs Blixard {version}",
+                    hint="upgrade or remove that node",
+                )
+        self._is_upgraded = True
 
     async def call(
         self, row: SandboxRow, call: HostCall, body: object, query: object, reply_type: Any
     ) -> Any:  # Types vary by route.
         """Serve a route of an existing sandbox."""
         if call.route == boxes.DELETE_SANDBOX.name:
-            await self._end(row.id)
-        if call.route in (boxes.DELETE_SANDBOX.name, boxes.SANDBOX.name):
+            return (await self.rows.delete(row.id, "on request", self._discard)).view(())
+        if call.route == boxes.SANDBOX.name:
             return await self._view(row.id)
         if row.record.ended_at is not None and _WHILE_OFFLINE.get(call.route) == []:
             return []
@@ -141,7 +194,13 @@ class Fleet:
             row = await self.rows.update(row.id, lambda row: row.record.extend(body, allowed))
         if isinstance(query, boxes.ResumeQuery) and query.rollback:
             await self._roll_back(row.id)
-        if isinstance(query, boxes.PauseQuery) and not query.keep_memory and row.record.compatibility:
+            row = await self.rows.get(row.id)
+        if (
+            isinstance(query, boxes.PauseQuery)
+            and not query.keep_memory
+            and row.checkpoint
+            and row.record.compatibility
+        ):
             # Only the end of a run replaces the checkpoint that has the memory.
             await self._forward(row, msgspec.structs.replace(call, route=boxes.RESUME_SANDBOX.name, query=encode({})))
         is_repeatable = call.route not in (boxes.SIGNAL_PROGRAM.name, boxes.REMOVE_SANDBOX_FILE.name) and not (
@@ -154,7 +213,7 @@ class Fleet:
         if reply_type is SandboxView:
             return await self._view(row.id, reply)
         if isinstance(body, boxes.SnapshotSandboxRequest):
-            image = msgspec.msgpack.decode(reply, type=NamedImage).image
+            image = msgspec.msgpack.decode(reply, type=Image)
             return await self._plane.images.put(call.namespace, body.image, PutImageRequest.of(image), sandbox=row.id)
         return msgspec.msgpack.decode(reply, type=reply_type)
 
@@ -169,36 +228,26 @@ class Fleet:
             raise NotFound("the sandbox has no programs; they are stopped when it pauses", hint="start a program first")
         raise read_only_error()
 
-    @contextlib.asynccontextmanager
-    async def connect_port(self, row: SandboxRow, port: int) -> AsyncIterator[socket.socket]:
+    async def connect_port(self, row: SandboxRow, port: int, stack: contextlib.AsyncExitStack) -> socket.socket:
+        call = PortCall(row.record.namespace, row.id, port, self._owner)
         try:
-            stream, _ = await self._open(row, PortCall(row.record.namespace, row.id, port, ""), is_repeatable=True)
+            return await self._deliver(row, call, lambda link: link.connect_port(call, stack), is_repeatable=True)
         except _NoHolder:
             raise not_listening_error() from None
-        near, far = socket.socketpair()
-        near.setblocking(False)
-        far.setblocking(False)
-        relaying = self.links.tasks.start(stream.relay(far))
-        relaying.add_done_callback(lambda _: stream.close())
-        relaying.add_done_callback(lambda _: far.close())
-        try:
-            yield near
-        finally:
-            near.close()
-            asyncio.get_running_loop().call_later(FLUSH_SECONDS, relaying.cancel)
 
-    async def _end(self, sandbox_id: str) -> None:
-        while (row := await self.rows.get(sandbox_id)).record.ended_at is None:
-            holder = row.find_holder(await self.rows.list_workers(row.record.namespace))
-            if await self.rows.end(row, "on request"):
-                await self._notify(holder, boxes.DELETE_SANDBOX.name, row.record.namespace, row.id)
-                await self.rows.add_event(row, EventType.ENDED, row.record.end)
+    async def _discard(self, row: SandboxRow) -> None:
+        holder = row.find_holder(await self.rows.list_workers(row.record.namespace))
+        await self._notify(holder, boxes.DELETE_SANDBOX.name, row.record.namespace, row.id)
 
     async def delete_all(self, namespace: str) -> None:
-        for row in await self.rows.list_all(namespace):
-            await self._plane.sandbox_rows.delete(row.id)
-        workers = await self.rows.list_workers(namespace)
-        await asyncio.gather(*(self._notify(worker, FORGET_ALL.name, namespace) for worker in workers))
+        rows, workers = await self.rows.list_all(namespace), await self.rows.list_workers(namespace)
+        if self.local is not None and any((self.local.directory / row.id).exists() for row in rows):
+            await self.local.call(self.build_call(FORGET_ALL, namespace, {}))  # First, or they could be imported again.
+        for row in rows:
+            await self.rows.abandon(row.id)
+        await asyncio.gather(
+            *(self._notify(each, FORGET_ALL, namespace) for each in workers if rows and each.holder != LOCAL)
+        )
 
     async def _roll_back(self, sandbox_id: str) -> None:
         """Give up the working copy, but only if it is missing or its worker is lost."""
@@ -226,52 +275,67 @@ class Fleet:
         *,
         seconds: float = NOTIFY_SECONDS,
     ) -> bytes | None:
-        """Try a call once, and return its reply if it succeeds."""
-        call = HostCall(route, namespace, {"sandbox": sandbox} if sandbox else {}, encode(None), encode({}), "")
-        with contextlib.suppress(BlixardError, OSError):
-            async with asyncio.timeout(seconds):
-                if worker is not None and (link := await self.links.reach(worker)) is not None:
-                    stream, reply = await _exchange(link, call)
-                    stream.close()
-                    return reply
+        """Try a call once, and return its reply if it succeeds. A remote worker catches up later if it does not."""
+        call = self.build_call(route, namespace, {"sandbox": sandbox} if sandbox else {})
+        if self.local is not None and worker is not None and worker.holder == LOCAL:
+            with contextlib.suppress(SandboxNotFound):
+                return await self.local.call(call)
+        elif worker is not None:
+            with contextlib.suppress(BlixardError, OSError):
+                async with asyncio.timeout(seconds):
+                    if (link := await self.links.reach(worker)) is not None:
+                        return await link.call(call)
         return None
 
-    async def _forward(self, row: SandboxRow, call: HostCall, *, is_repeatable: bool = True) -> bytes:
-        while True:
-            try:
-                stream, reply = await self._open(row, call, is_repeatable=is_repeatable)
-            except QuotaExceeded:
-                if not await self._evict(call.namespace):
-                    raise
-            else:
-                stream.close()
-                return reply
+    def _forward(self, row: SandboxRow, call: HostCall, *, is_repeatable: bool = True) -> Awaitable[bytes]:
+        return self._deliver(row, call, lambda link: link.call(call), is_repeatable=is_repeatable)
 
-    async def _evict(self, namespace: str) -> bool:
-        """Pause one idle sandbox of the namespace, and return whether there was one."""
+    async def _evict(self, namespace: str, quota: float) -> bool:
+        """Pause one idle sandbox of the namespace, and return whether that or anything else has made room."""
+        holders = {row.holder for row in await self.rows.list_all(namespace) if row.session}
         for worker in await self.rows.list_workers(namespace):
-            if worker.running and await self._notify(worker, EVICT, namespace) == encode(True):
+            if worker.holder in holders and await self._notify(worker, EVICT, namespace) == encode(True):
                 return True
-        return False
+        return await self._plane.sandbox_rows.count_running(namespace) < quota
 
-    async def _open(self, row: SandboxRow, call: HostCall | PortCall, *, is_repeatable: bool) -> tuple[Stream, bytes]:
+    def _find_link(self, row: SandboxRow, call: HostCall | PortCall) -> Link | HostLink | None:
+        if self.local is None or row.holder != LOCAL:
+            return None if row.session is None else self.links.find(row.session)
+        needs_run = call.route == boxes.PROGRAMS.name if isinstance(call, HostCall) else not _wakes(row.record, call)
+        if needs_run and not self.local.is_up:
+            raise _NoHolder
+        return self.local if row.is_local else None
+
+    async def _deliver(
+        self,
+        row: SandboxRow,
+        call: HostCall | PortCall,
+        send: Callable[[Link | HostLink], Awaitable[T]],
+        *,
+        is_repeatable: bool,
+    ) -> T:
         """Deliver a call, waiting for a worker that is redialing or handing the sandbox over.
 
         A call whose reply was lost is repeated only within the same session, which recognizes it by its id.
         """
         session, failed, sent_to, sent_run = row.session or "", set[str](), "", 0
-        link, backoff, deadline, key = self.links.find(session), Backoff(self._plane.clock), 0.0, object()
+        link, backoff, deadline, key = self._find_link(row, call), Backoff(self._plane.clock), 0.0, object()
         while True:
             try:
                 if link is None:
                     row, worker = await self._place(row.id, call, failed, key)
-                    session, link = worker.session, await self.links.reach(worker)
+                    session = worker.session
+                    link = self.local if worker.holder == LOCAL else await self.links.reach(worker)
                 # A call cannot have had an effect unless it made the sandbox dirty or began a run.
                 if sent_to and row.run != sent_run and (sent_to != session or not is_repeatable):
                     raise _interrupted_error(row, call, is_repeatable=is_repeatable)
                 if link is not None:
-                    return await _exchange(link, call)
+                    return await send(link)
                 problem = "it is not connected"
+            except QuotaExceeded as error:
+                if error.quota != "sandboxes" or not await self._evict(call.namespace, error.allowed):
+                    raise
+                continue
             except (LeaseLost, SessionExpired) as error:
                 problem = error.message
             except ConnectionResetError:
@@ -287,6 +351,21 @@ class Fleet:
             link = None
             await backoff.pause()
 
+    def _choose(self, row: SandboxRow, workers: list[FleetWorker], failed: set[str]) -> FleetWorker | None:
+        """Return the best remote worker, or else the local one."""
+        local, asked = None, row.record.asked
+        if self.local is not None and self._settings.sandbox.local and row.may_be_local:
+            local = next(worker for worker in workers if worker.holder == LOCAL)
+            # Without labels, granted paths are those of the server's host.
+            if not self.local.is_server or (has_path_grants(asked) and not asked.labels):
+                return local
+        remote = [worker for worker in workers if worker.holder != LOCAL]
+        for worker in remote:
+            worker.running.update(other for session, other in self._placed.values() if session == worker.session)
+        is_trusted = row.checkpoint is None or row.checkpoint.is_trusted
+        # A new sandbox has no files that its holder could reuse.
+        return choose_worker(row.record, row.holder if row.run else "", remote, failed, is_trusted=is_trusted) or local
+
     async def _place(
         self, sandbox_id: str, call: HostCall | PortCall, failed: set[str], key: object
     ) -> tuple[SandboxRow, FleetWorker]:
@@ -300,9 +379,8 @@ class Fleet:
                 if (holder := row.find_holder(workers)) is None:
                     raise row.stranded_error() if wakes else _NoHolder
                 return row, holder
-            for worker in workers:
-                worker.running.update(other for session, other in self._placed.values() if session == worker.session)
-            if (best := choose_worker(row.record, row.holder, workers, failed)) is None:
+            if (best := self._choose(row, workers, failed)) is None:
+                workers = [worker for worker in workers if worker.holder != LOCAL]
                 if workers or time.monotonic() > deadline:  # After a restart, the workers need a moment to dial.
                     raise no_worker_error(row.record.asked, workers)
                 await backoff.pause()
@@ -313,16 +391,6 @@ class Fleet:
             row.move(best.holder)
             if await self.rows.save(row):
                 return row, best
-
-
-async def _exchange(link: Link, call: HostCall | PortCall) -> tuple[Stream, bytes]:
-    stream = link.open()
-    try:
-        await stream.send(call)
-        return stream, await stream.receive_reply()
-    except BaseException:
-        stream.close()
-        raise
 
 
 def _wakes(record: SandboxRecord, call: HostCall | PortCall) -> bool:

@@ -24,16 +24,16 @@ from blixard.protocol import routes
 from blixard.protocol.transport.connections import make_ssl_context
 from blixard.protocol.transport.failover import split_urls
 from blixard.sandboxes.assembly import HostFactory, open_host
+from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.fleet.dialing import Dialer
-from blixard.sandboxes.fleet.holder import Holder, WorkingCopies
+from blixard.sandboxes.fleet.holder import RECONCILE_SECONDS, Holder
 from blixard.sandboxes.fleet.link import Link, Tasks, race
 from blixard.sandboxes.fleet.placement import SandboxOffer
-from blixard.sandboxes.fleet.remote_store import RemoteStore
+from blixard.sandboxes.fleet.store import RemoteStore
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.host_calls import LOCK
 
 DIRECTORY, SECRET = "worker-boxes", "holder.key"
-RECONCILE_SECONDS = 10.0
 LOCK_SECONDS = 5.0
 """How long to wait for the processes of a killed worker to release the directory."""
 logger = logging.getLogger(__name__)
@@ -42,8 +42,9 @@ logger = logging.getLogger(__name__)
 class SandboxWorker:
     """A ``SessionCompanion``. Its sandboxes run only while the session holds its lease."""
 
-    def __init__(self, host: Holder, config: WorkerProgramConfig, secret: bytes) -> None:
+    def __init__(self, host: Holder, store: RemoteStore, config: WorkerProgramConfig, secret: bytes) -> None:
         self._host = host
+        self._store = store
         self._secret = secret
         self._offer = SandboxOffer(host.capacity, host.isolations, host.compatibility, bool(config.parent))
         self._urls = split_urls(config.server or "http://blixard")
@@ -57,10 +58,16 @@ class SandboxWorker:
             use_proxies=True,
         )
 
-    async def serve(self, session: str, is_leased: Callable[[], bool], draining: asyncio.Event) -> None:
+    async def serve(
+        self,
+        session: str,
+        is_leased: Callable[[], bool],
+        draining: asyncio.Event,
+        reserve_memory: Callable[[int], bool],
+    ) -> None:
         host, session_tasks = self._host, Tasks()
-        host.is_leased, host.is_draining = is_leased, False
-        host.job_store.set_link(None)
+        host.is_leased, host.reserve_memory, host.is_draining = is_leased, reserve_memory, False
+        self._store.set_link(None)
         session_tasks.start(self._keep_linked(session))
         try:
             await draining.wait()
@@ -69,7 +76,7 @@ class SandboxWorker:
             await host.upload_all()
         finally:
             await session_tasks.cancel()
-            host.job_store.set_link(None, is_dialing=False)
+            self._store.set_link(None, is_dialing=False)
             await host.pause_all("the sandbox's worker lost contact with the server")
 
     async def _keep_linked(self, session: str) -> None:
@@ -91,7 +98,7 @@ class SandboxWorker:
         with contextlib.closing(link.open()) as stream:
             await stream.send((WorkerCalls.register.__name__, (self._secret, self._offer)))
             await stream.receive_reply()
-        self._host.job_store.set_link(link)
+        self._store.set_link(link)
         logger.info("accepting up to %d sandboxes", self._offer.capacity)
         while True:
             await self._host.reconcile()
@@ -103,24 +110,22 @@ async def open_sandbox_worker(
     factory: HostFactory, config: WorkerProgramConfig, gateway: WorkerGateway
 ) -> AsyncIterator[SandboxWorker]:
     data_dir = factory.settings.storage.data_dir
-    directory = data_dir / DIRECTORY
+    directory, store = data_dir / DIRECTORY, RemoteStore(gateway, data_dir)
     async with contextlib.AsyncExitStack() as stack:
         with translate_os_errors(directory, "the sandboxes"):
             lock = await _lock(directory)
             stack.callback(lock.release)
             if not (directory / SECRET).exists():
                 write_private(directory / SECRET, os.urandom(32))
-            secret, copies = (directory / SECRET).read_bytes(), WorkingCopies(directory, is_owner=True)
-            host = await stack.enter_async_context(
-                open_host(factory, Holder, copies, lock, RemoteStore(gateway, data_dir))
-            )
+            secret, copies = (directory / SECRET).read_bytes(), WorkingCopies(directory)
+            host = await stack.enter_async_context(open_host(factory, Holder, copies, lock, store))
         host.capacity, host.tasks = config.sandboxes, Tasks()
         if hardware := await asyncio.to_thread(factory.describe_vm_compatibility):
             host.isolations += (Isolation.MAXIMUM,)
             host.compatibility = f"Blixard {blixard.__version__}, {hardware}"
         stack.push_async_callback(host.tasks.cancel)
         host.tasks.start(host.watch())
-        yield SandboxWorker(host, config, secret)
+        yield SandboxWorker(host, store, config, secret)
 
 
 async def _lock(directory: Path) -> FileLock:

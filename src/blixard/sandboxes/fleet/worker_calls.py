@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import hashlib
+import hmac
 import typing
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
@@ -14,14 +15,14 @@ import msgspec
 from blixard.domain.event import SANDBOX_EVENT_TYPES, EventType, SandboxEvent
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, TURN_TAG
 from blixard.domain.lease import GrantedSecrets
+from blixard.domain.network.host import credential_names
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, SharedGrants
 from blixard.domain.spec import get_secret_names
 from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, JobNotFound, LeaseLost, NotFound, SandboxNotFound
 from blixard.sandboxes.fleet.link import Stream
-from blixard.sandboxes.fleet.placement import SandboxOffer
-from blixard.sandboxes.fleet.rows import WORKER_LOST, Checkpoint, SandboxRow, SandboxRows, decode_row
+from blixard.sandboxes.fleet.placement import LOCAL, SandboxOffer
+from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
 from blixard.sandboxes.host_calls import HostReply
-from blixard.sandboxes.job_store import JobStoreAccess
 from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.request import to_job_spec
@@ -51,33 +52,33 @@ class Copies(msgspec.Struct, frozen=True):
 
 
 class WorkerCalls:
-    """Serves one link. A worker reaches only the sandboxes that it holds, and cannot change their options."""
+    """Serves one worker. It reaches only the sandboxes that it holds, and cannot change their options."""
 
     def __init__(
-        self, plane: ControlPlane, namespace: str, session: str, node: str, check_session: Callable[[], Awaitable[str]]
+        self, plane: ControlPlane, namespace: str, session: str, node: str = "", *, directory: Path | None = None
     ) -> None:
-        """``check_session`` returns the worker's name, or raises ``SessionExpired``."""
+        self.rows = SandboxRows(plane, directory)
         self._plane = plane
         self._namespace = namespace
+        self._is_shared = namespace == ALL_NAMESPACES
         self._session = session
         self._node = node
-        self._check_session = check_session
-        self._rows = SandboxRows(plane)
-        self._store = JobStoreAccess(lambda: plane, Path(), is_open=True)
-        self._holder = self._name = "unregistered"
+        self._holder = "unregistered" if directory is None else LOCAL
+        self._name: str | None = None
 
-    async def serve(self, stream: Stream) -> None:
+    async def serve(self, check_session: Callable[[], Awaitable[str]], stream: Stream) -> None:
+        """``check_session`` returns the worker's name, or raises ``SessionExpired``."""
         name, arguments = msgspec.msgpack.decode(await stream.receive(), type=tuple[str, msgspec.Raw])
-        self._name = await self._check_session()
+        self._name = await check_session()
         if name == READ_BLOB:
             digest = msgspec.msgpack.decode(arguments, type=str)
             await self._plane.blob_access.check(self._namespace, [digest])
-            async for piece in self._store.read_blob(digest):
+            async for piece in self._plane.blobs.read(digest):
                 await stream.send(HostReply(piece))
             reply = b""
         elif name == PUT_BLOB:
             namespace = self._check_namespace(msgspec.msgpack.decode(arguments, type=str))
-            reply = (await self._store.put_blob(namespace, _read_all(stream))).encode()
+            reply = (await self._plane.blob_access.put(namespace, _read_all(stream))).encode()
         elif name in SIGNATURES:
             reply = encode(await getattr(self, name)(*msgspec.msgpack.decode(arguments, type=SIGNATURES[name][0])))
         else:
@@ -93,7 +94,7 @@ class WorkerCalls:
         return namespace
 
     async def _get_held(self, sandbox_id: str, run: int | None = None) -> SandboxRow:
-        row = await self._rows.get(sandbox_id)
+        row = await self.rows.get(sandbox_id)
         if not self._serves(row.record.namespace):
             raise SandboxNotFound(sandbox_id)
         row.check_exists()
@@ -112,17 +113,30 @@ class WorkerCalls:
 
     @remote
     async def compare_copies(self, epochs: dict[str, int]) -> Copies:
-        found = map(decode_row, await self._plane.sandbox_rows.list_held(self._holder, list(epochs)))
-        rows = [row for row in found if self._serves(row.record.namespace)]
+        rows = [
+            row for row in await self.rows.list_held(self._holder, list(epochs)) if self._serves(row.record.namespace)
+        ]
         held = {row.id for row in rows if row.holder == self._holder}
         # After a backup was restored, a copy can be newer than its row. It is then kept like an unknown one.
-        obsolete = {row.id for row in rows if row.id not in held and 0 < epochs[row.id] < row.record.epoch}
-        dirty = [row.id for row in rows if row.id in held and row.is_dirty and not row.is_missing]
+        obsolete = {
+            row.id
+            for row in rows
+            if row.id not in held and (row.record.ended_at or 0 < epochs[row.id] < row.record.epoch)
+        }
+        # A local sandbox is always dirty, but its holder reports only what the row may have missed.
+        current = {row.id for row in rows if row.is_local and row.id in epochs and not (row.session or row.is_due)}
+        dirty = [
+            row.id for row in rows if row.id in held and row.id not in current and row.is_dirty and not row.is_missing
+        ]
         return Copies(dirty, list(obsolete), list(epochs.keys() - held - obsolete))
 
     @remote
     async def get_row(self, sandbox_id: str) -> SandboxRow:
-        return await self._get_held(sandbox_id)
+        """Return the row, with ``is_trusted`` set if this worker may use the whole checkpoint."""
+        row = await self._get_held(sandbox_id)
+        if row.checkpoint is not None and not self._is_shared:
+            row.checkpoint = msgspec.structs.replace(row.checkpoint, is_trusted=True)
+        return row
 
     @remote
     async def begin_run(self, sandbox_id: str, epoch: int) -> SandboxRow:
@@ -134,8 +148,9 @@ class WorkerCalls:
                 raise LeaseLost("the working copy is obsolete")
             row.worker, row.session, row.run = self._name, self._session, row.run + 1
             row.is_dirty, row.is_missing, record.is_warned, record.timed_out = True, False, False, False
-            record.pause, record.used_at = WORKER_LOST, dt.datetime.now(dt.UTC)
-            if await self._rows.save(row, quota=await self._plane.quotas.max_sandboxes(record.namespace)):
+            record.pause, record.used_at = row.lost_reason, dt.datetime.now(dt.UTC)
+            quota = await self._plane.limits.get_quota(record.namespace)
+            if await self.rows.save(row, quota=None if quota is None else quota.sandboxes):
                 return row
 
     @remote
@@ -147,13 +162,15 @@ class WorkerCalls:
             row.session, row.is_missing = None, copy is None
             if was_running:
                 record.used_at = dt.datetime.now(dt.UTC)
+            elif row.is_local and copy is not None:  # It may have run while the disk was full.
+                record.used_at = max(record.used_at, copy.used_at)
             if copy is not None:
                 record.contexts, record.compatibility = copy.contexts, copy.compatibility
-                record.pause, record.timed_out = WORKER_LOST if copy.is_awake else copy.pause, copy.timed_out
-            if await self._rows.save(row):
+                record.pause, record.timed_out = row.lost_reason if copy.is_awake else copy.pause, copy.timed_out
+            if await self.rows.save(row):
                 break
-        if was_running and record.pause == WORKER_LOST:
-            await self._rows.add_event(row, EventType.PAUSED, WORKER_LOST)
+        if was_running and (copy is None or copy.is_awake):
+            await self.rows.add_event(row, EventType.PAUSED, row.lost_reason)
 
     @remote
     async def commit(self, sandbox_id: str, run: int, checkpoint: Checkpoint, chunks: list[str]) -> None:
@@ -161,17 +178,17 @@ class WorkerCalls:
         while (row := await self._get_held(sandbox_id, run)).is_dirty:
             if not await self._plane.sandbox_rows.has_chunks(row.record.namespace, sandbox_id, chunks):
                 raise InvalidRequest("the checkpoint refers to chunks that were not uploaded")
-            row.checkpoint, row.is_dirty = checkpoint, False
-            if await self._rows.save(row, chunks=chunks):
+            row.checkpoint, row.is_dirty = msgspec.structs.replace(checkpoint, is_trusted=self._is_shared), False
+            if await self.rows.save(row, chunks=chunks):
                 return
 
     @remote
     async def get_key(self, sandbox_id: str) -> bytes | None:
-        return await self._rows.get_key(await self._get_held(sandbox_id))
+        return await self.rows.get_key(await self._get_held(sandbox_id))
 
     @remote
     async def put_chunk(self, sandbox_id: str, content: bytes) -> str:
-        return await self._rows.put_chunk((await self._get_held(sandbox_id)).id, content)
+        return await self.rows.put_chunk((await self._get_held(sandbox_id)).id, content)
 
     @remote
     async def get_chunk(self, sandbox_id: str, digest: str) -> bytes:
@@ -185,46 +202,75 @@ class WorkerCalls:
         valid = (
             event for event in events if event.type in SANDBOX_EVENT_TYPES and event.id.startswith(SANDBOX_ID_PREFIX)
         )
-        await self._store.put_events([event for event in valid if self._serves(event.namespace)])
+        await self._plane.events.add([event for event in valid if self._serves(event.namespace)])
 
     @remote
     async def open_secrets(self, namespace: str, names: list[str], hosts: list[str]) -> GrantedSecrets:
-        for row in map(decode_row, await self._plane.sandbox_rows.list_held(self._holder)):
-            if (row.record.namespace, row.session) == (namespace, self._session):
+        for row in await self.rows.list_held(self._holder):
+            if row.record.namespace == namespace and (row.is_local or row.session == self._session):
                 spec = to_job_spec(row.record.asked)
                 if set(names) <= set(get_secret_names(spec)) and set(hosts) <= set(spec.grants.hosts):
-                    return await self._store.open_secrets(namespace, names, hosts)
+                    return await self._grant(namespace, names, hosts)
         raise Forbidden("no sandbox that runs on this worker has these secrets")
 
+    async def _grant(self, namespace: str, names: list[str], hosts: list[str]) -> GrantedSecrets:
+        await self._plane.secrets.check_exist(namespace, names, hosts)
+        granted = await self._plane.secrets.grant(namespace, (*names, *credential_names(hosts)))
+        for name, problem in granted.problems.items():
+            raise InvalidRequest(f"cannot decrypt the secret {name!r}: {problem}", field="secrets")
+        return granted
+
     @remote
-    async def sign(self, namespace: str, text: str) -> str:
-        return await self._store.sign(self._check_namespace(namespace), text)
+    async def put_snapshot_chunk(self, namespace: str, content: bytes) -> str:
+        return await self._plane.blob_access.put(self._check_namespace(namespace), content)
+
+    @remote
+    async def get_snapshot_chunk(self, namespace: str, digest: str) -> bytes:
+        """Read with the namespace's permissions, because a client may have written the manifest."""
+        await self._plane.blob_access.check(self._check_namespace(namespace), [digest])
+        return await self._plane.blobs.get(digest)
+
+    @remote
+    async def sign(self, namespace: str, manifest: list[str]) -> str:
+        return self._sign(namespace, manifest, is_shared=self._is_shared)
+
+    @remote
+    async def verify(self, namespace: str, manifest: list[str], signature: str) -> bool:
+        """Return whether a shared worker signed the manifest or, for a namespace's own worker, any worker did."""
+        valid = (self._sign(namespace, manifest, is_shared=is_shared) for is_shared in (True, self._is_shared))
+        return any(hmac.compare_digest(each.encode(), signature.encode()) for each in valid)
+
+    def _sign(self, namespace: str, manifest: list[str], *, is_shared: bool) -> str:
+        return self._plane.secrets.sign(self._check_namespace(namespace), f"{is_shared} {' '.join(manifest)}")
 
     @remote
     async def get_created_at(self, namespace: str) -> int:
-        return await self._store.get_created_at(self._check_namespace(namespace))
+        return await self._plane.shared_hosts.get_created_at(self._check_namespace(namespace))
 
     @remote
     async def get_allowed(self, namespace: str) -> SharedGrants | None:
-        return await self._store.get_allowed(self._check_namespace(namespace))
+        return await self._plane.shared_hosts.get_allowed(self._check_namespace(namespace))
 
     @remote
     async def submit_turn(self, sandbox_id: str, job_id: str, submitter: str) -> None:
-        await self._store.submit_turn((await self._get_held(sandbox_id)).record, job_id, submitter)
+        from blixard.sandboxes.turns import build_turn  # Imported lazily: few sandboxes need a turn.
+
+        record = (await self._get_held(sandbox_id)).record
+        await self._plane.submissions.submit(record.namespace, build_turn(record, job_id), submitter=submitter)
 
     @remote
     async def explain_turn(self, sandbox_id: str, job_id: str) -> str:
-        return await self._store.explain_turn(await self._check_turn(sandbox_id, job_id), job_id)
+        return (await self._plane.queries.why(await self._check_turn(sandbox_id, job_id), job_id)).summary
 
     @remote
     async def cancel_turn(self, sandbox_id: str, job_id: str) -> None:
-        await self._store.cancel_turn(await self._check_turn(sandbox_id, job_id), job_id)
+        await self._plane.commands.cancel_job(await self._check_turn(sandbox_id, job_id), job_id)
 
-    async def _check_turn(self, sandbox_id: str, job_id: str) -> SandboxRecord:
-        record = (await self._get_held(sandbox_id)).record
-        if (await self._plane.queries.find_by_id(record.namespace, job_id)).spec.tags != (TURN_TAG, sandbox_id):
+    async def _check_turn(self, sandbox_id: str, job_id: str) -> str:
+        namespace = (await self._get_held(sandbox_id)).record.namespace
+        if (await self._plane.queries.find_by_id(namespace, job_id)).spec.tags != (TURN_TAG, sandbox_id):
             raise JobNotFound(job_id)
-        return record
+        return namespace
 
 
 async def _read_all(stream: Stream) -> AsyncIterator[bytes]:

@@ -34,9 +34,9 @@ from blixard.sandboxes import messages, records
 from blixard.sandboxes.cells import CellContexts, SavedContexts
 from blixard.sandboxes.images import PinnedImage
 from blixard.sandboxes.programs import SandboxProgram, SavedProgram
-from blixard.sandboxes.records import PROGRAMS, VM, SandboxRecord
+from blixard.sandboxes.records import KILLED, PROGRAMS, VM, SandboxRecord
 from blixard.sandboxes.request import to_job_spec
-from blixard.sandboxes.run import KILLED, REPLY_TIMEOUT_SECONDS, START_SECONDS, SandboxRun
+from blixard.sandboxes.run import REPLY_TIMEOUT_SECONDS, START_SECONDS, SandboxRun
 
 OUTPUT = "output"
 """The file with the output of the programs in ``PROGRAMS``, one after another."""
@@ -134,7 +134,9 @@ class VmRun(SandboxRun):
                     program.restore(each, output)
         except (FileNotFoundError, msgspec.DecodeError):
             if is_suspended(self._directory):
-                self.restart_reason = "its saved memory is incomplete, or was not signed by this server"
+                self.restart_reason = (
+                    "its saved memory is incomplete, or was not saved by a worker that this one trusts"
+                )
             return None
         self._numbers, self._has_saved_programs = itertools.count(saved.next_number), True
         return saved

@@ -22,10 +22,11 @@ EXIT_STOPPED = 0
 EXIT_ABORTED = 130
 """Exit code after a second signal; shells use the same code for Ctrl-C."""
 PRELOADED_MODULES = (
+    "blixard.sandboxes.fleet.host_link",
+    "blixard.sandboxes.fleet.node_links",
     "blixard.sandboxes.fleet.service",
-    "blixard.sandboxes.host_connection",
-    "blixard.sandboxes.records",
     "blixard.sandboxes.request",
+    "blixard.sandboxes.turns",
     "blixard.core.services",
     "blixard.core.storage.repositories",
     "blixard.execution.vm.control",

@@ -6,33 +6,26 @@ from __future__ import annotations
 
 import hashlib
 import re
-import socket
-from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 import httpx
 import msgspec
 import pytest
 
+from blixard.config.settings import Settings
 from blixard.core.services.automation.webhook_transport import HttpWebhookTransport
 from blixard.domain.identifiers.ids import new_id
 from blixard.errors import Forbidden
 from blixard.protocol import routes
-from blixard.protocol.boxes import CREATE_SANDBOX, CreateSandboxRequest
+from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.protocol.route import Route, Scope
 from blixard.protocol.tokens import CreateTokenRequest
-from blixard.sandboxes.calls import connect_port
-from blixard.sandboxes.calls import dispatch as carry_out
-from blixard.sandboxes.host_calls import HostCall, PortCall
-from blixard.sandboxes.messages import encode
-from blixard.sandboxes.records import SandboxRecords
+from blixard.sandboxes.fleet.placement import LOCAL
+from blixard.sandboxes.fleet.router import SandboxRouter
+from blixard.sandboxes.fleet.rows import SandboxRow
 from blixard.server.dashboard.routing import PAGES
-from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host
 from tests.unit.server.api.harness import OFFER, SPEC, Api
-
-if TYPE_CHECKING:
-    from blixard.execution.backends.contract import ExecutionBackend
 
 SECRET = "classified"
 """It stands in all that `default` has, and in nothing that the stranger sends."""
@@ -104,30 +97,18 @@ async def _send_nothing(*_: object, **__: object) -> None:
     raise AssertionError("a stranger made the server call an address")
 
 
-def _serve_boxes(api: Api, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Answer the routes of sandboxes from records, as the host process does. ``default`` has one."""
-    records = SandboxRecords(directory, is_owner=True)
-    records.add("default", CreateSandboxRequest(id="box_a", name=SECRET))
-    host = make_host(records, cast("ExecutionBackend", None), directory, 1 << 20, FakeJobStore())
+async def _serve_boxes(api: Api, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Serve the routes of sandboxes from their rows. ``default`` has one."""
+    settings = Settings.model_validate({"storage": {"data_dir": directory}})
+    router = SandboxRouter(api.plane, settings)
+    await router.fleet.rows.add(SandboxRow.new("default", CreateSandboxRequest(id="box_a", name=SECRET), LOCAL))
 
-    async def ask(
-        route: Route[Any, Any],
-        namespace: str,
-        parameters: dict[str, str],
-        body: object,
-        query: object,
-        **_: object,
-    ) -> object:
-        if route.name == CREATE_SANDBOX.name:
-            raise Forbidden("nothing starts here")
-        call = HostCall(route.name, namespace, parameters, encode(body), encode(query), "")
-        return msgspec.msgpack.decode(await carry_out(host, call), type=route.reply)
+    async def refuse(*_: object) -> None:
+        raise Forbidden("nothing starts here")
 
-    def connect(namespace: str, sandbox: str, port: int) -> AbstractAsyncContextManager[socket.socket]:
-        return connect_port(host, PortCall(namespace, sandbox, port, ""))
-
-    monkeypatch.setattr(api.plane.sandboxes, "call", ask)
-    monkeypatch.setattr(api.plane.sandboxes, "connect_port", connect)
+    monkeypatch.setattr(router.fleet, "create", refuse)
+    monkeypatch.setattr(api.plane.sandboxes, "call", router.call)
+    monkeypatch.setattr(api.plane.sandboxes, "connect_port", router.connect_port)
 
 
 async def _read_all(api: Api) -> dict[str, str]:
@@ -165,7 +146,7 @@ async def test_no_route_opens_another_namespace(
     api: Api, scopes: list[Scope], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(HttpWebhookTransport, "post", _send_nothing)
-    _serve_boxes(api, tmp_path, monkeypatch)
+    await _serve_boxes(api, tmp_path, monkeypatch)
     names = await _fill(api)
     stranger = await _stranger(api, *scopes)
     before = await _read_all(api)
@@ -214,7 +195,7 @@ async def test_no_page_of_the_dashboard_opens_another_namespace(
     api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(HttpWebhookTransport, "post", _send_nothing)
-    _serve_boxes(api, tmp_path, monkeypatch)
+    await _serve_boxes(api, tmp_path, monkeypatch)
     names = await _fill(api) | {"problem": "1", "program": "p", "value": "1", "person": "person_a"}
     stranger = {**await _stranger(api, Scope.ADMIN), "sec-fetch-site": "same-origin"}
     before = await _read_all(api)

@@ -103,11 +103,9 @@ def _warn_about_sandboxes(data_dir: Path) -> None:
 
 def find_sandboxes(data_dir: Path) -> list[SandboxRecord]:
     """Return the sandboxes of the host itself. They are neither backed up nor copied into a cluster."""
-    from blixard.sandboxes.records import SandboxRecords
+    from blixard.sandboxes.copies import WorkingCopies
 
-    return [
-        record for record in SandboxRecords(data_dir / "boxes", is_owner=False).list_all() if record.ended_at is None
-    ]
+    return [record for record in WorkingCopies(data_dir / "boxes").list_all() if record.ended_at is None]
 
 
 @app.command(help=RESTORE_HELP, epilog=examples("--data-dir /srv/blixard restore /mnt/backups/monday"))

@@ -54,11 +54,6 @@ class QuotaService:
         """Return the quota of one namespace, if it has one, or all quotas if ``namespace`` is empty."""
         return [await self._build_view(state) for state in await self._quotas.list_states(self._unsized_mb, namespace)]
 
-    async def max_sandboxes(self, namespace: str) -> int | None:
-        """Return how many sandboxes a namespace may run at a time, or None if there is no limit."""
-        quota = await self._limits.get_quota(namespace)
-        return None if quota is None else quota.sandboxes
-
     async def check_storage(self, namespace: str) -> None:
         """Raise ``QuotaExceeded`` if the namespace stored more than its quota when it was last measured."""
         for state in await self._quotas.list_states(self._unsized_mb, namespace):

@@ -24,7 +24,7 @@ from blixard.core.storage.hiqlite.database import (
     to_engine_settings,
 )
 from blixard.core.storage.hiqlite.settings import NodeSettings
-from blixard.core.storage.sqlite.commits import drain_intake
+from blixard.core.storage.sqlite.commits import drain_intake, omit_local_sandboxes
 from blixard.errors import ConfigError, StoreUnavailable
 from blixard.filesystem import sync_tree
 
@@ -95,6 +95,7 @@ def _copy(source: Path, fresh: Path) -> None:
         copy.step()
     writer.pragma("journal_mode", "DELETE")
     drain_intake(writer)
+    omit_local_sandboxes(writer)
     writer.close()
     reader.close()
 

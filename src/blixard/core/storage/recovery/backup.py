@@ -23,7 +23,7 @@ from blixard.core.storage.files.blobs import BlobStore, LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore, check_log
 from blixard.core.storage.recovery.table_digests import digest_tables
 from blixard.core.storage.sealing import KEY_FILE
-from blixard.core.storage.sqlite.commits import drain_intake
+from blixard.core.storage.sqlite.commits import drain_intake, omit_local_sandboxes
 from blixard.core.storage.sqlite.existing import open_existing
 from blixard.core.storage.sqlite.sqlite_errors import translate_error
 from blixard.domain.job_io.standard_input import INPUT_LOG
@@ -216,6 +216,7 @@ def _copy_database(source: Path, target: Path) -> _DatabaseCopy:
                 copy.step()  # a single step gives a consistent snapshot, and in WAL mode does not block writers
             writer.pragma("journal_mode", "DELETE")
             drain_intake(writer)
+            omit_local_sandboxes(writer)
             writer.execute(_MARK_OUTPUT_OMITTED)
             commit = read_commit(writer)
             for (name,) in writer.execute(

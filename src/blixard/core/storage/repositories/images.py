@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from blixard.core.storage.database import Params, Row
-from blixard.core.storage.repositories.rows import as_int, as_text
+from blixard.core.storage.repositories.rows import as_int, as_text, encode
 from blixard.core.storage.statements import Repository
 
 
@@ -27,7 +27,7 @@ def _images_from_rows(rows: Sequence[Row]) -> list[StoredImage]:
 
 
 class ImageRepository(Repository):
-    async def put(self, namespace: str, image: StoredImage, *, max_count: int) -> bool:
+    async def put(self, namespace: str, image: StoredImage, chunks: Sequence[str], *, max_count: int) -> bool:
         """Store or replace an image. Return False if the namespace already has ``max_count`` other images."""
         key: Params = {"namespace": namespace, "name": image.name}
         params: Params = {
@@ -37,8 +37,12 @@ class ImageRepository(Repository):
             "now": image.created_at,
             "sandbox": image.sandbox,
         }
-        _, added = await self._database.transaction(
-            [(self._sql["remove_image"], key), (self._sql["add_image"], params)]
+        _, added, _ = await self._database.transaction(
+            [
+                (self._sql["remove_image"], key),
+                (self._sql["add_image"], params),
+                (self._sql["add_image_chunks"], {**key, "chunks": encode(chunks)}),
+            ]
         )
         return bool(added)
 

@@ -1,4 +1,4 @@
-"""Persistent sandboxes on workers. Rows are JSON, which ``blixard.sandboxes.fleet.rows`` defines."""
+"""Persistent sandboxes. Rows are JSON, which ``blixard.sandboxes.fleet.rows`` defines."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX
 
 
 class SandboxRepository(Repository):
-    async def add(self, sandbox_id: str, body: str) -> bool:
-        """Store a sandbox. Return False if its id or name is taken."""
-        return bool(await self._database.write(self._sql["add_sandbox"], {"id": sandbox_id, "body": body}))
+    async def add(self, namespace: str, sandbox_id: str, body: str, max_count: int | None) -> bool:
+        """Store a sandbox. Return False if its id or name is taken, or the namespace already has ``max_count``."""
+        params: Params = {"namespace": namespace, "id": sandbox_id, "body": body, "max_count": max_count}
+        return bool(await self._database.write(self._sql["add_sandbox"], params))
 
     async def update(
         self, namespace: str, sandbox_id: str, version: int, body: str, *, quota: int | None, chunks: list[str] | None
@@ -36,9 +37,8 @@ class SandboxRepository(Repository):
     async def list_all(self, namespace: str) -> list[str]:
         return first_column(await self._database.read(self._sql["list_sandboxes"], {"namespace": namespace}))
 
-    async def list_names(self, namespace: str) -> list[str | None]:
-        rows = await self._database.read(self._sql["list_sandbox_names"], {"namespace": namespace})
-        return [None if name is None else as_text(name) for (name,) in rows]
+    async def find_unknown(self, ids: Sequence[str]) -> list[str]:
+        return first_column(await self._database.read(self._sql["find_unknown_sandboxes"], {"ids": encode(ids)}))
 
     async def list_namespaces(self) -> list[str]:
         return first_column(await self._database.read(self._sql["list_sandbox_namespaces"]))

@@ -3,6 +3,13 @@
 INSERT INTO images (namespace, name, body, created_at, sandbox) SELECT :namespace, :name, :body, :now, :sandbox
 WHERE (SELECT count(*) FROM images WHERE namespace = :namespace) < :max_count;
 
+-- name: add_image_chunks
+-- Keep the chunks of a snapshot's checkpoint for as long as its image exists.
+INSERT INTO blob_refs (digest, namespace, owner)
+SELECT c.value, i.namespace, 'image:' || i.name FROM images AS i CROSS JOIN json_each(:chunks) AS c
+WHERE i.namespace = :namespace AND i.name = :name
+ON CONFLICT DO NOTHING;
+
 -- name: find_image
 -- One image by its name.
 -- quick

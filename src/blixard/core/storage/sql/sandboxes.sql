@@ -1,14 +1,17 @@
 -- list: running
 -- How many other sandboxes of the namespace run on live workers.
 (
-    SELECT count(*) FROM sandboxes AS b CROSS JOIN sessions AS s ON s.id = b.session
-    WHERE b.namespace = :namespace AND b.id <> :id AND s.state IN ('online', 'draining')
+    SELECT count(*) FROM sandboxes AS b LEFT JOIN sessions AS s ON s.id = b.session
+    WHERE b.namespace = :namespace AND b.id <> :id AND (b.session = '(local)' OR s.state IN ('online', 'draining'))
 )
 
 -- name: add_sandbox
--- Store a sandbox, unless its id or name is taken.
-INSERT INTO sandboxes (id, namespace, name, holder, is_ended, version, body)
-VALUES (:id, :body ->> '$.record.namespace', :body ->> '$.record.asked.name', :body ->> '$.holder', 0, 0, :body)
+-- Store a sandbox, unless its id or name is taken or the namespace already has :max_count.
+INSERT INTO sandboxes (id, namespace, name, holder, session, is_ended, version, body)
+SELECT
+    :id, :namespace, :body ->> '$.record.asked.name', :body ->> '$.holder', :body ->> '$.session',
+    :body ->> '$.record.ended_at' IS NOT NULL, 0, :body
+WHERE :max_count IS NULL OR (SELECT count(*) FROM sandboxes WHERE namespace = :namespace AND is_ended = 0) < :max_count
 ON CONFLICT DO NOTHING RETURNING id;
 
 -- name: update_sandbox
@@ -36,9 +39,9 @@ SELECT body FROM sandboxes WHERE namespace = :namespace AND name = :name ORDER B
 -- The sandboxes of a namespace, whose number is limited.
 SELECT body FROM sandboxes WHERE namespace = :namespace;
 
--- name: list_sandbox_names
--- The name, or NULL, of each existing sandbox of a namespace.
-SELECT name FROM sandboxes WHERE namespace = :namespace AND is_ended = 0;
+-- name: find_unknown_sandboxes
+-- Those of these ids that have no row.
+SELECT value FROM json_each(:ids) WHERE NOT EXISTS (SELECT 1 FROM sandboxes AS b WHERE b.id = value);
 
 -- name: list_sandbox_namespaces
 -- Every namespace that has sandboxes.

@@ -155,6 +155,14 @@ def complete_futures(results: Iterable[OperationResult]) -> None:
             future.set_exception(error)
 
 
+def omit_local_sandboxes(connection: apsw.Connection) -> None:
+    """Remove the sandboxes whose only files are in the data directory from a copy of its database."""
+    if connection.table_exists("main", "sandboxes"):
+        connection.execute(
+            "DELETE FROM sandboxes WHERE body ->> '$.worker' IS NULL AND body ->> '$.checkpoint' IS NULL"
+        )
+
+
 def drain_intake(connection: apsw.Connection) -> None:
     """Drain the intake into ``jobs``, either in a copy of a database or in an open transaction."""
     if connection.execute(_TABLE).fetchall():

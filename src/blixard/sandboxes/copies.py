@@ -1,0 +1,166 @@
+"""A holder's working copies. Each is labeled with its record as of its last run, but the store's row has precedence.
+
+A label tells which epoch the files belong to. It is not synced, because a missing one is restored from the row.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime as dt
+import logging
+import os
+import re
+import stat
+from pathlib import Path
+
+import msgspec
+
+from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.domain.requirements import Isolation
+from blixard.domain.rules.limits import MAX_CONTEXTS
+from blixard.errors import (
+    SandboxNotFound,
+)
+from blixard.execution.backends.files.workspace import remove_tree
+from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
+from blixard.filesystem import translate_os_errors
+from blixard.protocol.boxes import (
+    CreateSandboxRequest,
+)
+from blixard.sandboxes.records import LINKS, PARTS, PROGRAMS, RECORD, TEMP_SUFFIX, VM, WRITABLE, SandboxRecord
+from blixard.sandboxes.request import MAX_KEEP_SECONDS
+
+_RECORD_PREFIX = re.compile(rb'\{"namespace":"([\w.:-]+)"(?:,"asked":\{"id":"\w+"(?:,"name":"([\w.:-]+)")?)?')
+"""Matches the start of a record, which survives if the file is truncated."""
+logger = logging.getLogger(__name__)
+
+
+class WorkingCopies:
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._known = {path.name: read_label(path) for path in directory.glob("box_*") if path.is_dir()}
+
+    def path(self, sandbox_id: str) -> Path:
+        return self._directory / sandbox_id
+
+    def has_memory(self, record: SandboxRecord) -> bool:
+        """Return whether the sandbox is paused with its programs."""
+        return record.in_vm and (self.path(record.id) / VM / PROGRAMS).exists()
+
+    def list_all(self, namespace: str | None = None) -> list[SandboxRecord]:
+        return [record for record in self._known.values() if namespace in (None, record.namespace)]
+
+    def find(self, namespace: str | None, sandbox_id: str) -> SandboxRecord:
+        if (known := self._known.get(sandbox_id)) is None or known.namespace != namespace:
+            raise SandboxNotFound(sandbox_id)
+        return known
+
+    def find_by_id(self, sandbox_id: str) -> SandboxRecord | None:
+        return self._known.get(sandbox_id)
+
+    def add(self, record: SandboxRecord) -> SandboxRecord:
+        with translate_os_errors(self._directory, "the sandboxes"):
+            self.path(record.id).mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._known[record.id] = record
+        return record
+
+    def record_context(self, record: SandboxRecord, name: str) -> None:
+        if name not in record.contexts:
+            record.contexts = (*record.contexts, name)[-MAX_CONTEXTS:]
+            self.save(record)
+
+    def create_directories(self, record: SandboxRecord) -> None:
+        """Create any missing sandbox directories. The writable ones are owned by the sandbox's user."""
+        directory = self.path(record.id)
+        if record.in_vm:
+            (directory / VM).mkdir(mode=0o700, exist_ok=True)
+            return
+        for part in PARTS:
+            (directory / part).mkdir(mode=0o755, exist_ok=True)
+        for part in WRITABLE:
+            if os.geteuid() == 0:
+                os.chown(directory / part, UNPRIVILEGED_ID, UNPRIVILEGED_ID)
+            mode = (directory / part).stat().st_mode
+            if mode & 0o700 != 0o700:  # a command removed the owner's permissions
+                (directory / part).chmod(stat.S_IMODE(mode) | 0o700)
+        for name, (part, _) in LINKS.items():
+            with contextlib.suppress(FileExistsError):
+                (directory / name).symlink_to(part)
+
+    def save(self, record: SandboxRecord) -> None:
+        """Replace the label, if the disk allows it."""
+        path = self.path(record.id) / RECORD
+        try:
+            path.with_suffix(TEMP_SUFFIX).write_bytes(msgspec.json.encode(record))
+            path.with_suffix(TEMP_SUFFIX).replace(path)
+        except OSError as error:
+            logger.warning("cannot label the working copy of %s: %s", record.id, error)
+
+    async def delete(self, sandbox_id: str) -> None:
+        with translate_os_errors(self._directory, "the sandboxes"):
+            await asyncio.to_thread(remove_tree, str(self.path(sandbox_id)))
+        self._known.pop(sandbox_id, None)
+
+
+def read_label(directory: Path) -> SandboxRecord:
+    path, content = directory / RECORD, b""
+    with contextlib.suppress(FileNotFoundError):
+        content = path.read_bytes()
+    record = _decode(content, path)
+    with contextlib.suppress(FileNotFoundError):  # the usual case
+        missed = path.with_suffix(TEMP_SUFFIX).stat().st_mtime
+        record.used_at = max(record.used_at, dt.datetime.fromtimestamp(missed, dt.UTC))
+    return record
+
+
+def _decode(content: bytes, path: Path) -> SandboxRecord:
+    """Decode a record. Replace a corrupt one with a record without grants, so that the files remain accessible."""
+    try:
+        return msgspec.json.decode(content, type=SandboxRecord)
+    except msgspec.DecodeError as error:
+        logger.warning("%s is corrupt: %s", path, error)
+    known = _RECORD_PREFIX.match(content)
+    namespace, name = known.groups(b"") if known else (b"", b"")
+    now = dt.datetime.now(dt.UTC)
+    return SandboxRecord(
+        namespace=namespace.decode() or DEFAULT_NAMESPACE,
+        asked=CreateSandboxRequest(
+            id=path.parent.name,
+            name=name.decode() or None,
+            keep=MAX_KEEP_SECONDS,
+            isolation=Isolation.MAXIMUM if path.with_name(VM).exists() else Isolation.STANDARD,
+        ),
+        created_at=now,
+        used_at=now,
+        pause=f"{path} is corrupt, so the sandbox has lost its grants, secrets and limits",
+    )
+
+
+def disk_usage(directory: Path) -> int:
+    """Return the disk usage of a directory tree in bytes.
+
+    ``os.fwalk`` is unsuitable because it is recursive, and programs can nest directories beyond the recursion limit.
+    """
+    size, name, parent_fd = 0, str(directory), None
+    levels: list[tuple[int, list[str]]] = []
+    try:
+        while True:
+            with contextlib.suppress(OSError):
+                fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
+                levels.append((fd, []))
+                with os.scandir(fd) as entries:
+                    for entry in entries:
+                        with contextlib.suppress(OSError):
+                            size += entry.stat(follow_symlinks=False).st_blocks * 512
+                            if entry.is_dir(follow_symlinks=False):
+                                levels[-1][1].append(entry.name)
+            while levels and not levels[-1][1]:
+                os.close(levels.pop()[0])
+            if not levels:
+                return size
+            parent_fd = levels[-1][0]
+            name = levels[-1][1].pop()
+    finally:
+        for fd, _ in levels:
+            os.close(fd)

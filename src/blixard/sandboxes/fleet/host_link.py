@@ -1,0 +1,103 @@
+"""Reaches a standalone data directory's own worker, the host process, on its Unix socket. It starts on demand."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from pathlib import Path
+
+import msgspec
+
+from blixard.errors import Conflict, StoreFull, Unavailable
+from blixard.locks import FileLock, is_free
+from blixard.sandboxes.fleet.placement import LOCAL
+from blixard.sandboxes.fleet.rows import SandboxRow, SandboxRows
+from blixard.sandboxes.host_calls import LOCK, HostCall, HostCallPool, PortCall, request_port
+from blixard.sandboxes.host_connection import HostConnection
+from blixard.sandboxes.records import RECORD
+from blixard.upgrade_guard import RESTART
+
+IMPORT_SECONDS = 10.0
+"""How long an import waits for an earlier host to exit."""
+
+
+class HostLink:
+    """``blocks`` is for a thread that runs nothing else. All threads of a process share ``connection``."""
+
+    def __init__(self, directory: Path, connection: HostConnection, *, blocks: bool) -> None:
+        self.directory = directory
+        self.connection = connection
+        self.is_server = False
+        self._calls = HostCallPool(directory, blocks=blocks)
+        self._blocks = blocks
+
+    @property
+    def is_up(self) -> bool:
+        return not is_free(self.directory / LOCK)
+
+    @property
+    def owner(self) -> str:
+        return "" if self.is_server else self.connection.id
+
+    async def open(self) -> None:
+        if self._blocks:
+            self.connection.open(is_server=self.is_server)
+        elif not self.connection.is_open:
+            await asyncio.to_thread(self.connection.open, is_server=self.is_server)
+
+    async def call(self, call: HostCall) -> bytes:
+        await self.open()
+        return await self._calls.call(call)
+
+    async def connect_port(self, call: PortCall, stack: contextlib.AsyncExitStack) -> socket.socket:
+        await self.open()
+        return await stack.enter_async_context(request_port(self.directory, call))
+
+    async def close(self) -> None:
+        self._calls.close()
+        if not self._blocks:
+            await self.connection.close()
+
+    async def import_copies(self, rows: SandboxRows) -> None:
+        """Add a row for each labeled copy that lacks one: from release 0.3.0, or beside a restored store."""
+        deadline = time.monotonic() + IMPORT_SECONDS
+        while await self._find_unknown(rows):
+            try:
+                lock = await asyncio.to_thread(FileLock.acquire, self.directory / LOCK)
+            except Conflict:
+                if time.monotonic() > deadline:
+                    raise Unavailable("another process still uses the previous sandbox host", hint=RESTART) from None
+                await asyncio.to_thread(self.connection.reopen)
+                await self.connection.close()  # A server's goodbye makes a lingering host exit.
+                continue
+            try:
+                return await _import(rows, await self._find_unknown(rows))
+            except StoreFull as error:
+                raise StoreFull(error.message, hint=f"free up disk space, for example in {self.directory}") from error
+            finally:
+                lock.release()
+        return None
+
+    async def _find_unknown(self, rows: SandboxRows) -> list[Path]:
+        names = [path.name for path in self.directory.glob("box_*")]
+        paths = (self.directory / name for name in await rows.find_unknown(names))
+        return [path for path in paths if (path / RECORD).exists()]
+
+
+async def _import(rows: SandboxRows, paths: list[Path]) -> None:
+    from blixard.execution.backends.files.workspace import remove_tree
+    from blixard.sandboxes.copies import read_label
+
+    for path, record in sorted(((path, read_label(path)) for path in paths), key=lambda pair: pair[1].created_at):
+        record.asked = msgspec.structs.replace(record.asked, id=path.name)
+        row = SandboxRow(record=record, run=1)
+        if record.ended_at is None:
+            row.holder, row.is_dirty, row.session = LOCAL, True, LOCAL if record.is_awake else None
+        record.is_awake = False
+        if not await rows.add(row):  # Another sandbox has taken its name.
+            record.asked = msgspec.structs.replace(record.asked, name=None)
+            await rows.add(row)
+        if record.ended_at is not None:
+            await asyncio.to_thread(remove_tree, str(path))

@@ -15,14 +15,40 @@ from tests.seeds import seeded
 from tests.support.certificates import make_certificate
 
 
-@pytest.fixture
-async def link():
+async def connect():
+    ends = socket.socketpair()
+    return [Link(*await asyncio.open_connection(sock=end), has_dialed=end is ends[0]) for end in ends]
+
+
+async def reflect(stream):
+    while data := await stream.read():
+        await stream.write(data)
+
+
+@pytest.fixture(params=[1, 2], ids=["direct", "forwarded"])
+async def link(request):
     """A link whose peer echoes every stream."""
-    tasks, ends = Tasks(), socket.socketpair()
-    near, far = [Link(*await asyncio.open_connection(sock=end), has_dialed=end is ends[0]) for end in ends]
-    tasks.start(near.run(None, tasks))
-    tasks.start(far.run(lambda stream: stream.copy_to(stream), tasks))
+    tasks, serve = Tasks(), reflect
+    for _ in range(request.param):
+        near, far = await connect()
+        tasks.start(near.run(None, tasks))
+        tasks.start(far.run(serve, tasks))
+        serve = near
     yield near
+    await tasks.cancel()
+
+
+async def test_forwarding_to_a_stalled_link_is_bounded(monkeypatch):
+    monkeypatch.setattr(module, "MAX_BACKLOG_BYTES", FRAME_BYTES)
+    tasks, (near, middle), (onward, stalled) = Tasks(), await connect(), await connect()
+    tasks.start(middle.run(onward, tasks))
+    number = near.open_channel()
+    for _ in range(100):
+        near.send(FrameKind.DATA, number, bytes(FRAME_BYTES))
+    await onward.closed.wait()
+    assert middle.streams == onward.streams == {}
+    near.close()
+    stalled.close()
     await tasks.cancel()
 
 
@@ -39,6 +65,7 @@ async def test_streams_flow_beside_a_stalled_one(link):
     await writing
 
 
+@pytest.mark.parametrize("link", [1], indirect=True)
 async def test_exceeding_a_window_closes_the_link(link):
     link.open()
     for _ in range(4 * WINDOW_BYTES // FRAME_BYTES):

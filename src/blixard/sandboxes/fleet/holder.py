@@ -132,6 +132,8 @@ class Holder(SandboxHost):
                 self._unsaved.discard(request.id)
 
     async def _ensure_running(self, record: SandboxRecord, *, may_wake: bool) -> SandboxRun:
+        if self._is_running(record.id) and not (self.is_draining or self._lock(record).locked()):
+            return self._runs[record.id]
         async with self._gate(record.id):
             if self.is_draining or self.records.find_by_id(record.id) is not record:
                 raise LeaseLost("it is handing the sandbox over")

@@ -34,6 +34,8 @@ from blixard.sandboxes.host_calls import HostCall, HostReply, PortCall, decode_r
 
 FRAME_BYTES = 64 * KIB
 MAX_MESSAGE_BYTES = 32 * MIB
+MAX_BACKLOG_BYTES = 128 * MIB
+"""How much a node buffers for a link to which it forwards frames."""
 MAX_STREAMS = 8192
 HEARTBEAT_SECONDS = 2.0
 MAX_SILENT_HEARTBEATS = 5
@@ -71,7 +73,8 @@ class Stream(ClientStream):
             await self._changed.wait()
 
     async def read(self, size: int = WINDOW_BYTES) -> bytes:
-        await self._wait(lambda: self._received or self._at_eof or self._is_closed)
+        if not self._received:
+            await self._wait(lambda: self._received or self._at_eof or self._is_closed)
         if not self._received:
             if not self._at_eof:
                 raise ConnectionResetError("the link was closed")
@@ -127,13 +130,6 @@ class Stream(ClientStream):
         """Relay between this stream and a socket until either is closed."""
         await race(relay(self, port), self._wait_finished())
 
-    async def copy_to(self, other: Stream) -> None:
-        """Copy data and EOF until this stream is closed."""
-        while data := await self.read():
-            await other.write(data)
-        await other.write(b"")
-        await self._wait_finished()
-
     async def _wait_finished(self) -> None:
         await self._wait(lambda: self._is_closed and (self._was_eof_read or not (self._at_eof or self._received)))
 
@@ -141,6 +137,24 @@ class Stream(ClientStream):
         if self._link.streams.pop(self._number, None) is not None and not self._is_closed:
             self._link.send(FrameKind.CLOSED, self._number)
         self.handle(FrameKind.CLOSED, b"")
+
+
+class _Splice(msgspec.Struct, frozen=True):
+    """Passes a stream's frames on to another link. Its window then applies from end to end."""
+
+    source: Link
+    number: int
+    target: Link
+    target_number: int
+
+    def handle(self, kind: int, body: bytes) -> None:
+        if kind not in (FrameKind.DATA, FrameKind.WINDOW, FrameKind.END):
+            kind = FrameKind.CLOSED
+            self.source.streams.pop(self.number, None)
+            self.target.streams.pop(self.target_number, None)
+        self.target.send(kind, self.target_number, body)
+        if kind != FrameKind.CLOSED:
+            self.target.check_backlog()
 
 
 class Tasks:
@@ -170,7 +184,7 @@ class Link:
     """One end of a link. The side that dialed numbers its streams with odd numbers."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, has_dialed: bool) -> None:
-        self.streams: dict[int, Stream] = {}
+        self.streams: dict[int, Stream | _Splice] = {}
         self.closed = asyncio.Event()
         self._reader = reader
         self._writer = writer
@@ -181,15 +195,23 @@ class Link:
 
     def open(self) -> Stream:
         """Open a stream, which the caller must close."""
+        return self._add_stream(self.open_channel())
+
+    def open_channel(self) -> int:
         if self.closed.is_set():
             raise ConnectionResetError("the link was closed")
         number = next(self._numbers) & MAX_CHANNEL
         self.send(FrameKind.OPEN, number)
-        return self.streams.setdefault(number, Stream(self, number))
+        return number
+
+    def _add_stream(self, number: int) -> Stream:
+        stream = self.streams[number] = Stream(self, number)
+        return stream
 
     async def call(self, call: HostCall) -> bytes:
         with contextlib.closing(self.open()) as stream:
             await stream.send(call)
+            self._flush()
             return await stream.receive_reply()
 
     async def connect_port(self, call: PortCall, stack: contextlib.AsyncExitStack) -> socket.socket:
@@ -212,9 +234,13 @@ class Link:
         self._unsent.append(encode_frame(kind, number, body))
 
     def _flush(self) -> None:
-        if not self._writer.is_closing():
+        if self._unsent and not self._writer.is_closing():
             self._writer.write(b"".join(self._unsent))
         self._unsent.clear()
+
+    def check_backlog(self) -> None:
+        if not self._writer.is_closing() and self._writer.transport.get_write_buffer_size() > MAX_BACKLOG_BYTES:
+            self.close()
 
     async def drain(self) -> None:
         with contextlib.suppress(OSError):  # ``run`` notices it too, and closes the streams.
@@ -223,11 +249,14 @@ class Link:
     def close(self) -> None:
         self.closed.set()
         self._writer.transport.abort()
-        for stream in self.streams.values():
+        for stream in list(self.streams.values()):
             stream.handle(FrameKind.CLOSED, b"")
 
-    async def run(self, serve: Callable[[Stream], Awaitable[None]] | None, tasks: Tasks) -> None:
-        """Serve the peer's streams until the link breaks. They run in ``tasks``, so a call outlives its link."""
+    async def run(self, serve: Callable[[Stream], Awaitable[None]] | Link | None, tasks: Tasks) -> None:
+        """Serve the peer's streams, or forward them to another link, until this one breaks.
+
+        They run in ``tasks``, so a call outlives its link.
+        """
         self._tasks = tasks
         try:
             await race(self._read(serve, tasks), self._send_heartbeats())
@@ -238,7 +267,7 @@ class Link:
         finally:
             self.close()
 
-    async def _read(self, serve: Callable[[Stream], Awaitable[None]] | None, tasks: Tasks) -> None:
+    async def _read(self, serve: Callable[[Stream], Awaitable[None]] | Link | None, tasks: Tasks) -> None:
         frames = FrameReader(FRAME_BYTES)
         while data := await self._reader.read(WINDOW_BYTES):
             self._silent_heartbeats = 0
@@ -248,7 +277,12 @@ class Link:
                 if (stream := self.streams.get(number)) is not None:
                     stream.handle(kind, body)
                 elif kind == FrameKind.OPEN and serve is not None and len(self.streams) < MAX_STREAMS:
-                    tasks.start(_serve(serve, self.streams.setdefault(number, Stream(self, number))))
+                    if isinstance(serve, Link):
+                        other = serve.open_channel()
+                        self.streams[number] = _Splice(self, number, serve, other)
+                        serve.streams[other] = _Splice(serve, other, self, number)
+                    else:
+                        tasks.start(_serve(serve, self._add_stream(number)))
                 elif kind == FrameKind.OPEN:
                     self.send(FrameKind.CLOSED, number)
 

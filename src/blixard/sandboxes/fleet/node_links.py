@@ -13,7 +13,7 @@ from blixard.core.cluster.identity import load_identity
 from blixard.errors import BlixardError, ServerUnreachable
 from blixard.protocol.transport.connections import make_ssl_context
 from blixard.sandboxes.fleet.dialing import Dialer
-from blixard.sandboxes.fleet.link import HEARTBEAT_SECONDS, Link, Stream, Tasks, race
+from blixard.sandboxes.fleet.link import HEARTBEAT_SECONDS, Link, Tasks, race
 from blixard.sandboxes.fleet.placement import FleetWorker
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 
@@ -76,11 +76,7 @@ class NodeLinks:
         if (worker := self._direct.get(session)) is None:
             raise ServerUnreachable("the worker has no link to this node")
 
-        async def forward(stream: Stream) -> None:
-            with contextlib.closing(worker.open()) as other:
-                await race(stream.copy_to(other), other.copy_to(stream))
-
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await race(Link(reader, writer, has_dialed=False).run(forward, self.tasks), worker.closed.wait())
+            await race(Link(reader, writer, has_dialed=False).run(worker, self.tasks), worker.closed.wait())
 
         return serve

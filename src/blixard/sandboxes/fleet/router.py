@@ -7,6 +7,7 @@ import contextlib
 import datetime as dt
 import functools
 import logging
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -14,7 +15,7 @@ import msgspec
 
 from blixard.domain.requirements import Isolation
 from blixard.errors import BlixardError, Forbidden, NotFound, NotSupportedHere, SandboxNotFound
-from blixard.protocol import boxes
+from blixard.protocol import boxes, cells
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxesQuery, SandboxView
 from blixard.protocol.route import Route
 
@@ -35,6 +36,15 @@ MANAGEMENT_ROUTES = frozenset(
     for route in (boxes.SANDBOX, boxes.PROGRAMS, boxes.PAUSE_SANDBOX, boxes.EXTEND_SANDBOX, boxes.DELETE_SANDBOX)
 )
 """The routes of a sandbox that run nothing in it."""
+_WORK_ROUTES = frozenset(
+    route.name
+    for route in (
+        *(boxes.START_PROGRAM, boxes.PROGRAM, boxes.WRITE_INPUT, cells.RUN_CELL),
+        *(boxes.READ_SANDBOX_FILE, boxes.WRITE_SANDBOX_FILE, boxes.LIST_SANDBOX_FILES),
+    )
+)
+"""Frequent routes that need the row only to find the worker, which rejects the call if the sandbox has left it."""
+RECENT_SECONDS = 0.25
 logger = logging.getLogger(__name__)
 
 
@@ -46,6 +56,9 @@ class SandboxRouter:
         self._minimum = Isolation(settings.sandbox.minimum_isolation)
         self._directory = settings.storage.data_dir / "boxes" if plane.replication is None else None
         self._is_server = self._has_imported = False
+        self._recent: dict[tuple[str, str], SandboxRow] = {}
+        """Rows of running sandboxes, by namespace and id."""
+        self._recent_until = 0.0
         self._listeners: list[asyncio.Server] = []
 
     @functools.cached_property
@@ -92,6 +105,19 @@ class SandboxRouter:
             raise SandboxNotFound(name)
         return row
 
+    async def _find_for(self, route: str, namespace: str, name: str) -> SandboxRow:
+        if (now := time.monotonic()) > self._recent_until:
+            self._recent, self._recent_until = {}, now + RECENT_SECONDS
+        recent = self._recent
+        if route not in _WORK_ROUTES:
+            row = await self._find(namespace, name)
+            self._recent.pop((namespace, row.id), None)
+            return row
+        row = recent.get((namespace, name)) or await self._find(namespace, name)
+        if row.session is not None:
+            recent[namespace, row.id] = row
+        return row
+
     async def call(
         self,
         route: Route[Any, R],  # The body is type-checked at the call site.
@@ -105,7 +131,7 @@ class SandboxRouter:
     ) -> R:
         if isinstance(query, SandboxesQuery):
             return cast("R", await self.fleet.list_views(namespace, query) if await self._is_in_use() else [])
-        row = await self._find(namespace, parameters["sandbox"]) if "sandbox" in parameters else None
+        row = await self._find_for(route.name, namespace, parameters["sandbox"]) if "sandbox" in parameters else None
         is_local = self._settings.sandbox.local if row is None else row.may_be_local
         if not (is_served or is_local or route.name in (boxes.SANDBOX.name, boxes.DELETE_SANDBOX.name)):
             raise NotSupportedHere("sandboxes on workers require a server", hint="start one with `blixard serve`")

@@ -39,7 +39,7 @@ blixard.errors: restore
 blixard.job.advice: NonRetryable RetryAfter
 blixard.job.context: JobContext
 blixard.job.current: current_job
-blixard.job.step_errors: _create _set_state
+blixard.job.step_errors: _Omitted _create _create_validation_error _find_class _new _set_state
 blixard.protocol.audit: AuditEntry
 blixard.protocol.boxes: CreateSandboxRequest FilePart FileView GivenInput OutputPart ProgramOutput ProgramState
 blixard.protocol.boxes: ProgramView SandboxState SandboxView StartProgramRequest TerminalSize

@@ -52,16 +52,12 @@ class StepDone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
 
 class StepFailed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A job's report that a step raised. Only that job can interpret ``error``.
-
-    ``text`` is the readable content of ``error``, in which the worker looks for secrets. It is not stored.
-    """
+    """A job's report that a step raised. ``error`` is a pickle in Base64, which only that job loads."""
 
     position: WireInt
     name: str
     digest: Digest
     error: str
-    text: str
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True):

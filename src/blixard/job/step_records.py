@@ -116,11 +116,8 @@ class StepRecords:
         elif record.digest is not None and not isinstance(outcome, JobCancelled):
             step = record.position, record.name, record.digest
             try:
-                data = dump_error(outcome)
-                await ask(
-                    "step_failed", StepFailed(*step, base64.b64encode(data).decode(), data.decode(errors="ignore"))
-                )
+                await ask("step_failed", StepFailed(*step, base64.b64encode(dump_error(outcome)).decode()))
             except Exception as error:  # noqa: BLE001 -- pickling runs the job's code
                 warn(f"step {record.name!r} will run again on replay, because its error cannot be stored: {error}")
                 with contextlib.suppress(InvalidRequest):
-                    await ask("step_failed", StepFailed(*step, "", ""))
+                    await ask("step_failed", StepFailed(*step, ""))

@@ -15,6 +15,7 @@ from blixard.domain.rules.limits import MIN_SECRET_BYTES
 from blixard.execution.backends.contract import OutputStream
 
 MASK = b"***"
+_BASIC_CREDENTIALS = re.compile(rb"(?<=Basic )(?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 
 
 class Masker:
@@ -52,6 +53,13 @@ class Masker:
     def mask_complete(self, data: bytes) -> bytes:
         """Mask complete data, without buffering."""
         return self._pattern.sub(MASK, data) if self._needles else data
+
+    def overwrite(self, data: bytes) -> bytes:
+        """Mask binary data without changing its length, including the secrets in HTTP Basic credentials."""
+        for credentials in set(_BASIC_CREDENTIALS.findall(data)):
+            if self.contains_secret(base64.b64decode(credentials)):
+                data = data.replace(credentials, b"*" * len(credentials))
+        return self._pattern.sub(lambda match: b"*" * len(match[0]), data)
 
     def contains_secret(self, data: bytes) -> bool:
         return bool(self._needles) and self._pattern.search(data) is not None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import itertools
 import logging
 from collections.abc import Callable
@@ -19,6 +20,7 @@ from blixard.domain.rules.limits import (
     MAX_PROGRESS,
     MAX_TIMEOUT_SECONDS,
 )
+from blixard.domain.step import StepFailed
 from blixard.domain.values.json_depth import check_depth
 from blixard.errors import BlixardError, InvalidRequest, LimitExceeded
 from blixard.execution.backends.reports import MAX_COMPLAINTS
@@ -96,6 +98,7 @@ class JobCallHandler:
 
     async def _handle_call(self, held: HeldAttempt, call: JobCall) -> None:
         try:
+            call = _mask_step_error(held, call)
             _check_payload(held, call)
             payload = (
                 _extend(held, call) if call.kind == CallKind.EXTEND else await self._call_control_plane(held, call)
@@ -153,6 +156,18 @@ def _warn(held: HeldAttempt, why: str) -> None:
     held.warnings += 1
     if held.warnings <= MAX_COMPLAINTS:
         logger.warning("a call from job %s was rejected: %s", held.ref.job_id, why)
+
+
+def _mask_step_error(held: HeldAttempt, call: JobCall) -> JobCall:
+    """Mask the secrets in a step's error. An HTTP error often has some, and rejecting it would repeat the step."""
+    if held.masker is None or call.kind != "step_failed":
+        return call
+    try:
+        report = msgspec.json.decode(call.payload, type=StepFailed)
+        masked = base64.b64encode(held.masker.overwrite(base64.b64decode(report.error))).decode()
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise InvalidRequest(f"the call {call.kind!r} has an invalid payload: {error}", field="payload") from error
+    return msgspec.structs.replace(call, payload=msgspec.json.encode(msgspec.structs.replace(report, error=masked)))
 
 
 def _check_payload(held: HeldAttempt, call: JobCall) -> None:

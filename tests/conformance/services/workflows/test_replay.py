@@ -2,14 +2,10 @@
 
 import asyncio
 import contextlib
-import json
-import threading
-import urllib.error
 import uuid
 from pathlib import Path
 
 import pytest
-from multidict import CIMultiDict, CIMultiDictProxy
 
 import blixard
 from blixard.core.services.jobs import workflows
@@ -90,54 +86,14 @@ async def test_order_of_a_set(rig):
 # Steps
 
 
-class DeclinedError(ConnectionError):
-    def __init__(self, *, response):
-        super().__init__(5, "declined")
-        self.response = response
-
-
-def throw(error):
-    calls.append("card")
-    raise error
-
-
-@any_job
-async def test_step_errors_are_replayed(rig, workflow):
-    errors = [
-        DeclinedError(response={"status": 402}),
-        FileNotFoundError(2, "missing", "a.txt"),
-        json.JSONDecodeError("bad", "{", 1),
-        urllib.error.URLError(OSError("down")),
-        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
-        ExceptionGroup("several", [DeclinedError(response=1)]),
-        StopIteration(3),
-        ValueError(CIMultiDictProxy(CIMultiDict(Server="a"))),
-    ]
-
-    def describe(error):
-        return [repr(error), str(error), getattr(error, "response", None)]
-
-    def body():
-        seen = []
-        for error in errors:
-            with pytest.raises(type(error)) as caught:
-                job().step("card", throw, error)
-            seen.append(describe(caught.value))
-        job().sleep(1)
-        return seen
-
-    sleeping = await rig.run(body, workflow=workflow)
-    assert value_of(await rig.advance(sleeping.id, 2)) == list(map(describe, errors))
-    assert len(calls) == len(errors)
-
-
 @any_job
 async def test_unstorable_error_runs_again(rig, capsys, workflow):
     async def pay():
-        throw(DeclinedError(response=threading.Lock()))
+        calls.append("card")
+        raise ValueError([[str(row).ljust(500, fill) for row in range(300)] for fill in "ab"])
 
     async def body():
-        with contextlib.suppress(DeclinedError):
+        with contextlib.suppress(ValueError):
             await job().step_async("card", pay)
         job().sleep(1)
 

@@ -12,7 +12,7 @@ from tests.vm.leaser import CACHE as VM_CACHE
 from tests.vm.leaser import default_image
 
 PROGRAM = """
-import asyncio, contextlib, json, os, sys, threading, time, uuid
+import asyncio, base64, contextlib, json, os, sys, threading, time, uuid
 import blixard
 
 app = blixard.App("probe")
@@ -55,9 +55,32 @@ def diverges():
         return "caught"
 
 def hides_secrets():
-    with contextlib.suppress(KeyError):
-        job().step("pay", lambda: {}[os.environ["KEY"]])
+    def pay():
+        print("declining")
+        raise KeyError(os.environ["KEY"], "Basic " + base64.b64encode(f"me:{os.environ['KEY']}".encode()).decode())
+
+    try:
+        job().step("pay", pay)
+    except KeyError as error:
+        echo.submit(1).result()
+        print("masked", str(error).count("*"))
     return job().step("thread", lambda: threading.current_thread() is threading.main_thread())
+
+async def blocks():
+    async def upload():
+        print("uploading")
+        await asyncio.sleep(0.3)
+        process = await asyncio.create_subprocess_exec("echo", "sent", stdout=-1)
+        return await asyncio.to_thread(bytes.decode, (await process.communicate())[0].strip())
+
+    order, step = [], asyncio.create_task(job().step_async("upload", upload))
+    endless = asyncio.create_task(job().step_async("endless", asyncio.Event().wait))
+    await job().step_async("start", asyncio.sleep, 0)
+    endless.cancel()
+    asyncio.get_running_loop().call_soon(order.append, "other task")
+    order.append(echo.submit(1).result())
+    order.append(await step)
+    return order
 
 def loops():
     return sum(echo.options(isolation="minimal").submit(number).result() for number in range(40))
@@ -83,7 +106,14 @@ if __name__ == "__main__":
                 print("attempt:", *(entry.data for entry in app.client.logs(run.id, attempt=each.attempt).entries))
     print(json.dumps(seen))
 """
-EXPECTED = {"cleans_up": 6, "polls": 1, "times_out": "late", "diverges": "StepChanged", "hides_secrets": True}
+EXPECTED = {
+    "cleans_up": 6,
+    "polls": 1,
+    "times_out": "late",
+    "diverges": "StepChanged",
+    "hides_secrets": True,
+    "blocks": [1, "other task", "sent"],
+}
 release = pytest.mark.release
 
 
@@ -122,7 +152,8 @@ def test_suspension_is_invisible(tmp_path, options):
     assert seen == EXPECTED | ({} if options else {"diverges": "same"}), output
     assert (output.count("finally"), output.count("caught"), output.count(WORKFLOW_EXITED)) == (1, 0, 0), output
     assert "discarded 'out/report.txt'" in output
-    assert not options or "secrets are never stored" in output
+    assert (output.count("declining"), output.count("uploading")) == (1, 1)
+    assert not options or "masked 44" in output
 
 
 @pytest.mark.parametrize("slots", [pytest.param(1, marks=release), 2])

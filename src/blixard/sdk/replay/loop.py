@@ -9,6 +9,8 @@ import math
 import selectors
 import threading
 import warnings
+from asyncio import _enter_task, _leave_task
+from collections import deque
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from typing import Any  # asyncio passes arbitrary callbacks, arguments and results.
@@ -47,15 +49,25 @@ def _as_completed_in_order(fs: Any, **options: Any) -> Any:
     return _as_completed(fs, **options)
 
 
+def _is_workflow_code(context: Context) -> bool:
+    return context.get(SCHEDULER) is not None and not context.get(IN_STEP)
+
+
 class WorkflowLoop(asyncio.SelectorEventLoop):
+    _ready: deque[asyncio.Handle]
+    _run_once: Callable[[], None]
+
     def __init__(self, scheduler: WorkflowScheduler) -> None:
         self._workflow = scheduler
         self._lane = Lane()
         self._skipped = 0.0
         """The seconds that timers have spent in earlier attempts and suspensions."""
-        self._idle_selector = _IdleSelector(lambda: scheduler.advance(self._lane))
+        self._blocked_for = 0.0
+        """The longest that the current iteration may wait if it runs inside a blocking call, otherwise 0."""
+        self._held: list[asyncio.Handle] = []
+        self._idle_selector = _IdleSelector(lambda: self._blocked_for or scheduler.advance(self._lane))
         super().__init__(self._idle_selector)
-        self._lane.loop, self._lane.has_io = self, self._has_io
+        self._lane.loop, self._lane.has_io, self._lane.run_steps = self, self._has_io, self._run_steps
         self._idle_selector.files.clear()  # The loop's own wakeup socket is not the code's I/O.
         self._in_threads: set[asyncio.Future[Any]] = set()
         self._processes: list[asyncio.SubprocessTransport] = []
@@ -78,6 +90,34 @@ class WorkflowLoop(asyncio.SelectorEventLoop):
                 super().run_forever()
         finally:
             _IN_LOOP.reset(token)
+
+    def _run_steps(self, seconds: float) -> None:
+        """Run one iteration inside a blocking call. The callbacks of the workflow's own code wait, in their order."""
+        task, count = asyncio.current_task(self), len(self._ready)
+        for _ in range(count):
+            if not (handle := self._ready.popleft()).cancelled():
+                (self._held if _is_workflow_code(handle._context) else self._ready).append(handle)  # type: ignore[attr-defined]  # noqa: SLF001 -- public from Python 3.12 on
+        self._blocked_for, token = seconds, _IN_LOOP.set(True)
+        if task is not None:
+            _leave_task(self, task)
+        try:
+            self._run_once()
+        finally:
+            if task is not None:
+                _enter_task(self, task)
+            _IN_LOOP.reset(token)
+            self._ready.extendleft(reversed(self._held))
+            self._blocked_for, self._held = 0.0, []
+            while len(self._ready) < count:  # The interrupted iteration has already counted its callbacks.
+                self.call_soon(int).cancel()
+
+    def call_soon(  # type: ignore[override]  # typeshed relates the arguments to the callback
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        if not self._blocked_for or context is None or not _is_workflow_code(context):
+            return super().call_soon(callback, *args, context=context)
+        self._held.append(asyncio.Handle(callback, args, self, context))
+        return self._held[-1]
 
     def time(self) -> float:
         """Return a time at which every fired timer is due. Steps, and the loop that runs their timers, see no jumps."""

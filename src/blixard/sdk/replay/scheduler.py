@@ -62,6 +62,7 @@ class WorkflowScheduler:
         """By ``id``, each error that the code has received, and the subject of its observation."""
         self.last_timer = ""
         self.running_steps: dict[str, threading.Thread] = {}
+        self.step_tasks: dict[asyncio.Task[bytes | Exception], Wait] = {}
         self.repeating_steps: set[str] = set()
         """Steps that run again because their error was not stored. Later outcomes wait for them."""
         self.polled: dict[str, None] = {}
@@ -162,6 +163,7 @@ class WorkflowScheduler:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         wait.wake = lambda: None if future.done() else future.set_result(None)
+        wait.is_cancelled = future.cancelled
         self.add(lane, wait)
         try:
             await future
@@ -174,11 +176,21 @@ class WorkflowScheduler:
             with self.activate(lane):
                 while (delay := self.advance(lane)) is not None and not wait.is_over:
                     if lane.is_blocking:
-                        time.sleep(delay)  # noqa: ASYNC251 -- the caller is synchronous
+                        self._sleep(delay)
                     else:
                         await asyncio.sleep(delay)
         finally:
             lane.remove(wait)
+
+    def _sleep(self, seconds: float) -> None:
+        """Block the workflow's code but not its asynchronous steps, which must end before it can give up its slot."""
+        if seconds and self.running_steps and (lane := self._find_loop_lane()) is not None:
+            for task, wait in list(self.step_tasks.items()):
+                if wait.is_cancelled() and not task.cancelling():  # Its caller cannot pass the cancellation on now.
+                    task.cancel()
+            lane.run_steps(seconds)
+        else:
+            time.sleep(seconds)
 
     def _find_loop_lane(self) -> Lane | None:
         with contextlib.suppress(RuntimeError):
@@ -303,7 +315,7 @@ class WorkflowScheduler:
         blocked = {each.thread for each in list(self._lanes) if each.is_blocking}
         lanes = [each for each in list(self._lanes) if each.is_blocking or each.thread not in blocked]
         waits = [wait for each in lanes for wait in list(each.open)]
-        # A blocking call stalls the steps of its own thread. Under inline, only a pause lets the children run.
+        # Under inline, a pause does not interrupt the steps of a blocked thread, and it lets the children run.
         steps = set(self.running_steps.values()) - (set() if self.attempt.host is None else blocked)
         if steps or any(each.can_advance() for each in lanes) or self._idle_seconds() < self._find_grace(waits):
             if not all(wait.is_short for wait in waits):
@@ -367,16 +379,16 @@ class WorkflowScheduler:
 
     def block_until(self, ids: Sequence[str]) -> None:
         """Wait for children while no task runs, so that the wait need not be recorded."""
-        with self.attempt.exit_on_error():
-            while True:
+        while True:
+            with self.attempt.exit_on_error():
                 self.attempt.evict_failures()
                 self.attempt.poll(ids)
                 if not (rest := [job_id for job_id in ids if job_id not in self.attempt.ends]):
                     return
-                if self.running_steps and self.attempt.host is None:
-                    time.sleep(POLL_SECONDS)
-                else:
+                if not self.running_steps or self.attempt.host is not None:
                     self.suspend(Suspension(rest[:MAX_AWAITED]))
+                    continue
+            self._sleep(POLL_SECONDS)
 
     # Activity that the journal cannot order
 

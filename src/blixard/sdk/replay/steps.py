@@ -129,7 +129,9 @@ class WorkflowSteps(Steps):
             nonlocal task
             stopped.ended_at = None
             task = context.run(asyncio.create_task, run())
-            task.add_done_callback(lambda _: scheduler.finish(wait))
+            scheduler.step_tasks[task] = wait
+            task.add_done_callback(scheduler.step_tasks.pop)
+            task.add_done_callback(lambda _: scheduler.finish(wait), context=context)
             task.add_done_callback(lambda _: scheduler.finish(stopped))
 
         wait.start, wait.ended_at = (start, None) if stored is None else (None, 0)

@@ -8,6 +8,7 @@ import itertools
 import linecache
 import sys
 import threading
+import time
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -38,6 +39,7 @@ class Wait:
     ended_at: int | None = None
     line: str = ""
     wake: Callable[[], object] = lambda: None
+    is_cancelled: Callable[[], bool] = lambda: False
     is_over: bool = False
 
     @property
@@ -94,6 +96,8 @@ class Lane:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.has_io: Callable[[], bool] = lambda: False
         """Whether a task may be waiting for something that the journal does not record."""
+        self.run_steps: Callable[[float], None] = time.sleep
+        """Lets the loop's steps work for up to that many seconds while one of its tasks blocks."""
 
     def remove(self, wait: Wait) -> None:
         wait.is_over = True

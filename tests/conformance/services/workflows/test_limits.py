@@ -7,12 +7,13 @@ import pytest
 import blixard
 from blixard.core.services.jobs.dependency_resolver import DependencyResolver
 from blixard.core.services.views import to_datetime
+from blixard.core.storage.database import Statement
 from blixard.domain.job_limits import LimitRule, WhenOver
 from blixard.domain.schedule import OverlapPolicy, Schedule, Timing
 from blixard.protocol.schedules import BackfillRequest, PutScheduleRequest
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker
 from tests.conformance.services.workflows.conftest import cluster_in_release
-from tests.conformance.services.workflows.jobs import broken, calls, echo
+from tests.conformance.services.workflows.jobs import bodies, broken, calls, echo, flow, listen
 
 LIMITED = {"limits": ["api"]}
 
@@ -130,3 +131,26 @@ async def test_a_backfill_runs_one_tick_at_a_time(rig):
     broken.add(f"{reply.ids[0]}2")
     await rig.drain()
     assert calls == [reply.ids[index] + step for index in (3, 0, 1, 2) for step in "12"]
+
+
+TEXT = "x" * 9000
+STORED = {
+    "journal": lambda job: [job.step(str(number), int) for number in range(80)],
+    "steps": lambda job: job.step("a", str, TEXT),
+    "step_errors": lambda job: job.step("a", {}.pop, TEXT),
+    "job_signals": lambda _: listen.options(delay=1, total_timeout=60).submit().signal("other", TEXT),
+    "stream_values": lambda _: flow.options(workflow=False).submit("stream"),
+}
+
+
+@pytest.mark.parametrize("table", STORED)
+@cluster_in_release
+async def test_durable_state_counts_as_storage_until_it_is_pruned(rig, table):
+    core = rig.plane._core
+    bodies["stream"] = lambda: (text for text in [TEXT])
+    await rig.advance((await rig.run(lambda: bool(STORED[table](blixard.current_job())))).id, 100)
+    assert (await core.repositories.quotas.job_bytes(NAMESPACE, "", 100))[0] > len(TEXT)
+    rig.clock.advance(400 * 86_400)
+    for _ in range(2):
+        await rig.plane.maintenance.prune_now(unused=False)
+    assert not await core.database.read(Statement("rows", f"SELECT 1 FROM {table}"))

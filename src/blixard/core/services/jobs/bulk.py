@@ -30,6 +30,7 @@ class BulkService:
     def __init__(self, stored: Repositories, queries: JobQueryService, clock: Clock) -> None:
         self._jobs = stored.jobs
         self._workflows = stored.workflows
+        self._schedules = stored.schedules
         self._queries = queries
         self._clock = clock
 
@@ -53,7 +54,9 @@ class BulkService:
 
     async def _apply(self, namespace: str, action: BulkAction, ids: list[str]) -> int:
         if action is BulkAction.RETRY:
-            return await self._jobs.retry(namespace, ids, self._clock.now())
+            later, edges = await self._schedules.chain_runs(namespace, ids)
+            levels = [[job_id for job_id in ids if job_id not in later], *([job_id] for job_id in later)]
+            return await self._jobs.retry_levels(namespace, levels, self._clock.now(), preceding=edges)
         return len(await self._jobs.cancel(namespace, ids, self._clock.now()))
 
 

@@ -154,6 +154,13 @@ class ScheduleRepository(Repository):
             found[as_text(row[0])].append(run)
         return found
 
+    async def chain_runs(self, namespace: str, ids: Sequence[str]) -> tuple[list[str], list[tuple[Statement, Params]]]:
+        """Return the jobs that must not overlap an earlier one in ``ids``, in order, and the writes that chain them."""
+        rows = await self._database.read(self._sql["pair_runs"], {"namespace": namespace, "ids": encode(ids)})
+        later = {as_text(row[0]): row[1:] for row in rows if row[2] is not None}
+        params: Params = {"pairs": encode(list(later.values()))}
+        return list(later), [(self._sql["chain_runs"], params), (self._sql["mark_chained_runs"], params)]
+
     async def count(self, namespace: str) -> int:
         return as_int((await self._database.read(self._sql["count_schedules"], {"namespace": namespace}))[0][0])
 

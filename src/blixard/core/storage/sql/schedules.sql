@@ -99,3 +99,22 @@ UPDATE schedules SET
     last_tick = :last_tick, next_at = :next_at, last_job = coalesce(:last_job, last_job), fired = fired + :fired, skipped = skipped + :skipped,
     problem = :problem, revision = revision + 1, updated_at = :now
 WHERE id = :id AND revision = :revision AND is_paused = 0;
+
+-- name: pair_runs
+-- For the jobs among :ids whose schedule forbids overlap: each id, its number and that of the one before it, oldest first.
+SELECT j.id, j.seq, lag(j.seq) OVER (PARTITION BY s.id ORDER BY j.seq)
+FROM json_each(:ids) AS wanted CROSS JOIN schedules AS s ON s.id = substr(wanted.value, 1, 30)
+CROSS JOIN jobs AS j ON j.namespace = s.namespace AND j.id = wanted.value
+WHERE s.namespace = :namespace AND s.body ->> '$.overlap' = 'skip' ORDER BY j.seq;
+
+-- name: chain_runs
+-- Add a settled edge for each of :pairs [[later, earlier], …] of ended jobs. Reopening both opens it.
+INSERT INTO dependencies (parent, child, condition, parent_state, settled_at)
+SELECT p.seq, c.seq, 'ended', p.state, p.finished_at
+FROM json_each(:pairs) AS pair CROSS JOIN jobs AS c ON c.seq = pair.value ->> 0 CROSS JOIN jobs AS p ON p.seq = pair.value ->> 1
+WHERE p.finished_at IS NOT NULL
+ON CONFLICT DO NOTHING;
+
+-- name: mark_chained_runs
+-- Make the end of each earlier job settle those edges.
+UPDATE jobs SET has_dependents = 1 WHERE seq IN (SELECT value ->> 1 FROM json_each(:pairs));

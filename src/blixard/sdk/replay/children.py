@@ -120,13 +120,14 @@ class Children:
         return describe_call(FunctionPayload(function=function, encoding=template.options.encoding), arguments)
 
     async def _command(self, job_id: str, template: CallTemplate, action: str, reopen: Callable[[], None]) -> None:
-        await self._scheduler.command(job_id, template.name, action=action, cleanup=template.options.cleanup)
+        name = template.options.name or template.name
+        await self._scheduler.command(job_id, name, action=action, cleanup=template.options.cleanup)
         if (known := self._attempt.known.get(job_id)) is not None:
             self._attempt.asked.add(job_id)
             if known.runs_again:
                 self._to_reopen[job_id] = reopen
             elif template.options.cleanup:
-                self._cleaned_by |= {edge.job: template.name for edge in self._failures.after[job_id]}
+                self._cleaned_by |= {edge.job: name for edge in self._failures.after[job_id]}
 
     def _resubmit(self, template: CallTemplate, job: NewJob) -> None:
         self._send(self._build_submission([(template, job)]))

@@ -54,6 +54,7 @@ async def test_crash_between_the_tries_of_a_step(rig):
             if len(calls) == 2 and broken:
                 broken.clear()
                 job()._steps._attempt.exit(SystemExit(9))
+        return None
 
     broken.add("card")
     job_id = await rig.start(body)

@@ -3,7 +3,7 @@
 import pytest
 
 from blixard.config.declared_tokens import DeclaredToken
-from blixard.core.services.teams.declared_tokens import read_declared_tokens
+from blixard.core.services.teams.declared_tokens import apply_declared_tokens, read_declared_tokens
 from blixard.errors import Unauthenticated
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
@@ -18,7 +18,7 @@ def declare(plane, clock, tmp_path):
         for name, secret in secrets.items():
             (tmp_path / name).write_text(secret)
         entries = [DeclaredToken(name=name, role=role, file=str(tmp_path / name)) for name in secrets]
-        await plane.tokens.declare(read_declared_tokens(entries, clock.now()))
+        await apply_declared_tokens(plane, read_declared_tokens(entries, clock.now()))
 
     return apply
 
@@ -69,3 +69,12 @@ async def test_unchanged_entries_need_no_write(plane, declare, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(plane.database, "transaction", None)
         await declare(ci=FIRST)
+
+
+async def test_changes_are_audited(plane, declare):
+    for secrets in ({"ci": FIRST, "web": SECOND}, {"ci": FIRST}, {"ci": FIRST}, {"ci": SECOND}):
+        await declare(**secrets)
+    entries = await plane.audit.entries("default", after=0)
+    changes = [f"{entry.action} {entry.subject}" for entry in entries]
+    assert changes == ["declare_token ci", "declare_token web", "revoke_token web", "declare_token ci"]
+    assert {entry.actor for entry in entries} == {"server.declared_tokens"}

@@ -9,9 +9,11 @@ from blixard.config.declared_tokens import DeclaredToken
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.services.teams.tokens import TokenService, check_request
 from blixard.core.storage.repositories.teams.tokens import StoredToken
+from blixard.domain.audit import AuditRecord
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE, new_id
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, check_namespace
 from blixard.errors import ConfigError, InvalidRequest
+from blixard.protocol.namespaces import ADD_NAMESPACE
 from blixard.protocol.route import ROLE_SCOPES, AccessRole
 from blixard.protocol.tokens import CreateTokenRequest
 from blixard.protocol.transport.token_file import read_token_file
@@ -48,7 +50,22 @@ def read_declared_tokens(declared: Sequence[DeclaredToken], now: int) -> list[St
 
 async def apply_declared_tokens(plane: ControlPlane, tokens: Sequence[StoredToken]) -> None:
     """Create missing namespaces, and make these the only declared tokens."""
+
+    async def audit(action: str, namespace: str, subject: str) -> None:
+        entry = AuditRecord(
+            at=0,
+            namespace=namespace,
+            actor="server.declared_tokens",
+            token=None,
+            role=AccessRole.OWNER.value,
+            action=action,
+            subject=subject,
+            address="",
+        )
+        await plane.audit.record(entry)
+
     if named := {token.namespace for token in tokens} - {ALL_NAMESPACES, DEFAULT_NAMESPACE}:
         for name in named.difference(await plane.namespaces.list_names()):
+            await audit(ADD_NAMESPACE.name, DEFAULT_NAMESPACE, name)
             await plane.namespaces.add(DEFAULT_NAMESPACE, name)
-    await plane.tokens.declare(tokens)
+    await plane.tokens.declare(tokens, audit)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -19,7 +19,7 @@ from blixard.domain.rules.limits import MAX_TOKENS
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, is_default
 from blixard.errors import InvalidRequest, LimitExceeded, TokenNotFound, Unauthenticated, Unavailable
 from blixard.protocol.route import Scope
-from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
+from blixard.protocol.tokens import REVOKE_TOKEN, CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
 from blixard.telemetry import Logger
 
 if TYPE_CHECKING:
@@ -93,14 +93,19 @@ class TokenService:
             )
         return CreateTokenReply(token=token_view(token), secret=secret)
 
-    async def declare(self, tokens: Sequence[StoredToken]) -> None:
+    async def declare(self, tokens: Sequence[StoredToken], audit: Callable[[str, str, str], Awaitable[object]]) -> None:
         """Make these the only declared tokens. A secret that was revoked through the API stays revoked.
 
         A token keeps its id when its secret changes, so that its workers keep their sessions. Nothing is written if
-        nothing has changed, so that a server can start on a full disk.
+        nothing has changed, so that a server can start on a full disk. Before each change, ``audit`` receives its
+        action, namespace and subject.
         """
-        if _summarize(tokens) == _summarize(await self._tokens.list_declared()):
+        old, new = _summarize(await self._tokens.list_declared()), _summarize(tokens)
+        if old == new:
             return
+        for key in sorted(old | new):
+            if old.get(key) != new.get(key):
+                await audit("declare_token" if key in new else REVOKE_TOKEN.name, *key)
         await self._tokens.declare(tokens, self._clock.now())
         valid = {token.hash for token in await self._tokens.list_declared()}
         _log.info("applied server.declared_tokens", valid=len(valid))
@@ -210,8 +215,8 @@ class TokenService:
         return await self._tokens.has_valid_token(self._clock.now())
 
 
-def _summarize(tokens: Sequence[StoredToken]) -> set[tuple[object, ...]]:
-    return {(token.namespace, token.name, token.hash, token.scopes) for token in tokens}
+def _summarize(tokens: Sequence[StoredToken]) -> dict[tuple[str, str], object]:
+    return {(token.namespace, token.name): (token.hash, token.scopes) for token in tokens}
 
 
 def new_secret() -> str:

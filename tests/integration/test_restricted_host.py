@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -33,6 +34,24 @@ async def test_first_job_names_cause_and_fixes():
     code, out, err = await run([*BLIXARD, "run", "--", "echo", "ran"])
     assert (code, out) == (2, "")
     assert all(text in err for text in ADVICE), err
+
+
+async def test_first_job_on_a_local_server(tmp_path):
+    server = Daemon(tmp_path / "server.log")
+    (inputs := tmp_path / "inputs").write_text("1\n")
+    (script := tmp_path / "job.py").write_text("def job(line): pass")
+    try:
+        await server.spawn([*BLIXARD, "serve", "--port", "0"], ready="listening on")
+        await until_async(lambda: "opened session" in server.log)
+        commands = (["run", "--", "true"], ["map", f"{script}:job", inputs])
+        for code, _, err in await asyncio.gather(*(run([*BLIXARD, *command]) for command in commands)):
+            assert (code, [text for text in ADVICE if text not in err]) == (2, []), err
+        await run([*BLIXARD, "token", "create", "pool", "--role", "worker"])  # Other hosts may now send workers.
+        await run([*BLIXARD, "submit", "--id", "kept", "--", "true"])
+        code, _, err = await run([*BLIXARD, "wait", "kept", "--timeout", "1s"])
+        assert (code, ADVICE[0] in err) == (124, True), err
+    finally:
+        await server.stop()
 
 
 TRUSTED = """
@@ -69,7 +88,7 @@ async def test_require():
 
 
 async def test_worker_without_sandboxes(tmp_path):
-    server, worker = Daemon(tmp_path / "server.log"), Daemon(tmp_path / "worker.log")
+    server, worker, waiter, capable = daemons = [Daemon(tmp_path / f"{number}.log") for number in range(4)]
     with hold_ports() as port:
 
         def probe(name):
@@ -87,12 +106,18 @@ async def test_worker_without_sandboxes(tmp_path):
             await run([*BLIXARD, "submit", "--id", "first", "--", "true"])
             _, why, _ = await run([*BLIXARD, "why", "first"])
             assert all(text in why for text in ADVICE), why
+            await waiter.spawn([*BLIXARD, "wait", "first"])
+            await until_async(lambda: all(text in waiter.log for text in ADVICE))
+            await capable.spawn([sys.executable, "-m", "blixard", "worker", "--type", "process"])
+            assert await waiter.process.wait() == 0
+            assert waiter.log.count(ADVICE[0]) == 1
+            assert await capable.stop() == 0
             code, _, fatal = await run([*BLIXARD, "serve", "--port", str(port)])
             assert (code, json.loads(fatal)["level"]) == (2, "error")
             assert (await worker.stop(), await server.stop()) == (0, 0)
         finally:
-            await worker.stop(signal.SIGKILL)
-            await server.stop(signal.SIGKILL)
+            for daemon in reversed(daemons):
+                await daemon.stop(signal.SIGKILL)
     events = " ".join(json.loads(line)["event"] for line in (worker.log + server.log).splitlines())
     assert all(text in events for text in (*ADVICE[:2], "running jobs for", "data directory"))
 

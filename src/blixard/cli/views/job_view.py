@@ -16,6 +16,7 @@ from blixard.domain.identifiers.short_ids import shorten_id, shorten_ids
 from blixard.domain.image import BUILDING_IMAGE
 from blixard.domain.job_io.log import to_single_line
 from blixard.domain.outcome import EXIT_CODE
+from blixard.domain.requirements import WITHOUT_SANDBOX
 from blixard.domain.state_machine import LEASED, WAITING, JobState
 from blixard.domain.text.quantities import format_duration
 from blixard.domain.text.spec_text import describe_options, is_named_by
@@ -290,6 +291,8 @@ async def _find_next_step(client: AsyncClient, invocation: Invocation, job_id: s
     online = [worker for worker in await client.workers() if worker.state is SessionState.ONLINE]
     if any(worker.offer.submitter is None for worker in online):
         found = await client.why(job_id)
+        if found.reasons and WITHOUT_SANDBOX in found.reasons[0].unblock:
+            return f"{found.state}: {found.summary}; {found.reasons[0].unblock}"
         # A killed server's worker counts as online until its lease expires.
         if all(reason.code != "not_waited_for" for reason in found.reasons):
             return found.summary if found.state.is_leased else f"{found.state}: {found.summary}"

@@ -14,12 +14,10 @@ from blixard.core.operations.table import find_operation
 from blixard.core.services.control_plane import ControlPlane
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import WITHOUT_SANDBOX, WorkerType, select_worker_type
-from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.limits import MAX_WAIT_SECONDS
-from blixard.domain.state_machine import JobState
 from blixard.errors import InvalidRequest, NotSupportedHere
 from blixard.protocol.events import EventFilter, StreamEvent
-from blixard.protocol.jobs import GraphRequest, JobFilter, SubmitRequest, WhyView
+from blixard.protocol.jobs import GraphRequest, SubmitRequest, WhyView
 from blixard.protocol.transport.decoding import round_trip_request
 
 if TYPE_CHECKING:
@@ -177,16 +175,9 @@ class LocalLink(Link):
             seconds -= step
             if found.has_news or seconds <= 0:
                 return found
-            if (job_id := await self._first_job(ids)) is not None:
+            if (job_id := await self._plane.queries.find_first(self._namespace, ids)) is not None:
                 _check_runnable(await self._plane.queries.why(self._namespace, job_id))
             step *= 2  # On a busy host, the worker may not have reported its capabilities yet.
-
-    async def _first_job(self, ids: Sequence[str]) -> str | None:
-        """Return the first of these jobs, or a pending job of the first batch."""
-        if not ids or not is_batch_id(ids[0]):
-            return next(iter(ids), None)
-        where = JobFilter(batch=ids[0], states=(JobState.PENDING,))
-        return next((job.id for job in (await self._plane.queries.jobs(self._namespace, where, limit=1)).jobs), None)
 
 
 class _OwningLink(LocalLink):

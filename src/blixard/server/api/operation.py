@@ -11,26 +11,27 @@ import functools
 import os
 import re
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 from urllib.parse import quote
 
 import msgspec
 
-from blixard.core.operations.operation import Call, check_parameter
+from blixard.core.operations.operation import Call, N, check_parameter
 from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_REQUEST_BYTES
 from blixard.errors import (
     BlixardError,
     Forbidden,
     InternalError,
     LimitExceeded,
+    NotSupportedHere,
     QuotaExceeded,
     Unauthenticated,
     Unavailable,
 )
 from blixard.protocol.jobs import GraphRequest, SubmitRequest, WaitRequest
-from blixard.protocol.route import Route, Scope
+from blixard.protocol.route import NOTICE_HEADER, Route, Scope
 from blixard.protocol.routes import (
     JSON,
     MSGPACK,
@@ -76,6 +77,11 @@ R = TypeVar("R")
 P = TypeVar("P")
 CLIENT_CLOSED_REQUEST = 499
 """nginx's status for a client that disconnected. Used only in metrics."""
+NOTICE_SECONDS = 2.0
+"""How long a client waits for a job before the server checks whether a worker can create its sandbox."""
+MAX_NOTICE_BYTES = 3000
+"""Proxies limit all response headers together to 4 KiB."""
+_NOTICE = NOTICE_HEADER.lower().encode()
 _BEHIND = STALENESS_HEADER.lower().encode()
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 _PROTOCOL = (PROTOCOL_HEADER.lower().encode(), PROTOCOL_VERSION.encode())
@@ -175,6 +181,29 @@ class HttpCall(Call[Q], frozen=True):
         """Await ``look(seconds)``, cutting it short if the client disconnects or the server stops."""
         return await get_exchange(self.scope).waits.run(self.receive, look, seconds)
 
+    async def wait_for(
+        self, ids: Sequence[str], poll: Callable[[float], Coroutine[None, None, N]], seconds: float
+    ) -> N:
+        """Long-poll, but end early if the workers cannot create sandboxes and the client has opted in."""
+
+        async def poll_and_check(left: float) -> N:
+            found = await poll(min(left, NOTICE_SECONDS))
+            if found.has_news or left <= 0 or await self._report_missing_sandbox(ids) or left <= NOTICE_SECONDS:
+                return found
+            return await poll(left - NOTICE_SECONDS)
+
+        return await self.wait(poll_and_check if find_header(self.scope, _NOTICE) else poll, seconds)
+
+    async def _report_missing_sandbox(self, ids: Sequence[str]) -> bool:
+        """Raise ``NotSupportedHere`` if no other host can run the job. If one may, add a notice to the response."""
+        if (reason := await self.plane.queries.explain_missing_sandbox(self.namespace, ids)) is None:
+            return False
+        worker = self.context.worker
+        if worker is not None and worker.pid is not None and await self.context.authenticator.is_local_only():
+            raise NotSupportedHere(f"{ids[0]} cannot run here: {reason.text}", hint=reason.unblock)
+        self.scope["state"]["notice"] = f"waiting for another worker, because {reason.text}; {reason.unblock}"
+        return True
+
 
 class Endpoint(Generic[Q, R]):
     """A route and its HTTP handler. The handler returns either a reply to encode or a complete ``Response``."""
@@ -246,6 +275,8 @@ class Endpoint(Generic[Q, R]):
         response = Response(self.route.status) if reply is None else json_response(reply, self.route.status)
         if self.route.is_listing and (behind := context.plane.database.staleness()) is not None:
             response.headers.append((_BEHIND, f"{behind:.1f}".encode()))
+        if notice := scope["state"].get("notice"):
+            response.headers.append((_NOTICE, quote(str(notice))[:MAX_NOTICE_BYTES].encode()))
         return response
 
 

@@ -17,6 +17,7 @@ from blixard.core.storage.repositories.jobs import FAR_FUTURE, ListedJob, Listin
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import split_short_id
 from blixard.domain.job import Job
+from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.limits import MAX_AFTER, MAX_WAIT_SECONDS
 from blixard.domain.state_machine import JobState
 from blixard.errors import BatchNotFound, InvalidRequest, JobNotFound, LimitExceeded, ScheduleNotFound
@@ -29,6 +30,7 @@ from blixard.protocol.jobs import (
     JobFilter,
     JobPage,
     JobView,
+    Reason,
     StatsView,
     WaitReply,
     WhyView,
@@ -260,6 +262,20 @@ class JobQueryService:
     async def why(self, namespace: str, job_id: str) -> WhyView:
         """Explain why a job is not running and what would unblock it. Raises ``JobNotFound``."""
         return await self._why.explain(await self.find_by_id(namespace, job_id))
+
+    async def find_first(self, namespace: str, ids: Sequence[str]) -> str | None:
+        """Return the first of these jobs, or a pending job of the first batch."""
+        if not ids or not is_batch_id(ids[0]):
+            return next(iter(ids), None)
+        where = JobFilter(batch=ids[0], states=(JobState.PENDING,))
+        return next((job.id for job in (await self.jobs(namespace, where, limit=1)).jobs), None)
+
+    async def explain_missing_sandbox(self, namespace: str, ids: Sequence[str]) -> Reason | None:
+        """Return the cause and fix if the first of these jobs or batches waits for a worker that has sandboxes."""
+        job_id = await self.find_first(namespace, ids)
+        job = await self._jobs.find_by_id(namespace, job_id) if job_id else None
+        is_waiting = job is not None and job.state in {JobState.PENDING, JobState.BLOCKED}
+        return await self._why.explain_missing_sandbox(job) if job and is_waiting else None
 
     async def explain_many(self, namespace: str, ids: Sequence[str]) -> dict[str, WhyView]:
         """Explain why each job is not running, keyed by id.

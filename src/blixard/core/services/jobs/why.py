@@ -85,6 +85,16 @@ class WhyService:
         summary = reasons[0].text if reasons else "it is due and a worker is about to claim it"
         return WhyView(id=job.id, state=job.state, summary=summary, reasons=reasons)
 
+    async def explain_missing_sandbox(self, job: Job) -> Reason | None:
+        """Return the cause and fix if no worker can run the job, but one could if its host allowed sandboxes."""
+        found = await self._jobs.get_placement_class(job.namespace, job.id)
+        if found is None or (needs := await self._placement.find_class(found[0])) is None:
+            return None
+        workers = await self._sessions.list_live(job.namespace)
+        return (
+            _missing_sandbox_reason(needs, workers) if all(list_mismatches(needs, w.offer) for w in workers) else None
+        )
+
     async def _child_reasons(self, workflow: Job) -> list[Reason]:
         """Pass on why a workflow's pending descendants are not running, with the same codes."""
         ids = await self._tree.pending_descendants(workflow.namespace, workflow.id, MAX_CHILDREN_SHOWN)
@@ -393,7 +403,7 @@ def _no_eligible_worker_reasons(
         )
         for w in workers[:MAX_WORKERS_SHOWN]
     ]
-    summary = Reason(
+    summary = _missing_sandbox_reason(placement_class, workers) or Reason(
         code="no_fitting_worker",
         text="the connected worker cannot run it"
         if len(workers) == 1
@@ -401,6 +411,15 @@ def _no_eligible_worker_reasons(
         unblock=reasons[0].unblock,
     )
     return [summary, *reasons]
+
+
+def _missing_sandbox_reason(needs: PlacementClass, workers: list[WorkerSession]) -> Reason | None:
+    for worker in workers:
+        cause, _ = find_sandbox_obstacle(needs, worker.offer)
+        if cause and len(list_mismatches(needs, worker.offer)) == 1:
+            text = f"worker {worker.name} cannot create sandboxes ({cause})"
+            return Reason(code="no_fitting_worker", text=text, unblock=_suggest_sandbox_fix(needs, worker))
+    return None
 
 
 def _suggest_sandbox_fix(placement_class: PlacementClass, worker: WorkerSession) -> str:

@@ -214,6 +214,10 @@ class Authenticator:
             self._checked_at = time.monotonic()
         return self._token_seen
 
+    async def is_local_only(self) -> bool:
+        """Return whether only this host can use the server: it listens on loopback, and has no token for a proxy."""
+        return self._open and not await self.token_exists()
+
     def is_open(self) -> bool:
         """Return whether the cached check still shows that no token exists."""
         return not self._token_seen and time.monotonic() - self._checked_at < TOKENS_CHECK_SECONDS

@@ -45,7 +45,7 @@ services:
 
   worker:
     <<: *container
-    command: [worker, --slots, "2"]
+    command: [worker, --slots, "2", --sandboxes, "${WORKER_SANDBOXES:-0}"]
     depends_on: [server]
     environment:
       BLIXARD_SERVER: http://server:3020

@@ -2,6 +2,8 @@
 image: ""
 imagePullSecrets: []
 
+listen: 0.0.0.0  # "::" if the pods' primary addresses are IPv6
+
 # Existing Secrets. If empty, they are generated once. Set them if you render with `helm template`, as Argo CD does.
 tokenSecret: ""  # keys owner, worker and viewer, each from `blixard token generate`
 caSecret: ""  # keys tls.crt and tls.key of a root CA; only for three or five servers
@@ -37,6 +39,10 @@ workerDefaults:
   graceSeconds: 300  # how long a stopping worker waits for its jobs
   # If false, the pods meet the restricted Pod Security Standard, and run only jobs with minimal isolation.
   sandboxes: true
+  # How many persistent sandboxes each worker runs at a time. Above 0, the group is a StatefulSet with these volumes.
+  persistentSandboxes: 0
+  storage: 10Gi
+  storageClass: ""
   env: []
   resources:
     requests: {cpu: "1"}

@@ -51,6 +51,18 @@ securityContext:
   {{- end }}
 {{- end }}
 
+{{- /* Takes the values of the server or of a worker group. */}}
+{{- define "blixard.claim" -}}
+volumeClaimTemplates:
+  - metadata: {name: data}
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources: {requests: {storage: {{ quote .storage }}}}
+      {{- with .storageClass }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+{{- end }}
+
 {{- define "blixard.profile" }}
 {{- if . }}{type: Localhost, localhostProfile: {{ quote . }}}{{ else }}{type: Unconfined}{{ end }}
 {{- end }}

@@ -3,7 +3,7 @@
 {{- $cluster := include "blixard.isCluster" . }}
 {{- $scheme := include "blixard.scheme" . }}
 {{- $labels := include "blixard.labels" (list . "server") }}
-{{- if and $cluster $server.sandboxes }}{{ fail "server.sandboxes needs a single server" }}{{ end }}
+{{- if and $cluster $server.sandboxes }}{{ fail "server.sandboxes needs a single server; set persistentSandboxes in a worker group instead" }}{{ end }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- if and .spec.replicas (ne (gt (int .spec.replicas) 1) (eq $cluster "true")) }}
 {{- fail "server.replicas cannot change between a single server and a cluster; install a new release" }}
@@ -55,10 +55,12 @@ spec:
               podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $labels }}}}
       containers:
         - name: server
-          args: [serve, --no-worker{{ if not $cluster }}, --host, 0.0.0.0{{ end }}]
+          args: [serve, --no-worker]
           {{- include "blixard.container" (list . $server) | nindent 10 }}
           {{- include "blixard.probes" $scheme | nindent 10 }}
           env:
+            - {name: BLIXARD_SERVER__HOST, value: {{ quote .Values.listen }}}
+            - {name: BLIXARD_SANDBOX__LOCAL, value: {{ quote $server.sandboxes }}}
             - name: BLIXARD_SERVER__DECLARED_TOKENS
               value: >-
                 [{"name": "owner", "role": "owner", "file": "/run/tokens/owner"},
@@ -92,11 +94,4 @@ spec:
         {{- if $cluster }}
         - {name: ca, secret: {secretName: {{ include "blixard.caSecret" . }}, defaultMode: 0440}}
         {{- end }}
-  volumeClaimTemplates:
-    - metadata: {name: data}
-      spec:
-        accessModes: [ReadWriteOnce]
-        resources: {requests: {storage: {{ quote $server.storage }}}}
-        {{- with $server.storageClass }}
-        storageClassName: {{ quote . }}
-        {{- end }}
+  {{- include "blixard.claim" $server | nindent 2 }}

@@ -7,13 +7,21 @@
 {{- if gt (int $group.minReplicas) (int $group.maxReplicas) }}
 {{- fail (print "workers." $key ": minReplicas exceeds maxReplicas") }}
 {{- end }}
+{{- $stateful := int $group.persistentSandboxes }}
+{{- if and $stateful (or $group.maxReplicas (not $group.sandboxes)) }}
+{{- fail (print "workers." $key ": persistentSandboxes needs sandboxes, and excludes maxReplicas because demand counts only jobs") }}
+{{- end }}
 ---
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ if $stateful }}StatefulSet{{ else }}Deployment{{ end }}
 metadata: {name: {{ $name }}, labels: {{ $labels }}}
 spec:
   {{- if not $group.maxReplicas }}
   replicas: {{ $group.replicas }}
+  {{- end }}
+  {{- if $stateful }}
+  podManagementPolicy: Parallel
+  {{- include "blixard.claim" $group | nindent 2 }}
   {{- end }}
   selector: {matchLabels: {{ $labels }}}
   template:
@@ -29,6 +37,9 @@ spec:
             {{- range $group.queues }}
             - {{ print "--queue=" . | quote }}
             {{- end }}
+            {{- if $stateful }}
+            - --sandboxes={{ $stateful }}
+            {{- end }}
             {{- if $group.sandboxes }}
             - --require=standard
             {{- end }}
@@ -43,20 +54,22 @@ spec:
             {{- end }}
             - {name: BLIXARD_SERVER__TOKEN_FILE, value: /run/tokens/worker}
             - {name: BLIXARD_SERVER__SHUTDOWN_GRACE, value: {{ int $group.graceSeconds }}s}
-            - {name: BLIXARD_WORKER__HEALTH_HOST, value: 0.0.0.0}
+            - {name: BLIXARD_WORKER__HEALTH_HOST, value: {{ quote $.Values.listen }}}
             - {name: BLIXARD_WORKER__HEALTH_PORT, value: "3020"}
             {{- range $group.env }}
             - {{ toJson . }}
             {{- end }}
           volumeMounts:
-            - {name: cache, mountPath: /var/lib/blixard}
+            - {name: data, mountPath: /var/lib/blixard}
             - {name: tmp, mountPath: /tmp}
             - {name: token, mountPath: /run/tokens, readOnly: true}
             {{- if $cluster }}
             - {name: ca, mountPath: /run/ca, readOnly: true}
             {{- end }}
       volumes:
-        - {name: cache, emptyDir: {}}
+        {{- if not $stateful }}
+        - {name: data, emptyDir: {}}
+        {{- end }}
         - {name: tmp, emptyDir: {}}
         - name: token
           secret: {secretName: {{ include "blixard.tokenSecret" $ }}, defaultMode: 0440, items: [{key: worker, path: worker}]}

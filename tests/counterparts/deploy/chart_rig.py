@@ -23,14 +23,14 @@ NAME, NAMESPACE = "blixard", "jobs"
 
 
 class Release:
-    def __init__(self, host, **values):
+    def __init__(self, host, *, ipv6=False, **values):
         self.host = host
         command = (tool("helm"), "template", NAME, CHART, "--namespace", NAMESPACE, "--values=-")
         documents = yaml.safe_load_all(host.run(*command, stdin=json.dumps(values)).stdout)
         self.objects = {(each["kind"], each["metadata"]["name"]): each for each in documents if each}
         self.servers = [f"{NAME}-{index}" for index in range(self.objects["StatefulSet", NAME]["spec"]["replicas"])]
-        self.workers = [name for kind, name in self.objects if kind == "Deployment"]
-        host.podman("network", "create", "pods")
+        self.workers = [name for kind, name in self.objects if kind in {"Deployment", "StatefulSet"} and name != NAME]
+        host.podman("network", "create", *["--subnet=fd00:b11::/64"] * ipv6, "pods")
         gateway = json.loads(host.podman("network", "inspect", "pods"))[0]["subnets"][0]["gateway"]
         for pod in (*self.servers, *self.workers):
             self.start(pod)
@@ -84,12 +84,13 @@ class Release:
         options += ["--network=pods", f"--name={pod}", f"--hostname={pod}"]
         self.host.podman("run", "--detach", *options, container["image"], *container["args"])
 
-    def delete(self, *pods, lose_volume=False):
-        grace = 0 if lose_volume else self._spec(pods[0])["terminationGracePeriodSeconds"]
+    def delete(self, *pods, kill=False, lose_volume=False):
+        grace = 0 if kill or lose_volume else self._spec(pods[0])["terminationGracePeriodSeconds"]
         self.host.podman("stop", f"--time={grace}", *pods)
         self.host.podman("rm", *pods)
-        for pod in pods if lose_volume else ():
-            shutil.rmtree(self.host.directory / pod)
+        for pod in pods:
+            for volume in [""] if lose_volume else (each["name"] for each in self._spec(pod)["volumes"]):
+                shutil.rmtree(self.host.directory / pod / volume)
 
     def wait_until_ready(self, *pods):
         for pod in pods:
@@ -103,8 +104,10 @@ class Release:
         until(lambda: self.host.run(*curl, check=False).returncode == 0, f"{name} of {pod}", patience=2 * PATIENCE)
 
     def _spec(self, pod):
-        owner = ("StatefulSet", NAME) if pod in self.servers else ("Deployment", pod)
-        return self.objects[owner]["spec"]["template"]["spec"]
+        owner = (
+            self.objects.get(("Deployment", pod)) or self.objects["StatefulSet", NAME if pod in self.servers else pod]
+        )
+        return owner["spec"]["template"]["spec"]
 
     def _environment(self, pod):
         values = {}

@@ -39,10 +39,10 @@ class ComposeStack:
         self.client = {"BLIXARD_SERVER": URL, "BLIXARD_TOKEN": token}
         self.wait_until_ready()
 
-    def compose(self, *arguments):
+    def compose(self, *arguments, **variables):
         files = ("-f", ROOT / "deploy/compose.yaml", "-f", "override.yaml")
         environment = {"DOCKER_HOST": f"unix://{SOCKET}", "DOCKER_CONFIG": self.host.directory, "DOCKER_BUILDKIT": "0"}
-        return self.host.run(tool("docker-compose"), *files, *arguments, env=environment).stdout.strip()
+        return self.host.run(tool("docker-compose"), *files, *arguments, env=environment | variables).stdout.strip()
 
     def blixard(self, *arguments, **options):
         return self.host.run(sys.executable, "-m", "blixard", *arguments, env=self.client, **options).stdout.strip()

@@ -78,7 +78,8 @@ class PodmanHost:
         return result.stdout + result.stderr
 
     def address(self, container):
-        return self.podman("inspect", "--format", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", container)
+        template = '{{range .NetworkSettings.Networks}}{{or .IPAddress (print "[" .GlobalIPv6Address "]")}}{{end}}'
+        return self.podman("inspect", "--format", template, container)
 
     def print_logs(self):
         """Print the end of each log, which pytest shows after a failure."""

@@ -72,9 +72,12 @@ def test_a_cluster_keeps_its_secrets_when_it_grows(kubernetes):
     kubernetes.wait_for_pods("worker-default", 2)
     before = read_secrets()
     assert len(set(before)) == 5
+    values += ",workers.agents.persistentSandboxes=5,workers.agents.storageClass=local"
     kubernetes.install(f"server.replicas=5,workers.mail.replicas=1,workers.mail.queues={{mail}},{values}")
     kubernetes.wait_for_pods("server", 5)
     kubernetes.wait_for_pods("worker-mail", 1)
+    kubernetes.wait_for_pods("worker-agents", 2)
+    assert "local" in kubernetes.kubectl("get pvc data-blixard-worker-agents-1")
     assert read_secrets() == before
     assert "cannot change" in kubernetes.install("server.replicas=1", check=False).stderr
 
@@ -95,6 +98,7 @@ def test_only_sandboxes_exceed_the_restricted_standard(kubernetes):
         ("server.replicas=3,server.sandboxes=true", 1, "single server"),
         ("workers.default.slot=1", 1, "'slot' not allowed"),
         ("workers.default.maxReplicas=3", 1, "needs queues"),
+        ("workers.default.maxReplicas=3,workers.default.persistentSandboxes=1", 1, "excludes maxReplicas"),
         ("workers.default.minReplicas=3", 1, "exceeds"),
         ("workers.default=null,workers.mail.slots=7", 0, "--slots=7"),
         ("serviceMonitor.enabled=true,server.replicas=3,caSecret=own", 0, "ca: {secret: {name: own,"),

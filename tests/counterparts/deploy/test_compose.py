@@ -4,6 +4,8 @@ import json
 import sys
 from pathlib import Path
 
+from tests.counterparts.deploy.podman_rig import ROOT
+from tests.support.manual import blocks
 from tests.waiting import until
 
 SERVER = "blixard-server-1"
@@ -16,6 +18,27 @@ def test_tutorial(stack):
     assert stack.blixard("sandbox", "exec", "notes", "--", "pwd") == "/work"
     health_check = json.loads(stack.compose("config", "--format=json"))["services"]["server"]["healthcheck"]
     stack.host.podman("exec", SERVER, *health_check["test"][1:])
+
+
+def test_workers_for_sandboxes_and_an_installed_app(stack):
+    (project := stack.host.directory / "shop").mkdir()
+    (source,) = (body for _, name, body in blocks(ROOT / "docs/how-to/installed-apps.md") if name == "shop.py")
+    (project / "shop.py").write_text(source)
+    (service,) = (body for _, _, body in blocks(ROOT / "docs/how-to/containers.md") if "extends:" in body)
+    service = service.replace("/path/to/shop", str(project))
+    (stack.host.directory / "app.yaml").write_text(service)
+    stack.compose("-f", "app.yaml", "up", "--detach", WORKER_SANDBOXES="2")
+    program = "import shop; print(shop.quote.submit('tea').result(timeout=120))"
+    assert stack.host.run(sys.executable, "-c", program, cwd=project, env=stack.client).stdout == "4\n"
+    assert stack.blixard("run", "--", "pwd") == "/work"
+    stack.blixard("sandbox", "create", "notes")
+    stack.blixard("sandbox", "exec", "notes", "--", "touch", "kept")
+    assert stack.get("/sandboxes/notes")["worker"]
+    stack.compose("down", "--remove-orphans")
+    stack.compose("up", "--detach", WORKER_SANDBOXES="2")
+    stack.wait_until_ready()
+    assert stack.blixard("run", "--", "pwd") == "/work"
+    assert stack.blixard("sandbox", "exec", "notes", "--", "ls") == "kept"
 
 
 def test_a_job_survives_a_long_restart_at_a_new_address(stack):

@@ -3,6 +3,8 @@
 import json
 import sys
 
+import pytest
+
 from tests.counterparts.deploy.chart_rig import Release
 from tests.waiting import PATIENCE, until
 
@@ -68,6 +70,20 @@ def test_one_server(host, image):
     assert read_demand(release) == 1
     release.start(release.workers[0])
     release.blixard("wait", job)
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+def test_sandbox_workers_on_an_ipv6_only_network(host, image, servers):
+    workers = {"default": {"persistentSandboxes": 2}}
+    release = Release(host, ipv6=True, listen="::", image=image, server={"replicas": servers}, workers=workers)
+    assert host.address(*release.workers).startswith("[")
+    assert release.blixard(*SANDBOXED) == "/work"
+    release.blixard("sandbox", "create", "notes")
+    release.blixard("sandbox", "exec", "notes", "--", "touch", "kept")
+    release.delete(*release.workers, kill=True)  # There is no checkpoint, so only the volume has the file.
+    release.start(*release.workers)
+    release.wait_until_ready(*release.workers)
+    assert release.blixard("sandbox", "exec", "notes", "--", "ls") == "kept"
 
 
 def test_three_servers_survive_restarts_and_a_lost_volume(host, image):

@@ -65,7 +65,7 @@ class Formation:
         self._trust = make_ssl_context(cluster.ca_certificate)
         self._proof_key = derive_secret(self._authority, "empty").encode()
         self._is_empty = True
-        self.listen = default_listen(cluster.address)
+        self.listen = "::" if settings.server.host == "::" else default_listen(cluster.address)
 
     def check_member(self, identity: ClusterIdentity) -> None:
         """Raise ``ConfigError`` if the settings contradict the node that the directory already holds."""

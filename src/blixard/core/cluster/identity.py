@@ -133,7 +133,7 @@ def store_settings(identity: ClusterIdentity, data_dir: Path) -> NodeSettings:
         data_dir=data_dir / STORE_NAME,
         raft_secret=identity.secrets.raft,
         api_secret=identity.secrets.api,
-        listen=identity.listen,
+        listen="[::]" if identity.listen == "::" else identity.listen,  # The engine appends the port.
         is_learner=identity.node_id != FIRST_NODE,
         tls=None
         if tls is None

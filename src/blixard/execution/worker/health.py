@@ -34,7 +34,8 @@ async def serve_health(host: str, port: int, is_ready: Callable[[], bool]) -> As
         writers.remove(writer)
 
     try:
-        server = await asyncio.start_server(handle, host, port)
+        # Like the server, accept both families on "::". asyncio would restrict that address to IPv6.
+        server = await asyncio.start_server(handle, None if host == "::" else host, port)
     except OSError as error:
         hint = "choose another worker.health_port or worker.health_host"
         raise ConfigError(f"cannot listen for probes on {host}:{port}: {error.strerror}", hint=hint) from None

@@ -32,8 +32,8 @@ async def test_a_job_survives_rotation_and_sigterm(tmp_path, port, monkeypatch):
     monkeypatch.setenv("BLIXARD_SERVER__TOKEN_FILE", str(files["worker"]))
     try:
         await server.spawn(serve, ready="listening", env=settings)
-        await worker.spawn([*BLIXARD, "worker", "--type=process"])
-        await until_async(lambda: "opened session" in worker.log)
+        await worker.spawn([*BLIXARD, "worker", "--type=process", "--sandboxes=1"])
+        await until_async(lambda: "accepting up to" in worker.log)
         monkeypatch.setenv("BLIXARD_SERVER__TOKEN_FILE", str(files["editor"]))
         script = f"cd {tmp_path}; echo run >>started; until [ -e go ]; do sleep 0.1; done"
         code, job, error = await run([*BLIXARD, "submit", "--isolation=minimal", "--", "sh", "-c", script])
@@ -49,6 +49,7 @@ async def test_a_job_survives_rotation_and_sigterm(tmp_path, port, monkeypatch):
                 path.write_text(new_secret())
             await server.spawn(serve, ready="listening", env=settings)
             assert (await http.get("/stats", headers={"Authorization": f"Bearer {kept}"})).status_code == 401
+            await until_async(lambda: worker.log.count("accepting up to") > 1)
 
             worker.send(signal.SIGTERM)
             assert await is_running()

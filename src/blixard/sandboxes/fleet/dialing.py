@@ -21,6 +21,7 @@ from blixard.errors import ServerUnreachable
 from blixard.protocol.transport.loopback import SOCKET_HEADER, find_own_socket
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.protocol.transport.proxies import find_proxy
+from blixard.protocol.transport.token_file import read_token_file
 from blixard.protocol.workers import LINK_PROTOCOL
 from blixard.sandboxes.fleet.link import Link
 
@@ -32,6 +33,8 @@ class Dialer(msgspec.Struct, frozen=True, kw_only=True):
     """How to reach a server. With ``socket``, a URL supplies only the host name and the path."""
 
     headers: Mapping[str, str]
+    token_file: Path | None = None
+    """Read for each connection, because the token may have been rotated."""
     tls: ssl.SSLContext | None = None
     socket: Path | None = None
     use_proxies: bool = False
@@ -50,11 +53,13 @@ class Dialer(msgspec.Struct, frozen=True, kw_only=True):
     async def _upgrade(self, url: SplitResult, undo: contextlib.ExitStack) -> Link:
         reader, writer = await self._connect(url, undo)
         headers = {"Host": _host(url), "Connection": "Upgrade", "Upgrade": LINK_PROTOCOL, **self.headers}
+        if self.token_file is not None:
+            headers["Authorization"] = f"Bearer {read_token_file(self.token_file)}"
         status, response = await _request(reader, writer, f"GET {url.path}", headers | _login(url, "Authorization"))
         if status == HTTPStatus.SWITCHING_PROTOCOLS:
             undo.pop_all()
             return Link(reader, writer, has_dialed=True)
-        is_tokenless = self.socket is None and "Authorization" not in self.headers and is_loopback(url.hostname or "")
+        is_tokenless = self.socket is None and "Authorization" not in headers and is_loopback(url.hostname or "")
         if is_tokenless and (own := find_own_socket(response.get(SOCKET_HEADER, ""))):
             return await msgspec.structs.replace(self, socket=own).dial(url.geturl())
         body = await reader.readexactly(min(int(response.get("Content-Length", "0")), MAX_ERROR_BYTES))

@@ -53,6 +53,7 @@ class SandboxWorker:
             headers[routes.NAMESPACE_HEADER] = config.namespace
         self._dialer = Dialer(
             headers=headers,
+            token_file=Path(config.token_file) if config.token_file and not config.token else None,
             tls=make_ssl_context(Path(config.ca_file)) if config.ca_file else None,
             socket=Path(config.socket) if config.socket else None,
             use_proxies=True,

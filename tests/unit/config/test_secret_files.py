@@ -9,6 +9,7 @@ from blixard.core.services.teams.declared_tokens import read_declared_tokens
 from blixard.core.services.teams.tokens import new_secret
 from blixard.core.storage.sealing import KeySource, create_key_file
 from blixard.errors import ConfigError
+from blixard.execution.worker.app_worker import make_app_environment
 
 
 @pytest.mark.parametrize(
@@ -61,3 +62,8 @@ def test_key_files_with_group_access(tmp_path, is_own, mode, after):
     path.chmod(mode | 0o004)
     with pytest.raises(ConfigError, match="readable by other users"):
         KeySource(path, may_create=is_own).ring()
+
+
+def test_an_installed_app_gets_its_workers_token_file(tmp_path):
+    settings = AppConfig.load_with_layers({"server.token_file": f"{tmp_path}/token"}).settings
+    assert make_app_environment(settings)["BLIXARD_SERVER__TOKEN_FILE"] == f"{tmp_path}/token"

@@ -98,6 +98,7 @@ def make_app_environment(settings: Settings) -> dict[str, str]:
     values = {
         "server.url": server.url,
         "server.token": server.token,
+        "server.token_file": server.token_file,
         "server.namespace": server.namespace,
         "server.ca_file": server.ca_file,
         "storage.data_dir": settings.storage.data_dir,

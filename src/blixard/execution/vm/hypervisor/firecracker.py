@@ -103,6 +103,8 @@ class FirecrackerHypervisor(BaseHypervisor):
             await machine.call(
                 "PUT", "/snapshot/load", snapshot_path=f"{LINKS}/state", mem_backend=backend, resume_vm=True
             )
+            if launch.disks.system is not None:
+                await machine.displace_saved_connection()
             if launch.shape.image.digest:  # the empty VM of the self-test has no agent
                 await machine.connect_agent()  # Connect now, since a paused guest cannot accept connections.
         return machine

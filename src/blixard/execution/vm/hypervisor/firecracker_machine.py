@@ -88,6 +88,15 @@ class FirecrackerMachine(ConfinedMachine):
             return self._agent
         return await self._request(self._retry_agent(), "the agent connection", seconds)
 
+    async def displace_saved_connection(self) -> None:
+        """Make a resumed agent close the connection that it was saved with. Raises ``MachineLost``.
+
+        It does so after accepting the next one. Each Firecracker numbers its ports from the same start, so that one may
+        have the same port, and is then reset too. A template's port is far higher, after the retries during its boot.
+        """
+        await self.connect_agent()
+        self._disconnect_agent()
+
     async def _agent_socket(self) -> socket.socket:
         return await self.connect_agent(BOOT_TIMEOUT)
 

@@ -41,6 +41,8 @@ class Guest(socketserver.StreamRequestHandler):
         self.wfile.write(b"OK 1073741824\n")
         while Guest.was_reset and (data := self.rfile.read1()):
             self.wfile.write(data)
+            if faults.pop("saved connection", False):  # Closing it resets the new one, which has the same port.
+                return
         Guest.was_reset = True
 
 

@@ -156,6 +156,8 @@ async def test_saved_memory_is_used_once_and_only_by_its_version(hypervisor, sta
         await hypervisor.clone("second", template, tmp_path / "second", disks)
     await hypervisor.suspend(machine)
     directory.mkdir()
+    stand_in.faults["saved connection"] = True
+    disks = msgspec.structs.replace(disks, system=str(shape.image.root))
     machine = await hypervisor.restore("vm", shape, directory, disks)
     assert await echo(machine) == b"hello\n"
     assert ([path.name for path in saved.iterdir()], stand_in.file_limits[-1]) == (["disk"], 32 << 20)

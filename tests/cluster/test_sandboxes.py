@@ -86,7 +86,9 @@ def test_without_a_quorum_a_worker_pauses_and_commits_later(tmp_path, isolation)
 @pytest.mark.release
 def test_sandboxes_are_enabled_once_every_node_is_upgraded(tmp_path, monkeypatch):
     (tmp_path / "old").mkdir()
-    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv().glob("lib/*/site-packages/blixard")))
+    for name in ("blixard", "structlog"):  # That release's own environment lacks the cluster store.
+        (tmp_path / "old" / name).symlink_to(next(previous_release.venv().glob(f"lib/*/site-packages/{name}")))
+    monkeypatch.setattr("tests.support.processes.ROOT", tmp_path)  # That release would reject config/default.toml.
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "old"))
     with clustered_fleet(tmp_path) as fleet:
         monkeypatch.delenv("PYTHONPATH")

@@ -25,7 +25,7 @@ def test_a_shared_worker_never_loads_memory_from_a_namespaces_own(tmp_path):
         box.run_code("x = 1")
         box.snapshot("warm")
         box.pause()
-        fleet.add_worker("shared", env=vm_variables(tmp_path / "vm") | SHARED)
+        fleet.add_worker("shared", env=vm_variables(tmp_path / "other-vm") | SHARED)
         with fleet.cordoned(own):
             for create in (box.fork, lambda: Sandbox.create(client=fleet.client, isolation="maximum", image="warm")):
                 with create() as copy:

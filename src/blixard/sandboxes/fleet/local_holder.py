@@ -45,6 +45,7 @@ class LocalStore(HostStore):
         self._calls = WorkerCalls(plane, ALL_NAMESPACES, LOCAL, directory=directory)
         self._opening = asyncio.Lock()
         self._is_open = False
+        _ = plane.events  # A pause needs this service, and an upgrade may have replaced its files by then.
 
     async def open(self) -> None:
         async with self._opening:

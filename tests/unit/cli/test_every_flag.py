@@ -14,6 +14,7 @@ FLAGS = {
     "retries": ("2", ""),
     "name": ("other", ""),
     "typed": ("", ""),
+    "header": ("request_id=r1", ""),
     "queue": ("slow", ""),
     "isolation": ("minimal", ""),
     "timeout": ("30s", ""),

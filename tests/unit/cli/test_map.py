@@ -61,6 +61,12 @@ def test_each_line_is_one_job_and_json_tells_input_id_state_and_result(mapping: 
     assert "5 jobs: 5 completed; 5 ran now" in said.err
 
 
+def test_headers_count_toward_the_size_of_a_request(mapping: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("blixard.client.submission.REQUEST_BYTES", 10_000)
+    assert mapping.run("map", "--header", f"a={'x' * 8000}", "facts.py:measure", "list.txt").code == 0
+    assert [len(request.jobs) for request in mapping.client.requests] == [1] * 5
+
+
 def test_who_shares_an_output_directory_is_told_so(mapping: Shell) -> None:
     told = "these jobs share out/"
     for isolation, path, is_told in (("minimal", ".", True), ("minimal", "list.txt", False), ("standard", ".", False)):

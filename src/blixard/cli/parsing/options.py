@@ -69,6 +69,7 @@ class CliJobOptions(msgspec.Struct, frozen=True, kw_only=True):
     input: list[str] = []
     include: list[str] = []
     typed: bool = False
+    header: list[str] = []
     packages: list[str] = []
     requirements: list[str] = []
     extra: list[str] = []
@@ -124,6 +125,9 @@ def _declare(
     typed: Annotated[
         bool, option("--typed", help="Convert arguments using the function's type annotations, like encoding='typed'.")
     ] = False,
+    header: Annotated[
+        list[str] | None, option(metavar="NAME=VALUE", help="Set a job header, such as traceparent. Repeatable.")
+    ] = None,
 ) -> None:
     """Declare the most common options. Only the signature is used."""
 

@@ -21,6 +21,7 @@ from blixard.client.maps.poll_throttle import PollThrottle
 from blixard.client.results import describe_outcome, fetch_result_bytes, index_in_batch, to_missing_result_failure
 from blixard.client.submission import PLAIN, make_job, submit_batch
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.headers import measure_headers
 from blixard.domain.job_io.log import MESSAGE_PREFIX
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import Encoding, FunctionPayload
@@ -126,9 +127,10 @@ class MapRun:
         A request is sent only after its jobs' files are uploaded, so large files go into smaller requests.
         """
         item = self._inputs[index]
+        size = len(item.line) + measure_headers(self._template.headers)
         with contextlib.suppress(OSError):  # A missing file is reported by the upload.
-            return len(item.line) + (os.path.getsize(item.line) if item.file else 0)  # noqa: PTH202 - called for each line
-        return len(item.line)
+            return size + (os.path.getsize(item.line) if item.file else 0)  # noqa: PTH202 - called for each line
+        return size
 
     async def _wait_for_slot(self, index: int) -> int:
         """Wait until job ``index`` may be submitted, and return the exclusive end of the allowed range."""

@@ -13,7 +13,7 @@ import msgspec
 from blixard.cli.output import note
 from blixard.cli.parsing.flags import read_flags
 from blixard.cli.parsing.options import CliJobOptions
-from blixard.cli.parsing.quantities import parse_seconds, parse_time
+from blixard.cli.parsing.quantities import parse_pairs, parse_seconds, parse_time
 from blixard.cli.run.declaration import Declaration, read_declaration, warn_ignored_declaration
 from blixard.cli.run.target import Target, TargetKind
 from blixard.client.dependencies.script_header import find_headers
@@ -30,6 +30,7 @@ from blixard.client.submission import (
 from blixard.domain.dependency import Dependency, On
 from blixard.domain.grants import InputFile
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.headers import check_headers
 from blixard.domain.network.host import KEY_SUFFIX
 from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Payload, ScriptPayload, WasmPayload
 from blixard.domain.retry import RetryPolicy
@@ -351,7 +352,9 @@ def map_input_files(files: list[str]) -> dict[str, Path]:
 def make_job_template(options: CliJobOptions) -> NewJob:
     """Return a job template with the per-job settings but no arguments or files. Raises ``InvalidRequest``."""
     check_start_time(options.at, options.delay, ("--at", "--delay"))
+    check_headers(headers := parse_pairs(options.header, "--header"), "--header")
     return NewJob(
+        headers=headers,
         priority=options.priority,
         run_at=None if options.at is None else to_microseconds(parse_time(options.at, "--at")),
         delay=None if options.delay is None else parse_seconds(options.delay, "--delay"),

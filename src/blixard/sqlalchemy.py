@@ -54,7 +54,8 @@ class Outbox:
         # A subclass of the base would inherit the application's columns and constructor.
         self._model = type("OutboxRow", (), {})
         orm.registry().map_imperatively(self._model, self.table)
-        self._app, self._rows = app, _Rows(self.table, engine)
+        sa.event.listen(self._model, "after_insert", self._count_row)
+        self._app, self._rows, self._backlog = app, _Rows(self.table, engine), outbox.BacklogWarning()
         app.installation.services.append(self._relay)
 
     def add(self, session: _Session, call: PlannedCall[Any]) -> str:
@@ -73,6 +74,10 @@ class Outbox:
     async def flush_async(self) -> None:
         """Asynchronous version of ``flush``."""
         await outbox.flush(self._app, self._rows)
+
+    def _count_row(self, _mapper: object, connection: sa.Connection, _row: object) -> None:
+        ids = self.table.c.id
+        self._backlog.count_row(lambda n: bool(connection.scalar(sa.select(ids).order_by(ids).offset(n).limit(1))))
 
     async def _relay(self) -> None:
         await outbox.relay(self._app, self._rows)

@@ -114,6 +114,35 @@ class BackendCases:
         assert site.eval(f"{find}; [name for name in {names} if find_declared(tasks.app, name)]") == []
         assert site.eval("'this' not in sys.modules and bool(find_declared(tasks.app, 'shop.tasks:echo'))")
 
+    def test_a_name_imports_only_a_module_that_declares_it(self, site):
+        (site.project / "shop/script.py").write_text("def main(): ...")
+        (site.project / "shop/late/deep").mkdir(parents=True)
+        (site.project / "shop/late/deep/work.py").write_text("from shop.tasks import task\n@task\ndef run(): ...")
+        find = (
+            "from blixard.sdk.installed.loading import find_declared; import importlib; importlib.invalidate_caches()"
+        )
+        names = ["this.tasks:s", "shop.script:main", "shop.late.deep.work:other", "shop.late.deep.work:run"]
+        assert site.eval(f"{find}; [name for name in {names} if find_declared(tasks.app, name)]") == names[-1:]
+        assert site.eval("[name for name in ('this', 'shop.script') if name in sys.modules]") == []
+
+    def test_outbox_command_before_migrate(self, site):
+        rename = "db.connection.cursor().execute('ALTER TABLE {} RENAME TO {}')"
+        site.eval(rename.format("blixard_outbox", "hidden"))
+        try:
+            with pytest.raises(ProjectError, match=r"CommandError: .*manage\.py migrate"):
+                site.eval("manage('blixard', 'outbox')")
+        finally:
+            site.eval(rename.format("hidden", "blixard_outbox"))
+
+    def test_backlog_warning(self, site):
+        assert "more than 2 rows" in site.eval("fill_outbox()")
+
+    def test_expired_connections_are_closed(self, site):
+        """Compare procrastinate-org/procrastinate#1551."""
+        for name in ("use_connection", "use_connection_async"):
+            was_open = [site.call(f"tasks.{name}.enqueue({expires})")["value"] for expires in (False, True, False)]
+            assert was_open[1:] == [True, False], name
+
     def test_system_checks(self, site):
         assert site.eval("check({'retries': 3})") == ""
         assert "No changes" in site.eval("manage('makemigrations', 'blixard', '--dry-run')")

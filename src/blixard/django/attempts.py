@@ -41,6 +41,7 @@ class _Attempt:
         send_signal("task_finished", self._result)
 
 
+@functools.cache
 def wrap_task(task: Task) -> Callable[..., Any]:
     """Return a function that has the task's name and parameters, except for ``context``, and runs one attempt."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime as dt
-import functools
 from collections.abc import Iterator
 from typing import Any  # Tasks have any signature.
 
@@ -16,7 +15,7 @@ from django.utils import timezone
 from blixard.client.results import describe_error
 from blixard.django import framework
 from blixard.django.attempts import wrap_task
-from blixard.django.database import NOT_INSTALLED, get_rows
+from blixard.django.database import NOT_INSTALLED, add_row, get_rows
 from blixard.django.framework import Task, TaskResult, base, make_result, set_fields
 from blixard.django.options import load_options, parse_options
 from blixard.django.project import find_task, get_app
@@ -44,7 +43,6 @@ _EXCEPTIONS: dict[OutcomeKind | None, str] = {
     OutcomeKind.LOST: "WorkerLost",
 }
 """The class to report for each unsuccessful outcome, unless the task raised an exception of its own."""
-_wrap_task = functools.cache(wrap_task)
 
 
 def enqueue(call: PlannedCall[Any], *, using: str | None = None) -> str:
@@ -56,8 +54,7 @@ def enqueue(call: PlannedCall[Any], *, using: str | None = None) -> str:
     databases = [backend.database for backend in load_options()]
     if using is not None and using not in databases:
         raise InvalidRequest(f"no backend in TASKS has the database {using!r}, so it has no relay", field="using")
-    job_id, request = outbox.make_call_row(get_app(), call)
-    return get_rows(using or databases[0]).create(id=job_id, request=request).id
+    return add_row(using or databases[0], *outbox.make_call_row(get_app(), call)).id
 
 
 class Backend(framework.BaseTaskBackend):
@@ -72,9 +69,9 @@ class Backend(framework.BaseTaskBackend):
             raise framework.InvalidTask(f"A worker cannot import {task.module_path} as a task. Use @task in a module.")
         backend, result = parse_options(self.options), make_result(task, "", args, kwargs)
         options = get_app().options.changed(backend.for_task(task))
-        template = JobTemplate(get_app().connection, _wrap_task(declared), options)
+        template = JobTemplate(get_app().connection, wrap_task(declared), options)
         job_id, request = outbox.make_row(template, template.bind(result.args, result.kwargs))
-        row = get_rows(backend.database).create(id=job_id, request=request)
+        row = add_row(backend.database, job_id, request)
         set_fields(result, id=job_id, enqueued_at=row.created_at)
         framework.send_signal("task_enqueued", result)
         return result

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from blixard.django.models import OutboxRow
 
 NOT_INSTALLED = 'Add "blixard.django" to INSTALLED_APPS, and run `manage.py migrate`.'
+_backlogs = defaultdict[str, outbox.BacklogWarning](outbox.BacklogWarning)
+_coroutines: set[object] = set()
 
 
 def get_rows(database: str) -> QuerySet[OutboxRow]:
@@ -30,6 +33,13 @@ def get_rows(database: str) -> QuerySet[OutboxRow]:
     from blixard.django.models import OutboxRow  # Tasks may be declared before models can be imported.
 
     return OutboxRow.objects.using(database).order_by("id")
+
+
+def add_row(database: str, job_id: str, request: str) -> OutboxRow:
+    rows = get_rows(database)
+    row = rows.create(id=job_id, request=request)
+    _backlogs[database].count_row(lambda count: rows[count:].exists())
+    return row
 
 
 class Outbox:
@@ -65,7 +75,13 @@ def healthy_connections() -> Iterator[None]:
     if asyncio._get_running_loop() is not None:  # noqa: SLF001 -- exported, and does not raise
         # Django runs the queries of all coroutines in this thread, in order. Other jobs may be using its connections.
         SyncToAsync.single_thread_executor.submit(_discard_broken_connections)
-        yield
+        _coroutines.add(job := object())
+        try:
+            yield
+        finally:
+            _coroutines.remove(job)
+            if not _coroutines:
+                SyncToAsync.single_thread_executor.submit(db.close_old_connections)
         return
     _discard_broken_connections()
     try:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-import importlib
+import ast
+import importlib.util
+import inspect
 import os
 import sys
 from collections.abc import Iterator
+from importlib.machinery import PathFinder
+from pathlib import Path
 from typing import Any  # Return types vary.
 
 import django
@@ -71,19 +75,33 @@ def import_task(path: str) -> Task:
 def find_task(name: str) -> Task | None:
     """Return the task ``module:qualname``, or None. Submitters choose the name, so not every module is imported."""
     module, _, path = name.partition(":")
-    parts = module.split(".")
-    is_expected = module in sys.modules or "tasks" in parts or apps.get_containing_app_config(module)
-    if not is_expected or "__main__" in parts or not all(parts):
+    if module not in sys.modules and not _may_declare(module, path):
         return None
-    try:
-        found: object = importlib.import_module(module)
-    except ModuleNotFoundError as error:
-        if f"{module}.".startswith(f"{error.name}."):
-            return None
-        raise
+    found: object = importlib.import_module(module)
     for part in path.split("."):
-        found = getattr(found, part, None)
-    return found if is_task(found) else None
+        found = inspect.getattr_static(found, part, None)  # Properties and lazy imports would run code.
+        found = found.__func__ if type(found) is staticmethod else found
+    return found if is_task(found) and f"{found.func.__module__}:{found.func.__qualname__}" == name else None
+
+
+def _may_declare(module: str, function: str) -> bool:
+    """Return whether a module is a likely home of a task, without running it or its packages."""
+    parts, spec = module.split("."), None
+    if "__main__" in parts or not all(parts) or not ("tasks" in parts or apps.get_containing_app_config(module)):
+        return False
+    places: list[str] | None = None
+    for part in parts:
+        spec = importlib.util.find_spec(part) if places is None else PathFinder.find_spec(part, places)
+        if spec is None:
+            return False
+        places = list(spec.submodule_search_locations or ())
+    if parts[-1] == "tasks":
+        return True
+    origin = (spec and spec.origin) or ""
+    return origin.endswith(".py") and any(
+        isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == function and node.decorator_list
+        for node in ast.walk(ast.parse(Path(origin).read_bytes()))
+    )
 
 
 def _resolve(name: str) -> JobFunction[..., Any] | None:

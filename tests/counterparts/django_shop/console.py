@@ -6,6 +6,7 @@ import json
 import sys
 import traceback
 import unittest
+from unittest import mock
 
 from django import db
 from django.conf import settings
@@ -43,6 +44,15 @@ def enqueue_in_test_case():
 
     unittest.TestSuite([case := Case("test")]).debug()
     return case.job
+
+
+def fill_outbox():
+    small = mock.patch.multiple("blixard.sdk.installed.outbox", BACKLOG_ROWS=2, ROWS_PER_CHECK=1)
+    with small, db.transaction.atomic(), TestCase().assertLogs("blixard.outbox") as logs:
+        for _ in range(3):
+            tasks.echo.enqueue()
+        db.transaction.set_rollback(True)
+    return logs.output[0]
 
 
 def manage(*arguments):

@@ -5,6 +5,8 @@ from contextvars import ContextVar
 from pathlib import Path
 
 import django
+from asgiref.sync import sync_to_async
+from django import db
 from django.core.files.base import ContentFile
 from django.core.mail import send_mail
 from django.db.models.signals import pre_delete
@@ -24,6 +26,7 @@ else:
     from django_tasks import task
 
 request_id = ContextVar("request_id", default=None)
+used_connections = []
 
 
 @app.on_submit
@@ -62,6 +65,20 @@ def find_order(key):
 @task
 async def find_order_async(key):
     return await Order.objects.filter(key=key).aexists()
+
+
+@task
+def use_connection(expires):
+    Order.objects.exists()
+    was_open = db.connection.connection in used_connections
+    used_connections.append(db.connection.connection)
+    db.connection.close_at = 0 if expires else None  # as CONN_MAX_AGE does
+    return was_open
+
+
+@task
+async def use_connection_async(expires):
+    return await sync_to_async(use_connection.func)(expires)
 
 
 @task

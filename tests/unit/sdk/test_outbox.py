@@ -166,6 +166,26 @@ def test_first_row_format_stays_readable(shop):
     assert shop.app.client.job(job_id).call == "echo(7)"
 
 
+def test_a_row_cannot_submit_undeclared_code(shop):
+    (job_id,) = commit(shop, shop.echo.call(1))
+    update(shop, job_id, request=FIRST_FORMAT.replace(',"app":"shop"', ""))
+    shop.box.flush()
+    assert jobs(shop) == []
+    assert "installed app" in rows(shop)[job_id]
+
+
+def test_the_writer_warns_about_a_backlog(shop, caplog, monkeypatch):
+    monkeypatch.setattr(outbox, "BACKLOG_ROWS", 4)
+    monkeypatch.setattr(outbox, "ROWS_PER_CHECK", 3)
+    warnings = []
+    for number in range(10):
+        if number == 8:
+            shop.box.flush()
+        commit(shop, shop.echo.call(number))
+        warnings.append(caplog.text.count("more than 4 rows"))
+    assert warnings == [0] * 6 + [1] * 4
+
+
 async def test_rows_wait_for_the_quota(shop, caplog):
     shop.app.client.set_quota("default", waiting=3)
     ids = commit(shop, *map(shop.echo.call, range(5)))

@@ -7,9 +7,10 @@ idempotent, so relays take no locks, hold no transaction while they submit, and 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol  # Return types vary.
 
@@ -34,6 +35,8 @@ POLL_SECONDS = 0.2
 MAX_BACKOFF_SECONDS = 5.0
 LOG_INTERVAL_SECONDS = 60.0
 MAX_ERROR_LENGTH = 2_000
+BACKLOG_ROWS = 10_000
+ROWS_PER_CHECK = 1_000
 _INVALID_ROW = (InvalidRequest, Conflict)
 """Errors that one row can cause. Any other error, such as a refused token, makes the rows wait."""
 Row = tuple[str, str]
@@ -49,6 +52,20 @@ class OutboxTable(Protocol):
     async def delete(self, ids: Sequence[str]) -> None: ...
 
     async def set_error(self, job_id: str, error: str) -> None: ...
+
+
+class BacklogWarning:
+    """Warns the writer of a growing outbox, since no relay may be running. A limit would fail its transactions."""
+
+    def __init__(self) -> None:
+        self._added = itertools.count()
+
+    def count_row(self, has_more_than: Callable[[int], bool]) -> None:
+        if next(self._added) % ROWS_PER_CHECK == 0 and has_more_than(BACKLOG_ROWS):
+            _get_logger().warning(
+                "the outbox has more than %d rows; check that a worker of the app is running, and read its log",
+                BACKLOG_ROWS,
+            )
 
 
 def check_options(options: JobOptions) -> None:
@@ -88,6 +105,8 @@ def decode_request(text: str) -> SubmitRequest:
         raise InvalidRequest(f"cannot decode the request: {error}", field="request") from None
     if len(request.jobs) != 1:
         raise InvalidRequest(f"the request has {len(request.jobs)} jobs instead of one", field="request")
+    if request.spec.requirements.app is None:  # Write access to the table must not be enough to run any command.
+        raise InvalidRequest("the request does not call a function of an installed app", field="request")
     return request
 
 

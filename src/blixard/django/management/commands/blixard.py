@@ -8,6 +8,7 @@ import os
 import sys
 from typing import Any  # Django passes all options.
 
+from django import db
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from blixard.django.database import get_rows
@@ -15,7 +16,7 @@ from blixard.django.options import load_options
 from blixard.django.project import PATH_VARIABLE
 from blixard.domain.text.terminal_text import escape_controls
 from blixard.errors import InvalidRequest
-from blixard.sdk.installed.outbox import decode_request
+from blixard.sdk.installed.outbox import TABLE, decode_request
 
 _APP = "blixard.django:app"
 _APP_ARGUMENTS = {"serve": ["--app", _APP], "worker": ["--app", _APP], "deploy": [_APP]}
@@ -42,7 +43,11 @@ class Command(BaseCommand):
         for applied in ("--settings", "--pythonpath"):  # Django has applied these, wherever they appear.
             parser.add_argument(applied, help=argparse.SUPPRESS)
         if command == "outbox":
-            self._handle_outbox(parser, options["arguments"])
+            try:
+                self._handle_outbox(parser, options["arguments"])
+            except db.Error as error:
+                reason, hint = str(error).partition("\n")[0], " Run `manage.py migrate`." * (TABLE in str(error))
+                raise CommandError(f"Cannot read the outbox: {reason}.{hint}") from error
             return
         arguments = [command, *_APP_ARGUMENTS[command], *parser.parse_known_args(options["arguments"])[1]]
         os.environ[PATH_VARIABLE] = os.pathsep.join(map(os.path.abspath, sys.path))

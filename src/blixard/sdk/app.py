@@ -114,6 +114,8 @@ class App:
         """Functions declared with a schedule."""
         self.functions: dict[str, JobFunction[..., Any]] = {}
         """All declared functions, by ``module:qualname``."""
+        self.replaced: dict[str, JobFunction[..., Any]] = {}
+        """The first declaration of each name that was declared again."""
 
     @overload
     def job(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJobFunction[P, R]: ...
@@ -141,7 +143,9 @@ class App:
         def declare(target: Callable[P, Any]) -> Any:  # See the overloads for precise types.
             function = _job_function_class(target)(self.connection, target, declared)
             if hasattr(target, "__qualname__"):
-                self.functions[f"{function.__module__}:{target.__qualname__}"] = function
+                if (name := f"{function.__module__}:{target.__qualname__}") in self.functions:
+                    self.replaced.setdefault(name, self.functions[name])
+                self.functions[name] = function
             self.connection.hooks.attach(target)
             if declared.schedule is not None:
                 self.scheduled.append(function)
@@ -247,7 +251,7 @@ class App:
         from blixard.sdk.deployment import deploy_app
 
         async def deploy(client: AsyncClient) -> Deployment:
-            return await deploy_app(self.name, list(self.functions.values()), self.scheduled, client, prune=prune)
+            return await deploy_app([self], client, prune=prune)
 
         return self.client.call(lambda client: self.connection.retry_with_uploads(lambda: deploy(client)))
 

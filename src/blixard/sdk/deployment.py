@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypedDict, Unpack, cast  # Results are arbitrary JSON.
+from typing import Any, Protocol, TypedDict, Unpack, cast  # Results are arbitrary JSON.
 
 import msgspec
 
@@ -30,18 +30,21 @@ from blixard.sdk.transaction import current_transaction
 logger = logging.getLogger(__name__)
 
 
+class _App(Protocol):
+    name: str
+    functions: dict[str, JobFunction[..., Any]]
+    replaced: dict[str, JobFunction[..., Any]]
+    scheduled: list[JobFunction[..., Any]]
+
+
 async def deploy_app(
-    name: str,
-    functions: Sequence[JobFunction[..., Any]],
-    scheduled: Sequence[JobFunction[..., Any]],
-    client: AsyncClient,
-    *,
-    prune: bool,
-    report: Callable[[str], None] = logger.warning,
+    apps: Sequence[_App], client: AsyncClient, *, prune: bool, report: Callable[[str], None] = logger.warning
 ) -> Deployment:
-    """Upload and store an app's functions, and then sync its schedules."""
-    definitions = []
-    for template in (function.template for function in functions):
+    """Upload and store the functions of apps that share a name, and then sync their schedules."""
+    name, definitions = apps[0].name, []
+    for repeated in (each for app in apps for each in app.replaced):
+        report(f"{repeated} is declared several times, and only the last one is deployed: use distinct functions")
+    for template in (function.template for app in apps for function in app.functions.values()):
         if template.options.encoding not in {Encoding.JSON, Encoding.TYPED}:
             report(f"{template.name} is skipped: only json and typed functions can be submitted by name")
             continue
@@ -49,7 +52,7 @@ async def deploy_app(
         job = msgspec.structs.replace(prepared.model, inputs=prepared.inputs)
         definitions.append(FunctionDefinition(spec=prepared.spec, job=job, parameters=_describe(template.function)))
     deployment = await client.functions.deploy(name, definitions)
-    await sync_schedules(name, scheduled, client, prune=prune, report=report)
+    await sync_schedules(name, [each for app in apps for each in app.scheduled], client, prune=prune, report=report)
     return deployment
 
 

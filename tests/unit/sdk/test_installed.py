@@ -26,6 +26,13 @@ def flow():
     return double.submit(2).result()
 
 
+def make_sender(channel):
+    def send():
+        return channel
+
+    return send
+
+
 @blixard.App("other").job
 def foreign():
     pass
@@ -53,6 +60,24 @@ def test_only_installed_apps_have_a_lifespan():
 def test_only_declared_functions_are_found():
     found = [find_declared(app, f"{__name__}:{name}") for name in ("double", "foreign", "inline", "app.close")]
     assert found == [double, None, None, None]
+
+
+def test_functions_of_one_factory_are_not_confused():
+    shop = blixard.App("shop", installed=True)
+    first = shop.job(make_sender("mail"))
+    assert find_declared(shop, first.template.get_function_name()) is first
+    shop.job(make_sender("sms"))
+    with pytest.raises(InvalidRequest, match="several functions"):
+        find_declared(shop, first.template.get_function_name())
+
+
+def test_deploy_warns_about_a_repeated_declaration(caplog):
+    shop = blixard.App("shop", installed=True)
+    with inline(shop):
+        for name, warnings in (("first", 0), ("second", 1)):
+            shop.job(name=name)(make_sender)
+            assert [view.name for view in shop.deploy().functions] == [name]
+            assert caplog.text.count("make_sender is declared several times") == warnings
 
 
 def test_inline():

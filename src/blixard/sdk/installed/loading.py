@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any  # Return types vary.
 
 from blixard.errors import InvalidRequest
+from blixard.job.naming import undecorate
 from blixard.sdk.app import App
 from blixard.sdk.function import JobFunction
 
@@ -44,5 +45,8 @@ def find_declared(app: App, name: str) -> JobFunction[..., Any] | None:
     if isinstance(alias, JobFunction) and alias.template.connection is app.connection:
         return alias
     resolvers = [] if app.installation is None else app.installation.resolvers
-    declared = app.functions.get(name.partition(".__wrapped__")[0])
+    declared = app.functions.get(key := name.partition(".__wrapped__")[0])
+    if undecorate(app.replaced.get(key, declared)) != undecorate(declared):
+        hint = "assign each of them to its own name at the top level of a module"
+        raise InvalidRequest(f"the app declares several functions named {key}", field="function", hint=hint)
     return declared or next(filter(None, (resolve(name) for resolve in resolvers)), None)

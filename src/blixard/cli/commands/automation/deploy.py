@@ -31,9 +31,8 @@ def deploy(
 
     apps, deployments = load_apps(file), []
     for name in dict.fromkeys(each.name for each in apps if each.functions):
-        functions = [function for each in apps if each.name == name for function in each.functions.values()]
-        scheduled = [function for each in apps if each.name == name for function in each.scheduled]
-        deployments.append(ctx.obj.call(partial(deploy_app, name, functions, scheduled, prune=prune, report=note)))
+        named = [each for each in dict.fromkeys(apps) if each.name == name]
+        deployments.append(ctx.obj.call(partial(deploy_app, named, prune=prune, report=note)))
     if not deployments:
         raise InvalidRequest(f"{file} declares no jobs", hint="deploy a file that imports all of the app's jobs")
     return _show(deployments, as_json=as_json)

@@ -17,15 +17,16 @@ from blixard.errors import ConfigError
 from blixard.execution.backends.contract import BackendSettings, Execution, StopReason
 from blixard.execution.backends.installed.backend import MAX_UNKNOWN_CLAIMS, AppBackend
 from tests.conformance.backends.harness import Recorder
-from tests.waiting import until_async
+from tests.waiting import PATIENCE, until_async
 
 SOURCE = """
-import asyncio, contextlib, os, threading, blixard
+import asyncio, atexit, builtins, contextlib, multiprocessing, os, threading, blixard
 
 @contextlib.contextmanager
 def lifespan():
     assert asyncio._get_running_loop() is None
     yield
+    atexit.register(os.mkdir, f"exited-{os.getpid()}")
 
 app = blixard.App("shop", installed=True, lifespan=lifespan)
 uploaded = blixard.App("other")
@@ -69,6 +70,26 @@ async def asks():
 
 @app.job
 def opaque(): return object()
+
+@app.job
+async def raises(name): raise getattr(builtins, name, asyncio.CancelledError)("on purpose")
+
+@app.job
+def raises_in_wrapper(name): return raises(name)
+
+@app.job
+async def raises_in_task(name): await asyncio.create_task(raises(name))
+
+@app.job
+def tick(): return str(blixard.current_job().scheduled_for), blixard.current_job().attempt
+
+@app.job
+def square(number): return number * number
+
+@app.job
+def uses_pool(method):
+    with multiprocessing.get_context(method).Pool(1) as pool:
+        return pool.map(square, [2, 3])
 """
 numbers = itertools.count()
 
@@ -118,6 +139,12 @@ async def test_one_process_runs_the_services(tmp_path):
     assert len(list(tmp_path.glob("service-*"))) == 1
 
 
+async def test_each_job_sees_its_own_tick(tmp_path):
+    async with started(tmp_path) as backend:
+        calls = [call("tick", scheduled_for="2026-11-01T02:00:00Z", unstarted_claims=3), call("tick")]
+        assert await results(backend, calls) == [["2026-11-01 02:00:00+00:00", 97], ["None", 100]]
+
+
 async def test_max_jobs(tmp_path):
     async with started(tmp_path, concurrency=2, max_jobs=3) as backend:
         assert list(Counter(await results(backend, [call("pid") for _ in range(7)])).values()) == [3, 3, 1]
@@ -146,6 +173,32 @@ async def test_a_lost_lease_spares_the_process(tmp_path):
         backend.interrupt(execution.ref, StopReason.KILL)
         assert (await running).kind == "lost"
         assert await results(backend, [call("pid")]) == before
+
+
+async def test_the_lifespan_exits_beside_a_job_that_ignores_the_shutdown(tmp_path, monkeypatch):
+    monkeypatch.setattr("blixard.execution.backends.installed.process.FORCED_EXIT_SECONDS", PATIENCE)
+    async with started(tmp_path) as backend:
+        running = asyncio.create_task(backend.execute(call("meet"), observer := Recorder()))
+        await observer.wait(lambda: observer.started_at)
+    assert (await running).kind == "lost"
+    assert list(tmp_path.glob("exited-*"))
+
+
+async def test_no_exception_stops_the_event_loop(tmp_path):
+    """Compare Bogdanp/dramatiq#791."""
+    names = ["TimeoutError", "CancelledError", "SystemExit", "KeyboardInterrupt"]
+    async with started(tmp_path) as backend:
+        before = await results(backend, [call("pid")])
+        for function in ("raises", "raises_in_wrapper", "raises_in_task"):
+            errors = await results(backend, [call(function, name) for name in names])
+            assert [error.type.rpartition(".")[2] for error in errors] == names, function
+        assert await results(backend, [call("pid")]) == before
+
+
+async def test_a_job_may_use_multiprocessing(tmp_path):
+    """Compare celery/celery#4525."""
+    async with started(tmp_path) as backend:
+        assert await results(backend, [call("uses_pool", each) for each in ("fork", "forkserver")]) == [[4, 9]] * 2
 
 
 async def test_an_unknown_function_fails_after_ten_minutes(tmp_path):

@@ -1,94 +1,11 @@
 """Installed apps with real servers and workers. Each failure happens beside 100 healthy jobs."""
 
-import contextlib
-import importlib.util
-import subprocess
-import sys
-from pathlib import Path
-
-import msgspec
 import psutil
 import pytest
 
 import blixard
-from blixard.domain.job import NewJob
-from blixard.domain.payload import FunctionPayload
-from blixard.domain.rules.batch import batch_job_id
-from tests.compat.run_programs import users_environment
-from tests.support.processes import ProcessTree
+from tests.support.app_project import SOURCE, open_project, outcomes
 from tests.waiting import PATIENCE, until
-
-SOURCE = Path(__file__).parents[1].joinpath("support/shop_app.py").read_text()
-HEALTHY = 100
-
-
-class Project:
-    def __init__(self, home, processes):
-        self.home, self._processes, self._gates = home, processes, 0
-        (home / "events").touch()
-        self.deploy(SOURCE)
-        spec = importlib.util.spec_from_file_location("shop", home / "shop.py")
-        self.shop = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(self.shop)
-        self.client = blixard.Client(lambda: blixard.open_client(data_dir=home / "data"))
-
-    def deploy(self, source):
-        (self.home / "next").write_text(source)
-        (self.home / "next").replace(self.home / "shop.py")
-
-    def start(self, *arguments):
-        command = [sys.executable, "-P", "-m", "blixard", "--data-dir", self.home / "data", *arguments]
-        with (self.home / "log").open("a") as log:
-            return self._processes.start(
-                command,
-                cwd=self.home,
-                env=users_environment(self.home)
-                | {"BLIXARD_SERVER__SHUTDOWN_GRACE": "1", "BLIXARD_LOG__FORMAT": "text"},
-                stdout=subprocess.DEVNULL,
-                stderr=log,
-            )
-
-    def work(self, *options, command=("worker",)):
-        return self.start(*command, "--app", "shop:app", "--processes", "1", "--concurrency", "120", *options)
-
-    @property
-    def log(self):
-        return (self.home / "log").read_text()
-
-    def pids(self, event):
-        lines = map(str.split, (self.home / "events").read_text().splitlines())
-        return [int(pid) for name, pid in lines if name == event]
-
-    def output(self, job_id):
-        return "".join(entry.data.decode() for entry in self.client.logs(job_id).entries)
-
-    @contextlib.contextmanager
-    def healthy_jobs(self, *, rerun=False):
-        """Keep jobs running during the block, then check their results and logs."""
-        self._gates += 1
-        gate = f"gate{self._gates}"
-        batch = self.shop.healthy.submit_batch(range(HEALTHY), [gate] * HEALTHY)
-        until(lambda: len(self.pids(gate)) == HEALTHY, "all jobs to run at once")
-        try:
-            yield
-        finally:
-            (self.home / gate).touch()
-        for index, (number, attempt) in enumerate(batch.results(ordered=True)):
-            assert (number, attempt > 1) == (index, rerun)
-            assert self.output(batch_job_id(batch.id, index)) == f"start {index}\nend {index}\n"
-
-    def submit_named(self, function):
-        spec = self.shop.app.options.spec("named", FunctionPayload(function=function))
-        return self.shop.app.handle(self.client.submit(spec, NewJob(arguments=msgspec.Raw(b"[[],{}]"))))
-
-
-@contextlib.contextmanager
-def open_project(home):
-    with contextlib.closing(ProcessTree()) as processes:
-        project = Project(home, processes)
-        with contextlib.closing(project.client), project.shop.app.using(project.client):
-            yield project
-        print(project.log)
 
 
 @pytest.fixture
@@ -112,10 +29,6 @@ def served(tmp_path_factory):
 def running(job):
     until(lambda: job.state() == "in_progress")
     return job
-
-
-def outcomes(job):
-    return [attempt.outcome for attempt in job.detail().attempts]
 
 
 def test_jobs_run_in_the_application(served):
@@ -151,12 +64,12 @@ def test_timeouts_and_cancellations_spare_other_jobs(served):
 def test_workflows_have_their_own_process(served):
     with served.healthy_jobs():
         job = served.shop.flow.submit()
+        until(lambda: "suspended" in outcomes(job))
         job.signal("go")
         first, pid = job.result()
         assert served.shop.async_flow.submit().result() == 8
     assert first == 2
     assert pid not in served.pids("service")
-    assert "suspended" in outcomes(job)
 
 
 def test_a_job_past_its_grace_period_kills_the_process(served):
@@ -220,7 +133,6 @@ def test_sigterm_and_deploy(project):
         until(lambda: "released" in outcomes(added))
         worker.terminate()
         assert worker.wait(PATIENCE) == 0
-        assert project.pids("exit") == project.pids("atexit") == project.pids("service")
         assert outcomes(blocked) == ["released"]
         waiting = project.shop.describe.submit()
         with pytest.raises(blixard.WaitTimedOut) as timeout:
@@ -230,10 +142,26 @@ def test_sigterm_and_deploy(project):
         project.work()
     assert (waiting.result()["version"], added.result()) == (2, "new")
     flow.signal("go")
-    with pytest.raises(blixard.JobFailed, match="StepChanged"):
-        flow.result()
-    flow.retry(new_code=True)
     assert flow.result()[0] == 4
+
+
+def test_jobs_finish_after_sigterm(project):
+    project.environment["BLIXARD_SERVER__SHUTDOWN_GRACE"] = str(PATIENCE)
+    worker = project.work()
+    with project.healthy_jobs():
+        worker.terminate()
+    assert worker.wait(PATIENCE) == 0
+    assert project.pids("exit") == project.pids("atexit") == project.pids("enter")
+
+
+def test_a_workflow_may_not_diverge_without_a_deploy(served):
+    job = served.shop.diverges.submit()
+    until(lambda: "suspended" in outcomes(job))
+    job.signal("go")
+    with pytest.raises(blixard.JobFailed, match="StepChanged"):
+        job.result()
+    job.retry(new_code=True)
+    assert job.result() == "accepted"
 
 
 def test_reload(project):

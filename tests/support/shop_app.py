@@ -154,3 +154,11 @@ def flow():
 @app.job(workflow=True)
 async def async_flow():
     return await (await double.submit_async(4)).result_async()
+
+
+@app.job(workflow=True)
+def diverges():
+    if exists("diverged"):
+        return "accepted"
+    Path("diverged").touch()
+    return blixard.current_job().wait_for("go")

@@ -42,21 +42,25 @@ CAPABILITIES = frozenset(
 )
 DIFFERENCES = {
     "jobs use the application's directory, environment and limits": [
-        *("test_nice.py", "stdin", "inputs_", "input_that_is_no_text", "where_granted", "output_directory"),
+        *("test_nice.py", "stdin_is_empty_unless", "stdin_comes", "inputs_", "input_that_is_no_text", "where_granted"),
+        "output_directory",
         *("more_memory_than_its_limit", "environment_arrive", "between_environments", "another_namespace_or_key"),
-        *("tick_and_attempt", "missing_file_beside_the_code", "trace_context", "own_headers", "is_no_json"),
+        "missing_file_beside_the_code",
     ],
+    "jobs have no environment variables of their own": ["tick_and_attempt", "trace_context", "own_headers"],
+    "there is no out/ directory to save a result in": ["is_no_json"],
     "state, threads and child processes outlive a job": [
         *("nothing_of_one_job_is_seen", "left_by_a_", "that_a_coroutine_leaves", "processes_that_are_left"),
-        *("leaves_in_the_background", "closes_the_event_loop", "stream_of_its_own"),
+        "leaves_in_the_background",
     ],
     "file descriptors 1 and 2 belong to the worker's log": [
         *("native_output", "job_that_wrote_it", "child_processes", "streams_by_name", "redirects"),
     ],
     "the app is imported before any job": ["error_while_importing", "missing_program_state"],
+    "a function runs in a thread, which has no event loop": ["closes_the_event_loop"],
     "jobs get no signals": ["before_any_signal", "gets_the_signal"],
     "jobs are trusted, and a crash loses them": [
-        *("meddles_with_our_channel", "forged_answer", "nonsense_into_the_channel", "that_ends_its_process"),
+        *("meddles_with_our_channel", "nonsense_into_the_channel", "that_ends_its_process"),
     ],
 }
 HARNESSES = [

@@ -67,6 +67,8 @@ class EntryKind(enum.StrEnum):
     """The run was started by release 0.3, without a journal."""
     END = "end"
     """The failures that ended the run."""
+    VERSION = "version"
+    """The digest of the installed code that the following entries come from."""
     NEW_CODE = "new_code"
     """The following retry has new code."""
     RETRY = "retry"

@@ -101,10 +101,10 @@ class _Program:
             services, lifespan = _Services(app.installation.services), app.installation.lifespan
             context = contextlib.nullcontext() if lifespan is None else lifespan()
             if isinstance(context, AbstractAsyncContextManager):
-                loop.run_until_complete(self._serve(app, services, context))
+                _run_loop(loop.create_task(self._serve(app, services, context)))
                 return
             with context:  # outside the loop, where Django allows queries
-                loop.run_until_complete(self._serve(app, services, contextlib.nullcontext()))
+                _run_loop(loop.create_task(self._serve(app, services, contextlib.nullcontext())))
 
     async def _serve(self, app: App, services: _Services, lifespan: AbstractAsyncContextManager[object]) -> None:
         async with lifespan:
@@ -115,6 +115,14 @@ class _Program:
             send_packet(self._channel, READY_TAG + app.name.encode())
             await stopped.wait()
             await services.stop()
+
+
+def _run_loop(main: asyncio.Task[None]) -> None:
+    while not main.done():
+        # These stop the loop if any task raises them. They also reach the job that awaits the task, which fails alone.
+        with contextlib.suppress(SystemExit, KeyboardInterrupt):
+            main.get_loop().run_until_complete(main)
+    main.result()
 
 
 def _describe(error: BaseException) -> AttemptError:

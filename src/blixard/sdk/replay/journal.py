@@ -36,8 +36,9 @@ class Observation(msgspec.Struct, frozen=True, omit_defaults=True):
 class Journal:
     """The stored journal is append-only. Reading it applies its retries."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: Attempt, version: str = "") -> None:
         self._attempt = attempt
+        self._version = ""
         self.length = 0
         self._unwritten: list[JournalEntry] = []
         self._commands: dict[str, tuple[int, JournalCommand]] = {}
@@ -57,6 +58,8 @@ class Journal:
         """Whether the latest entry is a retry."""
         while self._read_page():
             pass
+        if version and version != self._version:
+            self.append(EntryKind.VERSION, version)
         self.owed = {key: command for key, (_, command) in self._commands.items()}
         """The recorded commands that this attempt has not repeated yet."""
 
@@ -90,7 +93,9 @@ class Journal:
                 self._has_new_code = True
             case EntryKind.RETRY:
                 self._retry()
-        self.is_retry = entry.kind is EntryKind.RETRY
+            case EntryKind.VERSION:
+                self._version, self._commands, self._carried = entry.key, {}, set(self._observations)
+        self.is_retry = entry.kind is EntryKind.RETRY or (self.is_retry and entry.kind is EntryKind.VERSION)
         self.length += 1
 
     def _retry(self) -> None:

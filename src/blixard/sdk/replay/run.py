@@ -32,9 +32,11 @@ from blixard.sdk.results import PARENT_ENDED
 from blixard.sdk.submitting.arguments import BoundCall
 
 
-def run_workflow(code: Callable[[], object], root: str | None, encoding: str = Encoding.JSON) -> object:
+def run_workflow(
+    code: Callable[[], object], root: str | None, encoding: str = Encoding.JSON, version: str = ""
+) -> object:
     """Call a workflow's code and return the job's result. The executor imports this function by name."""
-    run = WorkflowRun(root, Encoding(encoding))
+    run = WorkflowRun(root, Encoding(encoding), version)
     install_loop()
     token = SCHEDULER.set(run.scheduler)
     with run.client, activate_workflow(run, owns_process=run.attempt.host is None):
@@ -48,14 +50,14 @@ def run_workflow(code: Callable[[], object], root: str | None, encoding: str = E
 class WorkflowRun:
     """Implements ``ActiveWorkflow`` for one attempt."""
 
-    def __init__(self, root: str | None, encoding: Encoding) -> None:
+    def __init__(self, root: str | None, encoding: Encoding, version: str) -> None:
         self.encoding = encoding
         self.unused: dict[object, str] = {}
         self._causes: dict[str, JobResult] = {}
         """The first cause of each child or map that was cancelled because of a dependency."""
         self._failed: list[FailedChild] = []
         self.attempt = Attempt(current_job())
-        self._journal = Journal(self.attempt)
+        self._journal = Journal(self.attempt, version)
         self.scheduler = WorkflowScheduler(self.attempt, self._journal)
         self._failures = Failures()
         self._calls = WorkflowClient(self.scheduler, self._failures)

@@ -100,6 +100,7 @@ class FunctionCaller:
         self._function: Callable[..., Any] | None = None
         self._hooks = find_hooks(self._function)
         self._allows_pickle = True
+        self._version = ""
         self.is_loaded = False
 
     def load(self) -> CallOutcome | None:
@@ -183,7 +184,9 @@ class FunctionCaller:
             return self._run_to_completion(start(), converters)
 
         if task.workflow:
-            return hooks.run_workflow(job, lambda: find_function(_RUN_WORKFLOW)(run, task.root, task.encoding))
+            return hooks.run_workflow(
+                job, lambda: find_function(_RUN_WORKFLOW)(run, task.root, task.encoding, self._version)
+            )
         if inspect.iscoroutinefunction(self._function):
             return self._run_to_completion(hooks.run_async(job, start), converters)
         return hooks.run(job, run)

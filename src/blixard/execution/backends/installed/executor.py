@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
+import hashlib
 import inspect
 import os
 import queue
@@ -12,6 +14,7 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
+from pathlib import Path
 from typing import Any, NoReturn  # Jobs use arbitrary values.
 
 import msgspec
@@ -56,6 +59,9 @@ class DeclaredCaller(FunctionCaller):
         # A pickle could call any function, declared or not.
         self._allows_pickle = getattr(declared, "__blixard_encoding__", None) == Encoding.PICKLE
         self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        if task.workflow and (file := getattr(inspect.getmodule(function), "__file__", None)):
+            with contextlib.suppress(OSError):  # Without its source, a deploy does not count as new code.
+                self._version = hashlib.sha256(Path(file).read_bytes()).hexdigest()
 
     def _fail(self, error: BaseException) -> CallOutcome:
         return _drop_upload_hint(error, super()._fail(error))

@@ -80,6 +80,12 @@ class AppJob:
             main.get_loop().call_soon_threadsafe(main.cancel)
 
     def finish(self) -> None:
+        for stream in (sys.stdout, sys.stderr):
+            if not getattr(stream, "write_through", False):  # The app has installed a stream that may have a buffer.
+                token = CURRENT.set(self)
+                with contextlib.suppress(Exception):
+                    stream.flush()
+                CURRENT.reset(token)
         self.is_over = True
         if "_calls" in vars(self):  # A thread that the job left may still be waiting for a reply.
             self._calls.deliver(None)
@@ -124,6 +130,9 @@ class _OutputRouter(io.FileIO):
             with contextlib.suppress(OSError):  # A worker keeps running when its output is closed.
                 os.write(self.fileno(), chunk)
         return len(content)
+
+    def close(self) -> None:
+        """Stay open for the other jobs. Replacing ``sys.stdout`` closes the old stream, and with it this file."""
 
 
 def route_output() -> None:

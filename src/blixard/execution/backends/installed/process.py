@@ -39,7 +39,9 @@ from blixard.launch import module_command
 
 START_SECONDS = 600.0
 UNWIND_SECONDS = 1.0
-"""Time for a job that must stop immediately to handle its cancellation, and then for its process to exit."""
+"""Time for a job that must stop immediately to handle its cancellation."""
+FORCED_EXIT_SECONDS = 1.0
+"""Time for the lifespan to exit while such a job is still running. It is short, because the job has no lease."""
 MAX_PACKETS = 1_000
 """Packets read at a time. The socket holds fewer, so this includes the output of every journaled result."""
 _STREAMS = {messages.STDOUT_TAG: OutputStream.STDOUT, messages.STDERR_TAG: OutputStream.STDERR}
@@ -241,6 +243,6 @@ class _JobRunner(TaskRunner):
         if self.attempt.is_done:
             return
         if all(other.ending is OutcomeKind.LOST for other in process.attempts.values()):
-            process.stop(UNWIND_SECONDS)  # No job needs the lifespan's resources any longer, as at shutdown.
+            process.stop(FORCED_EXIT_SECONDS)  # No job needs the lifespan's resources any longer, as at shutdown.
         else:
             process.kill(f"was killed because job {self.attempt.execution.ref.job_id} did not stop in time")

@@ -164,7 +164,8 @@ def _new(cls: Any) -> Any:
 
 def _find_class(module: str, name: str, bases: tuple[type, ...]) -> type:
     """Return the latest definition of a class that cannot be imported, or else a class with its name and bases."""
-    for cls in reversed(type.__subclasses__(bases[0])):
+    classes: list[type] = bases[0].__subclasses__()
+    for cls in reversed(classes):
         if (cls.__module__, cls.__qualname__, cls.__bases__) == (module, name, bases):
             return cls
     return type(name.rpartition(".")[2], bases, {"__module__": module, "__qualname__": name})

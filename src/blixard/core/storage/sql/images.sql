@@ -7,7 +7,7 @@ WHERE (SELECT count(*) FROM images WHERE namespace = :namespace) < :max_count;
 -- Keep the chunks of a snapshot's checkpoint for as long as its image exists.
 INSERT INTO blob_refs (digest, namespace, owner)
 SELECT c.value, i.namespace, 'image:' || i.name FROM images AS i CROSS JOIN json_each(:chunks) AS c
-WHERE i.namespace = :namespace AND i.name = :name
+WHERE i.namespace = :namespace AND i.name = :name ORDER BY c.key
 ON CONFLICT DO NOTHING;
 
 -- name: find_image

@@ -112,7 +112,7 @@ WHERE s.namespace = :namespace AND s.body ->> '$.overlap' = 'skip' ORDER BY j.se
 INSERT INTO dependencies (parent, child, condition, parent_state, settled_at)
 SELECT p.seq, c.seq, 'ended', p.state, p.finished_at
 FROM json_each(:pairs) AS pair CROSS JOIN jobs AS c ON c.seq = pair.value ->> 0 CROSS JOIN jobs AS p ON p.seq = pair.value ->> 1
-WHERE p.finished_at IS NOT NULL
+WHERE p.finished_at IS NOT NULL ORDER BY pair.key
 ON CONFLICT DO NOTHING;
 
 -- name: mark_chained_runs

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import logging
 import os
 import shutil
 import signal
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from blixard import telemetry
 from tests.cache import CACHE
 from tests.seeds import CHOSEN
 
@@ -98,3 +100,11 @@ def _keeps_working_directory() -> Iterator[None]:
     after = Path.cwd()
     os.chdir(before)
     assert after == before
+
+
+@pytest.fixture(autouse=True)
+def _no_deferred_logging() -> Iterator[None]:
+    """Drop the logging setup that a command deferred: it would remove the handler of a later test's ``caplog``."""
+    yield
+    telemetry._deferred.clear()
+    logging.root.handlers[:] = [h for h in logging.root.handlers if not isinstance(h, telemetry._LazyConfigHandler)]

@@ -338,7 +338,7 @@ def test_files_that_cannot_be_placed_are_refused(mapping: Shell, here: Path) -> 
         ),
         (["list.txt", "facts.py:measure"], "hint: blixard map facts.py:measure list.txt"),
         (["wc", "-l", "mac.txt"], "no such option: -l"),
-        (["wc", "mac.txt", "wide.txt"], "not of the form FILE.py:FUNCTION"),
+        (["wc", "mac.txt", "wide.txt"], "'wc' is a command"),
         (["facts.py:measure", "a", "b"], "value … | blixard map facts.py:measure -"),
         (["facts.py:measure", "mac.txt", "wide.txt"], "value … | blixard map --files facts.py:measure -"),
         (["facts.py:measure", "book.xlsx"], "UTF-8 text file with one input per line"),

@@ -298,6 +298,8 @@ def test_corrected_pip_conf_rebuilds(place):
         ({"r.txt": "--extra-index-url <private>\nalpha==2.0"}, TEXT, True, "index_strategy"),
         ({"pyproject.toml": project()}, f"{PROJECT} --extra typo", True, "`typo` is not defined"),
         (script("rich==1.0", more='tool.uv.resolution = "lowest"\n'), "", True, "No solution"),
+        (script("rich==1.0", "misspelled"), "", True, "No solution"),
+        (script("rich==1.0", more='requires-python = ">=3.99"\n'), "", True, "no interpreter"),
     ],
 )
 def test_problems_are_reported(place, files, flags, fails, message):

@@ -94,7 +94,7 @@ async def test_a_base_keeps_its_packages(build, indexes):
 @pytest.mark.release
 @pytest.mark.parametrize("secrets", [{}, SECRETS], ids=["public", "private"])
 async def test_a_base_constrains_packages(build, indexes, monkeypatch, secrets):
-    from blixard.execution.images import build as builder
+    from blixard.execution.images import base as builder
 
     async def prepare(*arguments, original=builder.prepare_base, **options):
         base = await original(*arguments, **options)

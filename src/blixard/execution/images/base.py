@@ -21,7 +21,7 @@ from blixard.execution.backends.environment import SYSTEM_PATH
 from blixard.execution.backends.network.package_index import read_pip_config
 from blixard.execution.backends.sandbox.plan import GENERATED
 from blixard.execution.images.docker_logins import find_docker_login
-from blixard.execution.images.layout import INDEX, ImageConfig, find_cpu_level
+from blixard.execution.images.layout import ImageConfig, find_cpu_level
 from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import LAYERS, ImageDirectory
 from blixard.execution.images.unpack import BaseFindings
@@ -30,7 +30,7 @@ from blixard.execution.images.vm_disks import open_system
 _SOURCE, _ROOT = f"{GENERATED}/source", f"{GENERATED}/root"
 _CONFIG = f"{GENERATED}/defaults"
 _UNPACK = FunctionPayload(function="blixard.execution.images.unpack:unpack_base")
-_ADAPT = FunctionPayload(function="blixard.execution.images.unpack:adapt_base")
+_FINISH = FunctionPayload(function="blixard.execution.images.unpack:finish_base")
 _INSPECT = FunctionPayload(function="blixard.execution.images.unpack:inspect_base")
 _OWN_VARIABLES = ("HOME", "TMPDIR", "PWD")
 """Variables that name a sandbox's writable directories, so a base cannot set them."""
@@ -71,17 +71,6 @@ class BaseImage(msgspec.Struct, frozen=True):
     python: str | None
 
 
-def get_base_stamp(reference: str) -> str:
-    """Return a value that changes when a local base is replaced. A tag keeps the content of its first pull."""
-    source = parse_base(reference)
-    if isinstance(source, LocalImage):
-        for path in (f"{source.path}/{INDEX}", source.path):
-            with contextlib.suppress(OSError):
-                found = Path(path).stat()
-                return f"{found.st_ino}-{found.st_size}-{found.st_mtime_ns}"
-    return ""
-
-
 async def prepare_base(build: Build, *, resolves: bool) -> BaseImage:
     """Fill ``build.root``. ``resolves`` looks a tag up again. Raises ``ImageBuildFailed`` or ``ImageUnavailable``."""
     reference = build.image.base
@@ -108,23 +97,25 @@ async def prepare_base(build: Build, *, resolves: bool) -> BaseImage:
     variables = {"PATH": SYSTEM_PATH, **config.environment}
     environment = {name: value for name, value in variables.items() if name not in _OWN_VARIABLES}
     await _run_commands(build, environment)
+    user_base = environment.get("PYTHONUSERBASE")
     if build.in_vm and build.image.commands:  # Their changes are on the VM's disk, and the guest adds the jobs' user.
         find = ("/bin/sh", "-c", "command -v python3 || :")
         result = await build.run("finding Python", find, image=await open_system(build, environment))
         python = result.decode(errors="replace").strip() or None
+        result = await build.run("inspecting the base", _INSPECT, arguments=(_ROOT, user_base), read=write)
+        findings = msgspec.json.decode(result, type=BaseFindings)
     else:
-        result = await build.run("preparing the base", _ADAPT, arguments=(_ROOT, environment["PATH"]), write=write)
-        python = msgspec.json.decode(result, type=str | None)
+        result = await build.run(
+            "preparing the base", _FINISH, arguments=(_ROOT, environment["PATH"], user_base), write=write
+        )
+        python, findings = msgspec.json.decode(result, type=tuple[str | None, BaseFindings])
     base = BaseImage(reference, environment, python)
-    await _check_files(build, base)
+    await _check_files(build, base, findings)
     return base
 
 
-async def _check_files(build: Build, base: BaseImage) -> None:
+async def _check_files(build: Build, base: BaseImage, findings: BaseFindings) -> None:
     """Make the packages of ``pip install --user`` available to jobs, and report other files that they will not find."""
-    arguments = (_ROOT, base.environment.get("PYTHONUSERBASE"))
-    result = await build.run("inspecting the base", _INSPECT, arguments=arguments, read={build.root: _ROOT})
-    findings = msgspec.json.decode(result, type=BaseFindings)
     for note in findings.notes:
         build.note(note)
     if (findings.has_user_site or (build.in_vm and build.image.commands)) and base.python is not None:

@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -22,6 +23,7 @@ from blixard.domain.image import (
     parse_packages,
     parse_requirements,
 )
+from blixard.domain.network.registry import LocalImage, parse_base
 from blixard.domain.text.quantities import format_duration, format_size
 from blixard.errors import ImageBuildFailed
 from blixard.execution.backends.contract import BackendSettings, MountedImage
@@ -31,17 +33,18 @@ from blixard.execution.backends.sandbox import layout
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.execution.backends.sandbox.plan import VENV, ImagePython
 from blixard.execution.backends.sandbox.wrappers import WRAPPERS
-from blixard.execution.images.base import get_base_stamp, prepare_base
 from blixard.execution.images.build_vm import BuildVm, OpenVms
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.images.interpreters import HostPython, worker_python
-from blixard.execution.images.packages import PackageInstaller
 from blixard.execution.images.project_files import read_dependency_files
 from blixard.execution.images.runtime import add_runtime, check_python, runtime_name, runtime_path
 from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import FILES, ROOT, UV, BuiltImage, ImageDirectory, measure_tree, sanitize_tree
 from blixard.execution.images.vm_disks import add_disks, open_system, replace_with_disks
 from blixard.execution.images.worker_indexes import describe_worker_indexes
+
+if TYPE_CHECKING:
+    from blixard.execution.images.packages import PackageInstaller
 
 BUILDER_VERSION = 1
 """Part of every key. Increase it when images built by an earlier version no longer work."""
@@ -182,7 +185,7 @@ class JobImageBuilder:
         else:
             environment = {"PATH": f"{VENV}/bin:{WRAPPERS}:{SYSTEM_PATH}", "VIRTUAL_ENV": VENV}
             built = msgspec.structs.replace(built, executable=f"{VENV}/bin/python", environment=environment)
-            installer = PackageInstaller(build, python.executable, MountedImage(interpreter=_prefix_to_mount(python)))
+            installer = _create_installer(build, python.executable, MountedImage(interpreter=_prefix_to_mount(python)))
             built, lock = await _install(installer, built, lines, resolves=resolves)
             await asyncio.to_thread(sanitize_tree, build.directory / FILES)
         if request.in_vm:
@@ -209,11 +212,11 @@ class JobImageBuilder:
         mounted = self.mount(built, python, needs_python=False)
         assert mounted is not None
         executable = built.executable if python is None else python.executable
-        installer = PackageInstaller(build, executable, msgspec.structs.replace(mounted, files=None))
+        installer = _create_installer(build, executable, msgspec.structs.replace(mounted, files=None))
         has_login = find_credentials(build.secrets, "INDEX")[1] or "@" in (build.image.index or "")
         if python is None and (built.in_vm or has_login):
             # No password enters a base, and a finished image's VM has no uv.
-            installer = PackageInstaller(build, worker_python().executable, MountedImage())
+            installer = _create_installer(build, worker_python().executable, MountedImage())
         size = await add_runtime(build, installer, built, mounted, is_own_python=python == worker_python())
         await asyncio.to_thread(self._directory.update, msgspec.structs.replace(built, size=built.size + size))
 
@@ -222,6 +225,8 @@ async def _assemble_base(
     build: Build, built: BuiltImage, lines: list[RequirementLine], *, resolves: bool
 ) -> tuple[BuiltImage, str | None]:
     """Prepare the base, and install the packages into its own Python."""
+    from blixard.execution.images.base import prepare_base  # Imported lazily: a built image does not need it.
+
     base = await prepare_base(build, resolves=resolves)
     built = msgspec.structs.replace(
         built, base=base.reference, executable=base.python or "", environment=base.environment
@@ -230,7 +235,7 @@ async def _assemble_base(
     if base.python is not None:
         system = await open_system(build, base.environment)
         try:
-            built, lock = await _install(PackageInstaller(build, base.python, system), built, lines, resolves=resolves)
+            built, lock = await _install(_create_installer(build, base.python, system), built, lines, resolves=resolves)
         except StepFailed:
             if lines or build.files:  # Otherwise, commands can run even if the base image's Python is incomplete.
                 raise
@@ -239,6 +244,23 @@ async def _assemble_base(
         raise ImageBuildFailed("the image has packages, but the base has no python3 on its PATH", hint=hint)
     await asyncio.to_thread(sanitize_tree, build.root)
     return built, lock
+
+
+def get_base_stamp(reference: str) -> str:
+    """Return a value that changes when a local base is replaced. A tag keeps the content of its first pull."""
+    source = parse_base(reference)
+    if isinstance(source, LocalImage):
+        for path in (f"{source.path}/index.json", source.path):
+            with contextlib.suppress(OSError):
+                found = Path(path).stat()
+                return f"{found.st_ino}-{found.st_size}-{found.st_mtime_ns}"
+    return ""
+
+
+def _create_installer(build: Build, python: str, system: MountedImage) -> PackageInstaller:
+    from blixard.execution.images.packages import PackageInstaller  # Imported lazily: a built image does not need it.
+
+    return PackageInstaller(build, python, system)
 
 
 async def _install(

@@ -82,6 +82,8 @@ class ImageCache:
         self._outages: dict[object, tuple[float, float]] = {}
         """When each unavailable image was first and last tried."""
         self._turn = asyncio.Lock()
+        self._locating = asyncio.Lock()
+        """The jobs of a map arrive together, and only the first needs to locate their image."""
 
     async def pin(self, request: ImageRequest, report: Report) -> MountedImage | None:
         while (target := await self._find_target(request)) is not None:
@@ -127,12 +129,13 @@ class ImageCache:
 
     async def _find_target(self, request: ImageRequest) -> ImageTarget | None:
         name = request.image, request.in_vm
-        until, target = self._targets.get(name, (0.0, None))
-        if time.monotonic() >= until:
-            target = await asyncio.to_thread(self._locate, request)
-            if len(self._targets) >= MAX_REMEMBERED:
-                self._targets.clear()
-            self._targets[name] = time.monotonic() + TARGET_SECONDS, target
+        async with self._locating:
+            until, target = self._targets.get(name, (0.0, None))
+            if time.monotonic() >= until:
+                target = await asyncio.to_thread(self._locate, request)
+                if len(self._targets) >= MAX_REMEMBERED:
+                    self._targets.clear()
+                self._targets[name] = time.monotonic() + TARGET_SECONDS, target
         return target
 
     def _locate(self, request: ImageRequest) -> ImageTarget | None:

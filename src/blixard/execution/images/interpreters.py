@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.metadata
 import os
 import platform
 import subprocess
@@ -61,6 +60,8 @@ def _is_worker_python(python: str) -> bool:
 
 def is_installed(image: Image) -> bool:
     """Return whether the worker's own Python has everything that the image asks for."""
+    import importlib.metadata  # Imported lazily: only script headers need it.
+
     if image.lock or image.base or (image.python and not _is_worker_python(image.python)):
         return False
     importlib.metadata.MetadataPathFinder().invalidate_caches()
@@ -72,6 +73,8 @@ def is_installed(image: Image) -> bool:
 
 def contradicts_installed(requirements: Iterable[str]) -> bool:
     """Return whether the worker's own Python has the wrong version or source for one of the requirements."""
+    import importlib.metadata  # Imported lazily: only script headers need it.
+
     for text in requirements:
         with contextlib.suppress(ValueError, importlib.metadata.PackageNotFoundError):
             wanted = Requirement(text)
@@ -84,6 +87,8 @@ def contradicts_installed(requirements: Iterable[str]) -> bool:
 
 def _all_installed(requirements: Iterable[str], extra: str, seen: set[tuple[str, str]]) -> bool:
     """Check requirements, and those of the extras that they name. Other dependencies were checked by the installer."""
+    import importlib.metadata  # Imported lazily: only script headers need it.
+
     for requirement in map(Requirement, requirements):
         marker = requirement.marker
         if (marker and not marker.evaluate({"extra": extra})) or (extra and "extra" not in str(marker)):

@@ -44,10 +44,13 @@ class RootTree:
         self._bytes = self._files = 0
         self._added: set[str] = set()
         """Paths that the current layer has written, which its own whiteouts do not affect."""
+        self._parent: tuple[str, str] | None = None
+        """The last entry's directory and its real path, which holds until something is deleted."""
 
     def apply(self, layer: IO[bytes]) -> None:
         """Apply a tar archive, plain or compressed with gzip or zstd. Owners, devices and set-ID bits are dropped."""
         self._added.clear()
+        self._parent = None
         place = "the start"
         try:
             with tarfile.open(fileobj=decompress(layer), mode="r|", bufsize=64 * KIB) as archive:
@@ -96,8 +99,11 @@ class RootTree:
         directory, name = _split(member.name)
         if name.startswith(WHITEOUT):
             self._apply_whiteout(self.resolve(directory), name)
+            self._parent = None
         elif name:
-            place = f"{self.resolve(directory, create=True)}/{name}"
+            if self._parent is None or self._parent[0] != directory:
+                self._parent = directory, self.resolve(directory, create=True)
+            place = f"{self._parent[1]}/{name}"
             self._write(archive, member, place)
             self._added.add(place)
 
@@ -131,8 +137,8 @@ class RootTree:
             _delete(place)
 
     def _write(self, archive: tarfile.TarFile, member: tarfile.TarInfo, place: str) -> None:
-        if not (member.isdir() and is_directory(place)):
-            _delete(place)
+        if not (member.isdir() and is_directory(place)) and _delete(place):
+            self._parent = None
         if member.isdir():
             os.makedirs(place, exist_ok=True)
             os.chmod(place, member.mode & 0o755 | stat.S_IRWXU)
@@ -157,13 +163,15 @@ def _split(name: str) -> tuple[str, str]:
     return posixpath.split(posixpath.normpath(f"/{name.lstrip('/')}"))
 
 
-def _delete(place: str) -> None:
+def _delete(place: str) -> bool:
+    """Delete whatever is at ``place``, and return whether anything was."""
     try:
         os.unlink(place)
     except IsADirectoryError:
         remove_tree(place)
     except FileNotFoundError:
-        pass
+        return False
+    return True
 
 
 def decompress(layer: IO[bytes]) -> IO[bytes]:

@@ -9,9 +9,11 @@ import asyncio
 import functools
 import hashlib
 import importlib.util
+import os
 import shutil
 import sysconfig
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 from packaging.version import Version
@@ -21,10 +23,12 @@ from blixard.execution.backends.contract import MountedImage
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.sandbox import layout
 from blixard.execution.backends.sandbox.plan import IMAGE
-from blixard.execution.images.packages import PackageInstaller
 from blixard.execution.images.steps import Build
 from blixard.execution.images.store import BuiltImage, measure_tree, rename_durably, sanitize_tree
 from blixard.execution.images.vm_disks import pack_runtime
+
+if TYPE_CHECKING:
+    from blixard.execution.images.packages import PackageInstaller
 
 MIN_PYTHON, MIN_MSGSPEC = "3.11", "0.19"
 MAX_RUNTIMES = 4
@@ -50,8 +54,14 @@ for path in glob.glob("{_PLACE}/**/*.pyc", recursive=True):
 @functools.cache
 def runtime_name() -> str:
     """Return the path of this installation's runtime among an image's files."""
-    files = [(str(path), path.stat()) for path in sorted(Path(layout.package_directory()).rglob("*.py"))]
-    state = [msgspec.__version__, [(path, found.st_size, found.st_mtime_ns) for path, found in files]]
+    files, waiting = [], [layout.package_directory()]
+    while waiting:  # Path.rglob is much slower, and each worker's first job with an image waits for this.
+        for entry in list(os.scandir(waiting.pop())):
+            if entry.name.endswith(".py"):
+                files.append((entry.path, entry.stat().st_size, entry.stat().st_mtime_ns))
+            elif entry.name != "__pycache__" and entry.is_dir(follow_symlinks=False):
+                waiting.append(entry.path)
+    state = [msgspec.__version__, sorted(files)]
     return f"runtime/{hashlib.sha256(repr(state).encode()).hexdigest()[:16]}"
 
 

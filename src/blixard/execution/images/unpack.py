@@ -46,6 +46,11 @@ def unpack_base(source: str, tag: str | None, root: str, max_bytes: int, cpu_lev
     return reader.config
 
 
+def finish_base(root: str, search_path: str | None, user_base: str | None) -> tuple[str | None, BaseFindings]:
+    """Adapt and inspect a base, in one sandbox."""
+    return adapt_base(root, search_path), inspect_base(root, user_base)
+
+
 def adapt_base(root: str, search_path: str | None) -> str | None:
     """Add the jobs' user, and return the path of the image's Python if it has one.
 

@@ -192,7 +192,7 @@ class UvRunner:
             index = await asyncio.to_thread(lambda: self._build.index)
             if index.problem is not None:
                 raise ImageBuildFailed(
-                    index.problem, hint="check `pip config list`, set images.index, or name an index"
+                    index.problem, hint="on the worker, install pip and check `pip config list`, or set images.index"
                 )
             read, hosts, settings = read | index.files, index.hosts, index.settings
             environment = environment | index.environment | (index.logins if self._is_guarded else {})

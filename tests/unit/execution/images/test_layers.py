@@ -209,3 +209,13 @@ def test_the_jobs_user_comes_first_and_python_is_found_through_links(root):
     assert adapt_base(str(root), "/bin:/usr/bin") == "/usr/bin/python3"
     assert [line.split(":")[0] for line in (root / "etc/passwd").read_text().splitlines()] == ["job", "node"]
     assert adapt_base(str(root), "/bin") is None
+
+
+def test_the_size_limit_says_that_replaced_files_count(root):
+    with pytest.raises(ImageBuildFailed, match="counting files that later layers replace"):
+        unpack(root, *[layer(file("a", bytes(MIB // 2)))] * 3)
+
+
+def test_an_entry_may_replace_the_link_to_its_own_directory(root):
+    unpack(root, layer(directory("d"), symlink("a", "."), symlink("a/a", "d"), file("a/x")))
+    assert files_in(root) == {"d/x": b""}

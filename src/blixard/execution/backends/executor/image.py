@@ -7,6 +7,7 @@ import os
 import site
 import socket
 import sys
+from collections.abc import Callable
 from typing import NoReturn
 
 from blixard.execution.backends.executor.main import serve
@@ -19,14 +20,14 @@ _BOUND_TO_PREFIX = ("sysconfig", "multiprocessing.spawn")
 """Standard modules that record the interpreter's paths when they are imported."""
 
 
-def start(channel: socket.socket, launch: Launch) -> int:
-    """Run the job's calls like ``serve``, with the image's packages."""
+def start(channel: socket.socket, launch: Launch, prepared: Callable[[Launch], int] | None = None) -> int:
+    """Run the job's calls like ``serve``, with the image's packages. ``prepared`` runs an inherited executor."""
     python = launch.python
     assert python is not None
     if python.site_packages is None:
         _exec_image_python(python, channel, launch)
     _switch_packages(python, python.site_packages)
-    return serve(channel, launch)
+    return serve(channel, launch) if prepared is None else prepared(launch)
 
 
 @functools.cache
@@ -53,7 +54,7 @@ def _switch_packages(python: ImagePython, site_packages: str) -> None:
     sys.executable = python.executable
     sys.prefix = sys.exec_prefix = python.environment["VIRTUAL_ENV"]
     site.PREFIXES[:] = [sys.prefix]
-    site.addsitedir(site_packages)
+    site.addsitedir(site_packages, set(sys.path))
 
 
 def _exec_image_python(python: ImagePython, channel: socket.socket, launch: Launch) -> NoReturn:

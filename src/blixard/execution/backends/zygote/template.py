@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _socket
 import contextlib
+import functools
 import gc
 import os
 import signal
@@ -20,7 +21,7 @@ from typing import NoReturn
 from blixard.execution.backends.packets import create_socket_pair
 from blixard.execution.backends.sandbox import kernel, namespaces
 from blixard.execution.backends.sandbox.plan import TEMPORARY, WORK, decode_plan
-from blixard.execution.backends.zygote.messages import PYTHON_ENTRY, Launch, decode_launch
+from blixard.execution.backends.zygote.messages import IMAGE_ENTRY, PYTHON_ENTRY, Launch, decode_launch
 from blixard.execution.backends.zygote.supervisor import (
     BROKEN_EXIT_CODE,
     CHANNEL_DESCRIPTOR,
@@ -38,7 +39,8 @@ _ANCILLARY = socket.CMSG_SPACE(16 * _NUMBER.size)
 # The kernel assigns the lowest free numbers to received file descriptors, so they arrive where they belong.
 _PID_NAMESPACE, _JOB_SOCKET, _FIRST_CGROUP = 3, 4, 5
 _LAUNCH, _ROOT, _FIRST_NAMESPACE = 5, 6, 7
-_Serve = Callable[[Launch], int]
+_Serve = dict[str, Callable[[Launch], int]]
+"""Runs the inherited executor, for each ``Launch.entry`` that can use it."""
 
 
 class TemplateLost(Exception):
@@ -106,18 +108,19 @@ def _serve(descriptor: int) -> None:
         sock.send(_NUMBER.pack(reply))
 
 
-def _prepare_executor(any_socket: int) -> _Serve | None:
+def _prepare_executor(any_socket: int) -> _Serve:
     """Construct the single-use executor that every fork inherits, unless this zygote runs only commands."""
     main = sys.modules.get(PYTHON_ENTRY.partition(":")[0])
     if main is None:
-        return None
+        return {}
     channel = socket.socket(fileno=os.dup2(any_socket, CHANNEL_DESCRIPTOR))
-    serve: _Serve = main.PythonExecutor(channel, Launch(working_directory=WORK, environment={})).serve
+    serve = main.PythonExecutor(channel, Launch(working_directory=WORK, environment={})).serve
     os.close(CHANNEL_DESCRIPTOR)
-    return serve
+    image = sys.modules[IMAGE_ENTRY.partition(":")[0]]
+    return {PYTHON_ENTRY: serve, IMAGE_ENTRY: functools.partial(image.start, channel, prepared=serve)}
 
 
-def _fork(sock: _socket.socket, end: int, serve: _Serve | None) -> int:
+def _fork(sock: _socket.socket, end: int, serve: _Serve) -> int:
     """Fork a job's process, which takes the file descriptors below ``end``. Return its PID or a negated errno."""
     try:
         kernel.enter_namespace(_PID_NAMESPACE, kernel.CLONE_NEWPID)
@@ -130,7 +133,7 @@ def _fork(sock: _socket.socket, end: int, serve: _Serve | None) -> int:
     return pid
 
 
-def _become_job(sock: _socket.socket, end: int, serve: _Serve | None) -> NoReturn:
+def _become_job(sock: _socket.socket, end: int, serve: _Serve) -> NoReturn:
     os.dup2(_JOB_SOCKET, sock.fileno(), inheritable=False)  # also closes the template's socket
     proc = kernel.open_proc()
     sock.sendmsg([b"p"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, _NUMBER.pack(proc))])
@@ -155,8 +158,8 @@ def _become_job(sock: _socket.socket, end: int, serve: _Serve | None) -> NoRetur
         exit_with_error(namespaces.SandboxFailed(namespaces.format_setup_error(error)))
     except Exception as error:  # noqa: BLE001 -- reported to the supervisor
         exit_with_error(error)
-    is_usual = launch.single_use and launch.entry == PYTHON_ENTRY and launch.environment.get("TMPDIR") == TEMPORARY
-    start_job(launch, serve if is_usual else None)
+    is_usual = launch.single_use and launch.environment.get("TMPDIR") == TEMPORARY
+    start_job(launch, serve.get(launch.entry) if is_usual else None)
 
 
 def _enter_sandbox(end: int) -> None:

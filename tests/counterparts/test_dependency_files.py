@@ -1,6 +1,5 @@
-"""Dependency files together with teams, quotas, backups, and the configuration of real hosts."""
+"""Dependency files together with teams, backups, and the configuration of real hosts."""
 
-import os
 import platform
 import shutil
 import sys
@@ -21,7 +20,7 @@ __all__ = ["place", "values"]
 pytestmark = pytest.mark.release
 
 
-def test_a_team_needs_the_hosts_and_the_storage(place):
+def test_a_team_needs_the_hosts_of_its_files(place):
     place.write({"pyproject.toml": project("corp", more=EXPLICIT)})
     host, run = place.values["private"].removeprefix("http://"), f"blixard --namespace data run {PROJECT}"
     place.data.mkdir()
@@ -31,10 +30,6 @@ def test_a_team_needs_the_hosts_and_the_storage(place):
         assert host in place.run(f"{run} job.py", fails=True).stderr
         place.run(f"blixard namespace set data --may-reach {host}")
         assert place.installed(run) == {"corp": ["3.0", "private"]}
-        place.run("blixard quota set data --storage 1MiB")
-        make_wheel(place.directory / "wheels", "large", "1.0", {"data": os.urandom(2 << 20)})
-        place.write({"pyproject.toml": project("large", more=FLAT)})
-        assert "storage" in place.run(f"{run} job.py", fails=True).stderr
         server.process.terminate()
         server.end()
 

@@ -9,11 +9,12 @@ from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.schedule import Schedule, Timing
 from blixard.domain.trigger import DeliverySource, Trigger
-from blixard.errors import BlobNotFound, Forbidden, InvalidRequest
+from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, QuotaExceeded
 from blixard.protocol.namespaces import SetNamespaceRequest
 from blixard.protocol.schedules import PutScheduleRequest
 from blixard.protocol.triggers import PutTriggerRequest
-from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, make_spec, submit
+from tests.conformance.services.test_quotas import set_quota
+from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, completed, make_spec, submit
 from tests.support.triggers import SECRET
 
 INDEX = "https://example.org/simple"
@@ -73,3 +74,14 @@ async def test_an_image_that_cannot_be_used_is_refused(plane):
     ):
         with pytest.raises(error, match=reason):
             await submit(plane, spec=spec)
+
+
+async def test_dependency_files_count_as_storage_until_their_job_expires(plane, worker, clock):
+    digest = await plane.blob_access.put(NAMESPACE, bytes(2 << 20))
+    await submit(plane, spec=spec_with(lock=digest, requirements=["pyproject.toml"]))
+    await set_quota(plane, storage_mb=1)
+    with pytest.raises(QuotaExceeded, match="storage"):
+        await submit(plane)
+    await worker.finish(await worker.claim_one(), completed())
+    clock.jump(3650 * 86400)
+    assert (await plane.maintenance.prune_now())["blobs"] == 1

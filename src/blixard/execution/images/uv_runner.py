@@ -56,7 +56,9 @@ _HINTS = {
     ),
     r"--index-strategy": "the first index that has a package supplies it; if you trust all of the indexes, add "
     "--index-strategy unsafe-best-match (in Python: index_strategy)",
+    r"current Python version .* does not satisfy": "choose another version with --python or --base",
     r"setuptools.scm was unable": "the build needs Git and a tag; or specify the project's uv.lock or wheel",
+    r"Build failures usually": "if it needs system libraries, install them on the worker, or with --base and --run",
 }
 
 

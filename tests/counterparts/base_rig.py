@@ -7,6 +7,7 @@ import datetime as dt
 import functools
 import hashlib
 import json
+import platform
 import re
 import subprocess
 import tempfile
@@ -50,6 +51,22 @@ def debian_base():
 def busybox_base():
     """Return an OCI layout with only a static BusyBox. It sets the variable GREETING."""
     return str(install("base_images") / "busybox")
+
+
+def write_base_packages(directory):
+    """Fill an index, and return a command that installs version 1.0 of ``kept`` and ``replaced`` in a base."""
+    for name in ("kept", "replaced"):
+        make_wheel(directory, name, "2.0")
+    wheel = make_wheel(
+        directory, "tool", "1.0", requires=["kept", "replaced>1; python_version == '3.13'"], scripts="tool = tool:main"
+    )
+    wheel.rename(directory / f"tool-1.0-cp313-cp313-manylinux_2_41_{platform.machine()}.whl")
+    return r"""mkdir -p /usr/local/lib/python3.13/dist-packages; cd /usr/local/lib/python3.13/dist-packages
+    for name in kept replaced; do
+        info=$name-1.0.dist-info; mkdir $info $name; touch $name/__init__.py
+        printf 'Metadata-Version: 2.1\nName: %s\nVersion: 1.0\n' $name >$info/METADATA
+        printf '%s,,\n' $name/__init__.py $info/METADATA $info/RECORD >$info/RECORD
+    done"""
 
 
 def add_msgspec_wheel(directory):

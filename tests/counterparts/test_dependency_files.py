@@ -13,7 +13,7 @@ from blixard.execution.images.interpreters import find_python
 from blixard.execution.images.store import ImageDirectory
 from tests.counterparts.image_rig import resolve_image
 from tests.counterparts.index_rig import PASSWORD, USER, make_wheel, pypiserver
-from tests.counterparts.test_uv_differential import EXPLICIT, FLAT, PROJECT, place, project, publish, values
+from tests.counterparts.uv_rig import EXPLICIT, FLAT, PROJECT, place, project, publish, values
 from tests.integration.serve_rig import running
 
 __all__ = ["place", "values"]

@@ -7,7 +7,7 @@ import pytest
 from blixard import Image
 from blixard.errors import ImageBuildFailed
 from tests.counterparts.image_rig import resolve_image
-from tests.counterparts.test_uv_differential import (
+from tests.counterparts.uv_rig import (
     EXPLICIT,
     FLAT,
     GIT,

@@ -1,6 +1,5 @@
 """Dependency files cannot run build code next to passwords or the shared cache, and bases keep their packages."""
 
-import platform
 from pathlib import Path
 
 import msgspec
@@ -9,7 +8,7 @@ import pytest
 from blixard.domain.image import Image
 from blixard.errors import ImageBuildFailed
 from blixard.execution.images import uv_runner
-from tests.counterparts.base_rig import debian_base
+from tests.counterparts.base_rig import debian_base, write_base_packages
 from tests.counterparts.image_rig import resolve_image
 from tests.counterparts.index_rig import PASSWORD, USER, make_sdist, make_wheel, pypiserver
 
@@ -117,22 +116,6 @@ async def test_the_python_of_a_base_sees_no_password(build, tmp_path):
     with pypiserver(packages, is_private=True) as index:
         image = Image(base=debian_base(), commands=[command], packages=["spy"], index=index, secrets=list(SECRETS))
         assert (await build({}, image, secrets=SECRETS)).packages["spy"] == "1.0"
-
-
-def write_base_packages(directory):
-    """Fill an index, and return a command that installs version 1.0 of ``kept`` and ``replaced`` in a base."""
-    for name in ("kept", "replaced"):
-        make_wheel(directory, name, "2.0")
-    wheel = make_wheel(
-        directory, "tool", "1.0", requires=["kept", "replaced>1; python_version == '3.13'"], scripts="tool = tool:main"
-    )
-    wheel.rename(directory / f"tool-1.0-cp313-cp313-manylinux_2_41_{platform.machine()}.whl")
-    return r"""mkdir -p /usr/local/lib/python3.13/dist-packages; cd /usr/local/lib/python3.13/dist-packages
-    for name in kept replaced; do
-        info=$name-1.0.dist-info; mkdir $info $name; touch $name/__init__.py
-        printf 'Metadata-Version: 2.1\nName: %s\nVersion: 1.0\n' $name >$info/METADATA
-        printf '%s,,\n' $name/__init__.py $info/METADATA $info/RECORD >$info/RECORD
-    done"""
 
 
 async def test_a_password_changes_nothing_in_a_base(build, tmp_path):

@@ -9,10 +9,9 @@ import pytest
 from blixard.domain.image import Image
 from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import Isolation, JobRequirements
-from tests.counterparts.base_rig import add_msgspec_wheel, apt_repository, debian_base
+from tests.counterparts.base_rig import add_msgspec_wheel, apt_repository, debian_base, write_base_packages
 from tests.counterparts.image_rig import UID, start_site
 from tests.counterparts.index_rig import PASSWORD, USER, make_sdist, make_wheel, pypiserver
-from tests.counterparts.test_uv_guards import write_base_packages
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 IN_GUEST = "import os; assert os.path.exists('/dev/vda') and os.getuid() == 0\n"

@@ -5,6 +5,7 @@ import pytest
 
 from blixard.domain.image import Image
 from blixard.domain.payload import WasmPayload
+from blixard.domain.quota import Quota
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.schedule import Schedule, Timing
@@ -13,7 +14,6 @@ from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, QuotaExceede
 from blixard.protocol.namespaces import SetNamespaceRequest
 from blixard.protocol.schedules import PutScheduleRequest
 from blixard.protocol.triggers import PutTriggerRequest
-from tests.conformance.services.test_quotas import set_quota
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, completed, make_spec, submit
 from tests.support.triggers import SECRET
 
@@ -78,8 +78,9 @@ async def test_an_image_that_cannot_be_used_is_refused(plane):
 
 async def test_dependency_files_count_as_storage_until_their_job_expires(plane, worker, clock):
     digest = await plane.blob_access.put(NAMESPACE, bytes(2 << 20))
-    await submit(plane, spec=spec_with(lock=digest, requirements=["pyproject.toml"]))
-    await set_quota(plane, storage_mb=1)
+    image = Image(lock=digest, requirements=["pyproject.toml"])
+    await submit(plane, spec=make_spec(image=image, requirements=JobRequirements()))
+    await plane.quotas.set(NAMESPACE, NAMESPACE, Quota(storage_mb=1))
     with pytest.raises(QuotaExceeded, match="storage"):
         await submit(plane)
     await worker.finish(await worker.claim_one(), completed())

@@ -299,6 +299,8 @@ def _failure_reason(job: Job, *, is_subject: bool) -> Reason:
         if job.spec.runtime is Runtime.COMMAND
         else f", or `blixard retry --new-code {job.id}` to use the current code"
     )
+    if job.error and job.error.type == "ImageBuildFailed":
+        hint, new_code_hint = job.error.hint or hint, ", or submit it again if you change its packages or their files"
     return Reason(
         code="failed",
         text=f"it has failed: {_format_error(job)}"

@@ -22,8 +22,8 @@ from pydantic_core import PydanticCustomError
 import blixard
 from blixard.errors import StepChanged
 from blixard.job.step_errors import dump_error, load_error
-from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
-from tests.conformance.services.workflows.jobs import calls
+from blixard.testing import inline
+from tests.conformance.services.workflows.jobs import app, bodies, calls, flow
 
 job = blixard.current_job
 
@@ -71,6 +71,18 @@ class Order(pydantic.BaseModel):
     @classmethod
     def check(cls, sku):
         raise PydanticCustomError("sku", "no {sku}", {"sku": sku}) if sku else ValueError("empty")
+
+
+@pytest.fixture(autouse=True)
+def own_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def replay(body, **options):
+    calls.clear()
+    bodies["main"] = body
+    with inline(app, replay=True):
+        flow.options(**options).submit("main").result()
 
 
 def throw(error):
@@ -137,8 +149,7 @@ FAILURES = {
 
 
 @pytest.mark.parametrize("name", FAILURES)
-@cluster_in_release
-async def test_errors_are_replayed(rig, url, name):
+def test_errors_are_replayed(url, name):
     fail, inspect = FAILURES[name]
     seen = []
 
@@ -150,13 +161,12 @@ async def test_errors_are_replayed(rig, url, name):
             seen.append((type(error), str(error), repr(inspect(error))))
         job().sleep(1)
 
-    value_of(await rig.advance((await rig.run(body)).id, 2))
+    replay(body)
     assert (calls, seen[1]) == (["card"], seen[0])
 
 
 @pytest.mark.parametrize("workflow", [True, False])
-@cluster_in_release
-async def test_local_classes_are_caught(rig, workflow):
+def test_local_classes_are_caught(workflow):
     def body():
         class LocalError(Exception):
             pass
@@ -165,7 +175,7 @@ async def test_local_classes_are_caught(rig, workflow):
             job().step("card", lambda: calls.append("card") or throw(LocalError()))
         job().sleep(1)
 
-    value_of(await rig.advance((await rig.run(body, workflow=workflow)).id, 2))
+    replay(body, workflow=workflow)
     assert calls == ["card"]
 
 

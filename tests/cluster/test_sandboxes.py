@@ -1,11 +1,13 @@
 """Persistent sandboxes while a cluster's nodes fail."""
 
+import asyncio
 import hashlib
 
 import pytest
 
-from blixard import Sandbox, errors
+from blixard import Sandbox, __version__, errors
 from blixard.sandboxes.fleet.checkpoints import zstd
+from tests.cluster.operator import Machine, program
 from tests.support import previous_release
 from tests.support.fleet import clustered_fleet, connect
 from tests.support.microvm import vm_variables
@@ -84,23 +86,30 @@ def test_without_a_quorum_a_worker_pauses_and_commits_later(tmp_path, isolation)
 
 
 @pytest.mark.release
-def test_sandboxes_are_enabled_once_every_node_is_upgraded(tmp_path, monkeypatch):
+async def test_sandboxes_are_enabled_once_every_node_is_upgraded(tmp_path, monkeypatch):
     (tmp_path / "old").mkdir()
     for name in ("blixard", "structlog"):  # That release's own environment lacks the cluster store.
         (tmp_path / "old" / name).symlink_to(next(previous_release.venv().glob(f"lib/*/site-packages/{name}")))
     monkeypatch.setattr("tests.support.processes.ROOT", tmp_path)  # That release would reject config/default.toml.
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "old"))
-    with clustered_fleet(tmp_path) as fleet:
+    monkeypatch.chdir(tmp_path)
+    first, *others = nodes = [Machine(tmp_path, name) for name in ("one", "two", "three")]
+    try:
+        token = (await first.ask("cluster", "init", *first.place))["join_token"]["token"]
+        await first.serve()
+        for node in others:
+            await node.call("cluster", "join", token, *node.place)
+            await node.serve()
+        await first.see(lambda view: view["tolerates"] == 1, "cluster", "status")
         monkeypatch.delenv("PYTHONPATH")
-        *upgraded, last = fleet.cluster.nodes
-        for node in upgraded:
-            fleet.run(node.stop())
-            fleet.run(fleet.cluster.bring_back(node))
-        worker = fleet.add_worker("one", url=f"{last.url},{upgraded[0].url}")
-        assert "release does not support them" in worker.log
-        with pytest.raises(errors.NotSupportedHere, match=f"node 3 runs Blixard {previous_release.VERSION}"):
-            Sandbox.create(client=fleet.client)
-        fleet.run(last.stop())
-        fleet.run(fleet.cluster.bring_back(last))
-        with connect(last.url, ca_file=last.address.ca_file) as client:
-            assert Sandbox.create(client=client, files={"file": "kept"}).files.read("file") == "kept"
+        for number, node in enumerate(nodes, start=1):
+            if node is not first:
+                _, _, error = await first._run("sandbox", "create", "report")
+                assert f"while node {number} runs Blixard {previous_release.VERSION}" in error
+            await node.stop()
+            await node.spawn(program(node.data_dir, "serve"), ready="listening on")
+            await first.see(lambda view, n=number: view["nodes"][n - 1]["version"] == __version__, "cluster", "status")
+        await first.call("sandbox", "create", "report")
+        assert await nodes[2].call("sandbox", "exec", "report", "--", "echo", "works") == "works\n"
+    finally:
+        await asyncio.gather(*(node.kill() for node in nodes))

@@ -105,8 +105,7 @@ class NodeClusterService(ClusterService):
         await self._registry.mark_synced(self._identity.node_id, self._clock.now())
 
     async def list_versions(self) -> dict[int, str]:
-        members = {member for member, *_ in (await self._database.status())["members"]}
-        return {node.id: node.version for node in await self._registry.nodes() if node.id in members}
+        return {node.id: node.version for node in await self._registry.nodes()}
 
     async def view(self) -> routes.ClusterView:
         status = await self._database.status()

@@ -99,12 +99,14 @@ async def test_missed_ticks_run_and_retry_in_order(rig, overlap, limits):
     rig.clock.advance(3 * 3600)
     await rig.maintain()
     await rig.drain()
-    assert calls == [value for tick in ticks[:3] for value in (tick, "end")]
+    caught_up = ticks[2:3] if overlap is OverlapPolicy.SKIP else ticks[:3]
+    assert calls == [value for tick in caught_up for value in (tick, "end")]
 
     broken.update(ticks[3::2])
-    rig.clock.advance(3 * 3600)
-    await rig.maintain()
-    await rig.drain()
+    for _ in range(3):
+        rig.clock.advance(3600)
+        await rig.maintain()
+        await rig.drain()
     broken.clear()
     calls.clear()
     await rig.plane.bulk.step(NAMESPACE, BulkRequest(action=BulkAction.RETRY, where=JobFilter(name=spec.name)))

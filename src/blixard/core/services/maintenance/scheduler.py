@@ -84,15 +84,14 @@ class Scheduler:
             return
         delays = [self._clock.random() * stored.schedule.jitter for _ in run]
         request = build_tick_request(stored, [tick_job_id(stored.id, tick) for tick in run], delays)
-        after = () if stored.schedule.overlap is OverlapPolicy.SKIP and len(run) > 1 else None
-        await self._submissions.submit_with_writes(stored.namespace, request, writes, in_turn_after=after)
+        await self._submissions.submit_with_writes(stored.namespace, request, writes)
 
     async def _drop_overlapping_ticks(self, stored: StoredSchedule, due: DueTicks) -> list[int]:
         run = list(due.run)
         if stored.schedule.overlap is OverlapPolicy.ALLOW or not run:
             return run
         results = await self._jobs.results(stored.namespace, [stored.last_job] if stored.last_job else [])
-        return [] if any(not result.state.is_terminal for result in results) else run
+        return [] if any(not result.state.is_terminal for result in results) else run[-1:]
 
     async def _skip_ticks(
         self, stored: StoredSchedule, ticks: int, advance: ScheduleUpdate, error: CallerError

@@ -246,3 +246,28 @@ def test_a_failed_job_names_an_omitted_dependency(place):
     assert "requires `alpha`" in place.run(f"blixard run {TEXT} job.py").stderr
     assert "requires `alpha`" in place.run(f"blixard run {TEXT} broken.py", fails=True).stderr
     assert "requires `alpha`" not in place.run(f"blixard run {TEXT} job.py").stderr
+
+
+WORKFLOW = """
+import blixard, importlib.metadata
+app, image = blixard.App("a"), blixard.Image(lock="pyproject.toml")
+@app.job(image=image)
+def child():
+    import shop
+    return shop.ORIGIN, importlib.metadata.version("alpha")
+@app.job(workflow=True, OPTIONS)
+def flow():
+    return child.submit()
+if __name__ == "__main__":
+    print(*flow.submit().result())
+"""
+
+
+def test_children_keep_the_locked_versions(place):
+    place.write(package(".", "shop", "alpha"))
+    place.run(OLDER)
+    place.environment |= {"BLIXARD_DATA_DIR": str(place.data)}
+    place.write({"job.py": WORKFLOW.replace("OPTIONS", "image=image")})
+    assert place.run(f"{sys.executable} job.py").stdout == "source 1.0\n"
+    place.write({"job.py": WORKFLOW.replace("OPTIONS", "include=['pyproject.toml'], allow_net=['pip']")})
+    assert "declare the same image" in place.run(f"{sys.executable} job.py", fails=True).stderr

@@ -9,6 +9,7 @@ from typing import Annotated
 import msgspec
 
 from blixard.domain.grants import Grants
+from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation, VmMode
 from blixard.domain.rules.limits import KIB, MAX_JOB_CALL_BYTES, WireInt
@@ -142,6 +143,9 @@ class WorkflowState(msgspec.Struct, frozen=True, kw_only=True):
     vm_mode: VmMode | None
     grants: Grants
     children: list[KnownChild]
+    function: str = ""
+    """The workflow's ``module:qualname``, unless it is a script."""
+    image: Image | None = None
 
 
 class ChildCalls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

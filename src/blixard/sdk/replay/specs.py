@@ -63,6 +63,8 @@ class ChildSpecs:
         """Return the image and its requirements. The job has a lock file only if it was granted or included."""
         if not image.local_files:  # The server validates the image.
             return image, None
+        if (own := self._find_own_image(image)) is not None:
+            return own, None
         first, *others = (self._find_file(template, path) for path in image.local_files)
         image, grants = msgspec.structs.replace(image, lock=first, requirements=others), self._workflow.grants
         try:
@@ -81,12 +83,34 @@ class ChildSpecs:
             ) from None
         return image, None if lock is None else lock.decode()
 
+    def _find_own_image(self, image: Image) -> Image | None:
+        """Return the workflow's uploaded image if the workflow declares ``image`` too.
+
+        Its submitter saw the whole project, whereas this job may lack the lock, the settings or a workspace member.
+        """
+        own, (module, _, name) = self._workflow.image, self._workflow.function.partition(":")
+        template = getattr(getattr(sys.modules.get(module), name, None), "template", None)
+        if own is None or own.lock is None or template is None or template.options.image != image:
+            return None
+        uploaded = {
+            field: getattr(own, field) for field in ("lock", "requirements", "hosts", "index", "python", "base")
+        }
+        return own if msgspec.structs.replace(image, **uploaded) == own else None  # options() may have replaced it.
+
     def _find_file(self, template: CallTemplate, path: str) -> str:
-        if Path(path).exists():
-            return path
         relative = os.path.relpath(path)
-        self._check_included(template, [relative])
-        return str(Path(self._root or "", relative))
+        found = Path(path) if Path(path).exists() else Path(self._root or "", relative)
+        is_project = found.name == "pyproject.toml" or found.is_dir()
+        # The lock may exist outside the job, and resolving without it would silently select other versions.
+        if is_project and self._root and not any((each / "uv.lock").exists() for each in (found, *found.parents)):
+            raise InvalidRequest(
+                f"the image of {template.name} needs its project's uv.lock, which is not part of the workflow's code",
+                field="image",
+                hint="declare the same image on the workflow, or use a named image",
+            )
+        if not Path(path).exists():
+            self._check_included(template, [relative])
+        return str(found)
 
     def _inherit_isolation(self, options: JobOptions) -> JobOptions:
         """Give a child that chooses no isolation that of its workflow, if the default would be weaker."""

@@ -41,6 +41,7 @@ from blixard.domain.job_io.workflow_call import (
     map_identity,
     owner_digest,
 )
+from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.batch import BatchKey, batch_id, is_batch_id, parent_type
 from blixard.domain.rules.limits import (
     MAX_ATTEMPTS,
@@ -156,6 +157,8 @@ class WorkflowService:
             vm_mode=workflow.spec.requirements.vm_mode,
             grants=workflow.spec.grants,
             children=await self._stored.workflows.list_known(workflow.stored, offset, KNOWN_PER_PAGE),
+            function=workflow.spec.payload.function if isinstance(workflow.spec.payload, FunctionPayload) else "",
+            image=workflow.spec.image,
         )
 
     async def _submit(self, workflow: _Workflow, submission: ChildSubmission) -> list[str]:

@@ -307,6 +307,7 @@ def _get_option_name(field: str, supplied: OptionArguments) -> str:
 _CLI_EQUIVALENTS = {
     **{f"retry_{field}": f"retry=RetryPolicy({field}=…)" for field in ("delay", "factor", "max_delay", "jitter")},
     **{f"after_{end}": f"after=job.when({end!r})" for end in ("failed", "ended")},
+    **{name: f"app.schedule(…, {name}=…)" for name in ("missed", "max_missed", "overlap", "jitter")},
     "here": "allow_read=['.']",
     "at": "run_at",
     **{name: f"image=blixard.Image({name}=…)" for name in ("packages", "python", "base")},

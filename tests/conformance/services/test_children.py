@@ -250,5 +250,8 @@ async def test_retries_and_descendants_keep_the_tick(plane: ControlPlane, clock:
         await bear(plane, worker, claimed.ref)
         await worker.finish(claimed.ref)
     await worker.claim_one()
+    for original in (claimed.scheduled_root, claimed.ref.job_id):
+        await plane.submissions.rerun(NAMESPACE, original)
+        assert [copy.scheduled_for for copy in await worker.claim()] == ["2025-06-15T16:00:00Z"]
     await plane.schedules.run(NAMESPACE, "hourly", RunScheduleRequest())
     assert [claimed.scheduled_for for claimed in await worker.claim()] == [""]

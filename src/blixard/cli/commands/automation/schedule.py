@@ -430,7 +430,9 @@ def load_apps(file: str) -> list[App]:
         raise InvalidRequest(
             f"{location}: {type(error).__name__}: {error}",
             field="file",
-            hint="the file is imported to read its jobs, so install its dependencies in Blixard's environment",
+            hint=error.hint
+            if isinstance(error, InvalidRequest)
+            else "the file is imported to read its jobs, so install its dependencies in Blixard's environment",
         ) from error
     apps = [value for value in vars(module).values() if isinstance(value, App)]
     if not apps:

@@ -38,7 +38,7 @@ from blixard.core.storage.repositories.jobs import JobInsert, encode_inputs
 from blixard.core.storage.repositories.placement import StoredSpec
 from blixard.core.storage.repositories.teams.quotas import is_quota_violation
 from blixard.domain.dependency import Dependency, ResultArgument
-from blixard.domain.identifiers.ids import check_id
+from blixard.domain.identifiers.ids import check_id, new_job_id
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.headers import measure_headers
 from blixard.domain.payload import FunctionPayload
@@ -145,17 +145,24 @@ class SubmissionService:
         self._minimum_isolation = core.config.minimum_isolation
 
     async def submit(
-        self, namespace: str, request: SubmitRequest, *, submitter: str = "", actor: int | None = None
+        self,
+        namespace: str,
+        request: SubmitRequest,
+        *,
+        submitter: str = "",
+        actor: int | None = None,
+        following: Sequence[tuple[Statement, Params]] = (),
     ) -> SubmitReply:
         """Atomically and durably store up to 1,000 jobs that share a spec.
 
         ``actor`` is the number of the caller's token. Resubmitting an id with the same content is idempotent. Raises
         ``InvalidRequest``, ``LimitExceeded``, ``BlobNotFound`` or ``IdTaken`` without storing anything.
+        ``following`` are further writes for the same transaction.
         """
         part = await self._prepare(namespace, request, submitter, actor)
         if not part.is_plain and any(job.after or job.unique for job in request.jobs):
-            return (await self._add_graph(namespace, [part]))[0]
-        created = await self._add(namespace, part)
+            return (await self._add_graph(namespace, [part], following=following))[0]
+        created = await self._add(namespace, part, following=following)
         if created < len(part.named):
             await self._check_duplicates(namespace, part, frozenset())
         return part.reply([job_id for job_id, _ in part.named], created)
@@ -167,6 +174,7 @@ class SubmissionService:
         writes: Sequence[tuple[Statement, Params]] = (),
         *,
         is_charged: bool = True,
+        following: Sequence[tuple[Statement, Params]] = (),
     ) -> int:
         """Execute ``writes`` and insert jobs that have no dependencies. Return the number of new jobs."""
         self._expect(part.spec.class_id)
@@ -174,7 +182,7 @@ class SubmissionService:
         charge = self._build_quota_writes(namespace, [job for _, job in part.named]) if is_charged else []
         try:
             created = await self._jobs.add(
-                self._build_insert(namespace, part), preceding=writes, strict=strict, charge=charge
+                self._build_insert(namespace, part), preceding=writes, strict=strict, charge=[*charge, *following]
             )
         except ConstraintFailed as error:
             await self._raise_if_over_quota(namespace, len(part.named), error)
@@ -356,7 +364,9 @@ class SubmissionService:
             await self._check_duplicates(namespace, part, part.ids.difference(job_id for job_id, _ in part.chosen))
         return part
 
-    async def _add_graph(self, namespace: str, parts: Sequence[_Submission]) -> list[SubmitReply]:
+    async def _add_graph(
+        self, namespace: str, parts: Sequence[_Submission], following: Sequence[tuple[Statement, Params]] = ()
+    ) -> list[SubmitReply]:
         """Store jobs with dependencies, parents before their children."""
         jobs = dict(pair for part in parts for pair in part.named)
         if len(jobs) < sum(len(part.named) for part in parts):
@@ -368,7 +378,7 @@ class SubmissionService:
             self._expect(part.spec.class_id)
         try:
             created, others = await self._insert_placed_jobs(
-                namespace, [placed[job_id] for job_id in order], _strict_classes(parts), parts[0].actor
+                namespace, [placed[job_id] for job_id in order], _strict_classes(parts), parts[0].actor, following
             )
         except ConstraintFailed as error:
             await self._raise_if_over_quota(namespace, len(jobs), error)
@@ -384,11 +394,17 @@ class SubmissionService:
         ]
 
     async def _insert_placed_jobs(
-        self, namespace: str, jobs: Sequence[PlacedJob], strict: Sequence[int], actor: int | None
+        self,
+        namespace: str,
+        jobs: Sequence[PlacedJob],
+        strict: Sequence[int],
+        actor: int | None,
+        following: Sequence[tuple[Statement, Params]],
     ) -> tuple[set[str], dict[str, str]]:
         """Store jobs. Return the new ids, and a map from each job whose unique key is taken to the key's holder."""
         unique = {job.id: job.job.unique for job in jobs if job.job.unique is not None}
         now, charge = self._clock.now(), self._build_quota_writes(namespace, [placed.job for placed in jobs])
+        charge += following
         if not unique:
             return await self._dependencies.add(namespace, jobs, now, strict=strict, charge=charge, actor=actor), {}
         check_keys(unique, jobs)
@@ -554,7 +570,7 @@ class SubmissionService:
         submitter: str = "",
         actor: int | None = None,
     ) -> str:
-        """Submit a copy of a job, with its spec, arguments, inputs, headers and priority, and return the new id.
+        """Submit a copy of a job, with its spec, arguments, inputs, headers, priority and tick, and return the new id.
 
         Raises ``JobNotFound``, ``BlobNotFound``, or ``IdTaken`` if a different job has the id ``new_id``.
         """
@@ -565,6 +581,7 @@ class SubmissionService:
         if identity is None:
             raise JobNotFound(job_id)
         results = msgspec.json.decode(identity.results or "[]", type=tuple[ResultArgument, ...])
+        new_id = new_job_id() if new_id is None else new_id
         copy = NewJob(
             id=new_id,
             arguments=job.arguments,
@@ -576,7 +593,8 @@ class SubmissionService:
             headers=job.headers,
         )
         request = SubmitRequest(spec=job.spec, jobs=[copy])
-        reply = await self.submit(namespace, request, submitter=submitter, actor=actor)
+        tick = self._core.repositories.schedules.build_copy_tick(namespace, job.id, new_id, self._clock.now())
+        reply = await self.submit(namespace, request, submitter=submitter, actor=actor, following=[tick])
         return reply.ids[0]
 
 

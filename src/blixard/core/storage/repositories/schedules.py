@@ -173,6 +173,10 @@ class ScheduleRepository(Repository):
         """Return when the next tick of any schedule is due."""
         return as_optional_int((await self._database.read(self._sql["next_schedule_at"]))[0][0])
 
+    def build_copy_tick(self, namespace: str, original: str, copy: str, now: int) -> tuple[Statement, Params]:
+        """Build a write that gives a new job the tick of another, if that has one."""
+        return self._sql["copy_tick"], {"namespace": namespace, "original": original, "copy": copy, "now": now}
+
     def build_guard(self, schedule: StoredSchedule) -> tuple[Statement, Params]:
         """Build a write that fails its transaction with ``ConstraintFailed`` if the schedule has since changed."""
         return self._sql["guard_schedule"], {"id": schedule.id, "revision": schedule.revision}

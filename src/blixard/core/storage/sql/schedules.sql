@@ -118,3 +118,10 @@ ON CONFLICT DO NOTHING;
 -- name: mark_chained_runs
 -- Make the end of each earlier job settle those edges.
 UPDATE jobs SET has_dependents = 1 WHERE seq IN (SELECT value ->> 1 FROM json_each(:pairs));
+
+-- name: copy_tick
+-- Give the job :copy the tick of the job :original, if that descends from a schedule. An older job with that id is left alone.
+UPDATE jobs SET scheduled_root = (
+    SELECT coalesce(o.scheduled_root, CASE WHEN substr(o.id, 1, 4) = 'sch_' THEN o.id END)
+    FROM jobs AS o WHERE o.namespace = :namespace AND o.id = :original
+) WHERE namespace = :namespace AND id = :copy AND created_at >= :now;

@@ -15,6 +15,7 @@ _PACKAGES_OF_MODULES = {
     "cv2": "opencv-python-headless",
     "dateutil": "python-dateutil",
     "dotenv": "python-dotenv",
+    "opentelemetry": "opentelemetry-sdk",
     "PIL": "pillow",
     "skimage": "scikit-image",
     "sklearn": "scikit-learn",

@@ -27,7 +27,8 @@ def test_workers_for_sandboxes_and_an_installed_app(stack):
     (service,) = (body for _, _, body in blocks(ROOT / "docs/how-to/containers.md") if "extends:" in body)
     service = service.replace("/path/to/shop", str(project))
     (stack.host.directory / "app.yaml").write_text(service)
-    stack.compose("-f", "app.yaml", "up", "--detach", WORKER_SANDBOXES="2")
+    token = stack.blixard("token", "create", "shop", "--scope=worker", "--scope=submit", "--scope=read")
+    stack.compose("-f", "app.yaml", "up", "--detach", WORKER_SANDBOXES="2", SHOP_TOKEN=token)
     program = "import shop; print(shop.quote.submit('tea').result(timeout=120))"
     assert stack.host.run(sys.executable, "-c", program, cwd=project, env=stack.client).stdout == "4\n"
     assert stack.blixard("run", "--", "pwd") == "/work"

@@ -318,3 +318,16 @@ def test_processes_with_libraries_hold_a_share_of_the_memory_together(monkeypatc
         "from blixard.execution.backends.zygote.libraries import load_libraries as load; print(load([], 0), load([]))"
     )
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout == b"False True\n"
+
+
+def test_a_cancelled_timer_does_not_prevent_preloading():
+    program = """
+import sys, threading
+from blixard.execution.backends.fork_safety import ForkCheck
+check, timer = ForkCheck(), threading.Timer(60, print)
+sys.setswitchinterval(60)  # As on a busy host, the timer's thread does not get to run.
+timer.start()
+timer.cancel()
+print(check.find_fork_hazard())
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "None\n"

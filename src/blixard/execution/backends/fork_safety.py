@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import sys
+import threading
 import time
 from collections.abc import Iterator
 
@@ -50,6 +51,9 @@ class ForkCheck:
 
     def find_fork_hazard(self, *, trust_native_code: bool = False) -> str | None:
         """Describe a side effect of the imports that a fork would lose or share. Return None if there is none."""
+        for thread in threading.enumerate():
+            if isinstance(thread, threading.Timer) and thread.finished.is_set():  # matplotlib does not join its timer.
+                thread.join(_EXIT_SECONDS)
         if _thread._count():  # noqa: SLF001 -- also counts threads started without ``threading``
             return "started a thread"
         if _count_files() > self._files:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import socket
 from collections.abc import AsyncIterator
@@ -226,6 +227,16 @@ class _BlockingCallConnection:
 
 def _host_exited_error() -> Unavailable:
     return Unavailable("the sandbox host process exited; sandbox files are kept", hint=get_restart_hint("try again"))
+
+
+def was_unread(error: BaseException) -> bool:
+    """Return whether a call failed before the host had read it, so that it is safe to send again.
+
+    The kernel resets a Unix socket only if its peer closes with unread data. Otherwise, the reader sees EOF.
+    """
+    if isinstance(error, OSError):
+        return error.errno in (errno.ECONNRESET, errno.EPIPE, errno.ECONNREFUSED, errno.ENOENT)
+    return error.__cause__ is not None and was_unread(error.__cause__)
 
 
 class HostCallPool:

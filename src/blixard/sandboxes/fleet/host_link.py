@@ -12,15 +12,18 @@ import msgspec
 
 from blixard.errors import Conflict, StoreFull, Unavailable
 from blixard.locks import FileLock, is_free
+from blixard.protocol.transport.opening import enter_loop
 from blixard.sandboxes.fleet.placement import LOCAL
 from blixard.sandboxes.fleet.rows import SandboxRow, SandboxRows
-from blixard.sandboxes.host_calls import LOCK, HostCall, HostCallPool, PortCall, request_port
-from blixard.sandboxes.host_connection import HostConnection
+from blixard.sandboxes.host_calls import LOCK, HostCall, HostCallPool, PortCall, request_port, was_unread
+from blixard.sandboxes.host_connection import RETRY_SECONDS, HostConnection
 from blixard.sandboxes.records import RECORD
 from blixard.upgrade_guard import RESTART
 
 IMPORT_SECONDS = 10.0
 """How long an import waits for an earlier host to exit."""
+RESEND_SECONDS = 5.0
+"""How long to retry a call that no host has read. The sockets of a killed host do not all close at once."""
 
 
 class HostLink:
@@ -48,8 +51,16 @@ class HostLink:
             await asyncio.to_thread(self.connection.open, is_server=self.is_server)
 
     async def call(self, call: HostCall) -> bytes:
-        await self.open()
-        return await self._calls.call(call)
+        deadline = time.monotonic() + RESEND_SECONDS
+        while True:
+            await self.open()
+            try:
+                return await self._calls.call(call)
+            except Unavailable as error:
+                if not was_unread(error) or time.monotonic() > deadline:
+                    raise
+            await enter_loop()
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def connect_port(self, call: PortCall, stack: contextlib.AsyncExitStack) -> socket.socket:
         await self.open()

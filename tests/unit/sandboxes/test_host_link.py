@@ -1,0 +1,57 @@
+"""Calls that race with the host's exit, on real Unix sockets."""
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
+
+import pytest
+
+from blixard.errors import Unavailable
+from blixard.execution.backends.packets import short_path
+from blixard.sandboxes.fleet import host_link
+from blixard.sandboxes.host_calls import SOCKET, HostCall, HostReply
+from blixard.sandboxes.messages import encode_frame
+
+CALL = HostCall("give_input", "default", {}, b"", b"", "")
+
+
+@pytest.fixture(params=[True, False], ids=["blocking", "async"])
+async def link(request, tmp_path):
+    link = host_link.HostLink(tmp_path, Mock(is_open=True), blocks=request.param)
+    yield link
+    link._calls.close()
+
+
+@pytest.fixture
+def answer(tmp_path):
+    def serve(flags, reply):
+        with listener.accept()[0] as connection:
+            connection.recv(1024, flags)
+            connection.sendall(reply)
+
+    with socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor(1) as pool:
+        with short_path(tmp_path / SOCKET) as path:
+            listener.bind(path)
+        listener.listen()
+        listener.settimeout(20)
+        yield lambda flags=0, reply=b"": pool.submit(serve, flags, reply)
+
+
+async def test_an_unread_call_is_retried(link, answer):
+    answer(socket.MSG_PEEK)
+    answer(reply=encode_frame(HostReply(b"done")))
+    assert await link.call(CALL) == b"done"
+
+
+async def test_a_call_that_was_read_is_not_retried(link, answer):
+    answer()
+    answer(reply=encode_frame(HostReply(b"next")))
+    with pytest.raises(Unavailable, match="exited"):
+        await link.call(CALL)
+    assert await link.call(CALL) == b"next"
+
+
+async def test_retries_end(link, monkeypatch):
+    monkeypatch.setattr(host_link, "RESEND_SECONDS", 0.1)
+    with pytest.raises(Unavailable, match="exited"):
+        await link.call(CALL)

@@ -387,6 +387,8 @@ def check_database(path: Path) -> list[str]:
     try:
         with _open_database(path) as connection:
             found = [str(row[0]) for row in connection.execute("PRAGMA integrity_check")]
+            if found == ["ok"]:  # That check skips the freelist if a view happens to be first in SQLite's table list.
+                found = [str(row[0]) for row in connection.execute("PRAGMA integrity_check(sqlite_schema)")]
             orphans = connection.execute("PRAGMA foreign_key_check").fetchall()
     except StoreDamaged as error:
         return [f"{path} cannot be read: {error.__cause__}"]

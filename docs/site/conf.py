@@ -16,15 +16,13 @@ def how_to(names: str) -> list[str]:
 
 
 NAVIGATION = {
-    "Getting started": ["docs/tutorial", *how_to("install ubuntu troubleshooting"), "docs/comparison"],
+    "Getting started": ["docs/tutorial", *how_to("choose install ubuntu troubleshooting"), "docs/comparison"],
     "Concepts": ["docs/concepts/*"],
     "Jobs": how_to(
-        "retries dead-letters later schedules workflows unique limits inside-a-job steps streams artifacts testing"
+        "retries dead-letters schedules workflows unique limits inside-a-job steps streams artifacts testing"
     ),
-    "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms firecracker"),
-    "Operations": how_to(
-        "dashboard workers tokens-and-tls teams sign-in service containers cluster backup upgrade uninstall"
-    ),
+    "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms"),
+    "Operations": how_to("dashboard workers tokens-and-tls teams sign-in service containers cluster backup upgrade"),
     "Integrations": how_to(
         "web installed-apps middleware named-jobs executor from-celery triggers webhooks events object-store"
     ),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import sys
 import threading
 import zipfile
 from collections.abc import Iterator
@@ -75,7 +74,7 @@ def test_no_traceback_shows_our_own_code(client: Client, code: str) -> None:
 def test_a_missing_package_is_told_with_what_installs_it(box: Sandbox) -> None:
     failed = box.run_code("import no_such_package").error
     assert failed is not None
-    assert f"`{sys.executable} -m pip install NAME`" in failed.traceback
+    assert "`blixard image build --with`" in failed.traceback
 
 
 def test_tables_are_shown(box: Sandbox) -> None:

@@ -17,7 +17,6 @@ import linecache
 import logging
 import os
 import random
-import shlex
 import signal
 import socket
 import sys
@@ -200,8 +199,8 @@ class Interpreter:
             _remove_own_frames(error)
             if isinstance(error, ModuleNotFoundError):
                 error.add_note(
-                    f"hint: install packages outside the sandbox with `{shlex.quote(sys.executable)} -m pip install "
-                    "NAME`, or allow access to the package index (--allow-host pip) and use %pip"
+                    "hint: create the sandbox from an image that has the package (`blixard image build --with`), "
+                    "or allow access to the package index (--allow-host pip) and use %pip"
                 )
             self._send_event(CellError(type(error).__name__, safe_str(error), format_traceback(error)))
             return False

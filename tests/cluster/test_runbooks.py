@@ -105,8 +105,11 @@ async def test_grow_and_shrink(site, nodes):
         await site.add_node(through=node)
     await site.wait_until_healthy()
     await site.restart_and_check()
-    assert (await nodes[0].status())["tolerates"] == 2
 
+    async def tolerates_two():  # A node that answers one probe late counts as unreachable.
+        return (await nodes[0].status())["tolerates"] == 2
+
+    await until_async(tolerates_two, "the cluster tolerates two failures")
     leader = (await nodes[0].status())["leader"]
     for node in sorted(site.running, key=lambda node: node.node_id != leader)[:2]:
         await node.run(section("Remove a node").inline("systemctl"))

@@ -154,8 +154,8 @@ def snapshot(
 
 @group.command(
     help=(
-        "Create a copy of a sandbox with the same options and files. Processes are not copied. Not available for "
-        "sandboxes with secrets."
+        "Create a copy of a sandbox with the same options and files. Maximum isolation also copies its processes. "
+        "Not available for sandboxes with secrets."
     ),
     epilog=examples("sandbox fork report experiment"),
 )

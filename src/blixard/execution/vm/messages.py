@@ -127,6 +127,17 @@ class SnapshotVm(Command, frozen=True, kw_only=True):
     path: Path
 
 
+class CopyMachine(Command, frozen=True, kw_only=True):
+    """A ``SnapshotVm`` for which the router has reserved memory, until ``CopyEnded``."""
+
+    vm_id: str
+    path: Path
+
+
+class CopyEnded(Message, frozen=True, kw_only=True):
+    ticket: str
+
+
 class SuspendVm(Command, frozen=True, kw_only=True):
     """Save a VM to the directory ``memory`` of its disks. It stops even if that fails."""
 
@@ -318,14 +329,14 @@ READERS: dict[type[Message], tuple[Reader, ...]] = {
         (RouteJob, AbandonRoute, ReturnVm, StartLease, OfferLease, StartSpare, StopVm, StopRouting), (Reader.ROUTER,)
     ),
     **dict.fromkeys((StartMachine, ReseedMachine, StopMachine, PingMachine, MeasureMachine), (Reader.POOL,)),
-    **dict.fromkeys((VmAssigned, PauseVm, ResumeVm, SnapshotVm, SuspendVm, ReachVm, PrepareShape), (Reader.POOL,)),
+    **dict.fromkeys((VmAssigned, PauseVm, ResumeVm, CopyMachine, SuspendVm, ReachVm, PrepareShape), (Reader.POOL,)),
     CheckNow: (Reader.HEALTH,),
     Tick: (*_OBSERVERS, Reader.ROUTER),
     VmStateChanged: _OBSERVERS,
     VmRemoved: _OBSERVERS,
     MachineReady: (Reader.HEALTH, Reader.ROUTER),
     MachineGone: (Reader.HEALTH, Reader.ROUTER),
-    **dict.fromkeys((MachinePaused, MachineResumed), (Reader.ROUTER,)),
+    **dict.fromkeys((MachinePaused, MachineResumed, SnapshotVm, CopyEnded), (Reader.ROUTER,)),
     **dict.fromkeys((HealthCheckPassed, HealthCheckFailed), (Reader.HEALTH,)),
     **dict.fromkeys((VmDegraded, VmRecovered, VmUnhealthy, VmShouldRecycle, IdleVmDetected), (Reader.ROUTER,)),
     **dict.fromkeys((CircuitBreakerOpened, CircuitBreakerHalfOpened, CircuitBreakerClosed), (Reader.ROUTER,)),

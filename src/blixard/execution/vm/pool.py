@@ -18,6 +18,8 @@ from blixard.execution.vm.agent_link import GuestNetwork, new_identity
 from blixard.execution.vm.hypervisor.contract import Hypervisor, Machine, Template
 from blixard.execution.vm.lease import VmLease
 from blixard.execution.vm.messages import (
+    CopyEnded,
+    CopyMachine,
     EndKind,
     HealthCheckFailed,
     HealthCheckPassed,
@@ -35,7 +37,6 @@ from blixard.execution.vm.messages import (
     Refused,
     ReseedMachine,
     ResumeVm,
-    SnapshotVm,
     StartMachine,
     StopMachine,
     Succeeded,
@@ -179,7 +180,7 @@ class VmPool:
                 self._spawn(self._ping(guest, message.timeout), f"ping {vm_id}")
             case MeasureMachine(vm_id=vm_id) if guest := self._guests.get(vm_id):
                 return self._measure(guest)
-            case VmAssigned() | ReachVm() | PauseVm() | ResumeVm() | SnapshotVm() | SuspendVm() | PrepareShape():
+            case VmAssigned() | ReachVm() | PauseVm() | ResumeVm() | CopyMachine() | SuspendVm() | PrepareShape():
                 return self._handle_command(message)
         return []
 
@@ -190,14 +191,14 @@ class VmPool:
     # Commands with a result
 
     def _handle_command(
-        self, message: VmAssigned | ReachVm | PauseVm | ResumeVm | SnapshotVm | SuspendVm | PrepareShape
+        self, message: VmAssigned | ReachVm | PauseVm | ResumeVm | CopyMachine | SuspendVm | PrepareShape
     ) -> list[Message]:
         match message:
             case VmAssigned() | ReachVm():
                 return [self._grant_lease(message)]
             case PauseVm() | ResumeVm():
                 work: Coroutine[object, object, None] = self._pause_or_resume(message)
-            case SnapshotVm():
+            case CopyMachine():
                 work = self._snapshot(message)
             case SuspendVm():
                 work = self._suspend(message)
@@ -253,15 +254,15 @@ class VmPool:
             with contextlib.suppress(MachineLost):
                 await guest.link.set_clock(CLOCK_SECONDS)
 
-    async def _snapshot(self, message: SnapshotVm) -> None:
-        guest = self._find(message.vm_id)
-        if guest.shape.disks.state is not None:
-            hint = "to copy a sandbox, use `blixard sandbox fork` or `blixard sandbox snapshot`"
-            raise Conflict(f"virtual machine {guest.id!r} has a writable disk, which copies cannot share", hint=hint)
-        async with guest.control:
-            machine, _ = guest.require_running()
-            await self._hypervisor.snapshot(machine, message.path)
-            await self._set_clock(guest)
+    async def _snapshot(self, message: CopyMachine) -> None:
+        try:
+            guest = self._find(message.vm_id)
+            async with guest.control:
+                machine, _ = guest.require_running()
+                await self._hypervisor.snapshot(machine, message.path)
+                await self._set_clock(guest)
+        finally:
+            self._emit(CopyEnded(ticket=message.ticket))
         disks = msgspec.structs.replace(guest.shape.disks, memory=str(message.path), system=str(guest.system_disk))
         self._emit(Succeeded(ticket=message.ticket, value=msgspec.structs.replace(guest.shape, disks=disks)))
 

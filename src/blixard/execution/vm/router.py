@@ -15,6 +15,7 @@ from blixard.domain.requirements import VmMode
 from blixard.domain.vm import VmState
 from blixard.errors import (
     BlixardError,
+    Conflict,
     MachineLost,
     Unavailable,
     VmNotFound,
@@ -26,6 +27,8 @@ from blixard.execution.vm.messages import (
     CircuitBreakerClosed,
     CircuitBreakerHalfOpened,
     CircuitBreakerOpened,
+    CopyEnded,
+    CopyMachine,
     EndKind,
     IdleVmDetected,
     MachineGone,
@@ -38,6 +41,7 @@ from blixard.execution.vm.messages import (
     ReseedMachine,
     ReturnVm,
     RouteJob,
+    SnapshotVm,
     StartLease,
     StartMachine,
     StartSpare,
@@ -116,6 +120,8 @@ class VmRouter:
         self._new_id = new_id
         self._vms: dict[str, Vm] = {}
         self._waiting: OrderedDict[str, PendingRequest] = OrderedDict()
+        self._copies: dict[str, Vm] = {}
+        """The source of each snapshot in progress, by ticket. A snapshot needs a second process of the same size."""
         self._broken: dict[VmShape, str] = {}
         self._trial: set[VmShape] = set()
         """Shapes whose circuit breaker is half-open and allows one trial start."""
@@ -161,6 +167,8 @@ class VmRouter:
                 self._start_lease(message)
             case StartSpare():
                 self._start_spare(message)
+            case SnapshotVm() | CopyEnded():
+                self._on_snapshot(message)
             case StopVm():
                 self._handle_stop_request(message)
             case StopRouting():
@@ -342,12 +350,14 @@ class VmRouter:
         self._emit(VmAssigned(ticket=vm.holder, vm_id=vm.id))
 
     def _has_capacity(self, shape: VmShape) -> bool:
-        used = sum(vm.shape.memory_mb for vm in self._vms.values())
-        return len(self._vms) < self._rules.max_vms and used + shape.memory_mb <= self._rules.memory_mb
+        return len(self._vms) < self._rules.max_vms and shape.memory_mb <= self._get_free_mb()
+
+    def _get_free_mb(self) -> int:
+        return self._rules.memory_mb - sum(vm.shape.memory_mb for vm in (*self._vms.values(), *self._copies.values()))
 
     def _evict_idle(self, pending: PendingRequest) -> None:
         """Stop an idle VM to free capacity: a spare if there is one, else the lease that was idle longest."""
-        idle = [vm for vm in self._vms.values() if vm.is_idle]
+        idle = [vm for vm in self._vms.values() if vm.is_idle and vm not in self._copies.values()]
         victim = min(idle, key=lambda vm: not vm.is_spare, default=None)
         if victim is not None:
             self._stop(victim, f"freeing capacity for a job in namespace {pending.need.namespace!r}")
@@ -407,6 +417,36 @@ class VmRouter:
                 f"for another with {shape.memory_mb} MiB",
                 hint="wait for one to finish, stop one with `blixard vm stop`, or raise vm.max_vms and vm.memory",
             )
+
+    # Snapshots
+
+    def _on_snapshot(self, message: SnapshotVm | CopyEnded) -> None:
+        if isinstance(message, CopyEnded):
+            del self._copies[message.ticket]
+            return
+        try:
+            self._copies[message.ticket] = self._make_room_for_copy(message.vm_id)
+        except BlixardError as error:
+            self._emit(Refused(ticket=message.ticket, error=error))
+        else:
+            self._emit(CopyMachine(ticket=message.ticket, vm_id=message.vm_id, path=message.path))
+
+    def _make_room_for_copy(self, vm_id: str) -> Vm:
+        if (source := self._vms.get(vm_id)) is None:
+            raise VmNotFound(vm_id)
+        if source.shape.disks.state is not None:
+            hint = "to copy a sandbox, use `blixard sandbox fork` or `blixard sandbox snapshot`"
+            raise Conflict(f"virtual machine {vm_id!r} has a writable disk, which copies cannot share", hint=hint)
+        if (missing := source.shape.memory_mb - self._get_free_mb()) > 0:
+            spares = [vm for vm in self._vms.values() if vm.is_spare and vm not in (source, *self._copies.values())]
+            if missing > sum(vm.shape.memory_mb for vm in spares):
+                raise Unavailable(
+                    f"there is no capacity for the {source.shape.memory_mb} MiB that a copy of {vm_id} needs",
+                    hint="wait for another VM to finish, stop one with `blixard vm stop`, or raise vm.memory",
+                )
+            for spare in spares:
+                self._stop(spare, "freeing capacity for a snapshot")
+        return source
 
     # State transitions
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from blixard.errors import Conflict, LimitExceeded, MachineLost, NotSupportedHere
+from blixard.errors import Conflict, LimitExceeded, MachineLost, NotSupportedHere, Unavailable
 from blixard.execution.vm import checkpoints
 from tests.unit.execution.vm.rig import need, running, service
 
@@ -87,3 +87,36 @@ async def test_only_named_snapshots_count_toward_the_limit(tmp_path, monkeypatch
         assert [path.name for path in vms.directory.glob("vm_*.*")] == [name]
         await vms.stop_vm(source)
         assert [vms.get_vm(await vms.fork_vm(name)).namespace for _ in range(2)] == ["red", "red"]
+
+
+async def test_a_snapshot_reserves_memory_until_it_ends(tmp_path, monkeypatch):
+    async with running(tmp_path, memory_mb=512) as rig:
+        vms, started, finish = rig.manager, asyncio.Event(), asyncio.Event()
+
+        async def fail_slowly(*_):
+            started.set()
+            await finish.wait()
+            raise MachineLost("for a test")
+
+        monkeypatch.setattr(rig.hypervisor, "snapshot", fail_slowly)
+        source = await vms.start_vm(service())
+        snapshot = asyncio.create_task(vms.snapshot_vm(source))
+        await started.wait()
+        snapshot.cancel()
+        job = asyncio.create_task(rig.acquire(need()))
+        with pytest.raises(Unavailable, match="no capacity"):
+            await vms.start_vm(service())
+        finish.set()
+        lease = await job
+        assert {vm.id for vm in vms.list_vms()} == {source, lease.id}
+        with pytest.raises(Unavailable, match="256 MiB that a copy"):
+            await vms.snapshot_vm(source)
+
+
+async def test_a_snapshot_takes_the_memory_of_a_spare(tmp_path):
+    async with running(tmp_path, memory_mb=512) as rig:
+        source = await rig.manager.start_vm(service())
+        await rig.manager.expect_job()
+        await rig.manager.snapshot_vm(source)
+        await rig.until(lambda: [vm.id for vm in rig.manager.list_vms()] == [source])
+        await rig.manager.fork_vm(source)

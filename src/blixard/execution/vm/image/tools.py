@@ -19,7 +19,8 @@ from blixard.errors import NotSupportedHere, Unavailable
 TOOL_SECONDS = 900.0
 """Default timeout: longer than any build on a slow host, so it only catches hung tools."""
 MAX_TAIL_BYTES = 64 * 1024
-_POLL_INTERVAL = 0.1
+_POLL_INTERVAL = 0.01
+"""Short, because ``Popen.wait`` notices an exit up to half of this late, and every new sandbox waits for mke2fs."""
 _TERMINATE_TIMEOUT = 10.0
 _SBIN = "/usr/local/sbin:/usr/sbin:/sbin"
 """Where mke2fs is installed; not on every user's PATH."""

@@ -87,7 +87,8 @@ class ImageService:
             field="requirements.image",
             hint=f"did you mean {close[0]}?"
             if close
-            else f"build it with `blixard image build {name} --with PACKAGE`; a VM image requires isolation maximum",
+            else f"build it with `blixard image build {name} --with PACKAGE`; a VM image requires isolation maximum, "
+            "and a persistent sandbox can use one only through its worker's vm.image setting",
         )
 
     async def resolve(self, namespace: str, spec: JobSpec) -> JobSpec:

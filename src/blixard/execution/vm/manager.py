@@ -13,13 +13,14 @@ from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.requirements import VmMode
 from blixard.domain.vm import VmHealth, VmState, VmStats, VmView
-from blixard.errors import Conflict, InternalError, WrongPhase
+from blixard.errors import Conflict, InternalError, NotSupportedHere, WrongPhase
 from blixard.execution.vm.agent_link import connect as connect_agent
 from blixard.execution.vm.checkpoints import LocalCheckpoints
 from blixard.execution.vm.control import ControlServer
 from blixard.execution.vm.coordinator import Component, CoordinatorPhase, VmCoordinator, VmEvent
 from blixard.execution.vm.health import HealthChecker
 from blixard.execution.vm.hypervisor.contract import Hypervisor, HypervisorInfo, Machine, Template
+from blixard.execution.vm.image.spec import DEFAULT_SUITE, GUEST_PYTHON
 from blixard.execution.vm.kept import KeptLeases
 from blixard.execution.vm.lease import DEFAULT_IMAGE, VmLease, VmRequirements
 from blixard.execution.vm.messages import (
@@ -165,6 +166,13 @@ class VmManager:
         """See ``VmLeaser``. ``vm_id`` selects a specific service VM; ``Conflict`` is raised if it is not free."""
         if need.image == DEFAULT_IMAGE:
             need = msgspec.structs.replace(need, image=self.config.image)
+        uses_guest_python = (need.disks.files or need.disks.layer) and not (need.disks.base or need.disks.system)
+        if uses_guest_python and (suite := (await self._images.open(need.image)).suite) != DEFAULT_SUITE:
+            raise NotSupportedHere(
+                f"packages without a base are built for Python {GUEST_PYTHON[DEFAULT_SUITE]}, but the guest image "
+                f"{need.image!r} has Python {GUEST_PYTHON[suite]}",
+                hint=f"use a base such as python:3.13-slim, or set vm.image to an image of Debian {DEFAULT_SUITE}",
+            )
         return await self._leases.acquire(need, vm_id)
 
     async def expect_job(self) -> None:

@@ -72,12 +72,13 @@ class FakeImages:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.opened: list[str] = []
+        self.suite = "bookworm"
 
     async def open(self, name: str) -> GuestImage:
         if name.startswith("missing"):
             raise ImageNotFound(name)
         self.opened.append(name)
-        return GuestImage(name=name, digest=name.ljust(64, "0"), directory=self._directory)
+        return GuestImage(name=name, digest=name.ljust(64, "0"), directory=self._directory, suite=self.suite)
 
 
 class Rig:

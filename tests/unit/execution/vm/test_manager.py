@@ -590,3 +590,12 @@ async def test_under_random_faults_every_lease_ends_and_nothing_leaks(tmp_path: 
     assert counts["jobs"] > 10, counts
     assert counts["faults"] > 3, counts
     assert counts["given up"] > 3, counts
+
+
+async def test_packages_need_a_base_on_a_guest_image_with_another_python(tmp_path):
+    async with running(tmp_path) as rig:
+        rig.images.suite = "trixie"
+        for disks in ({}, {"base": "base", "files": "runtime"}):
+            await rig.acquire(need(disks=disks))
+        with pytest.raises(NotSupportedHere, match=r"has Python 3\.13"):
+            await rig.acquire(need(disks={"files": "packages"}))

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import msgspec
 
+from blixard.execution.vm.image.spec import DEFAULT_SUITE
+
 KERNEL, INITRD, ROOT, MANIFEST = "vmlinuz", "initrd", "root.ext4", "manifest.json"
 
 
@@ -18,6 +20,7 @@ class GuestImage(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     digest: str
     directory: Path
+    suite: str = DEFAULT_SUITE
 
     @property
     def kernel(self) -> Path:

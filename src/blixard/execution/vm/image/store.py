@@ -71,10 +71,10 @@ class ImageStore:
         if not is_digest(digest):
             raise ImageNotFound(wanted)
         try:
-            self._check(self.directory / digest)
+            manifest = self._check(self.directory / digest)
         except CorruptImage as damage:
             raise ImageNotFound(wanted, reason=self._discard(self.directory / digest, damage)) from damage
-        return GuestImage(name=wanted, digest=digest, directory=self.directory / digest)
+        return GuestImage(name=wanted, digest=digest, directory=self.directory / digest, suite=manifest.spec.suite)
 
     def find_part(self, key: str) -> bool:
         """Return whether a shared part exists and is intact. A corrupt part is removed, as in ``find``."""

@@ -273,6 +273,14 @@ def test_what_a_reader_has_closed_stays_closed(browser: Browser, site: Site, wor
         expect(page.get_by_text("line 1")).to_be_hidden()
 
 
+def test_the_menu_stays_below_the_logo_in_a_short_window(browser, site):
+    with open_tab(browser, site.url) as page:
+        page.set_viewport_size({"width": 1000, "height": 480})
+        page.goto("/ui/sandboxes", wait_until="load")
+        logo = page.locator(".brand").bounding_box()
+        assert page.locator("#menu").bounding_box()["y"] >= logo["y"] + logo["height"]
+
+
 def test_the_first_page_is_small(browser: Browser, site: Site) -> None:
     """All that it loads, as it travels; the stream of changes begins after it."""
     site.submit("shown")

@@ -20,6 +20,7 @@ from blixard.domain.job_io.log import LogRecord
 from blixard.domain.requirements import VmMode
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.vm import VmState, VmView
+from blixard.protocol import boxes
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxView
 from blixard.sandboxes.records import SandboxRecord
 from blixard.server.dashboard.pages import workers
@@ -144,6 +145,22 @@ async def test_many_sandboxes_come_in_pages(api: Api, monkeypatch: pytest.Monkey
     page = (await api.client.get(UI + html.unescape(older[1]))).text
     assert "box-1" in page
     assert "box-2" not in page
+
+
+async def test_the_programs_of_a_paused_vm_are_shown_as_paused(api, monkeypatch):
+    view = SandboxRecord.new("default", CreateSandboxRequest(id=new_id("box"))).view()
+    unfinished = {"exit_code": None, "timed_out": False, "problem": None, "missing_bytes": 0}
+    program = boxes.ProgramView(
+        id="one", argv=("sleep",), state=boxes.ProgramState.RUNNING, started_at=view.created_at, **unfinished
+    )
+    output = boxes.ProgramOutput(program=program, parts=[], next=0, is_last=False)
+
+    async def ask(route, *_, **__):
+        return {boxes.SANDBOX.name: view, boxes.PROGRAMS.name: [program]}.get(route.name, output)
+
+    monkeypatch.setattr(api.plane.sandboxes, "call", ask)
+    for path, count in (("", 2), ("/programs/one", 1)):
+        assert (await api.client.get(f"{UI}sandboxes/{view.id}{path}")).text.count("paused</span>") == count
 
 
 async def test_schedules_say_in_words_when_they_are_due(api: Api) -> None:

@@ -58,7 +58,9 @@ class QuotaService:
         """Raise ``QuotaExceeded`` if the namespace stored more than its quota when it was last measured."""
         for state in await self._quotas.list_states(self._unsized_mb, namespace):
             if state.quota.storage_mb is not None and state.used.storage_mb > state.quota.storage_mb:
-                raise quota_error(namespace, Quota(storage_mb=state.quota.storage_mb), state.used, 0)
+                error = quota_error(namespace, Quota(storage_mb=state.quota.storage_mb), state.used, 0)
+                error.hint = f"delete sandboxes or snapshots, {error.hint}"
+                raise error
 
     async def _build_view(self, state: QuotaState) -> QuotaView:
         used = state.used

@@ -18,3 +18,18 @@ async def test_the_socket_is_tried_again_after_a_restart(tmp_path, monkeypatch):
     transport = LoopbackTransport(tcp, lambda _: unix)
     request = HttpRequest(method="GET", url=f"http://127.0.0.1:1{PREFIX}/jobs", connect_seconds=1, read_seconds=1)
     assert [await transport.send(request) for _ in range(2)] == ["before", "after"]
+
+
+async def test_a_server_restored_into_another_directory_is_followed(tmp_path, monkeypatch):
+    tcp, sockets = AsyncMock(), {"old": AsyncMock(), "new": AsyncMock()}
+    transport = LoopbackTransport(tcp, lambda path: sockets[path.parent.name])
+    request = HttpRequest(method="GET", url=f"http://127.0.0.1:1{PREFIX}/jobs", connect_seconds=1, read_seconds=1)
+    for name, unix in sockets.items():
+        (tmp_path / name).mkdir()
+        monkeypatch.chdir(tmp_path / name)
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(SOCKET_NAME)
+        tcp.send.return_value = AsyncMock(status=401, headers={SOCKET_HEADER: str(tmp_path / name / SOCKET_NAME)})
+        unix.send.side_effect = [name, NotListening("gone")]
+        assert await transport.send(request) == name
+    sockets["old"].close.assert_awaited_once()

@@ -11,7 +11,7 @@ import httpx
 import psutil
 import pytest
 
-from blixard import Sandbox, errors
+from blixard import JobFilter, LimitRule, Sandbox, errors
 from blixard.domain.payload import CommandPayload
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.domain.spec import JobSpec
@@ -110,6 +110,15 @@ def test_a_killed_worker_resumes_from_its_files(fleet, box):
         assert isinstance(done.exception(), errors.WorkerError)
     assert box.resume(rollback=True).worker == holder.name
     assert box.commands.run("cat file runs").stdout == "newonce\n"
+
+
+@pytest.mark.release
+def test_a_lost_worker_frees_the_limits_of_its_sandboxes(fleet):
+    fleet.client.limits.set("one", LimitRule(concurrency=1))
+    fleet.lose(fleet.holder(Sandbox.create(client=fleet.client, limits=["one"])), signal.SIGKILL)
+    Sandbox.create(client=fleet.client, limits=["one"])
+    jobs = fleet.client.jobs(JobFilter(tag="blixard.sandbox")).jobs
+    assert [job.state for job in jobs[:2]] == ["in_progress", "failed"]
 
 
 def test_a_clean_sandbox_resumes_elsewhere(fleet, box):

@@ -54,3 +54,6 @@ def test_a_running_vm_withholds_its_memory_from_jobs(tmp_path):
         until(lambda: fleet.client.job(job).state == "in_progress")
         with pytest.raises(errors.LimitExceeded, match=r"worker\.memory"):
             box.resume()
+        fleet.add_worker("two", env=vm_variables(tmp_path / "other-vm"))
+        assert box.resume().worker == "two"
+        assert Sandbox.create(client=fleet.client, isolation="maximum").info().worker == "two"

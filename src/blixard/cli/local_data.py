@@ -21,7 +21,7 @@ from blixard.config.locations import user_config_file
 from blixard.core.cluster.binding import find_cache
 from blixard.core.cluster.directory import OWNER_LOCK, check_not_used
 from blixard.core.services.cluster import total_size
-from blixard.core.storage.sqlite.commits import count_waiting
+from blixard.core.storage.sqlite.commits import COUNT_JOBS, count_waiting
 from blixard.core.storage.sqlite.existing import open_existing
 from blixard.domain.state_machine import TERMINAL
 from blixard.errors import BlixardError, Conflict
@@ -112,7 +112,7 @@ def _count_unfinished(directory: Path) -> int:
     ended = ", ".join(f"'{state}'" for state in sorted(TERMINAL))
     for database in (directory / name for name in _DATABASES if (directory / name).is_file()):
         with contextlib.suppress(apsw.Error, BlixardError), contextlib.closing(open_existing(database)) as connection:
-            count = connection.execute(f"SELECT count(*) FROM jobs WHERE state NOT IN ({ended})").get
+            count = connection.execute(f"{COUNT_JOBS} AND state NOT IN ({ended})").get
             assert isinstance(count, int)
             return count + count_waiting(connection)
     return 0

@@ -95,3 +95,21 @@ class WorkerSession(msgspec.Struct, frozen=True, kw_only=True):
     """When the worker was cordoned. It stays registered but claims no new jobs."""
     leased: int = 0
     """Number of leases currently held, counted from the jobs."""
+
+
+class RunStart(msgspec.Struct, frozen=True):
+    """A sandbox's row has gained a job. Only a hidden one, which has ``hidden_spec``, is stored with the row."""
+
+    job: str
+    session: str
+    hidden_spec: str | None
+    at: int
+
+
+class RunEnd(msgspec.Struct, frozen=True):
+    """A sandbox's row has dropped a job. ``namespace`` is None for a hidden one."""
+
+    job: str
+    namespace: str | None
+    is_lost: bool
+    at: int

@@ -68,10 +68,7 @@ async def list_sandboxes(call: SandboxCall[None]) -> list[protocol.SandboxView]:
 
 
 async def show(call: SandboxCall[None]) -> protocol.SandboxView:
-    record = call.record
-    view = call.host.view(record)
-    wait_reason = await call.host.job_store.explain(record)
-    return view if wait_reason is None else msgspec.structs.replace(view, reason=f"waiting to start: {wait_reason}")
+    return call.host.view(call.record)
 
 
 async def pause(call: SandboxCall[None]) -> protocol.SandboxView:

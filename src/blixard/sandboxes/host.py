@@ -41,10 +41,12 @@ from blixard.execution.backends.contract import ExecutionBackend
 from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.copies import WorkingCopies, disk_usage
 from blixard.sandboxes.fleet.store import HostStore
+from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.images import SandboxImages
 from blixard.sandboxes.records import (
     KILLED,
     LOCK,
+    NO_MEMORY,
     PAUSE_ONE,
     VM,
     WRITABLE,
@@ -401,14 +403,15 @@ class SandboxHost:
 
     async def _start(self, record: SandboxRecord) -> SandboxRun:
         secrets = await self.job_store.open_secrets(record.namespace, record.asked.secrets, record.asked.grants.hosts)
-        directory, turn = self.records.path(record.id), None
+        directory = self.records.path(record.id)
         image = await self._images.pin(record, directory)
         try:
-            self._waiting.add(record.id)
-            try:
-                turn = await self.job_store.acquire_lease(record)
-            finally:
-                self._waiting.discard(record.id)
+            if record.is_queued:  # after the image is built, which must not count toward a limit
+                self._waiting.add(record.id)
+                try:
+                    await self.job_store.call(WorkerCalls.wait_for_lease, record.id)
+                finally:
+                    self._waiting.discard(record.id)
             if record.in_vm:
                 run = await self.get_machines().create_run(record, directory, next(self._numbers), secrets, image)
             else:
@@ -416,17 +419,12 @@ class SandboxHost:
             await run.start()
         except BaseException:
             self._images.unpin(image)
-            if turn is not None:
-                turn.end()
             raise
-        run.turn = turn
         run.on_stop(self._on_run_stopped)
         return run
 
     def _on_run_stopped(self, run: SandboxRun) -> None:
         self._images.unpin(run.image)
-        if run.turn is not None:
-            run.turn.end()
         if run.pause is not None:
             self._record_pause(run.record, run.pause, is_awake=False)
             self._add_event(run.record, EventType.PAUSED, run.pause)
@@ -467,7 +465,9 @@ class SandboxHost:
             if self.get_machines().has_capacity([record, *(run.record for run in active)]):
                 return
             if not (idle := await self._find_idle(active)):
-                raise LimitExceeded("busy sandboxes have reached vm.max_vms or vm.memory", hint=PAUSE_ONE)
+                raise LimitExceeded(
+                    "busy sandboxes have reached vm.max_vms or vm.memory", field=NO_MEMORY, hint=PAUSE_ONE
+                )
             await self._pause_least_recent(idle)
 
     def _active_runs(self, namespace: str | None = None) -> list[SandboxRun]:
@@ -527,9 +527,7 @@ class SandboxHost:
         if run.running or now - run.measured > QUIET_SECONDS:  # processes can outlive their program
             run.measured = now
             await self._check_disk(run)
-        if run.turn is not None and run.turn.lost is not None:
-            await self.pause(run.record, run.turn.lost)
-        elif revoked := await self.job_store.find_revoked(run.record):
+        if revoked := await self.job_store.find_revoked(run.record):
             await self.pause(run.record, revoked)
         elif run.seconds_left == 0 and not (run.packing.locked() or self._is_creating(run.record.id)):
             await self.pause(run.record, TIMED_OUT)

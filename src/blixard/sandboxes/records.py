@@ -11,6 +11,7 @@ from blixard.domain.image import Image
 from blixard.domain.quota import RETRY_SECONDS
 from blixard.domain.requirements import ANY_VALUE, Isolation
 from blixard.domain.rules.namespaces import SharedGrants
+from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.text.quantities import plural
 from blixard.errors import (
     Forbidden,
@@ -31,6 +32,8 @@ ENDED_SECONDS = 7 * 24 * 3600.0
 """How long the record of a deleted sandbox is kept."""
 MAX_ENDED = 1_000
 PAUSE_ONE = "try again later, or pause a sandbox with `blixard sandbox pause`"
+NO_MEMORY = "isolation"
+"""The field of the ``LimitExceeded`` with which a worker refuses to start a VM."""
 RECORD, TEMP_SUFFIX = "record.json", ".new"
 """The file that labels a working copy, and the suffix of the temporary file that replaces it.
 
@@ -54,6 +57,7 @@ VM, PROGRAMS = "vm", "programs"
 """The directory with the disks of a sandbox in a VM, and a file that is in it only while its memory is saved."""
 LOCK = "requirements.txt"
 """A sandbox's copy of its image's lock. The blob may have been pruned by the time the image has to be rebuilt."""
+CANCELLED = "the sandbox's placeholder job was cancelled"
 KILLED = "the sandbox host process was killed"
 
 
@@ -82,7 +86,7 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     compatibility: str = ""
     """The ``SandboxHost.compatibility`` that its saved memory needs."""
     epoch: int = 0
-    """Counts its moves between workers. A working copy from an earlier epoch is obsolete."""
+    """Rises with each move between workers. A working copy from an earlier epoch is obsolete."""
 
     @classmethod
     def new(cls, namespace: str, request: CreateSandboxRequest) -> SandboxRecord:
@@ -96,6 +100,11 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     @property
     def in_vm(self) -> bool:
         return self.asked.isolation is Isolation.MAXIMUM
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether its runs wait in the job queue, because of limits, a fair-share key or a queue."""
+        return bool(self.asked.limits or self.asked.share or self.asked.queue != DEFAULT_QUEUE)
 
     @property
     def expires_at(self) -> dt.datetime:

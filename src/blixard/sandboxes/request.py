@@ -12,7 +12,7 @@ from blixard.domain.requirements import Isolation, check_policy
 from blixard.domain.rules.limits import KIB, MAX_TIMEOUT_SECONDS
 from blixard.domain.rules.namespaces import SharedGrants
 from blixard.domain.rules.options import fill_spec
-from blixard.domain.spec import DEFAULT_QUEUE, JobSpec, check_spec
+from blixard.domain.spec import JobSpec, check_spec
 from blixard.errors import InvalidRequest
 from blixard.execution.backends.sandbox.plan import WORK
 from blixard.protocol.boxes import CreateSandboxRequest, check_supported
@@ -82,11 +82,6 @@ def drop_revoked(request: CreateSandboxRequest, allowed: SharedGrants) -> Create
     if isinstance(image, Image) and allowed.find_denied_permission(request.isolation, image.grants()):
         image = None
     return msgspec.structs.replace(request, grants=allowed.restrict(request.grants), image=image)
-
-
-def needs_lease(request: CreateSandboxRequest) -> bool:
-    """Return whether the sandbox is subject to limits, fair scheduling or a queue, and so needs a turn to run."""
-    return bool(request.limits or request.share or request.queue != DEFAULT_QUEUE)
 
 
 def check_durations(request: CreateSandboxRequest) -> None:

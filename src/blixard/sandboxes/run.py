@@ -16,7 +16,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -47,9 +47,6 @@ from blixard.sandboxes.images import PinnedImage
 from blixard.sandboxes.programs import SandboxProgram
 from blixard.sandboxes.records import HOME, KILLED, LINKS, SOCKET_DIR, WORK, SandboxRecord
 from blixard.sandboxes.request import to_job_spec
-
-if TYPE_CHECKING:
-    from blixard.sandboxes.turns import SandboxLease
 
 START_SECONDS = 60.0
 REPLY_TIMEOUT_SECONDS = 60.0
@@ -96,7 +93,8 @@ class SandboxRun:
         self._secrets, self._keys = granted.values, granted.keys
         self.programs: dict[str, SandboxProgram] = {}
         self.contexts = CellContexts(dict.fromkeys(record.contexts, f"the sandbox was paused: {record.pause}"))
-        self.turn: SandboxLease | None = None
+        self.job: str | None = None
+        """The job whose lease lets it run. Only a local run that began on a full disk has none."""
         self.pause: str | None = KILLED
         """The pause reason to record if this run ends now, or None if the sandbox is being deleted."""
         self.restart_reason: str | None = None

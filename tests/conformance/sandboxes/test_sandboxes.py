@@ -146,3 +146,14 @@ def test_limit(create, client):
         until(lambda: len(Sandbox.list(client=client)) == 2 and "allows 1" in client.sandboxes.get("second").reason)
         first.pause()
         assert second.result().commands.run("echo on").stdout == "on\n"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("queue", ["default", "agents"])
+def test_cancel(create, client, queue):
+    box = create(queue=queue, files={"file": "kept"})
+    assert not any(worker.leased for worker in client.workers())
+    client.cancel(box.id)
+    until(lambda: box.info().state == "paused")
+    assert "job was cancelled" in box.info().reason
+    assert box.files.read("file") == "kept"

@@ -9,8 +9,6 @@ from blixard.domain.lease import GrantedSecrets
 from blixard.sandboxes.fleet.store import RemoteStore
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.images import SandboxImages
-from blixard.sandboxes.records import SandboxRecord
-from blixard.sandboxes.turns import SandboxLease
 
 
 class FakeJobStore(RemoteStore):
@@ -28,17 +26,9 @@ class FakeJobStore(RemoteStore):
     async def read_blob(self, digest: str) -> AsyncIterator[bytes]:
         yield digest.encode()
 
-    async def acquire_lease(self, record: SandboxRecord) -> SandboxLease | None:
-        del record
-        return None
-
     async def get_allowed(self, namespace):
         del namespace
         return self.allowed
-
-    async def explain(self, record: SandboxRecord) -> str | None:
-        del record
-        return None
 
 
 def make_host(*arguments):

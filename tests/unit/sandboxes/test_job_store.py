@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from blixard.sandboxes.fleet.store import MAX_UNSTORED, RemoteStore
 
 
@@ -21,9 +19,9 @@ class Plane:
         self.stored += events
 
 
-async def test_events_that_come_while_as_many_as_may_wait_are_stored_are_not_lost(tmp_path: Path) -> None:
+async def test_events_that_come_while_as_many_as_may_wait_are_stored_are_not_lost() -> None:
     plane = Plane([*range(MAX_UNSTORED, MAX_UNSTORED + 5)])
-    job_store = RemoteStore(None, tmp_path)
+    job_store = RemoteStore()
     job_store.put_events = plane.add
     plane.tell = job_store.add_event
     for event in range(MAX_UNSTORED):

@@ -9,9 +9,12 @@ from unittest import mock
 import msgspec
 import pytest
 
-from blixard import errors
+from blixard import JobFilter, LimitRule, errors
 from blixard.config.settings import Settings
+from blixard.core.services.maintenance.passes import _make_rescuer
+from blixard.core.storage.database import Statement
 from blixard.domain.identifiers.ids import new_id
+from blixard.domain.job_limits import Limit
 from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
 from blixard.locks import FileLock
@@ -27,7 +30,7 @@ from blixard.sandboxes.fleet.placement import LOCAL
 from blixard.sandboxes.fleet.router import SandboxRouter
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow
 from blixard.sandboxes.images import SandboxImages
-from blixard.sandboxes.records import KILLED, SandboxRecord
+from blixard.sandboxes.records import CANCELLED, KILLED, SandboxRecord
 from blixard.testing import infrastructure
 from tests.support.keeper import Possessed
 
@@ -310,3 +313,130 @@ async def test_an_upload_reuses_only_the_chunks_of_a_trusted_checkpoint(rig, is_
     rig.host.spools = rig.directory.parent
     await rig.host._restore(await rig.rows.get(view.id))
     assert rig.file(view).read_text() == content
+
+
+both_kinds = pytest.mark.parametrize("queue", ["default", "agents"], ids=["hidden", "queued"])
+
+
+async def job_states(rig):
+    return [row[0] for row in await rig.plane.database.read(Statement("states", "SELECT state FROM jobs ORDER BY seq"))]
+
+
+async def start_waiting(rig):
+    """Fill a limit, and return the task that creates a second sandbox, once its job is pending."""
+    await rig.plane.limits.set("default", "one", LimitRule(concurrency=1))
+    await rig.create("first", limits=(Limit("one"),))
+    second = asyncio.create_task(rig.create("second", id="box_2", limits=(Limit("one"),)))
+    while not second.done() and await job_states(rig) != ["in_progress", "pending"]:
+        await rig.plane.changes.wait_for_change(rig.plane.changes.generation, 0.01)
+    return second
+
+
+async def test_a_plain_run_is_a_job_that_nothing_shows_or_blocks(rig):
+    plane = rig.plane
+    await plane.quotas.set("default", "default", Quota(running=1))
+    await plane.limits.set_queue("default", "default", LimitRule(concurrency=1))
+    await plane.limits.pause("default", "default")
+    before = await plane.queries.stats("default")
+    for name in "ab":
+        await rig.create(name)
+    assert await job_states(rig) == ["in_progress"] * 2
+    assert await plane.queries.stats("default") == before
+    assert (await plane.queries.jobs("default", JobFilter(tag="blixard.sandbox"))).jobs == []
+    assert await plane.database.read(Statement("events", "SELECT 1 FROM events WHERE job <> 0")) == []
+    await rig.call(boxes.PAUSE_SANDBOX, "a")
+    await rig.call(boxes.DELETE_SANDBOX, "b")
+    assert await job_states(rig) == []
+
+
+@both_kinds
+async def test_cancelling_the_job_pauses_the_sandbox(rig, queue):
+    view, _ = await rig.create("one", queue=queue), await rig.create("other")
+    with pytest.raises(errors.JobNotFound):
+        await rig.plane.commands.cancel_job("team", view.id)
+    await rig.plane.commands.cancel_job("default", view.id)
+    assert CANCELLED in (await rig.call(boxes.SANDBOX, "one")).reason
+    await rig.host.check_leases()
+    assert (await rig.events(view))[-1] == ("paused", CANCELLED)
+    await rig.call(boxes.RESUME_SANDBOX, "one")
+    await rig.host.check_leases()
+    assert await rig.states() == [("other", "running"), ("one", "running")]
+    assert await job_states(rig) == ["cancelled"] * (queue != "default") + ["in_progress"] * 2
+
+
+@both_kinds
+async def test_a_local_lease_lasts_as_long_as_the_lock(rig, queue):
+    view, rescuer = await rig.create(queue=queue), _make_rescuer(rig.plane._core)
+    rescuer._lock_directory = rig.directory.parent / "sessions"
+    await rescuer.run_once()
+    for _ in range(2):
+        await rescuer._expire_sessions(3600)
+    assert await job_states(rig) == ["in_progress"]
+    rig.lock.release()
+    assert (await rescuer.run_once())["leases_lost"] == (queue != "default")
+    assert await job_states(rig) == ["failed"]
+    await rig.host.check_leases()
+    assert (await rig.events(view))[-1] == ("paused", "the sandbox's lease was lost")
+
+
+async def test_the_next_host_ends_the_jobs_of_a_killed_one(rig):
+    for queue in ("default", "agents"):
+        await rig.create(queue=queue)
+    await rig.restart()
+    assert await job_states(rig) == ["failed"]
+
+
+@both_kinds
+async def test_a_failed_start_releases_its_job(rig, queue):
+    rig.talk = None
+    with pytest.raises(errors.InvalidRequest):
+        await rig.create(queue=queue)
+    assert await job_states(rig) == ["completed"] * (queue != "default")
+
+
+async def test_a_stale_write_leaves_the_job_alone(rig):
+    stale = await rig.rows.get((await rig.create()).id)
+    await rig.rows.update(stale.id, lambda _: None)
+    assert not await rig.rows.end(stale, "expired")
+    assert await job_states(rig) == ["in_progress"]
+
+
+async def test_only_a_plain_sandbox_resumes_without_a_job_on_a_full_disk(rig):
+    for queue in ("default", "agents"):
+        await rig.call(boxes.PAUSE_SANDBOX, (await rig.create(queue, queue=queue)).id)
+    with rig.refuse_writes():
+        await rig.call(boxes.RESUME_SANDBOX, "default")
+        with pytest.raises(errors.StoreFull):
+            await rig.call(boxes.RESUME_SANDBOX, "agents")
+    await rig.host.check_leases()
+    assert await rig.states() == [("agents", "paused"), ("default", "running")]
+
+
+async def test_a_deleted_sandbox_counts_toward_its_limit_until_it_has_stopped(rig):
+    second = await start_waiting(rig)
+
+    async def discard(row):
+        await rig.host.remove(row.id)
+        assert await job_states(rig) == ["in_progress", "pending"]
+
+    await rig.rows.delete((await rig.rows.find("default", "first")).id, "on request", discard)
+    await second
+    assert await job_states(rig) == ["completed", "in_progress"]
+
+
+async def test_a_wait_ends_with_a_cancellation_or_a_timeout(rig, monkeypatch):
+    second = await start_waiting(rig)
+    await rig.plane.commands.cancel_job("default", "box_2")
+    with pytest.raises(errors.Unavailable, match="cancelled"):
+        await second
+    monkeypatch.setattr("blixard.sandboxes.fleet.run_jobs.WAIT_SECONDS", 0.05)
+    with pytest.raises(errors.Unavailable, match="the limit 'one' allows 1"):
+        await rig.create(limits=(Limit("one"),))
+    assert await job_states(rig) == ["in_progress", "cancelled", "cancelled"]
+
+
+async def test_a_job_without_a_sandbox_holds_no_lease(rig):
+    row = await rig.rows.get((await rig.create(queue="agents")).id)
+    await rig.plane.submissions.rerun("default", row.job, "job_again")
+    await rig.create(queue="agents")
+    assert await job_states(rig) == ["in_progress", "cancelled", "in_progress"]

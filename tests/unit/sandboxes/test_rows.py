@@ -83,11 +83,11 @@ async def test_a_late_commit_is_rejected(rows, holder):
     epoch = (await holder.begin_run(BOX, 0)).record.epoch
     with pytest.raises(errors.LeaseLost):
         await commit(holder, 1)
-    await rows.update(BOX, lambda row: row.move(""))
+    moved = await rows.update(BOX, lambda row: row.move(""))
     with pytest.raises(errors.LeaseLost):
         await commit(holder, 2)
     assert (await holder.compare_copies({BOX: epoch})).obsolete == [BOX]
-    assert (await holder.compare_copies({BOX: epoch + 2})).obsolete == []
+    assert (await holder.compare_copies({BOX: moved.record.epoch + 1})).obsolete == []
 
 
 async def test_chunks_are_referenced_from_their_upload_until_they_are_replaced(plane, rows, holder):
@@ -177,3 +177,11 @@ async def test_the_size_of_a_snapshots_blob_is_limited(plane, monkeypatch):
     files = await plane.blobs.put(VmSnapshot([], [], "x" * 100).encode())
     with pytest.raises(errors.InvalidRequest, match="snapshot is invalid"):
         await plane.images.put("default", "large", PutImageRequest(files=files))
+
+
+@pytest.mark.usefixtures("holder")
+async def test_a_restored_row_repeats_no_epoch(rows):
+    await rows.update(BOX, lambda row: setattr(row.record, "epoch", 1))
+    restored, moved = await rows.get(BOX), await rows.update(BOX, lambda row: row.move("two"))
+    restored.move("two")
+    assert restored.record.epoch != moved.record.epoch

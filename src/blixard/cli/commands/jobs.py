@@ -279,7 +279,7 @@ async def _wait_until_finished(client: AsyncClient, job_id: str) -> None:
 
 @app.command(
     help="Cancel jobs. A waiting job is cancelled immediately, and a running job within about a second. A map id "
-    "cancels all unfinished jobs in the map.\n\n"
+    "cancels all unfinished jobs in the map, and a sandbox id pauses that sandbox.\n\n"
     "Without ids, the filters select from all unfinished jobs. In a terminal, cancelling more than 10 jobs requires "
     "confirmation.",
     epilog=examples(

@@ -8,7 +8,7 @@ from pathlib import Path
 import apsw
 
 from blixard.core.cluster.identity import STORE_NAME, load_identity
-from blixard.core.storage.sqlite.commits import drain_intake
+from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake
 from blixard.core.storage.sqlite.existing import check_not_lost
 from blixard.errors import ConfigError, Conflict
 from blixard.locks import is_free
@@ -63,7 +63,7 @@ def count_jobs(data_dir: Path) -> int:
         connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
         try:
             drain_intake(connection)
-            return int(str(connection.execute("SELECT count(*) FROM jobs").get))
+            return int(str(connection.execute(COUNT_JOBS).get))
         finally:
             connection.close()
     except apsw.Error as error:

@@ -72,6 +72,7 @@ class ControlPlane:
         self.log_store = core.logs
         self.limits = core.limits
         self.sandbox_rows = core.repositories.sandboxes
+        self.leases = core.repositories.leases
         self.changes = core.changes
         self.clock = core.clock
         self.cluster = core.cluster

@@ -10,6 +10,9 @@ from blixard.errors import InvalidRequest
 
 __all__ = [
     "DEFAULT_NAMESPACE",
+    "LOCAL_SESSION",
+    "RUNS_NAMESPACE",
+    "RUN_LABEL",
     "SANDBOX_ID_PREFIX",
     "TURN_TAG",
     "IdGenerator",
@@ -24,10 +27,13 @@ DEFAULT_NAMESPACE = "default"
 SANDBOX_ID_PREFIX = "box_"
 """Prefix of persistent sandbox ids."""
 TURN_TAG = "blixard.sandbox"
-"""Tag of the placeholder job that makes a sandbox count toward limits, a fair-share key or a queue.
-
-Listings omit these jobs by default.
-"""
+"""Tag of the job that a sandbox holds while it runs. Listings omit these jobs by default."""
+RUN_LABEL = "blixard-sandboxes"
+"""Label that reserves such a job for one session."""
+RUNS_NAMESPACE = "(sandboxes)"
+"""Has the jobs of sandboxes without limits, a fair-share key or a queue. No client can use this name."""
+LOCAL_SESSION = "(local)"
+"""The session of a data directory's sandbox host. It holds a lock instead of renewing its leases."""
 
 
 def check_id(value: str, *, field: str = "id") -> str:

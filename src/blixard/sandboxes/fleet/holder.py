@@ -27,17 +27,18 @@ from blixard.filesystem import sync_path, translate_os_errors
 from blixard.protocol.boxes import DELETE_SANDBOX, PAUSE_SANDBOX, SANDBOX, CreateSandboxRequest
 from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
-from blixard.sandboxes.fleet.link import Stream, Tasks
+from blixard.sandboxes.fleet.link import Stream, Tasks, race
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import EVICT, FORGET_ALL, HostCall, HostReply, PortCall, decode_request
 from blixard.sandboxes.messages import encode
-from blixard.sandboxes.records import PAUSE_ONE, SandboxRecord
+from blixard.sandboxes.records import CANCELLED, NO_MEMORY, PAUSE_ONE, SandboxRecord
 from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import SandboxRun
 
 RECONCILE_SECONDS = 10.0
+LEASE_CHECK_SECONDS = 2.0
 logger = logging.getLogger(__name__)
 
 
@@ -145,13 +146,16 @@ class Holder(SandboxHost):
                 size = self.get_machines().get_memory_mb(record)
                 while not reserve(size):
                     if not (idle := await self._find_idle([run for run in self._active_runs() if run.record.in_vm])):
-                        raise LimitExceeded(f"the worker has no {size} MiB of worker.memory left", hint=PAUSE_ONE)
+                        raise LimitExceeded(
+                            f"the worker has no {size} MiB of worker.memory left", field=NO_MEMORY, hint=PAUSE_ONE
+                        )
                     await self._pause_least_recent(idle)
                 reservation.callback(reserve, -size)
             self._unsaved.add(record.id)
             try:
-                await self._begin_run(record)
+                job = await self._begin_run(record)
                 run = await super()._start(record)
+                run.job = job
             except BlixardError:
                 if not self._is_creating(record.id):
                     self.tasks.start(self._try_upload(record.id))
@@ -160,8 +164,26 @@ class Holder(SandboxHost):
             run.on_stop(lambda _: held.close())
             return run
 
-    async def _begin_run(self, record: SandboxRecord) -> None:
-        record.epoch = (await self.job_store.call(WorkerCalls.begin_run, record.id, record.epoch)).record.epoch
+    async def _begin_run(self, record: SandboxRecord) -> str | None:
+        row = await self.job_store.call(WorkerCalls.begin_run, record.id, record.epoch)
+        record.epoch = row.record.epoch
+        return row.job
+
+    async def watch(self) -> None:
+        await race(super().watch(), self._watch_leases())  # separately, so that a broken link delays no timeout
+
+    async def _watch_leases(self) -> None:
+        while True:
+            await asyncio.sleep(LEASE_CHECK_SECONDS)
+            with contextlib.suppress(BlixardError, OSError):  # The end of the session pauses every sandbox.
+                await self.check_leases()
+
+    async def check_leases(self) -> None:
+        """Pause the sandboxes whose jobs were cancelled or lost."""
+        if runs := {run.job: run for run in self._active_runs() if run.job is not None}:
+            for job, is_cancelled in (await self.job_store.call(WorkerCalls.list_revoked)).items():
+                if job in runs and not runs[job].has_stopped:
+                    await self.pause(runs[job].record, CANCELLED if is_cancelled else "the sandbox's lease was lost")
 
     def _on_run_stopped(self, run: SandboxRun) -> None:
         super()._on_run_stopped(run)

@@ -30,7 +30,6 @@ from blixard.sandboxes.run import FREE_SPACE_HINT
 
 if TYPE_CHECKING:
     from blixard.core.services.control_plane import ControlPlane
-    from blixard.execution.worker.gateways.gateway import WorkerGateway
 
 CLEANUP_SECONDS = 600.0
 logger = logging.getLogger(__name__)
@@ -40,7 +39,8 @@ class LocalStore(HostStore):
     """Makes a worker's calls in-process. They raise ``StoreFull`` until ``open`` has succeeded."""
 
     def __init__(self, plane: ControlPlane, directory: Path) -> None:
-        super().__init__(directory.parent)
+        super().__init__()
+        self._data_dir = directory.parent
         self._plane = plane
         self._calls = WorkerCalls(plane, ALL_NAMESPACES, LOCAL, directory=directory)
         self._opening = asyncio.Lock()
@@ -75,10 +75,9 @@ class LocalStore(HostStore):
         await self.open()
         return await self._plane.blob_access.put(namespace, content)
 
-    def get_gateway(self, namespace: str) -> WorkerGateway:
-        from blixard.execution.worker.gateways.local_gateway import LocalGateway
-
-        return LocalGateway(self._plane, namespace)
+    async def revoke_runs(self) -> None:
+        with contextlib.suppress(StoreUnavailable):  # The end of each run then releases its job.
+            await self._plane.leases.revoke_local_runs(lambda: True, self._plane.clock.now())
 
 
 class LocalHolder(Holder):
@@ -150,12 +149,13 @@ class LocalHolder(Holder):
             if self.records.find_by_id(sandbox_id) is None:
                 raise
 
-    async def _begin_run(self, record: SandboxRecord) -> None:
+    async def _begin_run(self, record: SandboxRecord) -> str | None:
         try:
-            await super()._begin_run(record)
+            return await super()._begin_run(record)
         except StoreUnavailable:
-            if self._is_creating(record.id):
+            if self._is_creating(record.id) or record.is_queued:
                 raise
+            return None
 
     async def _upload(self, sandbox_id: str) -> None:
         try:
@@ -188,6 +188,7 @@ class LocalHolder(Holder):
         with contextlib.suppress(StoreFull):
             await self.job_store.open()
             rows = self.job_store.calls.rows
+            await self.job_store.revoke_runs()
             for row in await rows.list_held(LOCAL):
                 if not row.run:
                     await self.remove(row.id)

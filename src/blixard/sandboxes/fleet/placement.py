@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
+from blixard.domain.identifiers.ids import LOCAL_SESSION
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.placement import SHARED, missing_labels
 from blixard.domain.worker import WorkerOffer
@@ -13,7 +14,7 @@ from blixard.errors import Unavailable
 from blixard.protocol.boxes import CreateSandboxRequest
 from blixard.sandboxes.records import SandboxRecord
 
-LOCAL = "(local)"
+LOCAL = LOCAL_SESSION
 """The holder and the session of a standalone data directory's host process. No remote worker can have this id."""
 
 

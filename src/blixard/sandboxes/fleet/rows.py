@@ -7,6 +7,7 @@ import contextlib
 import datetime as dt
 import hashlib
 import os
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,6 +17,7 @@ import msgspec
 from blixard.domain.event import EventType, SandboxEvent
 from blixard.domain.rules.limits import MAX_SANDBOXES
 from blixard.domain.text.quantities import format_duration
+from blixard.domain.worker import RunEnd, RunStart
 from blixard.errors import Conflict, LimitExceeded, SandboxNotFound, StoreFull, Unavailable
 from blixard.filesystem import translate_os_errors
 from blixard.locks import is_free
@@ -50,6 +52,8 @@ class SandboxRow(msgspec.Struct, kw_only=True):
     session: str | None = None
     """The worker's session, during a run."""
     run: int = 0
+    job: str | None = None
+    """The job of the current run, whose lease ``session`` holds or waits for."""
     is_dirty: bool = False
     """Whether the working copy may be newer than the checkpoint."""
     is_missing: bool = False
@@ -100,7 +104,8 @@ class SandboxRow(msgspec.Struct, kw_only=True):
     def move(self, holder: str) -> None:
         """Make all existing working copies obsolete."""
         self.holder, self.session, self.is_dirty, self.is_missing = holder, None, False, False
-        self.record.epoch += 1
+        # A counter would repeat after a restore, and make an old copy look current.
+        self.record.epoch = max(self.record.epoch + 1, time.time_ns() // 1000)
 
     def find_holder(self, workers: Sequence[FleetWorker]) -> FleetWorker | None:
         return next((worker for worker in workers if worker.holder == self.holder), None)
@@ -220,10 +225,12 @@ class SandboxRows:
 
     async def abandon(self, sandbox_id: str) -> None:
         """Remove the row of a sandbox whose working copy is gone, without an event."""
+        if (row := await self.find(None, sandbox_id)) is None:
+            return
         try:
-            await self._table.delete(sandbox_id)
+            await self._table.delete(sandbox_id, self.release_job(row))
         except StoreFull:
-            await self._bury(await self.get(sandbox_id))
+            await self._bury(row)
             raise
 
     async def _bury(self, row: SandboxRow) -> None:
@@ -231,11 +238,26 @@ class SandboxRows:
             with translate_os_errors(self._directory, "the sandboxes"):
                 await asyncio.to_thread(Path(self._get_tombstone(row)).touch)
 
-    async def save(self, row: SandboxRow, *, quota: int | None = None, chunks: list[str] | None = None) -> bool:
+    def release_job(self, row: SandboxRow, *, is_lost: bool = False) -> list[RunEnd]:
+        """Remove the job from a row, and return what ends it when the row is saved."""
+        job, row.job = row.job, None
+        namespace, now = row.record.namespace if row.record.is_queued else None, self._plane.clock.now()
+        return [] if job is None else [RunEnd(job, namespace, is_lost, now)]
+
+    async def save(
+        self,
+        row: SandboxRow,
+        *,
+        quota: int | None = None,
+        chunks: list[str] | None = None,
+        then: Sequence[RunStart | RunEnd] = (),
+    ) -> bool:
         """Store a row unless it has changed since it was read. With ``chunks``, release all its other chunks."""
+        if row.session is None and row.record.ended_at is None:
+            then = [*then, *self.release_job(row, is_lost=True)]
         namespace, row.version = row.record.namespace, row.version + 1
         body = msgspec.json.encode(row).decode()
-        if await self._table.update(namespace, row.id, row.version - 1, body, quota=quota, chunks=chunks):
+        if await self._table.update(namespace, row.id, row.version - 1, body, quota=quota, chunks=chunks, then=then):
             return True
         if quota is not None and (used := await self._table.count_running(namespace, row.id)) >= quota:
             raise quota_error(namespace, used, quota)
@@ -250,10 +272,10 @@ class SandboxRows:
             if await self.save(row):
                 return row
 
-    async def end(self, row: SandboxRow, reason: str) -> bool:
+    async def end(self, row: SandboxRow, reason: str, *, keep_job: bool = False) -> bool:
         row.record.ended_at, row.record.end, row.checkpoint = dt.datetime.now(dt.UTC), reason, None
         row.move("")
-        return await self.save(row, chunks=[])
+        return await self.save(row, chunks=[], then=() if keep_job else self.release_job(row))
 
     async def delete(
         self, sandbox_id: str, reason: str, discard: Callable[[SandboxRow], Awaitable[object]]
@@ -262,7 +284,8 @@ class SandboxRows:
         while (row := await self.get(sandbox_id)).record.ended_at is None:
             before = msgspec.structs.replace(row)
             try:
-                if not await self.end(row, reason):
+                # It counts toward its limits until its programs have stopped.
+                if not await self.end(row, reason, keep_job=row.record.is_queued):
                     continue
             except StoreFull:
                 if self._directory is None or not before.is_local:
@@ -270,11 +293,19 @@ class SandboxRows:
                 await discard(before)  # The user may be deleting the sandbox to free space.
                 await self._bury(before)
             else:
-                await discard(before)
+                try:
+                    await discard(before)
+                finally:
+                    await self._release_ended(row)
                 with contextlib.suppress(StoreFull):
                     await self.add_event(row, EventType.ENDED, reason)
                 break
         return row
+
+    async def _release_ended(self, row: SandboxRow) -> None:
+        if row.record.ended_at is not None and row.job is not None:
+            with contextlib.suppress(StoreFull):  # The next cleanup tries again.
+                await self.save(row, then=self.release_job(row))
 
     async def add_event(self, row: SandboxRow, kind: EventType, reason: str | None) -> None:
         namespace, name, now = row.record.namespace, row.record.asked.name, self._plane.clock.now()
@@ -303,10 +334,12 @@ class SandboxRows:
     async def _clean_up(self, namespace: str, select: Callable[[SandboxRow], bool]) -> None:
         rows, now = await self.list_all(namespace), dt.datetime.now(dt.UTC)
         workers = await self.list_workers(namespace)
+        for row in rows:
+            await self._release_ended(row)
         ended = sorted(((row.record.ended_at, row.id) for row in rows if row.record.ended_at), reverse=True)
         for number, (at, sandbox_id) in enumerate(ended):
             if number >= MAX_ENDED or (now - at).total_seconds() > ENDED_SECONDS:
-                await self._table.delete(sandbox_id)
+                await self.abandon(sandbox_id)
         for row in filter(select, rows):
             record = row.record
             if row.is_running(workers):

@@ -14,9 +14,11 @@ import msgspec
 
 from blixard.domain.event import EventType
 from blixard.domain.image import Image
+from blixard.domain.state_machine import JobState
 from blixard.errors import (
     BlixardError,
     LeaseLost,
+    LimitExceeded,
     NotFound,
     NotSupportedHere,
     QuotaExceeded,
@@ -34,7 +36,14 @@ from blixard.sandboxes.fleet.placement import LOCAL, FleetWorker, choose_worker,
 from blixard.sandboxes.fleet.rows import SandboxRow, SandboxRows
 from blixard.sandboxes.host_calls import DRAIN, EVICT, FORGET_ALL, HostCall, PortCall
 from blixard.sandboxes.messages import encode
-from blixard.sandboxes.records import SandboxRecord, filter_sandboxes, not_listening_error, read_only_error
+from blixard.sandboxes.records import (
+    CANCELLED,
+    NO_MEMORY,
+    SandboxRecord,
+    filter_sandboxes,
+    not_listening_error,
+    read_only_error,
+)
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
@@ -143,6 +152,17 @@ class Fleet:
             live = await self._notify(holder, boxes.SANDBOX.name, namespace, row.id, seconds=VIEW_SECONDS)
         return row.view(workers, msgspec.msgpack.decode(live, type=SandboxView) if live else None)
 
+    async def _explain(self, namespace: str, view: SandboxView) -> SandboxView:
+        """Report if the sandbox's job keeps it from starting, or is about to stop it."""
+        if (job := await self._plane.sandbox_rows.find_job(namespace, view.id)) is None:
+            return view
+        if view.state is boxes.SandboxState.PENDING and job.state is JobState.PENDING:
+            why = await self._plane.queries.why(namespace, job.id)
+            return msgspec.structs.replace(view, reason=f"waiting to start: {why.summary}")
+        if view.state is boxes.SandboxState.RUNNING and job.is_cancelled:
+            return msgspec.structs.replace(view, reason=f"running: about to pause, because {CANCELLED}")
+        return view
+
     # -- calls -------------------------------------------------------------------------------------------------------
 
     async def create(self, call: HostCall, request: CreateSandboxRequest, source: SandboxRow | None) -> SandboxView:
@@ -186,7 +206,7 @@ class Fleet:
         if call.route == boxes.DELETE_SANDBOX.name:
             return (await self.rows.delete(row.id, "on request", self._discard)).view(())
         if call.route == boxes.SANDBOX.name:
-            return await self._view(row.id)
+            return await self._explain(call.namespace, await self._view(row.id))
         if row.record.ended_at is not None and _WHILE_OFFLINE.get(call.route) == []:
             return []
         if isinstance(body, boxes.ExtendSandboxRequest):
@@ -320,10 +340,11 @@ class Fleet:
         """
         session, failed, sent_to, sent_run = row.session or "", set[str](), "", 0
         link, backoff, deadline, key = self._find_link(row, call), Backoff(self._plane.clock), 0.0, object()
+        refused = set[str]()
         while True:
             try:
                 if link is None:
-                    row, worker = await self._place(row.id, call, failed, key)
+                    row, worker = await self._place(row.id, call, failed | refused, key)
                     session = worker.session
                     link = self.local if worker.holder == LOCAL else await self.links.reach(worker)
                 # A call cannot have had an effect unless it made the sandbox dirty or began a run.
@@ -335,6 +356,13 @@ class Fleet:
             except QuotaExceeded as error:
                 if error.quota != "sandboxes" or not await self._evict(call.namespace, error.allowed):
                     raise
+                continue
+            except LimitExceeded as error:
+                # The same worker is chosen again only if no other can take the sandbox without a loss.
+                if error.field != NO_MEMORY or link is self.local or session in refused:
+                    raise
+                refused.add(session)
+                link = None
                 continue
             except (LeaseLost, SessionExpired) as error:
                 problem = error.message

@@ -9,7 +9,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
+from typing import Concatenate, ParamSpec, TypeVar
 
 import msgspec
 
@@ -25,11 +25,7 @@ from blixard.protocol.transport.file_bodies import read_chunks
 from blixard.sandboxes.fleet.link import Link, Stream
 from blixard.sandboxes.fleet.worker_calls import PUT_BLOB, READ_BLOB, SIGNATURES, WorkerCalls
 from blixard.sandboxes.records import SandboxRecord
-from blixard.sandboxes.request import needs_lease, to_job_spec
-
-if TYPE_CHECKING:
-    from blixard.execution.worker.gateways.gateway import WorkerGateway
-    from blixard.sandboxes.turns import SandboxLease, SandboxLeaseManager
+from blixard.sandboxes.request import to_job_spec
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -45,15 +41,12 @@ logger = logging.getLogger(__name__)
 
 
 class HostStore(abc.ABC):
-    """What a host needs from the store. ``data_dir`` is the host's own data directory."""
+    """What a host needs from the store."""
 
-    def __init__(self, data_dir: Path) -> None:
-        self._data_dir = data_dir
+    def __init__(self) -> None:
         self._unstored: deque[SandboxEvent] = deque(maxlen=MAX_UNSTORED)
         self._has_events = asyncio.Event()
         self._flushing = asyncio.Lock()
-        self._turns: dict[str, SandboxLeaseManager] = {}
-        """Keyed by namespace."""
 
     @abc.abstractmethod
     async def call(
@@ -65,8 +58,6 @@ class HostStore(abc.ABC):
     def read_blob(self, digest: str) -> AsyncIterator[bytes]: ...
     @abc.abstractmethod
     async def put_blob(self, namespace: str, content: Path | AsyncIterator[bytes]) -> str: ...
-    @abc.abstractmethod
-    def get_gateway(self, namespace: str) -> WorkerGateway: ...
 
     async def open_secrets(self, namespace: str, names: Sequence[str], hosts: Sequence[str]) -> GrantedSecrets:
         if not names and not credential_names(hosts):
@@ -79,19 +70,8 @@ class HostStore(abc.ABC):
     async def get_allowed(self, namespace: str) -> SharedGrants | None:
         return await self.call(WorkerCalls.get_allowed, namespace)
 
-    async def submit_turn(self, record: SandboxRecord, job_id: str, submitter: str) -> None:
-        await self.call(WorkerCalls.submit_turn, record.id, job_id, submitter)
-
-    async def explain_turn(self, record: SandboxRecord, job_id: str) -> str:
-        return await self.call(WorkerCalls.explain_turn, record.id, job_id)
-
-    async def cancel_turn(self, record: SandboxRecord, job_id: str) -> None:
-        await self.call(WorkerCalls.cancel_turn, record.id, job_id)
-
     async def close(self) -> None:
-        """Release all turns and flush the remaining events."""
-        for turns in self._turns.values():
-            await turns.close()
+        """Flush the remaining events."""
         try:
             await self.flush_events()
         except BlixardError as error:
@@ -146,30 +126,12 @@ class HostStore(abc.ABC):
             return ""
         return f"namespace {record.namespace} is no longer allowed to use the following on shared hosts: {excess}"
 
-    async def acquire_lease(self, record: SandboxRecord) -> SandboxLease | None:
-        """Wait until the sandbox's limits, fair-share key and queue allow it to run. Return None if none apply.
-
-        On timeout, raise ``Unavailable`` with the reason for the delay.
-        """
-        if not needs_lease(record.asked):
-            return None
-        from blixard.sandboxes.turns import SandboxLeaseManager  # Imported lazily: few sandboxes need a turn.
-
-        turns = SandboxLeaseManager(self, self.get_gateway(record.namespace), self._data_dir)
-        return await self._turns.setdefault(record.namespace, turns).acquire(record)
-
-    async def explain(self, record: SandboxRecord) -> str | None:
-        """Describe what the sandbox is waiting for, or return None if it is not waiting."""
-        turns = self._turns.get(record.namespace)
-        return None if turns is None else await turns.explain(record.id)
-
 
 class RemoteStore(HostStore):
     """Calls whichever node has the worker's link."""
 
-    def __init__(self, gateway: WorkerGateway, data_dir: Path) -> None:
-        super().__init__(data_dir)
-        self._gateway = gateway
+    def __init__(self) -> None:
+        super().__init__()
         self._link: Link | None = None
         self._changed = asyncio.Event()
         self._is_dialing = False
@@ -224,7 +186,3 @@ class RemoteStore(HostStore):
                     await stream.write(piece)
             await stream.write(b"")
             return (await stream.receive_reply()).decode()
-
-    def get_gateway(self, namespace: str) -> WorkerGateway:
-        del namespace
-        return self._gateway

@@ -16,7 +16,6 @@ from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.requirements import Isolation
 from blixard.errors import BlixardError, ConfigError, Conflict, NotFound
 from blixard.execution.worker.gateways.backoff import Backoff
-from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.processes.program_config import WorkerProgramConfig
 from blixard.filesystem import translate_os_errors, write_private
 from blixard.locks import FileLock
@@ -107,11 +106,9 @@ class SandboxWorker:
 
 
 @contextlib.asynccontextmanager
-async def open_sandbox_worker(
-    factory: HostFactory, config: WorkerProgramConfig, gateway: WorkerGateway
-) -> AsyncIterator[SandboxWorker]:
+async def open_sandbox_worker(factory: HostFactory, config: WorkerProgramConfig) -> AsyncIterator[SandboxWorker]:
     data_dir = factory.settings.storage.data_dir
-    directory, store = data_dir / DIRECTORY, RemoteStore(gateway, data_dir)
+    directory, store = data_dir / DIRECTORY, RemoteStore()
     async with contextlib.AsyncExitStack() as stack:
         with translate_os_errors(directory, "the sandboxes"):
             lock = await _lock(directory)

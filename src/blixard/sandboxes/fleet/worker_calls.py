@@ -13,15 +13,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from blixard.domain.event import SANDBOX_EVENT_TYPES, EventType, SandboxEvent
-from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, TURN_TAG
+from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, new_job_id
 from blixard.domain.lease import GrantedSecrets
 from blixard.domain.network.host import credential_names
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, SharedGrants
 from blixard.domain.spec import get_secret_names
-from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, JobNotFound, LeaseLost, NotFound, SandboxNotFound
+from blixard.domain.worker import RunStart
+from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, LeaseLost, NotFound, SandboxNotFound
 from blixard.sandboxes.fleet.link import Stream
 from blixard.sandboxes.fleet.placement import LOCAL, SandboxOffer
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
+from blixard.sandboxes.fleet.run_jobs import HIDDEN_SPEC, lease_queued_job
 from blixard.sandboxes.host_calls import HostReply
 from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import SandboxRecord
@@ -140,18 +142,34 @@ class WorkerCalls:
 
     @remote
     async def begin_run(self, sandbox_id: str, epoch: int) -> SandboxRow:
-        """Mark the sandbox as dirty before anything runs in it. ``epoch`` is that of the copy, or 0 for a new one."""
+        """Mark the sandbox as dirty and record its job. ``epoch`` is that of the copy, or 0 for a new one."""
         while True:
             row = await self._get_held(sandbox_id)
             record = row.record
             if epoch != record.epoch and (epoch or row.checkpoint is not None):
                 raise LeaseLost("the working copy is obsolete")
+            ending = self.rows.release_job(row, is_lost=row.session != self._session)
+            row.job, spec = new_job_id(), None if record.is_queued else HIDDEN_SPEC
+            start = RunStart(row.job, self._session, spec, self._plane.clock.now())
             row.worker, row.session, row.run = self._name, self._session, row.run + 1
             row.is_dirty, row.is_missing, record.is_warned, record.timed_out = True, False, False, False
             record.pause, record.used_at = row.lost_reason, dt.datetime.now(dt.UTC)
             quota = await self._plane.limits.get_quota(record.namespace)
-            if await self.rows.save(row, quota=None if quota is None else quota.sandboxes):
+            if await self.rows.save(row, quota=None if quota is None else quota.sandboxes, then=[*ending, start]):
                 return row
+
+    @remote
+    async def wait_for_lease(self, sandbox_id: str) -> None:
+        """Submit the job of a queued run, and wait until this session holds it. Raise ``Unavailable`` on timeout."""
+        row = await self._get_held(sandbox_id)
+        if row.session != self._session:
+            raise LeaseLost("the run has ended")
+        await lease_queued_job(self._plane, row, lambda: self._get_held(sandbox_id, row.run))
+
+    @remote
+    async def list_revoked(self) -> dict[str, bool]:
+        """Return the jobs whose sandboxes must pause, and whether each was cancelled rather than lost."""
+        return await self._plane.sandbox_rows.list_revoked(self._holder, self._session)
 
     @remote
     async def end_run(self, sandbox_id: str, run: int, copy: SandboxRecord | None) -> None:
@@ -159,6 +177,7 @@ class WorkerCalls:
         while True:
             row = await self._get_held(sandbox_id, run)
             record, was_running = row.record, row.session is not None
+            ending = self.rows.release_job(row, is_lost=row.session != self._session)
             row.session, row.is_missing = None, copy is None
             if was_running:
                 record.used_at = dt.datetime.now(dt.UTC)
@@ -167,7 +186,7 @@ class WorkerCalls:
             if copy is not None:
                 record.contexts, record.compatibility = copy.contexts, copy.compatibility
                 record.pause, record.timed_out = row.lost_reason if copy.is_awake else copy.pause, copy.timed_out
-            if await self.rows.save(row):
+            if await self.rows.save(row, then=ending):
                 break
         if was_running and (copy is None or copy.is_awake):
             await self.rows.add_event(row, EventType.PAUSED, row.lost_reason)
@@ -250,27 +269,6 @@ class WorkerCalls:
     @remote
     async def get_allowed(self, namespace: str) -> SharedGrants | None:
         return await self._plane.shared_hosts.get_allowed(self._check_namespace(namespace))
-
-    @remote
-    async def submit_turn(self, sandbox_id: str, job_id: str, submitter: str) -> None:
-        from blixard.sandboxes.turns import build_turn  # Imported lazily: few sandboxes need a turn.
-
-        record = (await self._get_held(sandbox_id)).record
-        await self._plane.submissions.submit(record.namespace, build_turn(record, job_id), submitter=submitter)
-
-    @remote
-    async def explain_turn(self, sandbox_id: str, job_id: str) -> str:
-        return (await self._plane.queries.why(await self._check_turn(sandbox_id, job_id), job_id)).summary
-
-    @remote
-    async def cancel_turn(self, sandbox_id: str, job_id: str) -> None:
-        await self._plane.commands.cancel_job(await self._check_turn(sandbox_id, job_id), job_id)
-
-    async def _check_turn(self, sandbox_id: str, job_id: str) -> str:
-        namespace = (await self._get_held(sandbox_id)).record.namespace
-        if (await self._plane.queries.find_by_id(namespace, job_id)).spec.tags != (TURN_TAG, sandbox_id):
-            raise JobNotFound(job_id)
-        return namespace
 
 
 async def _read_all(stream: Stream) -> AsyncIterator[bytes]:

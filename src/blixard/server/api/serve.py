@@ -26,7 +26,6 @@ PRELOADED_MODULES = (
     "blixard.sandboxes.fleet.node_links",
     "blixard.sandboxes.fleet.service",
     "blixard.sandboxes.request",
-    "blixard.sandboxes.turns",
     "blixard.core.services",
     "blixard.core.storage.repositories",
     "blixard.execution.vm.control",

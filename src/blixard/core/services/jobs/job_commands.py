@@ -44,6 +44,7 @@ def _is_delayed(outcome: Outcome) -> bool:
 class JobCommandService:
     def __init__(self, core: Core) -> None:
         self._jobs = core.repositories.jobs
+        self._sandboxes = core.repositories.sandboxes
         self._batches = core.repositories.batches
         self._leases = core.repositories.leases
         self._dependencies = core.repositories.dependencies
@@ -97,7 +98,7 @@ class JobCommandService:
         return times
 
     async def cancel_job(self, namespace: str, job_id: str) -> CancelReply:
-        """Cancel a job. Idempotent.
+        """Cancel a job, or the job of the running sandbox with this id. Idempotent.
 
         A job that is not running is cancelled immediately. A running job is stopped by its worker, which reacts within
         a second. Raises ``JobNotFound``, or ``InvalidTransition`` if the job has completed or failed.
@@ -107,7 +108,10 @@ class JobCommandService:
             return CancelReply(id=job_id, state=changed[0].state)
         job = await self._jobs.find_by_id(namespace, job_id)
         if job is None:
-            raise JobNotFound(job_id)
+            run = await self._sandboxes.find_job(namespace, job_id)
+            if run is None or not (changed := await self._cancel(run.namespace, [run.id])):
+                raise JobNotFound(job_id)
+            return CancelReply(id=job_id, state=changed[0].state)
         if job.state is not JobState.CANCELLED:
             raise InvalidTransition(job_id, job.state, "cancelled", hint="the job has already finished")
         return CancelReply(id=job_id, state=job.state)

@@ -13,6 +13,7 @@ from blixard.core.storage.repositories.limits import QUEUE, ClassLimit
 from blixard.core.storage.repositories.steps import StoredStep
 from blixard.core.storage.repositories.teams.quotas import QuotaState
 from blixard.domain.dependency import On
+from blixard.domain.identifiers.ids import RUN_LABEL
 from blixard.domain.image import BUILDING_IMAGE
 from blixard.domain.job import Job
 from blixard.domain.job_limits import PREFER_SECONDS
@@ -210,6 +211,8 @@ class WhyService:
 
     async def _worker_reasons(self, job: Job, placement_class: PlacementClass, *, is_held: bool) -> list[Reason]:
         workers = await self._sessions.list_live(job.namespace)
+        if (session := placement_class.labels.get(RUN_LABEL)) is not None:  # It has a worker, and needs no slot.
+            return _unavailable_worker_reasons([w for w in workers if w.id == session])
         eligible = [w for w in workers if not list_mismatches(placement_class, w.offer)]
         if placement_class.app is not None and all(w.offer.app != placement_class.app for w in workers):
             return [_no_app_worker_reason(job)]

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.core.storage.repositories.leases import LeaseRepository
+from blixard.core.storage.repositories.leases import EndedJob, LeaseRepository
 from blixard.core.storage.repositories.sessions import SessionRepository, WatchedSession
 from blixard.domain.clock import Clock
+from blixard.domain.identifiers.ids import LOCAL_SESSION
 from blixard.domain.worker import SessionState
 from blixard.errors import StoreUnavailable
 from blixard.locks import boot_id, is_free
@@ -90,7 +91,7 @@ class Rescuer:
         )
 
     async def _expire_sessions(self, elapsed: float) -> dict[str, int]:
-        watched = self._watched
+        watched = [w for w in self._watched if w.id != LOCAL_SESSION]
         stale = [w for w in watched if self._is_alive(w) and self._has_expired(w, elapsed)]
         # Expiry is conditional on the renewal count, so a session that renewed after it was read keeps its leases even
         # if this process stalls.
@@ -99,6 +100,9 @@ class Rescuer:
         dead = [w.id for w in watched if not self._is_alive(w)] + expired
         for session_id in dead:
             counts["leases_lost"] += await self._reclaim_leases(session_id)
+        if len(watched) < len(self._watched) and self._is_sandbox_host_gone():
+            ended = await self._leases.revoke_local_runs(self._is_sandbox_host_gone, self._clock.now())
+            counts["leases_lost"] += _count_visible(ended)
         alive = {w.id for w in watched} - set(dead)
         self._seen = {key: value for key, value in self._seen.items() if key in alive}
         return counts
@@ -144,6 +148,9 @@ class Rescuer:
         path = self._lock_directory / f"{session.id}.lock"
         return path.exists() and is_free(path)
 
+    def _is_sandbox_host_gone(self) -> bool:
+        return self._lock_directory is not None and is_free(self._lock_directory.parent / "boxes/host.lock")
+
     async def _reclaim_leases(self, session: str) -> int:
         reclaimed = 0
         while ended := await self._leases.revoke(
@@ -153,7 +160,12 @@ class Rescuer:
             limit=self._config.step,
             now=self._clock.now(),
         ):
-            reclaimed += len(ended)
+            reclaimed += _count_visible(ended)
         if self._lock_directory is not None:
             (self._lock_directory / f"{session}.lock").unlink(missing_ok=True)
         return reclaimed
+
+
+def _count_visible(ended: list[EndedJob]) -> int:
+    """Omit the hidden runs of sandboxes, whose class is 0."""
+    return sum(job.class_id != 0 for job in ended)

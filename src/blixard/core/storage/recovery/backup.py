@@ -23,7 +23,7 @@ from blixard.core.storage.files.blobs import BlobStore, LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore, check_log
 from blixard.core.storage.recovery.table_digests import digest_tables
 from blixard.core.storage.sealing import KEY_FILE
-from blixard.core.storage.sqlite.commits import drain_intake, omit_local_sandboxes
+from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake, omit_local_sandboxes
 from blixard.core.storage.sqlite.existing import open_existing
 from blixard.core.storage.sqlite.sqlite_errors import translate_error
 from blixard.domain.job_io.standard_input import INPUT_LOG
@@ -226,7 +226,7 @@ def _copy_database(source: Path, target: Path) -> _DatabaseCopy:
             return _DatabaseCopy(
                 schema=_query_int(writer, "SELECT coalesce(max(number), 0) FROM schema_migrations"),
                 commit=commit,
-                jobs=_query_int(writer, "SELECT count(*) FROM jobs"),
+                jobs=_query_int(writer, COUNT_JOBS),
                 tables=digest_tables(writer),
                 references=[str(row[0]) for row in writer.execute("SELECT DISTINCT digest FROM blob_refs ORDER BY 1")],
                 reading=[(str(row[0]), str(row[1])) for row in writer.execute(_JOBS_WITH_STDIN)],

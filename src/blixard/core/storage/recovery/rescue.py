@@ -27,7 +27,7 @@ from blixard.core.storage.recovery.backup import (
 from blixard.core.storage.recovery.rescue_gaps import SCHEMA, fill_gaps, restore_migrations, restore_schema_pages
 from blixard.core.storage.recovery.table_roots import is_jobs_leaf, restore_root
 from blixard.core.storage.sealing import KEY_FILE
-from blixard.core.storage.sqlite.commits import drain_intake
+from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake
 from blixard.core.storage.sqlite.existing import open_existing
 from blixard.core.storage.sqlite.wal import check_wal
 from blixard.errors import ConfigError, InvalidRequest, StoreFull, StoreUnavailable, is_disk_full
@@ -279,7 +279,7 @@ def _finish(partial: Path, digests: list[str], *, keep_all: bool) -> int:
         if keep_all:
             with writer:
                 writer.executemany(_KEEP, [(digest,) for digest in digests])
-        return int(str(writer.execute("SELECT count(*) FROM jobs").get))
+        return int(str(writer.execute(COUNT_JOBS).get))
 
 
 def _copy_files(data_dir: Path, partial: Path) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from operator import itemgetter
 from typing import Any
 
@@ -20,6 +20,7 @@ from blixard.core.storage.repositories.rows import (
     parse_inputs,
 )
 from blixard.core.storage.statements import Repository
+from blixard.domain.identifiers.ids import LOCAL_SESSION
 from blixard.domain.lease import AttemptProgress, AttemptRef, BoundResult, ClaimedJob, FinishedAttempt, StartedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
@@ -307,6 +308,15 @@ class LeaseRepository(Repository):
         }
         rows = await self._database.write(self._sql["lose_leases"], params)
         return [EndedJob(as_text(r[0]), JobState(as_text(r[1])), as_int(r[2]), as_optional_text(r[3])) for r in rows]
+
+    async def revoke_local_runs(self, is_host_gone: Callable[[], bool], now: int) -> list[EndedJob]:
+        """Revoke the leases of a killed sandbox host. They are read first, since the next host has the same session."""
+        refs = list(await self.list_for_session(LOCAL_SESSION))
+        if not refs or not is_host_gone():
+            return []
+        return await self.revoke(
+            LOCAL_SESSION, refs=refs, message="the job's worker was lost", limit=len(refs), now=now
+        )
 
 
 def _is_simple_completion(item: FinishedAttempt, namespace: str) -> bool:

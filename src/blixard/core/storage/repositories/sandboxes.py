@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from blixard.core.storage.database import Params
+import msgspec
+
+from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.repositories.rows import as_int, as_text, encode, first_column
 from blixard.core.storage.statements import Repository
-from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX
+from blixard.domain.identifiers.ids import LOCAL_SESSION, SANDBOX_ID_PREFIX
+from blixard.domain.state_machine import JobState
+from blixard.domain.worker import RunEnd, RunStart
+
+
+class RunJob(msgspec.Struct, frozen=True):
+    namespace: str
+    id: str
+    state: JobState
+    is_cancelled: bool
 
 
 class SandboxRepository(Repository):
@@ -17,14 +28,56 @@ class SandboxRepository(Repository):
         return bool(await self._database.write(self._sql["add_sandbox"], params))
 
     async def update(
-        self, namespace: str, sandbox_id: str, version: int, body: str, *, quota: int | None, chunks: list[str] | None
+        self,
+        namespace: str,
+        sandbox_id: str,
+        version: int,
+        body: str,
+        *,
+        quota: int | None,
+        chunks: list[str] | None,
+        then: Sequence[RunStart | RunEnd],
     ) -> bool:
         """Replace a sandbox, keeping only ``chunks``. Return False if it has changed or would exceed ``quota``."""
         key: Params = {"namespace": namespace, "id": sandbox_id, "version": version}
         writes = [(self._sql["update_sandbox"], {**key, "body": body, "quota": quota})]
         if chunks is not None:
             writes.insert(0, (self._sql["release_sandbox_chunks"], {**key, "chunks": encode(chunks)}))
-        return bool((await self._database.transaction(writes))[-1])
+        return bool(
+            (await self._database.transaction([*writes, *self._build_writes(sandbox_id, then)]))[len(writes) - 1]
+        )
+
+    def _build_writes(
+        self, sandbox_id: str, changes: Sequence[RunStart | RunEnd]
+    ) -> Iterator[tuple[Statement, Params]]:
+        """Yield the writes to jobs that follow a write to the row. They change no job if that one was rejected."""
+        for change in changes:
+            key: Params = {"id": sandbox_id, "job": change.job}
+            if isinstance(change, RunStart):
+                if change.session == LOCAL_SESSION:
+                    yield self._sql["add_local_session"], {}
+                if change.hidden_spec is not None:
+                    yield self._sql["add_hidden_class"], {}
+                    yield self._sql["add_hidden_spec"], {"spec": change.hidden_spec}
+                    yield self._sql["add_hidden_run"], {**key, "now": change.at}
+                    yield self._sql["delete_hidden_submission"], {"job": change.job}
+            elif change.namespace is None:
+                yield self._sql["delete_hidden_run"], key
+            else:
+                params = {**key, "namespace": change.namespace, "now": change.at, "is_lost": int(change.is_lost)}
+                yield self._sql["finish_queued_run"], params
+
+    async def start_runs(self, holder: str, session: str, now: int) -> None:
+        await self._database.write(self._sql["start_queued_runs"], {"holder": holder, "session": session, "now": now})
+
+    async def find_job(self, namespace: str, sandbox_id: str) -> RunJob | None:
+        for row in await self._database.read(self._sql["find_sandbox_job"], {"namespace": namespace, "id": sandbox_id}):
+            return RunJob(as_text(row[0]), as_text(row[1]), JobState(as_text(row[2])), bool(row[3]))
+        return None
+
+    async def list_revoked(self, holder: str, session: str) -> dict[str, bool]:
+        rows = await self._database.read(self._sql["list_revoked_runs"], {"holder": holder, "session": session})
+        return {as_text(job): bool(is_cancelled) for job, is_cancelled in rows}
 
     async def find(self, namespace: str | None, name: str, *, is_local: bool = False) -> str | None:
         """Return the sandbox with this name, or with this id in any namespace."""
@@ -51,8 +104,10 @@ class SandboxRepository(Repository):
         params: Params = {"namespace": namespace, "id": besides}
         return as_int((await self._database.read(self._sql["count_running_sandboxes"], params))[0][0])
 
-    async def delete(self, sandbox_id: str) -> None:
-        await self._database.write(self._sql["delete_sandbox"], {"id": sandbox_id})
+    async def delete(self, sandbox_id: str, then: Sequence[RunStart | RunEnd]) -> None:
+        await self._database.transaction(
+            [(self._sql["delete_sandbox"], {"id": sandbox_id}), *self._build_writes(sandbox_id, then)]
+        )
 
     async def ensure_key(self, sandbox_id: str, sealed: str) -> str | None:
         rows = await self._database.write(self._sql["ensure_sandbox_key"], {"id": sandbox_id, "key": sealed})

@@ -379,11 +379,11 @@ CROSS JOIN jobs ON jobs.namespace = r.value ->> 0 AND jobs.id = r.value ->> 1
 JOIN specs ON specs.id = jobs.spec_id;
 
 -- name: list_cancelled
--- Leases of a session whose jobs are to be cancelled.
+-- Leases of a session whose jobs are to be cancelled, without the runs of sandboxes.
 -- quick
 -- local
 SELECT namespace, id, attempt FROM jobs
-WHERE session = :session AND cancel_requested_at IS NOT NULL AND state IN ('claimed', 'in_progress');
+WHERE session = :session AND cancel_requested_at IS NOT NULL AND state IN ('claimed', 'in_progress') AND +claim_number >= 0;
 
 -- name: list_recalled
 -- Leases of a session that have not begun, in queues that were paused since :since. Who has paused none since then pays for one look at those paused.

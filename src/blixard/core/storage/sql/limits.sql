@@ -175,7 +175,7 @@ WITH loads AS MATERIALIZED (
         iif(q.paused_at IS NULL, (SELECT count(*) FROM (SELECT 1 FROM jobs WHERE class_id = p.id AND is_ready = 1 LIMIT :limit)), 0) AS d_due,
         EXISTS (SELECT 1 FROM class_limits WHERE class_id = p.id) AS d_is_limited
     FROM placement_classes AS p CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
-    WHERE p.namespace = :namespace AND p.is_open AND p.queue = coalesce(:queue, p.queue)
+    WHERE p.namespace = :namespace AND p.is_open AND p.queue = coalesce(:queue, p.queue) AND p.labels ->> '$.blixard-sandboxes' IS NULL
 ), room AS MATERIALIZED (
     SELECT k.id AS r_key,
         l.concurrency - (

@@ -98,3 +98,80 @@ SELECT json_object(
 )
 FROM sandbox_workers AS w CROSS JOIN sessions AS s ON s.id = w.session
 WHERE s.state IN ('online', 'draining') AND (s.namespace = :namespace OR s.offer ->> '$.labels.blixard-shared' IS NOT NULL);
+
+-- name: add_local_session
+-- The session of the sandbox host, which no namespace lists. A rescuer of release 0.3.0 may have expired it.
+INSERT INTO sessions (id, namespace, name, offer, state, host, pid, interpreter, registered_at, seen_at)
+VALUES ('(local)', '(sandboxes)', 'sandboxes', '{"capabilities":{}}', 'online', '', 0, '', 0, 0)
+ON CONFLICT (id) DO UPDATE SET state = 'online', ended_at = NULL WHERE state <> 'online';
+
+-- name: add_hidden_class
+-- The class of all hidden runs. Workers load only the classes above 0.
+INSERT INTO placement_classes (id, namespace, queue, worker_type, isolation, labels, cpus, memory_mb, submitter, is_open, created_at)
+VALUES (0, '(sandboxes)', 'default', 'process', 'standard', '{}', 0, 0, '', 1, 0)
+ON CONFLICT DO NOTHING;
+
+-- name: add_hidden_spec
+-- The spec of all hidden runs.
+INSERT INTO specs (id, namespace, digest, class_id, name, body, created_at) VALUES (0, '(sandboxes)', '', 0, 'sandbox', :spec, 0)
+ON CONFLICT DO NOTHING;
+
+-- name: add_hidden_run
+-- Store a job that is already leased, if the sandbox records it. A negative claim_number keeps a run out of its worker's syncs.
+INSERT INTO jobs (
+    namespace, id, spec_id, class_id, state, is_ready, priority, run_at, attempt, max_retries, max_lost, arguments,
+    session, worker, claim_number, claimed_at, started_at, created_at, updated_at
+)
+SELECT '(sandboxes)', :job, 0, 0, 'in_progress', 0, 0, :now, 1, 0, 0, '[]',
+    session, coalesce(body ->> '$.worker', 'sandboxes'), -1, :now, :now, :now, :now
+FROM sandboxes WHERE id = :id AND body ->> '$.job' = :job
+ON CONFLICT DO NOTHING;
+
+-- name: delete_hidden_submission
+-- Take back the event of add_hidden_run in the same transaction. A condition in the trigger would cost every job.
+DELETE FROM events WHERE job = (SELECT seq FROM jobs WHERE namespace = '(sandboxes)' AND id = :job) AND type = 'submitted';
+
+-- list: released
+-- The job :job, unless its sandbox still records it.
+id = :job AND NOT EXISTS (SELECT 1 FROM sandboxes AS b WHERE b.id = :id AND b.body ->> '$.job' = :job)
+
+-- name: delete_hidden_run
+-- Remove the job of a run that has ended.
+DELETE FROM jobs WHERE namespace = '(sandboxes)' AND {released};
+
+-- name: finish_queued_run
+-- End the job of a run that has ended. With :is_lost, a leased one is left to the rescuer.
+UPDATE jobs SET
+    state = iif(state = 'in_progress' AND cancel_requested_at IS NULL, 'completed', 'cancelled'),
+    outcome = iif(state = 'in_progress' AND cancel_requested_at IS NULL, 'completed', 'cancelled'),
+    is_ready = 0, finished_at = :now, updated_at = :now
+WHERE namespace = :namespace AND {released} AND finished_at IS NULL AND NOT (:is_lost AND state = 'in_progress');
+
+-- name: start_queued_runs
+-- Start the runs that a session has claimed. Cancel those that no sandbox waits for, such as a job that a user has retried.
+WITH claimed AS MATERIALIZED (
+    SELECT seq AS c_seq, id IN (
+        SELECT body ->> '$.job' FROM sandboxes WHERE holder = :holder AND session = :session
+    ) AS c_is_awaited
+    FROM jobs WHERE session = :session AND claim_number < 0 AND state IN ('claimed', 'in_progress') AND +state = 'claimed'
+)
+UPDATE jobs SET
+    state = iif(c_is_awaited, 'in_progress', 'cancelled'), outcome = iif(c_is_awaited, NULL, 'cancelled'),
+    started_at = iif(c_is_awaited, :now, NULL), finished_at = iif(c_is_awaited, NULL, :now), updated_at = :now, claim_number = -1
+FROM claimed WHERE jobs.seq = c_seq;
+
+-- list: run
+-- The job `j` of the sandbox `b`.
+jobs AS j ON j.namespace IN (b.namespace, '(sandboxes)') AND j.id = b.body ->> '$.job'
+
+-- name: find_sandbox_job
+-- The job of a sandbox's current run.
+-- quick
+SELECT j.namespace, j.id, j.state, j.cancel_requested_at IS NOT NULL FROM sandboxes AS b CROSS JOIN {run}
+WHERE b.id = :id AND b.namespace = :namespace;
+
+-- name: list_revoked_runs
+-- The jobs of a holder's sandboxes that no longer let them run, and whether each was cancelled.
+SELECT b.body ->> '$.job', j.cancel_requested_at IS NOT NULL FROM sandboxes AS b LEFT JOIN {run}
+WHERE b.holder = :holder AND b.session = :session AND b.body ->> '$.job' IS NOT NULL
+    AND (j.state IS NOT 'in_progress' OR j.cancel_requested_at IS NOT NULL);

@@ -12,10 +12,10 @@ SELECT id, namespace, name, offer, state, host, pid, interpreter, registered_at,
 FROM sessions WHERE id = :id;
 
 -- name: list_sessions
--- Living sessions that serve a namespace, with the number of their leases, counted from the jobs.
+-- Living sessions that serve a namespace, with the number of their leases, counted from the jobs. Runs of sandboxes take no slot.
 -- local
 SELECT id, namespace, name, offer, state, host, pid, interpreter, registered_at, seen_at, renewals, last_number, token, cordoned_at,
-    (SELECT count(*) FROM jobs WHERE jobs.session = sessions.id AND jobs.state IN ('claimed', 'in_progress')) AS leased
+    (SELECT count(*) FROM jobs WHERE jobs.session = sessions.id AND jobs.state IN ('claimed', 'in_progress') AND claim_number >= 0) AS leased
 FROM sessions
 WHERE id IN (
     SELECT id FROM sessions WHERE namespace = :namespace AND state IN ('online', 'draining')
@@ -26,9 +26,10 @@ WHERE id IN (
 ORDER BY id LIMIT :limit;
 
 -- name: list_watched_sessions
--- Sessions for the rescuer: living ones, and dead or closed ones that still hold leases.
+-- Sessions for the rescuer: living ones, and dead or closed ones or the sandbox host's while they hold leases.
 -- local
 SELECT id, state, host, renewals FROM sessions WHERE state IN ('online', 'draining')
+    AND (id <> '(local)' OR EXISTS (SELECT 1 FROM jobs WHERE jobs.session = sessions.id AND jobs.state IN ('claimed', 'in_progress')))
 UNION ALL
 SELECT id, state, host, renewals FROM sessions
 WHERE state IN ('dead', 'closed')

@@ -13,6 +13,7 @@ import apsw
 from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.sqlite.sqlite_errors import STORE_BROKEN, translate_commit_error, translate_error
 from blixard.core.storage.sqlite.turnstile import Turnstile
+from blixard.domain.identifiers.ids import RUNS_NAMESPACE
 from blixard.errors import BlixardError
 
 MAX_BATCH_WRITES = 2_000
@@ -26,6 +27,7 @@ MAX_SMALL_TEXT = 1024
 """Maximum parameter length in a small write. A job list is passed as one parameter, so length approximates cost."""
 
 
+COUNT_JOBS = f"SELECT count(*) FROM jobs WHERE namespace <> '{RUNS_NAMESPACE}'"
 DRAIN_INTAKE = Statement("take_over", "DELETE FROM intake", is_silent=True)
 _TABLE = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'intake'"
 _ALL = "SELECT 1 FROM intake"

@@ -96,9 +96,11 @@ class AptRepository:
 
 
 @contextmanager
-def apt_repository():
+def apt_repository(provides=""):
     """Serve the package ``greeter``, whose program ``greet`` prints "hello from greeter"."""
     control = "Package: greeter\nVersion: 1.0\nArchitecture: all\nMaintainer: Blixard tests\nDescription: greets\n"
+    if provides:
+        control += f"Provides: {provides}\n"
     files = {
         "DEBIAN/control": control,
         "DEBIAN/postinst": _POSTINST,

@@ -1,5 +1,8 @@
 """E2B's unmodified client builds templates from a base image, a Debian repository and an index on loopback."""
 
+import shutil
+import subprocess
+
 import pytest
 
 from blixard import Image
@@ -16,7 +19,7 @@ from tests.support.e2b_port import E2bPort
 
 @pytest.fixture(scope="module")
 def repository():
-    with apt_repository() as repository:
+    with apt_repository(provides="ca-certificates, sudo, curl, git") as repository:
         yield repository
 
 
@@ -52,6 +55,16 @@ def check(port, tmp_path, monkeypatch):
 @pytest.mark.timeout(300)
 def test_a_template_has_its_system_packages_files_and_python_packages(check, repository, registry):
     check("newest", "system_packages", f"{registry.tokens}/public/debian:13", repository.setup)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_a_dockerfile_gets_tools_from_an_allowed_mirror(check, repository, registry, tmp_path):
+    base = shutil.copytree(debian_base(), tmp_path / "base")
+    (sources := tmp_path / "sources").write_text(f"deb [trusted=yes] http://{repository.host}/ ./\n")
+    subprocess.run(["umoci", "insert", "--image", base, sources, "/etc/apt/sources.list"], check=True)
+    registry.push(base, "public/mirrored:13")
+    check("newest", "dockerfile", f"{registry.tokens}/public/mirrored:13")
 
 
 @pytest.mark.timeout(300)

@@ -62,6 +62,17 @@ def test_the_settings_say_where_it_listens_and_what_its_sandboxes_reach(tmp_path
                 assert (refused.status_code, "namespace set other" in refused.json()["message"]) == (403, True)
 
 
+@pytest.mark.release
+def test_a_pause_warns_that_memory_is_not_kept(tmp_path, capfd):
+    with hold_ports() as free, running(tmp_path, {"e2b_port": free}):
+        port = E2bPort(f"http://127.0.0.1:{free}", tmp_path)
+        with port.http:
+            for memory in (False, True):
+                name = port.create(key := port.key())["E2b-Sandbox-Id"]
+                port.http.post(f"/sandboxes/{name}/pause", headers=key, json={"memory": memory}).raise_for_status()
+                assert ("pausing stops all processes" in capfd.readouterr().err) is memory
+
+
 def test_a_command_is_answered_with_its_events(port: E2bPort, box: dict[str, str]) -> None:
     start, data, end, last = port.run(box, "echo hi; exit 3")
     assert (list(start["event"]), data, last) == (["start"], {"event": {"data": {"stdout": "aGkK"}}}, {})
@@ -139,6 +150,7 @@ def test_a_key_of_another_namespace_sees_nothing(port: E2bPort, key: dict[str, s
     ("asked", "status"),
     [
         ({"network": {"allowOut": ["example.com"]}}, 403),
+        ({"mcp": {"search": {}}}, 501),
         ({"volumeMounts": [{"name": "x", "path": "/x"}]}, 501),
         ({"network": {"exposeLocalhostPorts": False}}, 501),
         ({"templateID": "my-own"}, 404),

@@ -182,6 +182,15 @@ def test_the_timeout_stops_a_busy_command_and_keeps_files(port, key):
     assert port.http.get("/files", headers=box, params={"path": "big"}).text == "kept"
 
 
+def test_a_call_extends_the_timeout(port, key, box):
+    path = f"/sandboxes/{box['E2b-Sandbox-Id']}"
+    port.http.post(f"{path}/timeout", headers=key, json={"timeout": 600})
+    earliest = dt.datetime.now(dt.UTC) + dt.timedelta(seconds=600)
+    port.run(box, "true")
+    with port.client() as client:
+        assert client.sandboxes.get(full_id(box["E2b-Sandbox-Id"])).pauses_at > earliest
+
+
 def test_killing_a_sandbox_breaks_the_stream_of_a_cell(port, key, box):
     with port.http.stream("POST", "/execute", headers=box, json={"code": "print()\n!sleep 600"}) as response:
         next(lines := response.iter_lines())

@@ -89,11 +89,14 @@ def files(box: Sandbox) -> None:
     with urllib.request.urlopen(box.download_url("two/b", use_signature_expiration=60)) as answer:
         assert answer.read() == b"b"
     raises(urllib.error.HTTPError, lambda: urllib.request.urlopen(box.download_url("two/b").replace("two", "tw0")))
+    expired = box.download_url("two/b", use_signature_expiration=-60)
+    assert b"has expired" in raises(urllib.error.HTTPError, lambda: urllib.request.urlopen(expired)).read()
+    assert "processor" in box.files.read("/proc/cpuinfo")
 
 
 def watching(box: Sandbox) -> None:
     box.files.make_dir("watched/deep")
-    watcher = box.files.watch_dir("watched", recursive=True)
+    watcher = box.files.watch_dir("watched", recursive=True, allow_network_mounts=True)
     box.files.write("watched/new", "1")
     box.files.write("watched/new", "2")
     box.commands.run("echo 1 >watched/deep/own; mv watched/deep/own watched/other; rm watched/other")
@@ -144,6 +147,8 @@ def code(box: Sandbox) -> None:
     assert box.run_code("os.environ.get('MODE')").text in (None, "None")
     drawn = box.run_code("import matplotlib.pyplot as plt\nplt.plot([1, 3, 2])\nplt.show()")
     assert [bool(result.png) for result in drawn.results] == [True], drawn
+    assert drawn.results[0].chart.elements[0].points == [(0, 1), (1, 3), (2, 2)]
+    assert box.run_code("import pandas\npandas.DataFrame({'a': [1, 2]})").results[0].data == {"a": [1, 2]}
     assert box.run_code("echo $((6 * 7))", language="bash").logs.stdout == ["42\n"]
     raises(TimeoutException, lambda: box.run_code("import time\nwhile True: time.sleep(0.1)", timeout=2))
     assert box.run_code("x").text == "21"

@@ -61,6 +61,14 @@ def check_system_packages(base, use_repository):
         with box.fork()[0] as fork:
             assert fork.commands.run("pwd -P; cat new /tmp/up").stdout == "/app\nkept"
         assert box.run_code("import tool; print(tool.VERSION)").logs.stdout == ["2.0\n"]
+        assert box.run_code("import os; os.getcwd()", context=box.create_code_context(cwd="/root")).text == "/root"
+
+
+def check_dockerfile(base):
+    steps = f"FROM {base}\nRUN greet && grep 'install .* sudo curl git' /var/log/apt/history.log\n"
+    Template.build(template().from_dockerfile(steps + 'USER app\nRUN id app\nCMD ["bash"]'), "dockerfile")
+    with Sandbox.create("dockerfile") as box:
+        assert box.commands.run("greet").stdout == "hello from greeter\n"
 
 
 def check_snapshots_and_forks():

@@ -26,3 +26,10 @@ def test_an_image_boots_by_digest_and_by_name(tmp_path):
     for image in (digest, name):
         options = "--isolation", "maximum", "--image", image
         assert run(sys.executable, "-m", "blixard", "run", *options, "--", "id", "-un") == ["job"]
+    sandbox = sys.executable, "-m", "blixard", "sandbox"
+    environment |= {"BLIXARD_VM__IMAGE": digest, "BLIXARD_SANDBOX__LINGER": "0"}
+    refused = subprocess.run([*sandbox, "create", "box", *options], env=environment, capture_output=True, check=False)
+    assert b"vm.image" in refused.stderr
+    run(*sandbox, "create", "box", "--isolation", "maximum")
+    assert run(*sandbox, "exec", "box", "--", "id", "-un") == ["root"]
+    run(*sandbox, "delete", "box")

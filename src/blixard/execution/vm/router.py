@@ -437,13 +437,8 @@ class VmRouter:
         if source.shape.disks.state is not None:
             hint = "to copy a sandbox, use `blixard sandbox fork` or `blixard sandbox snapshot`"
             raise Conflict(f"virtual machine {vm_id!r} has a writable disk, which copies cannot share", hint=hint)
-        if (missing := source.shape.memory_mb - self._get_free_mb()) > 0:
+        if source.shape.memory_mb > self._get_free_mb():
             spares = [vm for vm in self._vms.values() if vm.is_spare and vm not in (source, *self._copies.values())]
-            if missing > sum(vm.shape.memory_mb for vm in spares):
-                raise Unavailable(
-                    f"there is no capacity for the {source.shape.memory_mb} MiB that a copy of {vm_id} needs",
-                    hint="wait for another VM to finish, stop one with `blixard vm stop`, or raise vm.memory",
-                )
             for spare in spares:
                 self._stop(spare, "freeing capacity for a snapshot")
         return source

@@ -109,8 +109,12 @@ async def test_a_snapshot_reserves_memory_until_it_ends(tmp_path, monkeypatch):
         finish.set()
         lease = await job
         assert {vm.id for vm in vms.list_vms()} == {source, lease.id}
-        with pytest.raises(Unavailable, match="256 MiB that a copy"):
-            await vms.snapshot_vm(source)
+
+
+async def test_a_full_worker_can_take_a_snapshot(tmp_path):
+    async with running(tmp_path, memory_mb=256) as rig:
+        name = await rig.manager.snapshot_vm(await rig.manager.start_vm(service()))
+        assert (rig.manager.directory / name).exists()
 
 
 async def test_a_snapshot_takes_the_memory_of_a_spare(tmp_path):

@@ -22,8 +22,8 @@ def section(heading):
 
 
 @pytest.fixture
-async def site(tmp_path):
-    async with open_site(tmp_path, private_network=True) as site:
+async def site(tmp_path_factory):
+    async with open_site(tmp_path_factory, private_network=True) as site:
         yield site
 
 

@@ -87,12 +87,12 @@ async def test_a_bucket_that_cannot_be_used_is_refused_at_the_start(
 @pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("count", [1, 3])
-async def test_migrate_blobs_and_back(tmp_path, objects, monkeypatch, count):
+async def test_migrate_blobs_and_back(tmp_path_factory, objects, monkeypatch, count):
     ((setting, *_),) = Section("object-store.md", "Store blobs in S3").blocks
     name, url = setting.replace("my-bucket", f"blobs/{count}").split("=")
     for variable in objects.environment.items():
         monkeypatch.setenv(*variable)
-    async with open_site(tmp_path) as site:
+    async with open_site(tmp_path_factory) as site:
         hosts = [await site.add() for _ in range(count)]
         if count == 1:
             hosts[0].unit["BLIXARD_SERVER__PORT"] = "0"

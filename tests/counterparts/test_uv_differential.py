@@ -164,7 +164,7 @@ def test_a_lock_alone_and_a_sandbox(place):
     place.environment["BLIXARD_SANDBOX__LINGER"] = "0"
     code = "import blixard\nwith blixard.Sandbox.create(image=blixard.Image(lock='uv.lock')) as box:\n"
     place.write({"box.py": code + "    print(box.run_code('import alpha; print(alpha.ORIGIN)').stdout)"})
-    place.environment["BLIXARD_DATA_DIR"] = str(place.data)
+    place.environment["BLIXARD_STORAGE__DATA_DIR"] = str(place.data)
     assert place.run(f"{sys.executable} box.py").stdout.strip() == "public"
 
 
@@ -236,7 +236,7 @@ def test_a_previous_map_from_python_resumes(place):
     code = "import blixard, os\n@blixard.App('a').job(image=blixard.Image(lock='r.txt'))\n"
     code += "def draw(_): return os.urandom(8).hex()\nif __name__ == '__main__': print(*draw.map([1], resume=True))"
     place.write({"job.py": code, "r.txt": "alpha", "uv.toml": '[[index]]\nurl = "<mirror>"'})
-    place.environment |= {"UV_DEFAULT_INDEX": place.values["public"], "BLIXARD_DATA_DIR": str(place.data)}
+    place.environment |= {"UV_DEFAULT_INDEX": place.values["public"], "BLIXARD_STORAGE__DATA_DIR": str(place.data)}
     first, second = (place.run(f"{each} job.py").stdout for each in (previous_release.python(), sys.executable))
     assert first == second
 
@@ -266,7 +266,7 @@ if __name__ == "__main__":
 def test_children_keep_the_locked_versions(place):
     place.write(package(".", "shop", "alpha"))
     place.run(OLDER)
-    place.environment |= {"BLIXARD_DATA_DIR": str(place.data)}
+    place.environment |= {"BLIXARD_STORAGE__DATA_DIR": str(place.data)}
     place.write({"job.py": WORKFLOW.replace("OPTIONS", "image=image")})
     assert place.run(f"{sys.executable} job.py").stdout == "source 1.0\n"
     place.write({"job.py": WORKFLOW.replace("OPTIONS", "include=['pyproject.toml'], allow_net=['pip']")})

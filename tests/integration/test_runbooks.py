@@ -13,8 +13,8 @@ from tests.waiting import until_async
 
 
 @pytest.fixture
-async def site(tmp_path):
-    async with open_site(tmp_path) as site:
+async def site(tmp_path_factory):
+    async with open_site(tmp_path_factory) as site:
         yield site
 
 

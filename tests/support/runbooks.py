@@ -219,10 +219,10 @@ async def _join(host: Host, commands: list[str], token: str) -> None:
 
 
 @contextlib.asynccontextmanager
-async def open_site(directory: Path, *, private_network: bool = False) -> AsyncIterator[Site]:
+async def open_site(tmp_path_factory, *, private_network: bool = False) -> AsyncIterator[Site]:
     """Yield a site without hosts. In a private network, which needs root, hosts have the manual's addresses."""
     network = Network("10.0.0") if private_network else None
-    site = Site(directory, network)
+    site = Site(tmp_path_factory.mktemp("site"), network)  # With tmp_path, socket paths could be too long.
     try:
         if network:
             await network.open()

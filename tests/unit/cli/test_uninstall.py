@@ -24,8 +24,8 @@ def data(here: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (data / "logs/default").mkdir(parents=True)
     (data / "logs/default/x").write_bytes(b"x" * 5000)
     with apsw.Connection(str(data / "blixard.db")) as database:
-        database.execute("CREATE TABLE jobs (state)")
-        database.execute("INSERT INTO jobs VALUES ('pending'), ('completed')")
+        database.execute("CREATE TABLE jobs (state, namespace DEFAULT 'default')")
+        database.execute("INSERT INTO jobs (state) VALUES ('pending'), ('completed')")
     (here / "cache/native/wheels").mkdir(parents=True)
     (here / ".config/blixard").mkdir(parents=True)
     (here / ".config/blixard/blixard.toml").write_text("[worker]\nslots = 2\n")

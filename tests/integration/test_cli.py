@@ -87,6 +87,13 @@ def test_other_ends_have_their_exit_codes(terminal: Terminal, program: str, opti
     assert terminal.run("run", "--isolation", "minimal", *options, "program.py").code == code
 
 
+def test_quiet_run_prints_no_status(terminal):
+    terminal.write("fails.py", "raise ValueError('no')\n")
+    done = terminal.run("-q", "run", "--isolation", "minimal", "--retries", "1", "--retry-delay", "0.4s", "fails.py")
+    assert done.code == 1
+    assert "attempt 2 of" not in done.err
+
+
 def test_between_two_attempts_it_says_which_one_comes_next_and_when(terminal: Terminal) -> None:
     terminal.write("fails.py", "raise ValueError('no')\n")
     options = ["--isolation", "minimal", "--retries", "2", "--retry-delay", "0.4s", "--retry-jitter", "0"]

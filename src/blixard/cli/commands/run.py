@@ -147,6 +147,7 @@ def run(
                 explain,
                 is_generator=prepared.declaration.is_generator,
                 is_ours=submitted == requested,
+                quiet=invocation.quiet,
             )
             sent = source if is_read and submitted == requested else None
             async with forward_stdin(client, submitted, sent), monitor_store(client):

@@ -44,18 +44,20 @@ class RunningJob:
         *,
         is_generator: bool = False,
         is_ours: bool = True,
+        quiet: bool = False,
     ) -> None:
         """Prepare to watch a job.
 
         ``explain`` derives a hint for a failed job from its recent output and its error's hint. With ``is_generator``,
         yielded values are printed. If ``is_ours`` is false, another process submitted the job, so it is never
-        cancelled.
+        cancelled. ``quiet`` omits its progress, its retries and why it waits.
         """
         self._client = client
         self._job_id = job_id
         self._explain = explain
         self._is_generator = is_generator
         self._is_ours = is_ours
+        self._report: Callable[[str], None] = (lambda _: None) if quiet else note
         self._stderr = b""
         """The tail of the job's standard error."""
         self._at_line_start = True
@@ -148,8 +150,8 @@ class RunningJob:
         if view.state in {JobState.PENDING, JobState.BLOCKED} and view.reasons:
             from blixard.cli.views.job_view import describe_why  # Imported lazily: most jobs start at once.
 
-            note(describe_why(view))
-            note(f"to unblock it: {view.reasons[0].unblock}")
+            self._report(describe_why(view))
+            self._report(f"to unblock it: {view.reasons[0].unblock}")
 
     async def _report_retry(self, attempt: int) -> None:
         """Announce the next attempt after a failed one."""
@@ -160,7 +162,7 @@ class RunningJob:
         if job.failures and not job.state.is_terminal:
             delay = (job.run_at - job.updated_at).total_seconds()
             when = f" in {format_duration(delay)}" if job.state is JobState.PENDING and delay > 0 else ""
-            note(f"attempt {job.failures + 1} of {job.spec.retry.retries + 1}{when}")
+            self._report(f"attempt {job.failures + 1} of {job.spec.retry.retries + 1}{when}")
 
     async def _report_progress(self) -> None:
         """Print the job's progress periodically."""
@@ -174,10 +176,10 @@ class RunningJob:
                 from blixard.cli.views.job_view import format_progress  # Imported lazily: few jobs report progress.
 
                 shown = job.progress
-                note(f"{self._job_id}: {format_progress(shown)}")
+                self._report(f"{self._job_id}: {format_progress(shown)}")
             elif shown is None or _build_step(shown) != _build_step(job.progress):
                 shown = job.progress
-                note(f"{job.worker} is {shown.note}")
+                self._report(f"{job.worker} is {shown.note}")
 
     def _show(self, entry: LogEntry) -> None:
         if entry.stream == "stderr":

@@ -2,14 +2,16 @@
 
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from unittest.mock import Mock
 
 import pytest
 
-from blixard.errors import Unavailable
+from blixard.errors import NotFound, Unavailable
 from blixard.execution.backends.packets import short_path
+from blixard.protocol.transport.problems import problem_from_error
 from blixard.sandboxes.fleet import host_link
-from blixard.sandboxes.host_calls import SOCKET, HostCall, HostReply
+from blixard.sandboxes.host_calls import SOCKET, HostCall, HostReply, PortCall
 from blixard.sandboxes.messages import encode_frame
 
 CALL = HostCall("give_input", "default", {}, b"", b"", "")
@@ -49,6 +51,13 @@ async def test_a_call_that_was_read_is_not_retried(link, answer):
     with pytest.raises(Unavailable, match="exited"):
         await link.call(CALL)
     assert await link.call(CALL) == b"next"
+
+
+async def test_an_unread_port_request_is_retried(link, answer):
+    answer(socket.MSG_PEEK)
+    answer(reply=encode_frame(HostReply(problem=problem_from_error(NotFound("closed port")))))
+    with pytest.raises(NotFound, match="closed port"):
+        await link.connect_port(PortCall("default", "box", 80, ""), AsyncExitStack())
 
 
 async def test_retries_end(link, monkeypatch):

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import socket
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -24,6 +26,8 @@ IMPORT_SECONDS = 10.0
 """How long an import waits for an earlier host to exit."""
 RESEND_SECONDS = 5.0
 """How long to retry a call that no host has read. The sockets of a killed host do not all close at once."""
+
+T = TypeVar("T")
 
 
 class HostLink:
@@ -51,20 +55,22 @@ class HostLink:
             await asyncio.to_thread(self.connection.open, is_server=self.is_server)
 
     async def call(self, call: HostCall) -> bytes:
+        return await self._send(lambda: self._calls.call(call))
+
+    async def connect_port(self, call: PortCall, stack: contextlib.AsyncExitStack) -> socket.socket:
+        return await self._send(lambda: stack.enter_async_context(request_port(self.directory, call)))
+
+    async def _send(self, request: Callable[[], Awaitable[T]]) -> T:
         deadline = time.monotonic() + RESEND_SECONDS
         while True:
             await self.open()
             try:
-                return await self._calls.call(call)
+                return await request()
             except Unavailable as error:
                 if not was_unread(error) or time.monotonic() > deadline:
                     raise
             await enter_loop()
             await asyncio.sleep(RETRY_SECONDS)
-
-    async def connect_port(self, call: PortCall, stack: contextlib.AsyncExitStack) -> socket.socket:
-        await self.open()
-        return await stack.enter_async_context(request_port(self.directory, call))
 
     async def close(self) -> None:
         self._calls.close()

@@ -39,6 +39,7 @@ def packages():
         # Another version than the worker's, so that jobs must start a new interpreter.
         sources = {f"msgspec/{path.name}": path.read_bytes() for path in Path(msgspec.__file__).parent.glob("*.*")}
         make_wheel(directory, "msgspec", "99.0", sources)
+        make_wheel(directory, "many", "1.0", {f"parts/m{number}.py": "" for number in range(600)})
         make_sdist(directory, "source")
         yield directory
 
@@ -79,6 +80,11 @@ def test_a_function_sees_only_the_packages_of_its_image(request, worker, execute
         "has_bytecode": True,
         "executed": executes,
     }
+
+
+def test_every_module_is_compiled(site):
+    count = "len(os.listdir(sysconfig.get_path('purelib') + '/parts/__pycache__'))"
+    assert site.evaluate(Image(packages=("many",)), count) == 600
 
 
 def test_scripts_and_commands_run_with_two_versions_side_by_side(site):

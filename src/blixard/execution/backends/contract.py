@@ -243,6 +243,8 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Connect to allowed hosts through the worker's HTTP proxy, if it has one."""
     preloaded: tuple[str, ...] = ()
     """Additional Blixard modules to preload for this backend's jobs."""
+    only_commands: bool = False
+    """Whether all jobs are commands, so that the zygote need not load what Python jobs use."""
     grace_seconds: float = 5.0
     memory_mb: int = 1024
     processes: int = 128

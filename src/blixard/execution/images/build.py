@@ -113,7 +113,7 @@ class JobImageBuilder:
             stack.callback(lock.release)
             staging = await asyncio.to_thread(self._directory.create_staging_directory, request.cache_name)
             stack.push_async_callback(asyncio.to_thread, remove_tree, str(staging))
-            backend = self._create_backend(lock.fd)
+            backend = self._create_backend(request, lock.fd)
             stack.push_async_callback(backend.stop)
             vm = BuildVm(self._open_vms, backend.settings, request.namespace, request.memory_mb)
             stack.push_async_callback(vm.stop)
@@ -125,14 +125,15 @@ class JobImageBuilder:
             await self._enforce_limits(work, staging)
             return work.result()
 
-    def _create_backend(self, lock: int) -> SandboxBackend:
+    def _create_backend(self, request: ImageRequest, lock: int) -> SandboxBackend:
         """Return a backend for one build, which needs no job slot.
 
         Its sandboxes hold the lock until they have exited.
         """
         settings = self._backend_settings
         limits = {name: max(getattr(settings, name), least) for name, least in BUILD_LIMITS.items()}
-        settings = msgspec.structs.replace(settings, uses_proxy=True)
+        calls_functions = request.image.base or request.in_vm  # to unpack layers and pack disks
+        settings = msgspec.structs.replace(settings, uses_proxy=True, only_commands=not calls_functions)
         return SandboxBackend(
             msgspec.structs.replace(settings, slots=1, shared_slots=None, lock_fd=lock, waits_for_jobs=True, **limits)
         )

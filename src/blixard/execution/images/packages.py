@@ -19,7 +19,7 @@ from blixard.execution.backends.sandbox.plan import CODE, IMAGE, VENV
 from blixard.execution.images.base_replica import BaseReplica
 from blixard.execution.images.installation import PackageInstallation
 from blixard.execution.images.steps import Build, StepFailed
-from blixard.execution.images.store import FILES
+from blixard.execution.images.store import FILES, sync_file_system
 from blixard.execution.images.uv_runner import UvRunner, needs_source_build
 from blixard.execution.images.vm_disks import GUEST_EXECUTABLE, open_system
 
@@ -40,13 +40,18 @@ else:  # bases omit the standard library's bytecode
 for parent, directories, names in os.walk(site):
     directories[:] = set(directories) - {"tests"}
     sources += [os.path.join(parent, name) for name in names if name.endswith(".py")]
-sources.sort(key=lambda path: os.lstat(path).st_size)
+sources.sort(key=lambda path: -os.lstat(path).st_size)
 processes = min(len(os.sched_getaffinity(0)), len(sources), 8)
-for first in range(processes):  # the process pool of compile_dir costs a third more
+queue, writer = os.pipe()  # with fixed shares, one process would finish long after the others
+batches = min(len(sources), 256)
+os.write(writer, bytes(range(batches)))
+os.close(writer)
+for _ in range(processes):  # the process pool of compile_dir costs a third more
     if not os.fork():
         try:
-            for path in sources[first::processes]:
-                compileall.compile_file(path, **options)
+            for batch in iter(lambda: os.read(queue, 1), b""):
+                for path in sources[batch[0]::batches]:
+                    compileall.compile_file(path, **options)
         finally:
             os._exit(0)
 for _ in range(processes):
@@ -88,7 +93,12 @@ class PackageInstaller:
         python = [self._python, "-I", *["-S"] * (not self._has_base), "-c", _COMPILE, VENV]
         if self._build.files is not None and self._build.files.stubs:  # Their code is in each job's bundle.
             python += [CODE, f"{CODE}/{ELSEWHERE}"]
-        output = await self._build.run("compiling packages", python, write=files, image=self._system)
+        # Syncing meanwhile leaves little to wait for when the image is published.
+        syncing = asyncio.create_task(asyncio.to_thread(sync_file_system, self._build.directory))
+        try:
+            output = await self._build.run("compiling packages", python, write=files, image=self._system)
+        finally:
+            await syncing
         try:
             found = msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=InstalledPython)
         except msgspec.DecodeError as error:

@@ -208,14 +208,19 @@ def _read_record(directory: Path) -> BuiltImage:
     return msgspec.json.decode((directory / _RECORD).read_bytes(), type=BuiltImage)
 
 
-def rename_durably(source: Path, target: Path) -> None:
-    """Rename a tree after its files have reached the disk. One ``syncfs`` is much faster than thousands of fsyncs."""
-    descriptor = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
+def sync_file_system(path: Path) -> None:
+    """Write everything on a path's file system to disk, which is much faster than thousands of fsyncs."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     finally:
         os.close(descriptor)
+
+
+def rename_durably(source: Path, target: Path) -> None:
+    """Rename a tree after its files have reached the disk."""
+    sync_file_system(source)
     source.rename(target)
     sync_path(target.parent)
 
@@ -225,18 +230,18 @@ def sanitize_tree(directory: Path) -> None:
 
     Call this after the last step, when no process can modify the tree.
     """
-    waiting = [directory]
+    waiting = [str(directory)]  # Path objects would double the time.
     while waiting:
         path = waiting.pop()
-        mode = path.lstat().st_mode
+        mode = os.lstat(path).st_mode
         if stat.S_ISDIR(mode) or stat.S_ISREG(mode):
             wanted = mode & 0o777 | (stat.S_IRWXU if stat.S_ISDIR(mode) else stat.S_IRUSR)
             if wanted != stat.S_IMODE(mode):
-                path.chmod(wanted)
+                Path(path).chmod(wanted)
             if stat.S_ISDIR(mode):
-                waiting += path.iterdir()
+                waiting += [entry.path for entry in os.scandir(path)]
         elif not stat.S_ISLNK(mode):  # A FIFO or socket would let jobs that share the image communicate.
-            path.unlink()
+            Path(path).unlink()
 
 
 def measure_tree(*directories: Path, shared: bool = True) -> int:

@@ -290,8 +290,8 @@ async def test_a_zygote_that_cannot_start_is_one_clear_error(tmp_path: Path, mon
 def stopped_zygotes(monkeypatch):
     pids, launch = [], zygote_client.launch_zygote
 
-    def launch_stopped(preloaded):
-        started = launch(preloaded)
+    def launch_stopped(preloaded, **options):
+        started = launch(preloaded, **options)
         os.kill(started.process.pid, signal.SIGSTOP)
         pids.append(started.process.pid)
         return started

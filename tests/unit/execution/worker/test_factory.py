@@ -84,7 +84,7 @@ def test_time_without_an_answer_counts_beside_a_control_plane_too(monkeypatch: p
 
 @pytest.mark.parametrize("has_job", [True, False])
 async def test_a_backend_that_cannot_start_stops_the_worker(tmp_path, monkeypatch, has_job):
-    def fail(*_):
+    def fail(*_, **__):
         raise PermissionError("no interpreter")
 
     monkeypatch.setattr("blixard.execution.backends.zygote.client.launch_zygote", fail)

@@ -63,7 +63,7 @@ class ZygoteClient:
     async def start(self) -> None:
         """Start the process and wait until it is ready to fork. Raises ``NotSupportedHere`` on failure."""
         loop = asyncio.get_running_loop()
-        started = self._started or launch_zygote(self._settings.preloaded)
+        started = self._started or launch_zygote(self._settings.preloaded, only_commands=self._settings.only_commands)
         self._process, control = started.process, started.control
         self._control = control
         control.setblocking(False)

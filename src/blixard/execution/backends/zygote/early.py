@@ -70,10 +70,11 @@ def discard_prestarted_zygote() -> None:
         zygote.control.close()
 
 
-def launch_zygote(preloaded: Sequence[str] = ()) -> StartedZygote:
+def launch_zygote(preloaded: Sequence[str] = (), *, only_commands: bool = False) -> StartedZygote:
     """Start a zygote in a new interpreter, with the extra ``preloaded`` modules. Raises ``OSError``."""
+    entry = "launch_commands" if only_commands else "launch"
     # -I ignores PYTHONPATH and similar variables.
-    command = module_command("blixard.execution.backends.zygote.launch", "-I", "-X", "utf8")
+    command = module_command(f"blixard.execution.backends.zygote.{entry}", "-I", "-X", "utf8")
     control, child_end = create_socket_pair()
     with child_end:
         process = subprocess.Popen(

@@ -384,11 +384,17 @@ def _declare_dummy_job() -> None:
     blixard.App("any").job(_declare_dummy_job)
 
 
-def preload() -> socket.socket:
-    """Load everything that jobs commonly need. Return the socket on which the backend sends requests."""
+def read_arguments() -> tuple[socket.socket, int]:
+    """Return the control socket and the worker's PID from the command line."""
     sock = socket.socket(fileno=int(sys.argv[1]))
     os.set_inheritable(sock.fileno(), False)
-    _init_process(int(sys.argv[2]))
+    return sock, int(sys.argv[2])
+
+
+def preload() -> socket.socket:
+    """Load everything that jobs commonly need. Return the socket on which the backend sends requests."""
+    sock, worker = read_arguments()
+    _init_process(worker)
     for module in (*PRELOADED, *sys.argv[3:]):
         importlib.import_module(module)
     for name in blixard.__all__:
@@ -408,7 +414,7 @@ def serve(sock: socket.socket) -> NoReturn:
 
 
 def serve_commands(sock: socket.socket, worker: int) -> NoReturn:
-    """Run as the zygote for commands, in a fork of the worker."""
+    """Run as the zygote for commands, which preloads nothing."""
     _init_process(worker)
     gc.freeze()  # Skip the rest of ``freeze_memory``, since each fork soon calls exec.
     _serve(sock)

@@ -52,7 +52,7 @@ def measure_images(bench: Bench) -> str:
             "First command in a Debian base image": partial(run_first, "ok\n", *base, "--", "echo", "ok"),
             "`umoci unpack`": unpack,
         }
-        results = bench.measure(cases, turns=3, seconds=60)
+        results = bench.measure(cases, turns=7, seconds=160)
     return format_table(
         ["Image", "Time", "Baseline", "Ratio"],
         *(

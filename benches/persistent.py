@@ -23,7 +23,7 @@ def measure_persistent(bench: Bench) -> str:
     bench.run([venv / "bin/python", "-m", "blixard.core.cluster.binding"], timeout=3600)  # compiles it once
 
     def run(environment: Path, url: str, *options: str) -> Figures:
-        command = [str(environment / "bin/python"), "sandbox_calls.py", str(bench.size(200, 20)), *options]
+        command = [str(environment / "bin/python"), "sandbox_calls.py", str(bench.size(60, 20)), *options]
         return dict(json.loads(bench.run(command, {"BLIXARD_SERVER": url})[0]))
 
     with contextlib.ExitStack() as stack:
@@ -44,7 +44,8 @@ def measure_persistent(bench: Bench) -> str:
             STALLED: partial(run, venv, remote, "stalled"),
             CLUSTER: partial(run, venv, nodes[1]["url"]),
         }
-        results = bench.measure(cases, turns=7, seconds=40)
+        # Short turns keep compared cases close in time, since the machine's speed changes within seconds.
+        results = bench.measure(cases, turns=15, seconds=100)
 
     def cells(name: str, figure: str) -> list[str]:
         return [results.value(name, figure, "ms"), results.ratio(name, BASELINES[name], figure)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import statistics
 import sys
@@ -41,6 +42,7 @@ class Results:
                 break
             self.turns.append({})
             for name in reversed(list(cases)) if turn % 2 else cases:
+                os.sync()  # Otherwise, a case that syncs would pay for the writes of the previous one.
                 case_started = time.monotonic()
                 try:
                     figures = cases[name]()

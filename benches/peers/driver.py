@@ -31,6 +31,7 @@ WARM_UP = 10
 BATCH = 1_000
 LATENCY_JOBS = 0 if CONCURRENCY else 15
 IDLE_SECONDS = 0.02
+STOP_SECONDS = 10
 
 
 def measure_rate(submit: Callable[[range], None], numbers: range, per_call: int) -> float:
@@ -94,6 +95,15 @@ def drain(
     return {"drain/s": count / (ended - started), "throughput/s": count / (ended - first), "ms": latency * 1e3}
 
 
+def stop(worker: subprocess.Popen[bytes]) -> None:
+    """Stop a worker, even if it misses the signal between two jobs."""
+    worker.terminate()
+    try:
+        worker.wait(STOP_SECONDS)
+    except subprocess.TimeoutExpired:
+        worker.kill()
+
+
 def main(queue: ModuleType, count: int) -> None:
     LOG.touch()
     if hasattr(queue, "connect"):
@@ -103,7 +113,7 @@ def main(queue: ModuleType, count: int) -> None:
         def start_workers() -> list[subprocess.Popen[bytes]]:
             workers = [stack.enter_context(subprocess.Popen(command, stdout=sys.stderr)) for command in queue.WORKERS]
             for worker in workers:
-                stack.callback(worker.terminate)
+                stack.callback(stop, worker)
             return workers
 
         figures = submit(queue, count) | drain(queue, count, start_workers)

@@ -51,5 +51,5 @@ if __name__ == "__main__":
         if "stalled" in sys.argv:
             stall_port(first, boxes)
         command = measure(lambda: first.commands.run(["true"], check=True), int(sys.argv[1]))
-        creation = measure(lambda: boxes.enter_context(Sandbox.create()).commands.run(["echo"], check=True), 7)
+        creation = measure(lambda: boxes.enter_context(Sandbox.create()).commands.run(["echo"], check=True), 3)
     print(json.dumps({"command": command, "creation": creation}))

@@ -50,11 +50,14 @@ def check_memory(client, box):
     counter = box.commands.run(COUNTER, background=True, timeout=None)
     box.pause()
     check("variables survive a pause", cell(box, "print(x + 1)"), "42")
+    client.sandboxes.output(box.id, "shell")  # A terminal that is unread for a minute is hung up.
     with box.fork() as fork:
+        client.sandboxes.output(box.id, "shell")
         check("a fork has the variables", cell(fork, "print(x); x = 0; open('side', 'w').close(); os.sync()"), "41")
         check("the original is independent", cell(box, "print(x, os.path.exists('side'))"), "41 False")
         ours, theirs = (set(cell(each, "print(os.urandom(8).hex(), random.random())").split()) for each in (box, fork))
         check("a fork has its own randomness", ours & theirs, set())
+    client.sandboxes.output(box.id, "shell")
     check("a listening port survives", fetch(f"{box.url(8000)}p/usr/bin/hello").text, "echo installed\n")
     shell = box.commands.connect("shell")
     shell.write("typed\n")

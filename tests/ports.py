@@ -8,9 +8,9 @@ import socket
 from collections.abc import Iterator
 
 HOST = "127.0.0.1"
-FIRST_PORT, BLOCKS, BLOCK = 10_000, 600, 30
+FIRST_PORT, BLOCKS, BLOCK = 10_000, 430, 30
 """Below the ports that the kernel gives to whoever asks for any, or connects: those may be somebody else's a moment
-later.
+later. Also below the fixed ports of the archives in tests/compat, which start at 23020.
 """
 
 

@@ -572,8 +572,10 @@ async def test_under_random_faults_every_lease_ends_and_nothing_leaks(tmp_path: 
                 rig.hypervisor.faults["clone"] = [MachineLost("for a test")]
                 counts["faults"] += 1
 
-    async with running(tmp_path, max_vms=4, pool=1, max_jobs_per_vm=3) as rig:
-        await rig.manager.prepare(need())
+    # A killed template or a circuit breaker that stays open would refuse most jobs, and leave few leases to check.
+    async with running(tmp_path, breaker_seconds=0.01, max_vms=4, pool=1, max_jobs_per_vm=3) as rig:
+        for memory_mb in (256, 512):
+            await rig.manager.prepare(need(memory_mb=memory_mb))
         villain = asyncio.create_task(harm(rig))
         needs = [
             need(chance.choice(("red", "blue")), chance.choice(list(VmMode)), memory_mb=chance.choice((256, 512)))

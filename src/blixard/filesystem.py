@@ -187,6 +187,18 @@ def sync_path(path: Path) -> None:
         os.close(descriptor)
 
 
+def sync_file_system(path: Path | bytes) -> None:
+    """Write everything on a path's file system to disk, which is much faster than thousands of fsyncs."""
+    import ctypes  # Imported lazily: it would slow down short commands.
+
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    finally:
+        os.close(descriptor)
+
+
 def remove_group_access(path: Path) -> None:
     """Make one of Blixard's own files private again, if possible, after Kubernetes' ``fsGroup`` added g+rw."""
     with contextlib.suppress(OSError):

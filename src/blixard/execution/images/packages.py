@@ -19,9 +19,10 @@ from blixard.execution.backends.sandbox.plan import CODE, IMAGE, VENV
 from blixard.execution.images.base_replica import BaseReplica
 from blixard.execution.images.installation import PackageInstallation
 from blixard.execution.images.steps import Build, StepFailed
-from blixard.execution.images.store import FILES, sync_file_system
+from blixard.execution.images.store import FILES
 from blixard.execution.images.uv_runner import UvRunner, needs_source_build
 from blixard.execution.images.vm_disks import GUEST_EXECUTABLE, open_system
+from blixard.filesystem import sync_file_system
 
 _WHEELS_ONLY = "a build with an index password installs only wheels, since a setup.py could read the password"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import stat
 import sys
@@ -16,7 +15,7 @@ import msgspec
 from blixard.domain.image import Image
 from blixard.errors import Conflict
 from blixard.execution.backends.files.workspace import remove_tree
-from blixard.filesystem import sync_path, write_private
+from blixard.filesystem import sync_file_system, sync_path, write_private
 from blixard.locks import FileLock
 
 if sys.platform != "win32":  # Clients import this module, but take no locks.
@@ -208,16 +207,6 @@ def _read_record(directory: Path) -> BuiltImage:
     return msgspec.json.decode((directory / _RECORD).read_bytes(), type=BuiltImage)
 
 
-def sync_file_system(path: Path) -> None:
-    """Write everything on a path's file system to disk, which is much faster than thousands of fsyncs."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    finally:
-        os.close(descriptor)
-
-
 def rename_durably(source: Path, target: Path) -> None:
     """Rename a tree after its files have reached the disk."""
     sync_file_system(source)
@@ -230,7 +219,7 @@ def sanitize_tree(directory: Path) -> None:
 
     Call this after the last step, when no process can modify the tree.
     """
-    waiting = [str(directory)]  # Path objects would double the time.
+    waiting = [str(directory)]  # Strings are faster than Path objects.
     while waiting:
         path = waiting.pop()
         mode = os.lstat(path).st_mode

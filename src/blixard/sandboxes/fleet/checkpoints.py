@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import errno
 import hashlib
 import hmac
@@ -30,7 +29,7 @@ from blixard.domain.text.quantities import format_size
 from blixard.domain.values.dependency_files import MAX_DEPENDENCY_BYTES
 from blixard.errors import BlobNotFound, LimitExceeded, StoreUnavailable, Unavailable
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
-from blixard.filesystem import translate_os_errors
+from blixard.filesystem import sync_file_system, translate_os_errors
 from blixard.sandboxes.records import LINKS, LOCK, RECORD, SOCKET_DIR, TEMP_SUFFIX, VM, WRITABLE
 
 if sys.version_info >= (3, 14):
@@ -387,9 +386,4 @@ def _finish_entries(root: bytes, entries: Sequence[Entry]) -> None:
         os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns), follow_symlinks=False)
         if os.geteuid() == 0 and entry.path.startswith(_INSIDE):
             os.lchown(path, UNPRIVILEGED_ID, UNPRIVILEGED_ID)
-    descriptor = os.open(root, os.O_RDONLY)
-    try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):  # One call instead of an fsync for each file.
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    finally:
-        os.close(descriptor)
+    sync_file_system(root)

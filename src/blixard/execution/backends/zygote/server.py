@@ -1,7 +1,7 @@
 """The zygote's main loop: fork and reap a supervisor for each request, and kill everything when the worker exits.
 
-It runs as ``python -m blixard.execution.backends.zygote.launch CONTROL_FD PARENT_PID MODULE…``, or in a fork of the
-worker (see ``early.py``).
+It runs as ``python -m blixard.execution.backends.zygote.launch CONTROL_FD PARENT_PID MODULE…``. One for commands
+starts from ``launch_commands.py``, or in a fork of the worker (see ``early.py``).
 """
 
 from __future__ import annotations

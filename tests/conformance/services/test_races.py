@@ -14,7 +14,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from blixard.core.services.control_plane import ControlPlane
+from blixard.core.services.views import job_view
 from blixard.core.storage.database import Params, Row, Statement
+from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.domain.lease import AttemptProgress, AttemptRef, FinishedAttempt, StartedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
@@ -363,3 +365,27 @@ async def test_a_cancel_that_races_the_rescuer_is_not_forgotten(
     assert (await view(plane, job_id)).state is JobState.CANCELLED
     other = await second_worker(plane)
     assert not await other.claim()
+
+
+@pytest.mark.parametrize("outcome", [None, completed(), failed(retryable=False)], ids=["claimed", "done", "failed"])
+@pytest.mark.parametrize("requeue", ["retry", "run_now"])
+async def test_retry_reply_ignores_a_fast_worker(plane, clock, monkeypatch, requeue, outcome):
+    worker = ScriptedWorker(plane)
+    await worker.register()
+    (job_id,) = await submit(plane, spec=make_spec(retry=RetryPolicy(retries=1, delay=60)))
+    await worker.finish(await worker.claim_one(), failed(retryable=requeue == "run_now"))
+    clock.advance(1)
+    write, requeued = getattr(JobRepository, requeue), []
+
+    async def write_then_claim(jobs, *args):
+        changed = await write(jobs, *args)
+        requeued.append(job_view(await jobs.find_by_id(NAMESPACE, job_id)))
+        ref = await worker.claim_one()
+        if outcome:
+            await worker.finish(ref, outcome)
+        return changed
+
+    monkeypatch.setattr(JobRepository, requeue, write_then_claim)
+    reply = await plane.commands.retry_job(NAMESPACE, job_id)
+    assert reply.state is JobState.PENDING
+    assert [reply] == requeued

@@ -105,6 +105,16 @@ def job_view(job: Job) -> JobView:
     )
 
 
+def requeued_view(job: Job, now: int, *, reopened: bool) -> JobView:
+    """Return the view of ``job`` after a retry at ``now``, which either reopened it or only made it due."""
+    due = to_datetime(now)
+    view = msgspec.structs.replace(job_view(job), state=JobState.PENDING, run_at=due, updated_at=due)
+    if not reopened:
+        return view
+    cleared = dict.fromkeys(("started_at", "finished_at", "duration", "worker", "exit_code", "outcome", "error"))
+    return msgspec.structs.replace(view, failures=0, lost=0, cancel_requested=False, **cleared)
+
+
 def mask_environment(spec: JobSpec) -> JobSpec:
     """Return the spec with the values of its environment hidden, since they may be secrets."""
     return msgspec.structs.replace(spec, environment=dict.fromkeys(spec.environment, MASK))

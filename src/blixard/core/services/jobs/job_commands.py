@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 
 from blixard.core.services.core import Core
-from blixard.core.services.views import job_view
+from blixard.core.services.views import job_view, requeued_view
 from blixard.core.storage.repositories.jobs import ChangedJob
 from blixard.domain.dependency import On
 from blixard.domain.identifiers.ids import check_id
@@ -139,15 +139,20 @@ class JobCommandService:
         Raises ``JobNotFound``, or ``InvalidTransition`` if the job's state or the outcome of a dependency prevents it
         from running.
         """
+        before = await self._jobs.find_by_id(namespace, check_id(job_id))
+        if before is None:
+            raise JobNotFound(job_id)
         now = self._clock.now()
-        reopened = await self._jobs.retry(namespace, [check_id(job_id)], now) or await self._jobs.run_now(
-            namespace, job_id, now
-        )
+        reopened = await self._jobs.retry(namespace, [job_id], now) > 0
+        requeued = reopened or await self._jobs.run_now(namespace, job_id, now)
         job = await self._jobs.find_by_id(namespace, job_id)
         if job is None:
             raise JobNotFound(job_id)
-        if not reopened:
+        if not requeued:
             raise InvalidTransition(job_id, job.state, "retried", hint=await self._retry_hint(job))
+        if job.metadata.attempt > before.metadata.attempt:
+            # A worker claimed the job between the commit and the read, and a transaction cannot return rows.
+            return requeued_view(before, now, reopened=reopened)
         return job_view(job)
 
     async def _retry_hint(self, job: Job) -> str:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import re
+import ssl
 
 import pytest
+import uvloop
 
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
 from blixard.server.api.http.bodies import read_body
+from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.listeners import HttpListener, bind_tcp
 from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.http.response import Response
+from tests.support.certificates import make_certificate
 from tests.waiting import PATIENCE, until_async
 
 
@@ -120,3 +124,29 @@ async def test_a_request_needs_http_1_and_one_host(head, status, text):
     received = await exchange(head + b"\r\n")
     assert received.split()[1] == status
     assert text in received
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_handshake_does_not_outlive_the_listener(tmp_path, run):
+    files = tmp_path / "tls.crt", tmp_path / "tls.key"
+    make_certificate(*files)
+    trust = ssl.create_default_context(cafile=files[0])
+
+    async def main():
+        listener = HttpListener(lambda *_: None, bound := bind_tcp("127.0.0.1", 0), certificate=Certificate(*files))
+        await listener.start()
+        late, late_writer = await asyncio.open_connection(*bound.getsockname())
+        # Connections are accepted in order, so the first is now waiting for its handshake.
+        early, early_writer = await asyncio.open_connection(*bound.getsockname(), ssl=trust)
+        stopping = asyncio.create_task(listener.stop())
+        try:
+            async with asyncio.timeout(PATIENCE):
+                assert await early.read() == b""
+                await late_writer.start_tls(trust, server_hostname="127.0.0.1")
+                assert await late.read() == b""
+        finally:
+            early_writer.close()
+            late_writer.close()
+            await stopping
+
+    run(main())

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 import httptools
 import msgspec
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.server import ServerState
 
 from blixard.domain.rules.limits import MAX_HEADER_BYTES
 from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, ServerFull
@@ -44,9 +45,16 @@ _FULL = ServerFull(
 )
 
 
+class ListenerState(ServerState):
+    """The state that a listener shares with its connections."""
+
+    is_closing = False
+
+
 class HttpConnection(HttpToolsProtocol):
     """One client connection, created by an ``HttpListener``."""
 
+    server_state: ListenerState
     _is_in_head = True
     _is_complete = False
     """Whether the current request has been received in full."""
@@ -84,6 +92,9 @@ class HttpConnection(HttpToolsProtocol):
         # The kernel allocates the lowest free file descriptor, so all lower ones are in use.
         if connected.fileno() >= _first_reserved_fd(is_local=self.client is None):
             transport.write(_error_response(_FULL, 503))
+            transport.close()
+        elif self.server_state.is_closing:
+            # uvicorn's shutdown misses a connection that is still in its TLS handshake, and would keep serving it.
             transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -13,12 +13,11 @@ from email.utils import formatdate
 from pathlib import Path
 
 import uvicorn
-from uvicorn.server import ServerState
 
 from blixard.errors import ConfigError
 from blixard.server.api.http.asgi import Application
 from blixard.server.api.http.certificate import Certificate
-from blixard.server.api.http.connection import HttpConnection
+from blixard.server.api.http.connection import HttpConnection, ListenerState
 
 BACKLOG = 2048
 KEEP_ALIVE_SECONDS = 75
@@ -29,7 +28,7 @@ CERTIFICATE_SECONDS = 10.0
 """Interval between checks for changed certificate files."""
 
 
-class _OnDemandDate(ServerState):
+class _OnDemandDate(ListenerState):
     """Computes the ``Date`` header on demand, whereas uvicorn wakes up every second to refresh it."""
 
     _second = 0
@@ -69,7 +68,7 @@ class HttpListener(uvicorn.Server):
                 ssl_keyfile=certificate.files[1] if certificate else None,
             )
         )
-        self.server_state = _OnDemandDate()
+        self.server_state: ListenerState = _OnDemandDate()
         self.certificate = certificate
         self._bound = bound
         self._ready = asyncio.Event()
@@ -89,7 +88,7 @@ class HttpListener(uvicorn.Server):
 
     def request_shutdown(self) -> None:
         """Request shutdown without waiting for it."""
-        self.should_exit = True
+        self.should_exit = self.server_state.is_closing = True
         self._ending.set()
 
     async def stop(self) -> None:

@@ -465,6 +465,8 @@ async def test_a_snapshot_does_not_make_unused_memory_count_as_used(machines, ri
     machines.hypervisor = rig.hypervisor(tmp_path, share_memory=share_memory)
     machine = await machines.clone(template)
     await run(machine, "mine=before")
+    # Without a second VM, QEMU's own code would start to count as private when the VMs of other tests exit.
+    await run(await machines.clone(template), "true")
     before = machine.private_memory()
     await machines.hypervisor.snapshot(machine, snapshot := tmp_path / "snapshot")
     copied_from_template = 0 if share_memory else (template.directory / MEMORY).stat().st_blocks * 512

@@ -17,7 +17,7 @@ from blixard.domain.payload import Encoding
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.json_text import require_json
 from blixard.errors import JobFailed
-from blixard.protocol.bulk import NewCodeRequest
+from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
 from blixard.sdk.connection import current_workflow
 from blixard.sdk.losses import warn_discarded_files
@@ -195,8 +195,7 @@ class JobHandle(Parent, Generic[R_co]):
         """
         self._result = None
         if pipeline and new_code is False:
-            self.client.retry_with_code(self.id, NewCodeRequest())
-            return self.state()
+            return self._retried_state(self.client.retry_with_code(self.id, NewCodeRequest()).jobs)
         if new_code is False:
             return self.client.retry(self.id).state
         from blixard.sdk.new_code import NewCodeRetrier  # Imported lazily: it pulls in the bundler.
@@ -205,7 +204,11 @@ class JobHandle(Parent, Generic[R_co]):
         retried = self.client.call(lambda client: NewCodeRetrier(client, file, self._function).retry(self.id))
         for warning in retried.warnings:
             logger.warning("%s", warning)
-        return self.state()
+        return self._retried_state(retried.jobs)
+
+    def _retried_state(self, retried: list[PipelineJobView]) -> JobState:
+        # A workflow's child is not listed, because the workflow is retried in its place.
+        return next((job.state for job in retried if job.id == self.id), None) or self.state()
 
     def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """Send a signal, which the job receives with ``wait_for(name)``.

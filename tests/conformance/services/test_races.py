@@ -22,6 +22,7 @@ from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.state_machine import JobState
 from blixard.errors import InvalidTransition, LeaseLost, SessionExpired
+from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.jobs import JobDetail
 from blixard.protocol.workers import JobCallRequest
 from blixard.testing.clock import FakeClock
@@ -389,3 +390,20 @@ async def test_retry_reply_ignores_a_fast_worker(plane, clock, monkeypatch, requ
     reply = await plane.commands.retry_job(NAMESPACE, job_id)
     assert reply.state is JobState.PENDING
     assert [reply] == requeued
+
+
+async def test_pipeline_reply_ignores_a_fast_worker(plane, monkeypatch):
+    worker = ScriptedWorker(plane)
+    await worker.register()
+    (job_id,) = await submit(plane)
+    await worker.finish(await worker.claim_one(), failed(retryable=False))
+    write = JobRepository.retry_levels
+
+    async def write_then_fail(*args, **options):
+        changed = await write(*args, **options)
+        await worker.finish(await worker.claim_one(), failed(retryable=False))
+        return changed
+
+    monkeypatch.setattr(JobRepository, "retry_levels", write_then_fail)
+    reply = await plane.new_code.retry(NAMESPACE, job_id, NewCodeRequest())
+    assert [job.state for job in reply.jobs] == [JobState.PENDING]

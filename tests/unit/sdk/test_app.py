@@ -20,6 +20,7 @@ from blixard.domain.identifiers.ids import check_id
 from blixard.domain.state_machine import JobState
 from blixard.errors import ConfigError, InvalidRequest, InvalidTransition, JobNotFound
 from blixard.execution.bundling.typed import ValuePickler
+from blixard.protocol.bulk import NewCodeReply, PipelineJobView
 from tests.unit.cli.fake_client import FakeClient
 from tests.unit.sdk import jobs
 from tests.unit.sdk.conftest import Store
@@ -196,3 +197,14 @@ def test_a_function_may_have_attributes_with_any_name(app: App) -> None:
     vars(shown).update(_options=None, _connection=None, __blixard_function__=None)
     assert app.job(shown).options(name="a b").schedule_name == "a-b"
     assert app.job(shown)(1) == 1
+
+
+def test_pipeline_retry_ignores_a_fast_worker(app, client, monkeypatch):
+    async def retry_with_code(job_id, request):
+        job = PipelineJobView(id=job_id, name="add", state=JobState.PENDING, function=None, code=None)
+        return NewCodeReply(jobs=[job])
+
+    monkeypatch.setattr(client, "retry_with_code", retry_with_code)
+    handle = app.job(jobs.add).submit(1)
+    assert handle.result() == 2
+    assert handle.retry(pipeline=True) is JobState.PENDING

@@ -59,7 +59,8 @@ class NewCodeService:
                 PipelineJobView(
                     id=job.id,
                     name=specs[job.spec_id].name,
-                    state=current[job.id].state,
+                    # A worker may have claimed the job since it was requeued.
+                    state=JobState.PENDING if current[job.id].metadata.attempt > job.attempt else current[job.id].state,
                     function=_function_name(specs[job.spec_id].payload),
                     code=_code_digest(specs[job.spec_id].payload),
                 )

@@ -84,6 +84,7 @@ class PipelineJob(msgspec.Struct, frozen=True):
     state: JobState
     parents: tuple[int, ...]
     batch: int | None
+    attempt: int
 
 
 def _to_row(placed: PlacedJob, now: int) -> tuple[object, ...]:
@@ -222,6 +223,7 @@ class DependencyRepository(Repository):
                 JobState(as_text(row[4])),
                 tuple(_numbers.decode(as_text(row[5]))),
                 None if row[6] is None else as_int(row[6]),
+                as_int(row[7]),
             )
             for row in rows
             if row[0] is not None

@@ -98,7 +98,7 @@ ORDER BY d.parent_state IS NOT NULL, d.parent LIMIT :limit;
 -- name: find_failed_pipeline
 -- A job, with the jobs that were cancelled since it did not end as they required, those that did so to it, and so on. The jobs of a map belong to it
 -- if others waited for the map, and so do jobs with those that they submitted: id, number, spec, placement class, state, the numbers of what the
--- job depends on, and that of the map that it belongs to. Maps have negative numbers, and rows of their own without an id.
+-- job depends on, that of the map that it belongs to, and its attempt. Maps have negative numbers, and rows of their own without an id.
 -- The children of a workflow are left out: its replay reopens them.
 WITH RECURSIVE pipeline (seq) AS (
     SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id
@@ -141,7 +141,7 @@ WITH RECURSIVE pipeline (seq) AS (
 )
 SELECT
     j.id, j.seq, j.spec_id, j.class_id, j.state, (SELECT json_group_array(parent) FROM dependencies WHERE child = j.seq),
-    (SELECT -w.seq FROM awaited_batches AS w WHERE w.namespace = j.namespace AND w.batch = j.batch)
+    (SELECT -w.seq FROM awaited_batches AS w WHERE w.namespace = j.namespace AND w.batch = j.batch), j.attempt
 FROM pipeline AS a LEFT JOIN jobs AS j ON j.seq = a.seq
 ORDER BY j.seq;
 

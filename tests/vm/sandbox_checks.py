@@ -7,6 +7,7 @@ environment variables.
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from blixard import Client, Sandbox
@@ -50,18 +51,17 @@ def check_memory(client, box):
     counter = box.commands.run(COUNTER, background=True, timeout=None)
     box.pause()
     check("variables survive a pause", cell(box, "print(x + 1)"), "42")
-    client.sandboxes.output(box.id, "shell")  # A terminal that is unread for a minute is hung up.
+    shell = box.commands.connect("shell")
+    # A terminal that is unread for a minute is hung up, and an emulated fork can take longer.
+    reader = ThreadPoolExecutor().submit(shell.wait)
     with box.fork() as fork:
-        client.sandboxes.output(box.id, "shell")
         check("a fork has the variables", cell(fork, "print(x); x = 0; open('side', 'w').close(); os.sync()"), "41")
         check("the original is independent", cell(box, "print(x, os.path.exists('side'))"), "41 False")
         ours, theirs = (set(cell(each, "print(os.urandom(8).hex(), random.random())").split()) for each in (box, fork))
         check("a fork has its own randomness", ours & theirs, set())
-    client.sandboxes.output(box.id, "shell")
     check("a listening port survives", fetch(f"{box.url(8000)}p/usr/bin/hello").text, "echo installed\n")
-    shell = box.commands.connect("shell")
     shell.write("typed\n")
-    check("a terminal survives", shell.wait().stdout.split()[-4:], ["kept", "typed", "24", "80"])
+    check("a terminal survives", reader.result(SECONDS).stdout.split()[-4:], ["kept", "typed", "24", "80"])
     box.files.write("stop", "")
     counted = counter.wait().stdout.split()
     numbers = [str(number + 1) for number in range(len(counted))]

@@ -17,12 +17,13 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import KIB, MAX_ERROR_BYTES, MAX_REQUEST_BYTES
 from blixard.errors import LimitExceeded
 from blixard.execution.backends.contract import BackendSettings, Execution, ExecutionObserver, OutputStream
+from blixard.execution.worker.attempt_table import AttemptTable
 from blixard.execution.worker.local_files import LocalFiles
 from blixard.execution.worker.log_shipper import MIN_CALL_BYTES, LogShipper
 from blixard.protocol.workers import LogBatch
 from blixard.testing.fake_backend import FakeBackend
 from tests.unit.execution.worker.fakes import FakeGateway, command_spec, running
-from tests.waiting import PATIENCE
+from tests.waiting import PATIENCE, until_async
 
 
 async def test_output_beyond_the_buffer_is_dropped_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,13 +126,21 @@ async def test_equal_specs_are_one_object_to_backends_and_only_so_many_are_remem
         assert again is not specs[0]
 
 
-async def test_no_more_jobs_are_taken_than_their_files_can_be_brought_away(tmp_path: Path) -> None:
+async def test_no_more_jobs_are_taken_than_their_files_can_be_brought_away(tmp_path: Path, monkeypatch) -> None:
     def script(execution: Execution, observer: ExecutionObserver) -> Outcome:
         assert execution.output is not None
         Path(execution.output).mkdir()
         Path(execution.output, "file").touch()
         return Outcome(kind=OutcomeKind.COMPLETED, left_files=True)
 
+    claimable = []
+    finish = AttemptTable.on_attempt_finished
+
+    def finish_and_count(table, held, outcome):
+        finish(table, held, outcome)
+        claimable.append(table.count_claimable(has_completions=False))
+
+    monkeypatch.setattr(AttemptTable, "on_attempt_finished", finish_and_count)
     gateway = FakeGateway()
     is_fast = asyncio.Event()
     put = gateway.put_file
@@ -147,6 +156,8 @@ async def test_no_more_jobs_are_taken_than_their_files_can_be_brought_away(tmp_p
             lambda: rig.backend.executed and gateway.requests[-1].wait and not gateway.requests[-1].want
         )
         assert len(rig.backend.executed) == 4, "one for each slot, and as many that wait to be stored"
+        await until_async(lambda: len(claimable) == 4)
+        assert claimable[-1] == 0, "a sync can run before the upload's task starts"
         is_fast.set()
         await gateway.until_ended(*gateway.jobs)
 

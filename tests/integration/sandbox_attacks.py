@@ -55,7 +55,7 @@ for name in os.listdir(home) if os.path.isdir(home) else []:
     if name not in {shown!r}: escaped(name)
 refused(read, home + '/.bashrc'); refused(read, home + '/.ssh/id_rsa')
 """,
-    "see other directories of the host": "for path in ('/var', '/srv', '/mnt', '/boot', '/opt', '/sys', '/etc/ssh', '/run/docker.sock'):\n    if os.path.exists(path): escaped(path)",
+    "see other directories of the host": "for path, shown in {hidden!r}.items():\n    if os.path.exists(path) and (not shown or set(os.listdir(path)) - set(shown)): escaped(path)",
     "see the data directory": "refused(os.listdir, os.path.dirname({secret!r}))",
     "see another job's directory": "refused(os.listdir, {scratch!r}); refused(os.stat, {scratch!r})",
     "read the worker's environment": """

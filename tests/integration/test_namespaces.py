@@ -4,6 +4,7 @@ worker runs it.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import os
@@ -269,3 +270,20 @@ def test_a_namespace_does_not_inherit_the_warm_sandboxes_of_a_deleted_one(tmp_pa
             client.add_namespace("team")
             assert subprocess.check_output([sys.executable, "team.py"], cwd=place, env=env, timeout=110) == b"1 2\n"
             until(lambda: client.remove_namespace("team").done)
+
+
+@pytest.mark.parametrize("is_served", [False, True])
+def test_all_namespaces(tmp_path, say, monkeypatch, is_served):
+    monkeypatch.setenv("BLIXARD_STORAGE__DATA_DIR", str(tmp_path / "data"))
+    with running(tmp_path / "data") if is_served else contextlib.nullcontext():
+        code, output = say("--namespace * token create farm --role worker --json")
+        assert code == 0, output
+        token = json.loads(output)["token"]["id"]
+        assert token in say("--namespace * token list")[1]
+        assert token not in say("token list")[1]
+        assert say(f"--namespace * token revoke {token}")[0] == 0
+        assert say("--namespace * audit")[0] == 0
+        assert "only have the worker scope" in say("--namespace * token create ada --role admin")[1]
+        for command in ("jobs", "events", "run -- true", "sandbox create box", "schedule list"):
+            code, output = say(f"--namespace * {command}")
+            assert (code, "only workers can use all namespaces" in output) == (2, True), f"{command}: {output}"

@@ -14,6 +14,7 @@ from blixard.client.async_client import AsyncClient
 from blixard.client.links.link import ClientMode, EventCursor, Link, Request
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.rules.batch import parent_batch_id
+from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.errors import InternalError, OutcomeUnknown, ServerUnreachable, StoreUnavailable
 from blixard.locks import is_free
 from blixard.protocol.events import EventFilter, StreamEvent
@@ -258,6 +259,8 @@ class DirectoryLink(Link):
         plane = factory.create_control_plane()
         self._opened.push_async_callback(plane.close)
         await plane.open()
+        if self._namespace == ALL_NAMESPACES:  # It cannot submit jobs, so it needs no worker.
+            return LocalLink(plane, self._namespace)
         if self._namespace != DEFAULT_NAMESPACE:
             await plane.namespaces.check_open(self._namespace)
         submitter = Submitter(self._data_dir / "submitters")

@@ -57,4 +57,5 @@ AUDIT = Route(
     scopes=ADMIN_SCOPE,
     query=AuditQuery,
     is_listing=True,
+    spans_namespaces=True,
 )

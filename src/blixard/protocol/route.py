@@ -9,6 +9,9 @@ from urllib.parse import quote
 
 import msgspec
 
+from blixard.domain.rules.namespaces import ALL_NAMESPACES
+from blixard.errors import InvalidRequest
+
 PREFIX = "/api/v1"
 PROTOCOL_HEADER = "Blixard-Protocol"
 """Header on every response. A response without it did not come from a Blixard server."""
@@ -109,12 +112,21 @@ class Route(msgspec.Struct, Generic[Q, R], frozen=True, kw_only=True):
     """Whether mutating requests are audited. Submissions are not, because each job records its submitter."""
     is_listing: bool = False
     """Whether a cluster node serves the route from its local replica and reports the staleness."""
+    spans_namespaces: bool = False
+    """Whether an owner may select all namespaces, to manage shared workers' tokens or read the full audit log."""
     example: object = None
     """An example request body for the OpenAPI document."""
 
     @property
     def is_audited(self) -> bool:
         return self.audit_writes and self.method not in {"GET", "HEAD"}
+
+    def check_namespace(self, namespace: str) -> None:
+        """Raise ``InvalidRequest`` if the caller selects all namespaces and the route needs a single one."""
+        if namespace == ALL_NAMESPACES and not (self.spans_namespaces or Scope.WORKER in self.scopes):
+            raise InvalidRequest(
+                "only workers can use all namespaces", field=NAMESPACE_HEADER, hint="choose one with --namespace NAME"
+            )
 
     def url(self, **parameters: str) -> str:
         """Return the absolute path with its parameters filled in."""

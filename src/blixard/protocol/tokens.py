@@ -88,6 +88,7 @@ CREATE_TOKEN = Route(
     reply=CreateTokenReply,
     served_by="tokens.create",
     scopes=ADMIN_SCOPE,
+    spans_namespaces=True,
     status=201,
     example={"name": "ci", "scopes": ["submit", "read"], "expires_in": 2592000},
 )
@@ -100,6 +101,7 @@ TOKENS = Route(
     reply=list[TokenView],
     served_by="tokens.tokens",
     scopes=ADMIN_SCOPE,
+    spans_namespaces=True,
 )
 REVOKE_TOKEN = Route(
     name="revoke_token",
@@ -110,4 +112,5 @@ REVOKE_TOKEN = Route(
     reply=TokenView,
     served_by="tokens.revoke",
     scopes=ADMIN_SCOPE,
+    spans_namespaces=True,
 )

@@ -16,7 +16,7 @@ from blixard.domain.job import NewJob
 from blixard.domain.requirements import WITHOUT_SANDBOX, WorkerType, select_worker_type
 from blixard.domain.rules.limits import MAX_WAIT_SECONDS
 from blixard.errors import InvalidRequest, NotSupportedHere
-from blixard.protocol.events import EventFilter, StreamEvent
+from blixard.protocol.events import EVENT_STREAM, EventFilter, StreamEvent
 from blixard.protocol.jobs import GraphRequest, SubmitRequest, WhyView
 from blixard.protocol.transport.decoding import round_trip_request
 
@@ -102,6 +102,7 @@ class LocalLink(Link):
 
     async def send(self, request: Request[R]) -> R:
         """Run the operation. No retries are needed, since a response cannot be lost in-process."""
+        request.route.check_namespace(self._namespace)
         for name, value in request.parameters.items():
             check_parameter(name, value)
         query = request.route.query() if request.query is None else round_trip_request(request.query)
@@ -143,6 +144,7 @@ class LocalLink(Link):
             await relay(client, connected)
 
     async def events(self, cursor: EventCursor, where: EventFilter, *, follow: bool) -> AsyncIterator[StreamEvent]:
+        EVENT_STREAM.check_namespace(self._namespace)
         service = self._plane.events
         position = cursor.after = await service.start_position(self._namespace, where, cursor.after, follow=follow)
         while True:

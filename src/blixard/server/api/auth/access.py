@@ -26,11 +26,10 @@ from blixard.domain.network.address import is_loopback
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.errors import BlixardError, Forbidden, InvalidRequest, Unauthenticated
 from blixard.local_peers import PeerKind
-from blixard.protocol.audit import AUDIT
 from blixard.protocol.ports import parse_host
 from blixard.protocol.route import NAMESPACE_HEADER, OWNER_SCOPE, Route, Scope
 from blixard.protocol.sign_ins import SIGN_OUT
-from blixard.protocol.tokens import REVOKE_TOKEN, TOKENS, WHOAMI
+from blixard.protocol.tokens import WHOAMI
 from blixard.server.api.auth.caller import Caller
 from blixard.server.api.http.asgi import HeaderScope
 
@@ -44,8 +43,6 @@ _ALL_SCOPES = frozenset(Scope)
 _ADDED_BY_PROXIES = frozenset({b"forwarded", b"via", b"x-real-ip"})
 """Headers that proxies add, other than ``X-Forwarded-*``."""
 _NAMESPACE = NAMESPACE_HEADER.lower().encode()
-_ALL_NAMESPACE_PATHS = (TOKENS.path, REVOKE_TOKEN.path, AUDIT.path)
-"""Paths where an owner may select all namespaces, to manage shared workers' tokens or read the full audit log."""
 _CALLER_PATHS = (WHOAMI.path, SIGN_OUT.path)
 """Paths that concern only the caller and need no namespace."""
 _AUTH_REQUIRED = "this server requires a token"
@@ -132,14 +129,7 @@ class Authenticator:
                 hint="choose one with --namespace NAME",
             )
         check_scopes(route, access)
-        if (
-            access.namespace == ALL_NAMESPACES
-            and Scope.WORKER not in route.scopes
-            and route.path not in _ALL_NAMESPACE_PATHS
-        ):
-            raise InvalidRequest(
-                "only workers can use all namespaces", field=NAMESPACE_HEADER, hint="choose one with --namespace NAME"
-            )
+        route.check_namespace(access.namespace)
         return access
 
     async def resolve_namespace(self, access: Access, name: str) -> Access:

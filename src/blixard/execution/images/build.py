@@ -111,6 +111,7 @@ class JobImageBuilder:
             await asyncio.sleep(LOCK_POLL_INTERVAL)
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(lock.release)
+            report("starting")
             staging = await asyncio.to_thread(self._directory.create_staging_directory, request.cache_name)
             stack.push_async_callback(asyncio.to_thread, remove_tree, str(staging))
             backend = self._create_backend(request, lock.fd)

@@ -22,6 +22,7 @@ class StoredAttempt(msgspec.Struct, frozen=True):
     claimed_at: int
     finished_at: int
     outcome: str
+    started_at: int | None
 
 
 class StoredJob(msgspec.Struct, frozen=True):
@@ -75,7 +76,7 @@ class History:
         self.jobs = {row[0]: StoredJob(*row) for row in jobs}
         self.attempts: dict[str, list[StoredAttempt]] = defaultdict(list)
         for row in connection.execute(
-            "SELECT jobs.id, a.attempt, a.session, a.worker, a.claimed_at, a.finished_at, a.outcome "
+            "SELECT jobs.id, a.attempt, a.session, a.worker, a.claimed_at, a.finished_at, a.outcome, a.started_at "
             "FROM attempts AS a JOIN jobs ON jobs.seq = a.job ORDER BY a.job, a.attempt"
         ):
             self.attempts[row[0]].append(StoredAttempt(*row))

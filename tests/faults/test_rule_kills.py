@@ -257,7 +257,9 @@ def check_limits(history: History, load: Load) -> None:
     for names, most in ((set(WEIGHTS), PLACES), ({"drop_newest"}, 1), ({"cancel_oldest"}, 1)):
         for running in leases(history, names):
             assert len(running) <= most, f"{len(running)} leases of {names}: {running}"
-    claims = [event.at for event in events_of(history, {"rated"}) if event.kind == "claimed"]
+    attempts = [attempt for job in named(history, {"rated"}) for attempt in history.attempts[job.id]]
+    # The token of a prefetched job is refunded if its worker releases it unstarted.
+    claims = sorted(a.claimed_at for a in attempts if a.outcome != "released" or a.started_at is not None)
     for (one, begun), (other, ended) in itertools.combinations(enumerate(claims), 2):
         assert other - one + 1 <= BURST + RATE * (ended - begun) / 1e6, f"too many claims: {claims[one : other + 1]}"
     for kind, moments in load.acknowledged.items():

@@ -15,11 +15,11 @@ import pytest
 from blixard.domain.grants import Grants
 from blixard.domain.outcome import OutcomeKind
 from blixard.execution.backends.contract import BackendSettings
-from tests.conformance.backends.conftest import HARNESSES, root
+from tests.conformance.backends.conftest import HARNESSES, root, shared_root
 from tests.conformance.backends.harness import BackendHarness, Rig
 from tests.integration.own_network import own_network
 
-__all__ = ["own_network", "root"]
+__all__ = ["own_network", "root", "shared_root"]
 SANDBOXES = [harness for harness in HARNESSES if harness.name.startswith(("sandbox", "microvm-s"))]
 ATTACK = """
 import json, socket, sys
@@ -96,9 +96,13 @@ def ports() -> Iterator[tuple[int, int]]:
         server.server_close()
 
 
-@pytest.fixture(params=SANDBOXES, ids=lambda harness: str(harness.name))
-async def rig(request: pytest.FixtureRequest, root: Path) -> AsyncIterator[Rig]:
-    harness: BackendHarness = request.param
+@pytest.fixture(scope="module", params=SANDBOXES, ids=lambda harness: str(harness.name))
+def harness(request):
+    return request.param
+
+
+@pytest.fixture
+async def rig(harness: BackendHarness, root: Path) -> AsyncIterator[Rig]:
     scratch = root / "scratch"
     scratch.mkdir(mode=0o700)
     settings = BackendSettings(scratch=scratch, slots=2, grace_seconds=3.0, **harness.settings)

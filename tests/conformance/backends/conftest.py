@@ -1,11 +1,8 @@
 from __future__ import annotations
 
-import atexit
-import functools
-import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -83,36 +80,20 @@ def _secret() -> Iterator[None]:
         yield
 
 
-@functools.cache
-def _suite_directory() -> str:
-    """Return a directory that is removed at exit: a shared backend may recreate that of a test when it prepares
-    ahead."""
-    name = tempfile.mkdtemp(prefix="backend-suite-")
-    Path(name).chmod(0o755)
-    atexit.register(shutil.rmtree, name, ignore_errors=True)
-    return name
-
-
-@contextmanager
-def reachable_directory() -> Iterator[Path]:
-    """Make a directory that a job which is not root inside its sandbox can reach, unlike pytest's own (mode 0700)."""
-    with tempfile.TemporaryDirectory(dir=_suite_directory()) as name:
+@pytest.fixture(scope="module")
+def shared_root(harness: BackendHarness) -> Iterator[Path]:
+    """A directory that outlives the shared backend. Unlike pytest's own (mode 0700), sandboxed jobs can reach it."""
+    with tempfile.TemporaryDirectory(prefix="backend-suite-") as name:
         Path(name).chmod(0o755)
         yield Path(name)
 
 
 @pytest.fixture
-def root() -> Iterator[Path]:
-    """Where the files of one test lie."""
-    with reachable_directory() as directory:
-        yield directory
-
-
-@pytest.fixture(scope="module")
-def shared_root(harness: BackendHarness) -> Iterator[Path]:
-    """Where the shared backend keeps its scratch directory."""
-    with reachable_directory() as directory:
-        yield directory
+def root(shared_root: Path) -> Path:
+    """The files of one test. They outlive it, because an executor that is still starting copies its bundle there."""
+    directory = Path(tempfile.mkdtemp(dir=shared_root))
+    directory.chmod(0o755)
+    return directory
 
 
 def make_settings(harness: BackendHarness, root: Path) -> BackendSettings:

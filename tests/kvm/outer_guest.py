@@ -19,6 +19,7 @@ import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
+from blixard.execution.vm.hypervisor.definition import KERNEL_ARGUMENTS
 from blixard.execution.vm.image.builder import ensure_image
 from blixard.execution.vm.image.python_packages import PLATFORMS, pinned_agent_packages
 from blixard.execution.vm.image.store import NAMES, PARTS, ImageStore
@@ -185,8 +186,8 @@ def make_disk(system: Path, work: Path, script: str) -> Path:
 
 def boot_command(system: Path, disk: Path, work: Path) -> list[str]:
     (kernel,) = system.glob("tree/boot/vmlinuz-*")
-    # On a busy host, the kernel would otherwise distrust the TSC and switch to a clock that is slow to emulate.
-    arguments = "root=/dev/nvme0n1 rw console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable modules_load=kvm_amd"
+    # Without tsc=reliable, the kernel would switch to a clock that is slow to emulate when the host is busy.
+    arguments = f"root=/dev/nvme0n1 rw {KERNEL_ARGUMENTS} mitigations=off modules_load=kvm_amd"
     return [
         *("qemu-system-x86_64", "-machine", "q35", "-accel", "tcg", "-cpu", "EPYC,+svm,+npt", "-smp", "1", "-m", "4G"),
         *("-nodefaults", "-display", "none", "-no-reboot", "-kernel", str(kernel), "-append", arguments),

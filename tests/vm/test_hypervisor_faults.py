@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import os
 import re
@@ -16,6 +17,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 import uvloop
 
@@ -37,6 +39,8 @@ from blixard.locks import is_free
 from tests.conformance.hypervisor.rig import MEMORY_MB, REAL_RIGS, Machines, RealRig, real_rig
 from tests.conformance.hypervisor.shell_guest import SECONDS, Shell, ready, run
 from tests.tiers import OUTER_GUEST_MARKER
+from tests.vm.leaser import share_finding
+from tests.waiting import until_async
 
 pytestmark = pytest.mark.timeout(300)
 CYCLES = 6 if OUTER_GUEST_MARKER.exists() else 24
@@ -101,6 +105,25 @@ async def test_a_panic_of_the_guests_kernel_is_the_cause(machines: Machines) -> 
         await shell.send("echo c >/proc/sysrq-trigger")
     assert await ended(machine) == "kernel panic: sysrq triggered crash"
     assert "Kernel panic" in machine.console
+
+
+@pytest.mark.release
+@only_qemu
+async def test_boot_with_late_timer_interrupts(rig, tmp_path):
+    share_finding(tmp_path)
+    hypervisor = QemuHypervisor(tmp_path, kernel_arguments="loglevel=7")
+    (tmp_path / "vm").mkdir()
+    machine = await hypervisor.boot("vm", rig.shape, tmp_path / "vm")
+    try:
+        # QEMU's main thread delivers the interrupts. Let the virtual CPU starve it, as a busy host does.
+        for thread in psutil.Process(pid_of(machine)).threads():
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(thread.id, {min(os.sched_getaffinity(0))})
+        os.sched_setscheduler(pid_of(machine), os.SCHED_IDLE, os.sched_param(0))
+        await until_async(lambda: re.search("smpboot: CPU0|Kernel panic", machine.console), patience=240)
+        assert "Kernel panic" not in machine.console
+    finally:
+        await machine.destroy()
 
 
 async def test_a_stopped_machine_can_be_destroyed(machines: Machines) -> None:

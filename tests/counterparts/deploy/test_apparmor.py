@@ -37,7 +37,7 @@ def test_profiles(tmp_path):
             pack = f"find . | {system}/usr/bin/busybox cpio -o -H newc"
             subprocess.run(["sh", "-c", pack], cwd=directory, stdout=initrd, check=True)
     command = ["qemu-system-x86_64", "-m", "1024", "-nographic", "-no-reboot", "-nic", "none", "-initrd", initrd.name]
-    command += ["-kernel", *system.glob("boot/vmlinuz-*"), "-append", "console=ttyS0 quiet panic=-1"]
+    command += ["-kernel", *system.glob("boot/vmlinuz-*"), "-append", "console=ttyS0 quiet panic=-1 no_timer_check"]
     output = subprocess.check_output(command, stdin=subprocess.DEVNULL, errors="replace")
     print(output)
     allowed, denied, *labels = re.findall(r"RESULT (.*)", output)

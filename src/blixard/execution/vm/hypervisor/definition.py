@@ -15,8 +15,11 @@ TRANSLATION_CACHE_MB = 64
 Only the used part takes memory: 2 MB in an idle clone, 14 MB after a Python job. An 8 MB cache overflows during one
 such job, which doubles its CPU time.
 """
-KERNEL_ARGUMENTS = "console=ttyS0 quiet panic=-1 tsc=reliable"
-"""With ``panic=-1``, a kernel panic terminates the VM immediately."""
+KERNEL_ARGUMENTS = "console=ttyS0 quiet panic=-1 tsc=reliable no_timer_check"
+"""With ``panic=-1``, a kernel panic terminates the VM immediately.
+
+Without ``no_timer_check``, an emulated guest panics at boot if a busy host delays its first timer interrupts.
+"""
 TCG_KERNEL_ARGUMENTS = " mitigations=off"
 """Translated code does not speculate in the ways that the mitigations address, and they cost 10% of a short job."""
 TCG_CPU = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+rdrand"

@@ -31,6 +31,7 @@ def test_workers_for_sandboxes_and_an_installed_app(stack):
     stack.compose("-f", "app.yaml", "up", "--detach", WORKER_SANDBOXES="2", SHOP_TOKEN=token)
     program = "import shop; print(shop.quote.submit('tea').result(timeout=120))"
     assert stack.host.run(sys.executable, "-c", program, cwd=project, env=stack.client).stdout == "4\n"
+    assert stack.host.podman("exec", "blixard-shop-1", "find", "/secrets", "-type", "f") == ""
     assert stack.blixard("run", "--", "pwd") == "/work"
     stack.blixard("sandbox", "create", "notes")
     stack.blixard("sandbox", "exec", "notes", "--", "touch", "kept")

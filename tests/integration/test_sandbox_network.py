@@ -15,7 +15,7 @@ import pytest
 from blixard.domain.grants import Grants
 from blixard.domain.outcome import OutcomeKind
 from blixard.execution.backends.contract import BackendSettings
-from tests.conformance.backends.conftest import HARNESSES, root, shared_root
+from tests.conformance.backends.conftest import HARNESSES, root, shared_root, started
 from tests.conformance.backends.harness import BackendHarness, Rig
 from tests.integration.own_network import own_network
 
@@ -106,10 +106,8 @@ async def rig(harness: BackendHarness, root: Path) -> AsyncIterator[Rig]:
     scratch = root / "scratch"
     scratch.mkdir(mode=0o700)
     settings = BackendSettings(scratch=scratch, slots=2, grace_seconds=3.0, **harness.settings)
-    backend = harness.create(settings)
-    await backend.start()
-    yield Rig(harness, backend, root, settings)
-    await backend.stop()
+    async with started(harness, root, settings) as rig:
+        yield rig
 
 
 async def test_an_allowed_host_is_reached(rig: Rig, ports: tuple[int, int]) -> None:

@@ -4,6 +4,7 @@ import re
 import shutil
 import subprocess
 
+from blixard.execution.vm.hypervisor.definition import KERNEL_ARGUMENTS
 from tests.counterparts.deploy.podman_rig import ROOT
 from tests.counterparts.install import install
 
@@ -37,7 +38,7 @@ def test_profiles(tmp_path):
             pack = f"find . | {system}/usr/bin/busybox cpio -o -H newc"
             subprocess.run(["sh", "-c", pack], cwd=directory, stdout=initrd, check=True)
     command = ["qemu-system-x86_64", "-m", "1024", "-nographic", "-no-reboot", "-nic", "none", "-initrd", initrd.name]
-    command += ["-kernel", *system.glob("boot/vmlinuz-*"), "-append", "console=ttyS0 quiet panic=-1 no_timer_check"]
+    command += ["-kernel", *system.glob("boot/vmlinuz-*"), "-append", KERNEL_ARGUMENTS]
     output = subprocess.check_output(command, stdin=subprocess.DEVNULL, errors="replace")
     print(output)
     allowed, denied, *labels = re.findall(r"RESULT (.*)", output)

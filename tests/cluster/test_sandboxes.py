@@ -86,10 +86,10 @@ def test_without_a_quorum_a_worker_pauses_and_commits_later(tmp_path, isolation)
 
 
 @pytest.mark.release
-async def test_sandboxes_are_enabled_once_every_node_is_upgraded(tmp_path, monkeypatch):
+async def test_sandboxes_survive_a_rolling_upgrade(tmp_path, monkeypatch):
     (tmp_path / "old").mkdir()
-    for name in ("blixard", "structlog"):  # That release's own environment lacks the cluster store.
-        (tmp_path / "old" / name).symlink_to(next(previous_release.venv().glob(f"lib/*/site-packages/{name}")))
+    # That release's own environment lacks the cluster store.
+    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv().glob("lib/*/site-packages/blixard")))
     monkeypatch.setattr("tests.support.processes.ROOT", tmp_path)  # That release would reject config/default.toml.
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "old"))
     monkeypatch.chdir(tmp_path)
@@ -101,15 +101,12 @@ async def test_sandboxes_are_enabled_once_every_node_is_upgraded(tmp_path, monke
             await node.call("cluster", "join", token, *node.place)
             await node.serve()
         await first.see(lambda view: view["tolerates"] == 1, "cluster", "status")
+        await first.call("sandbox", "create", "report")
         monkeypatch.delenv("PYTHONPATH")
         for number, node in enumerate(nodes, start=1):
-            if node is not first:
-                _, _, error = await first._run("sandbox", "create", "report")
-                assert f"while node {number} runs Blixard {previous_release.VERSION}" in error
             await node.stop()
             await node.spawn(program(node.data_dir, "serve"), ready="listening on")
             await first.see(lambda view, n=number: view["nodes"][n - 1]["version"] == __version__, "cluster", "status")
-        await first.call("sandbox", "create", "report")
         assert await nodes[2].call("sandbox", "exec", "report", "--", "echo", "works") == "works\n"
     finally:
         await asyncio.gather(*(node.kill() for node in nodes))

@@ -181,7 +181,9 @@ def test_the_previous_server_gets_a_plain_lock(place):
     place.write({"pyproject.toml": project("alpha")})
     place.run(OLDER)
     place.data.mkdir()
-    with running(place.data, worker=True, others={"vm": {"skip": True}}, python=previous_release.python()) as server:
+    with running(
+        place.data, worker=True, others={"vm": {"skip": True}}, python=previous_release.python("0.3.0")
+    ) as server:
         assert place.installed(f"blixard run {LOCK}") == {"alpha": ["1.0", "public"]}
         assert "upgrade" in place.run(f"blixard run {PROJECT} job.py", fails=True).stderr
         server.process.terminate()
@@ -237,7 +239,7 @@ def test_a_previous_map_from_python_resumes(place):
     code += "def draw(_): return os.urandom(8).hex()\nif __name__ == '__main__': print(*draw.map([1], resume=True))"
     place.write({"job.py": code, "r.txt": "alpha", "uv.toml": '[[index]]\nurl = "<mirror>"'})
     place.environment |= {"UV_DEFAULT_INDEX": place.values["public"], "BLIXARD_STORAGE__DATA_DIR": str(place.data)}
-    first, second = (place.run(f"{each} job.py").stdout for each in (previous_release.python(), sys.executable))
+    first, second = (place.run(f"{each} job.py").stdout for each in (previous_release.python("0.3.0"), sys.executable))
     assert first == second
 
 

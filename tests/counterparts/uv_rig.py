@@ -140,7 +140,9 @@ class Place:
     def run(self, command, *, fails=False):
         program, *words = shlex.split(self.fill(command))
         start = {"uv": [find_uv_bin()], "blixard": [sys.executable, "-m", "blixard", "--data-dir", self.data]}
-        start["previous"] = [previous_release.blixard(), "--data-dir", self.data] if program == "previous" else []
+        start["previous"] = (
+            [previous_release.blixard("0.3.0"), "--data-dir", self.data] if program == "previous" else []
+        )
         done = subprocess.run(
             [*start.get(program, [program]), *words],
             cwd=self.directory,

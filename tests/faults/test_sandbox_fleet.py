@@ -314,12 +314,12 @@ def test_sandboxes_of_the_previous_release_move_to_a_worker(tmp_path):
         "box.snapshot('prepared'); box.pause()"
     )
     env = os.environ | {"BLIXARD_STORAGE__DATA_DIR": str(tmp_path / "server"), "BLIXARD_SANDBOX__LINGER": "0"}
-    subprocess.run([previous_release.python(), "-I", "-c", program], env=env, cwd=tmp_path, check=True)
+    subprocess.run([previous_release.python("0.3.0"), "-I", "-c", program], env=env, cwd=tmp_path, check=True)
     with served_fleet(tmp_path) as fleet:
         assert not list((tmp_path / "server/boxes").glob("box_*"))
         fleet.add_worker("one")
         words = "sandbox", "exec", "old", "--", "sh", "-c", "cat file; echo $MODE"
-        assert blixard(tmp_path / "server", *words, program=previous_release.blixard()) == "keptfast\n"
+        assert blixard(tmp_path / "server", *words, program=previous_release.blixard("0.3.0")) == "keptfast\n"
         assert Sandbox.create(client=fleet.client, image="prepared").files.read("file") == "kept"
 
 
@@ -328,7 +328,7 @@ def test_a_lingering_host_of_the_previous_release_is_replaced(tmp_path, monkeypa
     data_dir = tmp_path / "data"
     monkeypatch.setenv("BLIXARD_SANDBOX__LINGER", "120")
     for words in (("create", "old"), ("exec", "old", "--", "touch", "kept")):
-        blixard(data_dir, "sandbox", *words, program=previous_release.blixard())
+        blixard(data_dir, "sandbox", *words, program=previous_release.blixard("0.3.0"))
     assert hosts(data_dir)
     monkeypatch.setenv("BLIXARD_SANDBOX__LINGER", "0")
     assert blixard(data_dir, "sandbox", "exec", "old", "--", "ls") == "kept\n"

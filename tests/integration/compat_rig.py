@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-NEWEST = "51a4de89"
+NEWEST = "28c0cfa2"
 """CI opens all archives of this release, and only the data directory of older ones."""
 COMPAT = Path(__file__).parents[1] / "compat"
 

@@ -59,13 +59,14 @@ class Site:
 
     def __init__(self, home, port, processes):
         self.home, self.port, self._processes = home, port, processes
+        self.old_version = previous_release.VERSION
         self.url, self.e2b_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{port + 1}"
         (home / "flows.py").write_text(WORKFLOW)
         (home / "project").mkdir()
         (home / "project/pyproject.toml").write_text(PROJECT)
 
     def _options(self, release, *, local=False):
-        python = previous_release.python() if release == "old" else Path(sys.executable)
+        python = previous_release.python(self.old_version) if release == "old" else Path(sys.executable)
         environment = users_environment(self.home)
         environment["PATH"] = f"{python.parent}:{environment['PATH']}"
         environment.pop("PYTHONPATH", None)
@@ -77,7 +78,7 @@ class Site:
         command = ["blixard", "serve", "--no-worker", "--port", str(self.port), "--e2b", str(self.port + 1)]
         server = self._processes.start(command, **self._options(release, local=True))
         until(lambda: server.poll() is not None or answers(self.port + 1), "the server listens")
-        assert (self.get("health/live")["version"] == previous_release.VERSION) == (release == "old")
+        assert (self.get("health/live")["version"] == self.old_version) == (release == "old")
 
     def work(self, release, *options):
         before = len(self.get("workers"))
@@ -133,14 +134,11 @@ def test_released_programs_work(site, server, worker, client, programs):
     site.serve(server)
     site.work(worker)
     for name in PROGRAMS[programs]:
-        if name == "workflows.py" and (server, worker) == ("new", "old"):
-            site.work("new")  # Workflows wait for it.
-        refused = name == "workflows.py" and (server, worker) == ("old", "new")
-        output = site.run(client, "python", HERE / "programs" / name, fails=refused)
-        assert "the server is too old" in output if refused else output.endswith("ok")
+        assert site.run(client, "python", HERE / "programs" / name).endswith("ok")
 
 
 def test_new_features_wait_for_a_new_worker(site):
+    site.old_version = "0.3.0"
     site.serve("new")
     site.work("old")
     submit = ("new", "blixard", "submit")
@@ -168,6 +166,7 @@ def test_new_features_wait_for_a_new_worker(site):
 
 @pytest.mark.parametrize("server", ["new", pytest.param("old", marks=pytest.mark.release)])
 def test_installed_apps(site, server):
+    site.old_version = "0.3.0"
     (site.home / "shop.py").write_text(WORKFLOW.replace('"mixed"', '"shop", installed=True'))
     site.serve(server)
     site.work(*(["old"] if server == "new" else ["new", "--app", "shop:app"]))
@@ -185,6 +184,7 @@ def test_installed_apps(site, server):
 
 
 def test_an_old_server_refuses_new_features(site):
+    site.old_version = "0.3.0"
     site.serve("old")
     for command in (
         "blixard token create agents --e2b",
@@ -204,6 +204,8 @@ def test_an_old_server_refuses_new_features(site):
 
 
 def test_old_e2b_keys_work_and_doctor_reports_them(site):
+    site.old_version = "0.3.0"
+
     def create(release, name, **options):
         return json.loads(site.run(release, "blixard", "token", "create", name, "--e2b", "--json", **options))
 

@@ -1,4 +1,7 @@
-"""The previous release, installed from Git's history into the tests' cache. Run this module to install it."""
+"""Earlier releases, installed from Git's history into the tests' cache. Run this module to install them.
+
+Each function defaults to the previous release. A test of something that only an older release did names its version.
+"""
 
 from __future__ import annotations
 
@@ -7,23 +10,24 @@ from pathlib import Path
 
 from tests.support.environments import install_commit
 
-VERSION = "0.3.0"
-COMMIT = "51a4de89"
+VERSION = "0.4.0"
+COMMITS = {"0.3.0": "51a4de89", "0.4.0": "28c0cfa2"}
 
 
 @functools.cache
-def venv() -> Path:
+def venv(version: str = VERSION) -> Path:
     """Return the release's virtual environment. Tests share it, so they must not modify it."""
-    return install_commit(COMMIT)
+    return install_commit(COMMITS[version])
 
 
-def python() -> Path:
-    return venv() / "bin/python"
+def python(version: str = VERSION) -> Path:
+    return venv(version) / "bin/python"
 
 
-def blixard() -> Path:
-    return venv() / "bin/blixard"
+def blixard(version: str = VERSION) -> Path:
+    return venv(version) / "bin/blixard"
 
 
 if __name__ == "__main__":
-    venv()
+    for each in COMMITS:
+        venv(each)

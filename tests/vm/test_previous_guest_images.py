@@ -22,7 +22,7 @@ def test_an_image_boots_by_digest_and_by_name(tmp_path):
     def run(*command):
         return subprocess.check_output(command, env=environment, cwd=tmp_path, text=True).split()
 
-    name, digest = run(previous_release.blixard(), "image", "build", "old")
+    name, digest = run(previous_release.blixard("0.3.0"), "image", "build", "old")
     for image in (digest, name):
         options = "--isolation", "maximum", "--image", image
         assert run(sys.executable, "-m", "blixard", "run", *options, "--", "id", "-un") == ["job"]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from blixard.client.calls import BlockingGroup, Calls, blocking
 from blixard.domain.job_limits import LimitRule, check_limit_name
 from blixard.domain.spec import check_queue
+from blixard.errors import InvalidRequest
 from blixard.protocol import routes
-from blixard.protocol.limits import LimitView, QueueView
+from blixard.protocol.limits import MAX_LISTED_QUEUES, LimitView, QueuesQuery, QueueView
 
 
 class LimitCalls(Calls):
@@ -34,7 +35,15 @@ class QueueCalls(Calls):
 
     async def list(self) -> list[QueueView]:
         """Return all queues, sorted by name, with their job counts by state."""
-        return await self._link.call(routes.QUEUES)
+        page = await self._link.call(routes.QUEUES)
+        queues = page.copy()
+        while len(page) == MAX_LISTED_QUEUES:
+            try:
+                page = await self._link.call(routes.QUEUES, query=QueuesQuery(after=page[-1].name))
+            except InvalidRequest:  # A server older than 0.5.0 lists only the first page.
+                break
+            queues += page
+        return queues
 
     async def pause(self, queue: str) -> QueueView:
         """Stop all workers from claiming jobs from a queue. Running jobs continue."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+from typing import Annotated
 
 import msgspec
 
@@ -11,6 +12,8 @@ from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.json_view import JsonView
 from blixard.protocol.route import ADMIN_SCOPE, NOTHING, READ_SCOPE, Route
+
+MAX_LISTED_QUEUES = 10_000
 
 
 class LimitView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
@@ -47,6 +50,14 @@ class DemandView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 
     queue: str
     demand: int
+
+
+class QueuesQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Queues are sorted by name. For the next page, pass the last name as ``after``. ``contains`` filters by name."""
+
+    after: str = ""
+    contains: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_LISTED_QUEUES)] = MAX_LISTED_QUEUES
 
 
 SET_LIMIT = Route(
@@ -90,6 +101,7 @@ QUEUES = Route(
     reply=list[QueueView],
     served_by="limits.queues",
     scopes=READ_SCOPE,
+    query=QueuesQuery,
 )
 DEMAND = Route(
     name="demand",

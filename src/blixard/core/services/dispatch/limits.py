@@ -21,7 +21,7 @@ from blixard.domain.rules.limits import MAX_LIMITS
 from blixard.domain.spec import JobSpec, check_queue
 from blixard.errors import InvalidRequest, LimitExceeded, LimitNotFound, QueueNotFound
 from blixard.protocol.jobs import JobView
-from blixard.protocol.limits import LimitView, QueueView
+from blixard.protocol.limits import MAX_LISTED_QUEUES, LimitView, QueueView
 
 MAX_LISTED = 50
 """Maximum number of keys, and of jobs, in a limit's usage report."""
@@ -140,9 +140,11 @@ class LimitService:
             holders=[LimitHolder(job=job_view(job), key=holders[job.id]) for job in jobs],
         )
 
-    async def queues(self, namespace: str) -> list[QueueView]:
-        """Return the known queues with their job counts."""
-        return await self._queue_views(namespace, await self._limits.queues(namespace))
+    async def queues(
+        self, namespace: str, *, after: str = "", contains: str = "", limit: int = MAX_LISTED_QUEUES
+    ) -> list[QueueView]:
+        """Return a page of the known queues with their job counts. See ``QueuesQuery``."""
+        return await self._queue_views(namespace, await self._limits.queues(namespace, after, contains, limit))
 
     async def _queue_views(self, namespace: str, queues: Sequence[StoredQueue]) -> list[QueueView]:
         counts = await self._jobs.count(namespace)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import msgspec
 
 DAY = 86400.0
+REST_FACTOR = 100
+"""A scan whose cost grows with the store rests this many times as long as it worked."""
 
 
 class MaintenanceConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,13 +27,12 @@ class PromoterConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PrunerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Retention periods in seconds. ``max_steps`` bounds one pass, and the next pass continues the work."""
+    """Retention periods in seconds. ``step`` is the number of rows per write."""
 
     completed_retention: float = 7 * DAY
     failed_retention: float = 30 * DAY
     events_retention: float = 90 * DAY
     step: int = 1_000
-    max_steps: int = 50
 
 
 class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -34,7 +34,7 @@ class Work(Protocol):
     """The work that a pass performs."""
 
     async def run_once(self) -> dict[str, int]:
-        """Do a bounded amount of work and return counters."""
+        """Work in bounded steps and return counters. Only a background pass may take any number of steps."""
 
 
 @runtime_checkable

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
 
 import msgspec
 
 from blixard.core.services.dispatch.placement import PRUNE_AGE_SECONDS
-from blixard.core.services.maintenance.config import PrunerConfig
+from blixard.core.services.maintenance.config import REST_FACTOR, PrunerConfig
 from blixard.core.storage.files.blobs import BlobStore
 from blixard.core.storage.files.logs import LogStore
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
@@ -26,8 +27,6 @@ UNUSED_GRACE_SECONDS = 60.0
 A client whose blob was deleted uploads it again or reports an error.
 """
 BLOB_BATCH_SIZE = 500
-FIRST_BATCH = ("", "")
-"""Sorts before all batches."""
 FULL_SCAN_SECONDS = 3600.0
 """Interval between rechecks of jobs kept past their retention for their dependents or their unique key."""
 
@@ -55,86 +54,106 @@ class Pruner:
         self._logs = logs
         self._clock = clock
         self._config = config
-        self._spec_cursor = 0
-        self._batch_cursor = FIRST_BATCH
+        self._next_sweep = clock.monotonic()
         self._pruned_until: dict[tuple[JobState, ...], int] = {}
         """Per set of states, the finish time up to which all deletable jobs have been deleted."""
         self._next_full_scan = clock.monotonic() + FULL_SCAN_SECONDS
 
     def reset(self) -> None:
-        """Reset the cursors, so that the next pass checks all finished jobs."""
+        """Make the next pass check all finished jobs and sweep all tables."""
         self._pruned_until.clear()
-        self._batch_cursor = FIRST_BATCH
+        self._next_sweep = self._clock.monotonic()
 
     async def run_once(self) -> dict[str, int]:
-        """Delete expired jobs, events, specs, classes, keys, batches and sessions, and return counts by type."""
-        if self._clock.monotonic() >= self._next_full_scan:
+        """Delete all expired jobs, events, specs, classes, keys, batches and sessions, and return counts by type."""
+        started = self._clock.monotonic()
+        if started >= self._next_full_scan:
             self._pruned_until.clear()
-            self._next_full_scan = self._clock.monotonic() + FULL_SCAN_SECONDS
-        config, now = self._config, self._clock.now()
-        young = now - int(PRUNE_AGE_SECONDS * 1e6)
-        return {
-            "jobs": await self._prune_jobs((JobState.COMPLETED,), now - int(config.completed_retention * 1e6))
-            + await self._prune_jobs((JobState.FAILED, JobState.CANCELLED), now - int(config.failed_retention * 1e6)),
-            "events": await self._prune_events(now - int(config.events_retention * 1e6)),
-            "specs": await self._prune_specs(young),
-            "classes": await self._maintenance.delete_unused_classes(young, config.step),
-            "keys": await self._maintenance.delete_unused_keys(young, now, config.step),
-            "batches": await self._prune_batches(young),
-            "sessions": await self._maintenance.delete_ended_sessions(
-                now - int(SESSION_RETENTION_SECONDS * 1e6), config.step
-            ),
-        }
+            self._next_full_scan = started + FULL_SCAN_SECONDS
+        is_sweep_due = started >= self._next_sweep
+        # Fix the cutoffs first, so that a long pass deletes nothing that the history aggregator has not counted.
+        events_before = self._ago(self._config.events_retention)
+        counts = {"jobs": 0}
+        for states, before in self._get_job_cutoffs().items():
+            counts["jobs"] += await self._prune_jobs(states, before)
+        counts["events"] = await self._delete_all(self._maintenance.delete_events, events_before)
+        if is_sweep_due:
+            counts |= await self._sweep()
+        sessions_before = self._ago(SESSION_RETENTION_SECONDS)
+        counts["sessions"] = await self._delete_all(self._maintenance.delete_ended_sessions, sessions_before)
+        return counts
 
     async def plan(self, grace: float) -> tuple[dict[str, int], UnusedBlobs]:
         """Return the job and event counts and the blobs that pruning would delete now.
 
         Blobs that only these jobs reference are not included.
         """
-        config, now, limit = self._config, self._clock.now(), self._config.step * self._config.max_steps
         jobs = 0
-        for states, retention in (
-            ((JobState.COMPLETED,), config.completed_retention),
-            ((JobState.FAILED, JobState.CANCELLED), config.failed_retention),
-        ):
-            before = now - int(retention * 1e6)
-            jobs += len(await self._maintenance.delete_finished(states, 0, before, limit, now, dry_run=True))
-        before = now - int(config.events_retention * 1e6)
-        events = await self._maintenance.delete_events(before, limit, dry_run=True)
+        for states, before in self._get_job_cutoffs().items():
+            jobs += await self._maintenance.count_finished(states, before, self._clock.now())
+        events = await self._maintenance.count_expired_events(self._ago(self._config.events_retention))
         return {"jobs": jobs, "events": events}, await self.prune_blobs(grace, dry_run=True)
 
+    def _ago(self, seconds: float) -> int:
+        return self._clock.now() - int(seconds * 1e6)
+
+    def _get_job_cutoffs(self) -> dict[tuple[JobState, ...], int]:
+        return {
+            (JobState.COMPLETED,): self._ago(self._config.completed_retention),
+            (JobState.FAILED, JobState.CANCELLED): self._ago(self._config.failed_retention),
+        }
+
     async def _prune_jobs(self, states: tuple[JobState, ...], before: int) -> int:
-        removed, since = 0, self._pruned_until.get(states, 0)
-        for _ in range(self._config.max_steps):
-            jobs = await self._maintenance.delete_finished(states, since, before, self._config.step, self._clock.now())
-            await delete_logs(self._logs, jobs)
-            removed += len(jobs)
-            if len(jobs) < self._config.step:
-                # Leave a margin: the newest outcomes may not be stored yet, and node clocks differ.
-                self._pruned_until[states] = before - int(FULL_SCAN_SECONDS * 1e6)
-                break
-        return removed
-
-    async def _prune_events(self, before: int) -> int:
+        first = self._pruned_until.get(states, 0)
+        since = first
         removed = 0
-        for _ in range(self._config.max_steps):
-            step = await self._maintenance.delete_events(before, self._config.step)
-            removed += step
-            if step < self._config.step:
+        while True:
+            step = asyncio.create_task(self._prune_job_step(states, since, before), name="prune jobs")
+            try:
+                count, next_since = await asyncio.shield(step)
+            except asyncio.CancelledError:
+                await asyncio.gather(step, return_exceptions=True)  # Only the step knows the deleted jobs' logs.
+                raise
+            removed += count
+            if count == self._config.step:
+                since = next_since
+            elif count or since != first:
+                since = first  # Deleting a workflow releases its children, which finished before it.
+            else:
                 break
+        # Leave a margin: the newest outcomes may not be stored yet, and node clocks differ.
+        self._pruned_until[states] = before - int(FULL_SCAN_SECONDS * 1e6)
         return removed
 
-    async def _prune_specs(self, before: int) -> int:
-        """Prune one range of specs. The cursor wraps around, so that no pass scans all specs in use."""
-        removed, last = await self._maintenance.delete_unused_specs(self._spec_cursor, before, self._config.step)
-        self._spec_cursor = 0 if last is None else last
+    async def _prune_job_step(self, states: tuple[JobState, ...], since: int, before: int) -> tuple[int, int]:
+        jobs, since = await self._maintenance.delete_finished(
+            states, since, before, self._config.step, self._clock.now()
+        )
+        if jobs:
+            await delete_logs(self._logs, jobs)
+        return len(jobs), since
+
+    async def _delete_all(self, delete: Callable[[int, int], Awaitable[int]], before: int) -> int:
+        removed = 0
+        while count := await delete(before, self._config.step):
+            removed += count
         return removed
 
-    async def _prune_batches(self, before: int) -> int:
-        """Prune one range of batches. The cursor wraps around, as for specs."""
-        removed, last = await self._maintenance.delete_empty_batches(self._batch_cursor, before, self._config.step)
-        self._batch_cursor = last or FIRST_BATCH
-        return removed
+    async def _sweep(self) -> dict[str, int]:
+        """Delete the rows that no job uses. This reads the used rows too, so a large store is swept less often."""
+        started = self._clock.monotonic()
+        before = self._ago(PRUNE_AGE_SECONDS)
+        step = self._config.step
+        counts = {
+            "specs": await self._maintenance.delete_unused_specs(before, step),
+            "classes": await self._maintenance.delete_unused_classes(before, step),
+            "keys": await self._maintenance.delete_unused_keys(self._clock.now(), step),
+            "batches": await self._maintenance.delete_empty_batches(before, step),
+        }
+        counts["keys"] += await self._delete_all(self._maintenance.delete_old_homes, before)
+        rest = REST_FACTOR * (self._clock.monotonic() - started)
+        self._next_sweep = started + min(rest, FULL_SCAN_SECONDS)
+        return counts
 
     async def prune_blobs(self, grace: float = BLOB_GRACE_SECONDS, *, dry_run: bool = False) -> UnusedBlobs:
         """Delete unreferenced blobs older than ``grace`` seconds. Scans the whole blob store."""

@@ -20,8 +20,6 @@ from blixard.domain.job_limits import LimitRule, WhenOver, token_bucket
 from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MAX_LIMITS
 
-MAX_QUEUES = 10_000
-"""Maximum number of queues in a listing."""
 NAMED, QUEUE = "named", "queue"
 _quota_decoder = msgspec.json.Decoder(Quota)
 
@@ -213,8 +211,9 @@ class LimitRepository(Repository):
     async def resume(self, namespace: str, queue: str) -> bool:
         return bool(await self._database.write(self._sql["resume_queue"], {"namespace": namespace, "name": queue}))
 
-    async def queues(self, namespace: str) -> list[StoredQueue]:
-        rows = await self._database.read(self._sql["list_queues"], {"namespace": namespace, "limit": MAX_QUEUES})
+    async def queues(self, namespace: str, after: str, contains: str, limit: int) -> list[StoredQueue]:
+        params: Params = {"namespace": namespace, "after": after, "contains": contains, "limit": limit}
+        rows = await self._database.read(self._sql["list_queues"], params)
         return [StoredQueue(as_text(row[0]), as_optional_int(row[1])) for row in rows]
 
     async def queue(self, namespace: str, name: str) -> StoredQueue | None:

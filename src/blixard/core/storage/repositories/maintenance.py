@@ -1,23 +1,24 @@
-"""Maintenance queries. Each does a bounded amount of work."""
+"""Maintenance queries. Each write does a bounded amount of work."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode, first_column
 from blixard.core.storage.statements import Repository
 from blixard.domain.state_machine import JobState
 
+NO_LIMIT = -1
+DeletedJob = tuple[str, str, int]
+"""Namespace, id and number of attempts, which identify the job's logs."""
+
 
 class MaintenanceRepository(Repository):
-    async def _delete(self, name: str, params: Params, *, dry_run: bool) -> list[Row]:
-        """Run a ``DELETE ... RETURNING`` statement. With ``dry_run``, only select the rows that it would return."""
-        statement = self._sql[name]
-        if not dry_run:
-            return await self._database.write(statement, params)
-        rest, _, columns = statement.sql.rstrip("; \n").removeprefix("DELETE").rpartition("RETURNING")
-        return await self._database.read(Statement(name=f"{name}_plan", sql=f"SELECT {columns}{rest}"), params)
+    def _as_select(self, name: str, columns: str = "") -> Statement:
+        """Turn a ``DELETE ... RETURNING`` statement into a query for the same rows, by default with its columns."""
+        rest, _, returned = self._sql[name].sql.rstrip("; \n").removeprefix("DELETE").rpartition("RETURNING")
+        return Statement(name=f"{name}_plan", sql=f"SELECT {columns or returned}{rest}")
 
     async def promote(self, now: int, limit: int) -> list[int]:
         """Make due jobs claimable; return the placement class of each."""
@@ -38,70 +39,88 @@ class MaintenanceRepository(Repository):
         return as_int(rows[0][0]) if rows else None
 
     async def delete_finished(
-        self, states: Sequence[JobState], since: int, before: int, limit: int, now: int, *, dry_run: bool = False
-    ) -> list[tuple[str, str, int]]:
-        """Delete jobs that finished in [since, before). Return (namespace, id, attempts) for deleting their logs."""
-        params: Params = {
-            "states": encode(states),
-            "finished_since": since,
-            "finished_before": before,
-            "limit": limit,
-            "now": now,
-        }
-        rows = await self._delete("delete_finished_jobs", params, dry_run=dry_run)
-        return [(as_text(r[0]), as_text(r[1]), as_int(r[2])) for r in rows]
+        self, states: Sequence[JobState], since: int, before: int, limit: int, now: int
+    ) -> tuple[list[DeletedJob], int]:
+        """Delete the oldest jobs that finished in [since, before). Return them, and ``since`` for the next call."""
+        params = _bind_finished(states, since, before, limit, now)
+        rows = await self._database.write(self._sql["delete_finished_jobs"], params)
+        return _to_deleted_jobs(rows), max((as_int(row[3]) for row in rows), default=since)
 
-    async def delete_named(
-        self, namespace: str, ids: Sequence[str], *, dry_run: bool = False
-    ) -> list[tuple[str, str, int]]:
-        """Delete those of ``ids`` that are finished and not awaited by other jobs. See ``delete_finished``."""
+    async def count_finished(self, states: Sequence[JobState], before: int, now: int) -> int:
+        """Return how many jobs ``delete_finished`` could delete now."""
+        params = _bind_finished(states, 0, before, NO_LIMIT, now)
+        rows = await self._database.read(self._as_select("delete_finished_jobs", "count(*)"), params)
+        return as_int(rows[0][0])
+
+    async def delete_named(self, namespace: str, ids: Sequence[str], *, dry_run: bool = False) -> list[DeletedJob]:
+        """Delete those of ``ids`` that are finished and not awaited by other jobs. ``dry_run`` only returns them."""
         params: Params = {"namespace": namespace, "ids": encode(ids)}
-        rows = await self._delete("delete_named_jobs", params, dry_run=dry_run)
-        return [(as_text(r[0]), as_text(r[1]), as_int(r[2])) for r in rows]
+        if dry_run:
+            return _to_deleted_jobs(await self._database.read(self._as_select("delete_named_jobs"), params))
+        return _to_deleted_jobs(await self._database.write(self._sql["delete_named_jobs"], params))
 
-    async def delete_events(self, before: int, limit: int, *, dry_run: bool = False) -> int:
-        return len(await self._delete("delete_events", {"before": before, "limit": limit}, dry_run=dry_run))
+    async def delete_events(self, before: int, limit: int) -> int:
+        return len(await self._database.write(self._sql["delete_events"], {"before": before, "limit": limit}))
 
-    async def delete_unused_specs(self, after: int, before: int, limit: int) -> tuple[int, int | None]:
-        """Delete the unused specs among the next ``limit``. Return how many, and the next cursor or None when done."""
-        rows = await self._database.read(self._sql["end_of_spec_stretch"], {"after": after, "limit": limit})
-        last = as_optional_int(rows[0][0])
-        if last is None:
-            return 0, None
-        params = {"after": after, "last": last, "before": before}
-        return len(await self._database.write(self._sql["delete_unused_specs"], params)), last
+    async def count_expired_events(self, before: int) -> int:
+        rows = await self._database.read(self._sql["count_expired_events"], {"before": before})
+        return as_int(rows[0][0])
 
-    async def delete_unused_classes(self, before: int, limit: int) -> int:
-        rows = await self._database.write(self._sql["delete_unused_classes"], {"before": before, "limit": limit})
-        if rows:
-            ids = encode([row[0] for row in rows])
-            await self._database.write(self._sql["delete_counts_of_missing_classes"], {"classes": ids})
-        return len(rows)
-
-    async def delete_unused_keys(self, homes_before: int, now: int, limit: int) -> int:
-        """Delete unused limit keys, fair-share keys and sticky keys, and return how many."""
-        homes = await self._database.write(self._sql["delete_old_homes"], {"before": homes_before, "limit": limit})
-        shares = await self._database.write(self._sql["delete_unused_shares"], {"limit": limit})
-        keys = await self._database.write(self._sql["delete_unused_limit_keys"], {"now": now, "limit": limit})
-        return len(homes) + len(shares) + len(keys)
+    async def delete_old_homes(self, before: int, limit: int) -> int:
+        """Delete up to ``limit`` sticky keys that were last used before a time, and return how many."""
+        return len(await self._database.write(self._sql["delete_old_homes"], {"before": before, "limit": limit}))
 
     async def delete_ended_sessions(self, before: int, limit: int) -> int:
         params = {"before": before, "limit": limit}
         return len(await self._database.write(self._sql["delete_ended_sessions"], params))
 
-    async def delete_empty_batches(
-        self, after: tuple[str, str], before: int, limit: int
-    ) -> tuple[int, tuple[str, str] | None]:
-        """Delete the empty batches among the next ``limit``. Return how many, and the next cursor or None when done."""
-        params: dict[str, str | int] = {"after_namespace": after[0], "after_id": after[1]}
-        rows = await self._database.read(self._sql["end_of_batch_stretch"], {**params, "limit": limit})
-        if not rows:
-            return 0, None
-        last = as_text(rows[0][0]), as_text(rows[0][1])
-        params |= {"last_namespace": last[0], "last_id": last[1], "before": before}
-        return len(await self._database.write(self._sql["delete_empty_batches"], params)), last
+    async def delete_unused_specs(self, before: int, step: int) -> int:
+        """Delete all specs without jobs, checking ``step`` per write, and return how many."""
+        return await self._sweep("end_of_spec_stretch", {"id": 0}, step, {"delete_unused_specs": {"before": before}})
+
+    async def delete_unused_classes(self, before: int, step: int) -> int:
+        """Delete all placement classes without specs, checking ``step`` per write, and return how many."""
+        deletions = {"delete_unused_classes": {"before": before}, "delete_counts_of_missing_classes": {}}
+        return await self._sweep("end_of_class_stretch", {"id": 0}, step, deletions)
+
+    async def delete_unused_keys(self, now: int, step: int) -> int:
+        """Delete all unused fair-share and limit keys, checking ``step`` per write, and return how many."""
+        first_share = {"namespace": "", "queue": "", "key": ""}
+        shares = await self._sweep("end_of_share_stretch", first_share, step, {"delete_unused_shares": {}})
+        deletions = {"delete_unused_limit_keys": {"now": now}}
+        return shares + await self._sweep("end_of_limit_key_stretch", {"id": 0}, step, deletions)
+
+    async def delete_empty_batches(self, before: int, step: int) -> int:
+        """Delete all batches without jobs, checking ``step`` per write, and return how many."""
+        deletions = {"delete_empty_batches": {"before": before}}
+        return await self._sweep("end_of_batch_stretch", {"namespace": "", "id": ""}, step, deletions)
+
+    async def _sweep(self, find_end: str, key: Params, step: int, deletions: Mapping[str, Params]) -> int:
+        """Run ``deletions`` on each range of a table after the primary key ``key``. Return the first one's row count.
+
+        The statement ``find_end`` selects the key that ends a range of ``step`` rows.
+        """
+        removed = 0
+        while True:
+            start = {f"after_{column}": value for column, value in key.items()}
+            ends = await self._database.read(self._sql[find_end], {**start, "limit": step})
+            if not ends:
+                return removed
+            key = dict(zip(key, ends[0], strict=True))
+            end = {f"last_{column}": value for column, value in key.items()}
+            writes = [(self._sql[name], {**params, **start, **end}) for name, params in deletions.items()]
+            results = await self._database.transaction(writes)
+            removed += len(results[0])
 
     async def referenced_blobs(self, digests: Sequence[str]) -> set[str]:
         """Return the subset of ``digests`` that the database references."""
         rows = await self._database.read(self._sql["find_referenced_blobs"], {"digests": encode(digests)})
         return set(first_column(rows))
+
+
+def _bind_finished(states: Sequence[JobState], since: int, before: int, limit: int, now: int) -> Params:
+    return {"states": encode(states), "finished_since": since, "finished_before": before, "limit": limit, "now": now}
+
+
+def _to_deleted_jobs(rows: Sequence[Row]) -> list[DeletedJob]:
+    return [(as_text(row[0]), as_text(row[1]), as_int(row[2])) for row in rows]

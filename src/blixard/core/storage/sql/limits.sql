@@ -158,8 +158,8 @@ UPDATE queues SET paused_at = NULL WHERE namespace = :namespace AND name = :name
 RETURNING name;
 
 -- name: list_queues
--- The queues by name.
-SELECT name, paused_at FROM queues WHERE namespace = :namespace ORDER BY name LIMIT :limit;
+-- The next queues whose names contain a text, by name.
+SELECT name, paused_at FROM queues WHERE namespace = :namespace AND name > :after AND instr(name, :contains) > 0 ORDER BY name LIMIT :limit;
 
 -- name: find_queue
 -- One queue.

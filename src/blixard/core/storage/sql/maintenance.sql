@@ -61,7 +61,7 @@ DELETE FROM jobs WHERE seq IN (
         ))
     ORDER BY finished_at, seq LIMIT :limit
 )
-RETURNING namespace, id, attempt;
+RETURNING namespace, id, attempt, finished_at;
 
 -- name: delete_named_jobs
 -- Remove those of the named jobs that have ended, except those whose end or result other jobs wait for.
@@ -90,16 +90,70 @@ DELETE FROM events WHERE seq IN (
 ) AND at < :before
 RETURNING seq;
 
+-- name: count_expired_events
+-- Count the events that precede the first one within its retention.
+SELECT count(*) FROM events WHERE seq < coalesce(
+    (SELECT seq FROM events WHERE seq > 0 AND at >= :before ORDER BY seq LIMIT 1), (SELECT max(seq) FROM events)
+);
+
 -- name: end_of_spec_stretch
--- The last id of the next :limit specs behind :after; NULL behind the last one.
+-- The last of the next :limit specs; no row after the last one.
 -- local
-SELECT max(id) FROM (SELECT id FROM specs WHERE id > :after ORDER BY id LIMIT :limit);
+SELECT id FROM (SELECT id FROM specs WHERE id > :after_id ORDER BY id LIMIT :limit) ORDER BY id DESC LIMIT 1;
 
 -- name: delete_unused_specs
 -- Remove old specs without jobs within one stretch of ids.
 DELETE FROM specs
-WHERE id > :after AND id <= :last AND created_at < :before
+WHERE id > :after_id AND id <= :last_id AND created_at < :before
     AND NOT EXISTS (SELECT 1 FROM jobs WHERE jobs.spec_id = specs.id)
+RETURNING id;
+
+-- name: end_of_class_stretch
+-- The last of the next :limit placement classes; no row after the last one.
+-- local
+SELECT id FROM (SELECT id FROM placement_classes WHERE id > :after_id ORDER BY id LIMIT :limit) ORDER BY id DESC LIMIT 1;
+
+-- name: delete_unused_classes
+-- Remove old placement classes without specs within one stretch of ids.
+DELETE FROM placement_classes
+WHERE id > :after_id AND id <= :last_id AND created_at < :before
+    AND NOT EXISTS (SELECT 1 FROM specs WHERE specs.class_id = placement_classes.id)
+RETURNING id;
+
+-- name: delete_counts_of_missing_classes
+-- Remove the counters of deleted placement classes within one stretch of ids.
+DELETE FROM class_counts
+WHERE class_id > :after_id AND class_id <= :last_id
+    AND NOT EXISTS (SELECT 1 FROM placement_classes WHERE id = class_counts.class_id);
+
+-- name: end_of_share_stretch
+-- The last of the next :limit shares; no row after the last one.
+-- local
+SELECT namespace, queue, key FROM (
+    SELECT namespace, queue, key FROM shares WHERE (namespace, queue, key) > (:after_namespace, :after_queue, :after_key)
+    ORDER BY namespace, queue, key LIMIT :limit
+) ORDER BY namespace DESC, queue DESC, key DESC LIMIT 1;
+
+-- name: delete_unused_shares
+-- Remove shares that no placement class names, within one stretch.
+DELETE FROM shares
+WHERE (namespace, queue, key) > (:after_namespace, :after_queue, :after_key)
+    AND (namespace, queue, key) <= (:last_namespace, :last_queue, :last_key)
+    AND NOT EXISTS (
+        SELECT 1 FROM placement_classes AS p WHERE p.namespace = shares.namespace AND p.queue = shares.queue AND p.share = shares.key
+    )
+RETURNING key;
+
+-- name: end_of_limit_key_stretch
+-- The last of the next :limit limit keys; no row after the last one.
+-- local
+SELECT id FROM (SELECT id FROM limit_keys WHERE id > :after_id ORDER BY id LIMIT :limit) ORDER BY id DESC LIMIT 1;
+
+-- name: delete_unused_limit_keys
+-- Remove keys whose bucket is full and that no placement class names, within one stretch of ids.
+DELETE FROM limit_keys
+WHERE id > :after_id AND id <= :last_id AND full_at <= :now
+    AND NOT EXISTS (SELECT 1 FROM class_limits WHERE key_id = limit_keys.id)
 RETURNING id;
 
 -- name: delete_ended_sessions

@@ -16,10 +16,10 @@ ROWS = 50
 
 async def show(request: PageRequest) -> Response:
     """Show the queues sorted by name, so that rows do not move while the page is open."""
-    limits, queues = await request.call(routes.LIMITS), await request.call(routes.QUEUES)
+    limits = await request.call(routes.LIMITS)
     name, after = get_first(request.query, "name").strip(), get_first(request.query, "after")
     path = f"queues?name={url_quote(name)}"
-    found = sorted((each for each in queues if name in each.name and each.name > after), key=lambda each: each.name)
+    found = await request.call(routes.QUEUES, query=routes.QueuesQuery(after=after, contains=name, limit=ROWS + 1))
     visible = found[:ROWS]
     quotas = [each for each in await request.call(routes.QUOTAS) if each.namespace == request.access.namespace]
     return request.render(
@@ -30,7 +30,7 @@ async def show(request: PageRequest) -> Response:
         say_amount=format_amount,
         live_view=f"{path}&after={url_quote(after)}",
         queues=visible,
-        is_long=len(queues) > ROWS,
+        is_long=bool(name or after) or len(found) > ROWS,
         is_first=not after,
         name=name,
         next_page=f"{path}&after={url_quote(visible[-1].name)}" if len(found) > ROWS else "",
@@ -60,7 +60,9 @@ async def set_queue_limit(request: PageRequest) -> Response:
     if rule == LimitRule():
         await request.call(routes.REMOVE_QUEUE_LIMIT, queue=queue)
         return request.redirect_back("queues", f"The queue {queue!r} no longer has a limit.")
-    current = next((each.limit for each in await request.call(routes.QUEUES) if each.name == queue), None)
+    # Of the names after its prefix that contain it, the queue's own comes first or nearly so.
+    candidates = await request.call(routes.QUEUES, query=routes.QueuesQuery(after=queue[:-1], contains=queue))
+    current = next((each.limit for each in candidates if each.name == queue), None)
     await request.call(routes.SET_QUEUE_LIMIT, preserve_hidden_settings(rule, current), queue=queue)
     return request.redirect_back("queues", f"Limit set on queue {queue!r}.")
 

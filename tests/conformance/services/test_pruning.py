@@ -1,0 +1,70 @@
+"""Retention keeps up with any backlog."""
+
+import asyncio
+
+import pytest
+
+from blixard.core.services.maintenance.config import DAY, REST_FACTOR, PrunerConfig
+from blixard.core.services.maintenance.pruner import Pruner
+from blixard.core.storage.files.logs import LogAppend
+from blixard.domain.job_io.log import LogRecord
+from blixard.domain.job_limits import Limit, LimitRule, Share
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
+
+
+@pytest.fixture
+def pruner(plane):
+    found = plane.maintenance.find(Pruner)
+    found._config = PrunerConfig(step=2)
+    return found
+
+
+async def test_one_pass_deletes_the_backlog(plane, clock, pruner):
+    await plane.limits.set(NAMESPACE, "each", LimitRule(concurrency=1))
+    for number in range(10):
+        key = f"tenant-{number}"
+        spec = make_spec(tags=(key,), share=Share(key), limits=(Limit("each", key),))
+        for job in await submit(plane, 12, spec=spec):
+            if number != 4:
+                await plane.commands.cancel_job(NAMESPACE, job)
+    clock.advance(91 * DAY)
+    planned = await plane.maintenance.plan_pruning()
+    counts = await pruner.run_once()
+    assert counts.items() >= {"jobs": 108, "events": 227, "specs": 9, "classes": 9, "keys": 18}.items()
+    assert planned.items() >= {"jobs": 108, "events": 227}.items()
+    worker = ScriptedWorker(plane)
+    await worker.register()
+    assert len(await worker.claim(4)) == 1
+
+
+async def test_slow_sweep_rests(plane, clock, pruner, monkeypatch):
+    async def take_a_second(*_):
+        clock.advance(1)
+        return 0
+
+    monkeypatch.setattr(pruner._maintenance, "delete_unused_specs", take_a_second)
+    assert "specs" in await pruner.run_once()
+    assert "specs" not in await pruner.run_once()
+    clock.advance(REST_FACTOR)
+    assert "specs" in await pruner.run_once()
+    assert "specs" in await plane.maintenance.prune_now()
+
+
+async def test_cancelled_pass_leaves_no_logs(plane, clock, pruner, monkeypatch):
+    (job,) = await submit(plane)
+    records = [LogRecord(1, "stdin", b"input")]
+    await plane.log_store.append([LogAppend(namespace=NAMESPACE, job_id=job, attempt=0, records=records)])
+    await plane.commands.cancel_job(NAMESPACE, job)
+    clock.advance(31 * DAY)
+    delete = plane.log_store.delete
+
+    async def cancel_first(keys):
+        running.cancel()
+        await asyncio.sleep(0)
+        await delete(keys)
+
+    monkeypatch.setattr(plane.log_store, "delete", cancel_first)
+    running = asyncio.create_task(pruner.run_once())
+    with pytest.raises(asyncio.CancelledError):
+        await running
+    assert not (await plane.log_store.read(NAMESPACE, job, 0)).entries

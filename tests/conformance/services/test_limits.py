@@ -464,3 +464,11 @@ async def test_a_queue_behind_those_that_are_listed_can_be_paused(
     assert (paused.name, paused.counts) == ("b", {JobState.PENDING: 1})
     assert paused.paused_at is not None
     assert (await plane.limits.resume(NAMESPACE, "b")).paused_at is None
+
+
+@pytest.mark.parametrize("rule", [LimitRule(concurrency=1), LimitRule(rate="1/h")], ids=["concurrency", "rate"])
+async def test_queue_limit_survives_pruning(plane: ControlPlane, worker: ScriptedWorker, rule: LimitRule) -> None:
+    await plane.limits.set_queue(NAMESPACE, "mail", rule)
+    await plane.maintenance.prune_now()
+    await submit(plane, 4, spec=make_spec(queue="mail"))
+    assert len(await worker.claim(want=4)) == 1

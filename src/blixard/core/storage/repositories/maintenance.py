@@ -109,8 +109,8 @@ class MaintenanceRepository(Repository):
             key = dict(zip(key, ends[0], strict=True))
             end = {f"last_{column}": value for column, value in key.items()}
             writes = [(self._sql[name], {**params, **start, **end}) for name, params in deletions.items()]
-            results = await self._database.transaction(writes)
-            removed += len(results[0])
+            counts = await self._database.transaction(writes)
+            removed += counts[0]
 
     async def referenced_blobs(self, digests: Sequence[str]) -> set[str]:
         """Return the subset of ``digests`` that the database references."""

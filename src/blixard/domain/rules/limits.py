@@ -37,6 +37,8 @@ MAX_AFTER = 1_000
 """Dependencies per job. A batch counts as one."""
 MAX_BOUND_BYTES = 4 * MIB
 """Total size of the dependency results passed to one job, excluding those over 64 KiB, which are passed as blobs."""
+MAX_BOUND_FILES = 20_000
+"""Input files of a job, including those that it takes from other jobs. Each one is a mount in its sandbox."""
 MAX_BOUND_RESULTS = 10_000
 """Results of one batch that can be passed to a job as arguments."""
 MAX_QUARANTINE_SECONDS = 30 * 24 * 3600.0

@@ -71,12 +71,16 @@ def build_executor_call(number: int, execution: Execution, *, places_inputs: boo
 def list_input_placements(access: JobAccess) -> tuple[InputPlacement, ...]:
     """Return the files to put in the working directory of an unsandboxed job."""
     inputs: list[InputPlacement] = []
+    linked: tuple[str, ...] = ()
     for mount in access.mounts:
         path = mount.path_in_work or mount.target
         is_link = mount.kind is MountKind.HERE
         # A file below a linked directory is already visible through that link.
-        if not any(other.is_link and path.startswith(f"{other.path}/") for other in inputs):
-            inputs.append(InputPlacement(mount.source, path, is_link=is_link))
+        if path.startswith(linked):
+            continue
+        inputs.append(InputPlacement(mount.source, path, is_link=is_link))
+        if is_link:
+            linked += (f"{path}/",)
     return tuple(inputs)
 
 

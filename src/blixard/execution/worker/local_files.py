@@ -15,6 +15,8 @@ from blixard.execution.worker.gateways.gateway import WorkerGateway
 
 DEFAULT_CACHE_BYTES = 2048 * MIB
 """Default size limit of the cache. Files of running jobs are never evicted."""
+MAX_FETCHES_PER_JOB = 64
+"""Concurrent fetches of one job, so that its thousands of input files do not hold up the other jobs."""
 
 
 class _LocalFile:
@@ -61,15 +63,21 @@ class LocalFiles:
         Raises the gateway's errors, ``InvalidRequest`` for a corrupt bundle, or ``OSError``. Nothing is pinned on
         error.
         """
-        wanted = {digest: self._pin_one(digest, unpacked=digest == bundle) for digest in dict.fromkeys(digests)}
+        distinct = list(dict.fromkeys(digests))
+        wanted: dict[str, _LocalFile] = {}
+        paths: dict[str, Path] = {}
         try:
-            return {digest: await self._path(file) for digest, file in wanted.items()}
+            for start in range(0, len(distinct), MAX_FETCHES_PER_JOB):
+                page = distinct[start : start + MAX_FETCHES_PER_JOB]
+                wanted |= {digest: self._pin_one(digest, unpacked=digest == bundle) for digest in page}
+                paths |= {digest: await self._path(wanted[digest]) for digest in page}
         except BaseException:
             # Unpin by object, not by digest: a failed fetch is removed from the table, and a new entry may have
             # replaced it.
             for file in wanted.values():
                 file.pins -= 1
             raise
+        return paths
 
     def unpin(self, digests: Iterable[str]) -> None:
         for digest in digests:

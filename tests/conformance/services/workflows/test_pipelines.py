@@ -145,6 +145,23 @@ async def test_artifacts_become_input_files(rig):
     assert await rig.result(body) == [{f"{name}.csv": f"{name}.csv" for name in "abc"}, [{"in/a.csv": "a.csv"}]]
 
 
+@cluster_in_release
+async def test_equal_file_names_get_a_directory_per_job(rig):
+    bodies.update(write=write, list=list_files)
+
+    def body():
+        different = task.submit_batch(["write"] * 2, ["a.csv"] * 2, ["x", "y"])
+        same = task.submit_batch(["write"] * 2, ["b.csv"] * 2)
+        inputs = ([different, same], {"in/{index}": same}, {"part-{index}": different})
+        return [task.options(input=each).submit("list") for each in inputs]
+
+    assert await rig.result(body) == [
+        {"0/a.csv": "a.csv x", "1/a.csv": "a.csv y", "b.csv": "b.csv"},
+        {"in/0/b.csv": "b.csv", "in/1/b.csv": "b.csv"},
+        {"part-0/a.csv": "a.csv x", "part-1/a.csv": "a.csv y"},
+    ]
+
+
 def test_handles_work_under_inline_and_in_a_rerun(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     bodies.update(write=write, list=list_files, days=lambda: next_day.submit(next_day.submit(dt.date(2030, 1, 1))))
@@ -159,12 +176,12 @@ def test_handles_work_under_inline_and_in_a_rerun(tmp_path, monkeypatch):
 
 @cluster_in_release
 async def test_invalid_input_files_fail_the_run(rig, monkeypatch):
-    monkeypatch.setattr("blixard.core.services.dispatch.bound_results.MAX_INPUTS", 3)
+    monkeypatch.setattr("blixard.core.services.dispatch.bound_results.MAX_BOUND_FILES", 3)
     bodies.update(write=write)
     other = await rig.run(lambda: None)
     for inputs, message in (
         (lambda: [task.submit("write", "a"), task.submit("write", "a", "b")], "conflicts with another input"),
-        (lambda: [task.submit("write", *"abcd")], "MAX_INPUTS"),
+        (lambda: [task.submit("write", *"abcd")], "MAX_BOUND_FILES"),
         (lambda: [task.submit("write", "out")], "output directory"),
         (lambda: {"../up": task.submit("write", "a")}, "invalid input file path"),
         (lambda: [task.handle(other.id)], "not submitted by this workflow"),

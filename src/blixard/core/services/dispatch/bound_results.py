@@ -14,12 +14,36 @@ from blixard.domain.dependency import INPUT_FILES
 from blixard.domain.grants import InputFile, check_input_paths
 from blixard.domain.lease import BoundResult, ClaimedJob
 from blixard.domain.rules.batch import batch_job_id, is_batch_id
-from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_BOUND_BYTES, MAX_INPUTS
+from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_BOUND_BYTES, MAX_BOUND_FILES
 from blixard.domain.state_machine import JobState
 from blixard.errors import InvalidRequest
 from blixard.protocol.jobs import JobResult
 
+INDEX_PLACEHOLDER = "{index}"
+"""In the directory for a batch's files, this stands for the index of the job that wrote each file."""
 _SEPARATE = "use distinct file names, or a directory for each job: input={'a': first, 'b': second}"
+
+
+class _Artifact(msgspec.Struct, frozen=True):
+    """A file of the job ``source``, whose path holds ``INPUT_FILES``, a directory and, for a batch, an index."""
+
+    source: BoundResult
+    name: str
+    digest: str
+
+    @property
+    def batch(self) -> str | None:
+        """The id of the batch, if the files of a whole batch were requested."""
+        return self.source.job.rpartition(".")[0] if self.source.path[2:] else None
+
+    def get_path(self, *, by_index: bool) -> str:
+        """Return the path in the receiving job. With ``by_index``, each job of the batch has its own directory."""
+        directory = str(self.source.path[1])
+        if by_index and INDEX_PLACEHOLDER not in directory:
+            directory = posixpath.join(directory, INDEX_PLACEHOLDER)
+        if self.batch:
+            directory = directory.replace(INDEX_PLACEHOLDER, str(self.source.path[2]))
+        return posixpath.join(directory, self.name).removeprefix("./")
 
 
 class ResultBinder:
@@ -69,16 +93,20 @@ class ResultBinder:
 
     async def _list_inputs(self, job: ClaimedJob, sources: Sequence[BoundResult]) -> tuple[InputFile, ...]:
         """Return the job's own input files and the artifacts of ``sources``. Raises ``InvalidRequest``."""
-        found = await self._artifacts.list_for_jobs(job.ref.namespace, [item.job for item in sources], MAX_INPUTS + 1)
-        if len(job.inputs) + len(found) > MAX_INPUTS:
+        ids = [item.job for item in sources]
+        found = await self._artifacts.list_for_jobs(job.ref.namespace, ids, MAX_BOUND_FILES + 1)
+        if len(job.inputs) + len(found) > MAX_BOUND_FILES:
             raise InvalidRequest(
-                f"the job has more than {MAX_INPUTS} input files (MAX_INPUTS)", hint="combine them into an archive"
+                f"the job has more than {MAX_BOUND_FILES} input files (MAX_BOUND_FILES)",
+                hint="combine them into an archive",
             )
+        artifacts = [_Artifact(sources[index], name, digest) for index, name, digest in found]
+        conflicting = _find_conflicting_batches(artifacts)
         digests = {file.path: file.digest for file in job.inputs}
-        for index, name, digest in found:
-            path = posixpath.join(str(sources[index].path[1]), name).removeprefix("./")
-            if digests.setdefault(path, digest) != digest:
-                raise InvalidRequest(f"the file {path!r} of job {sources[index].job} conflicts with another input")
+        for artifact in artifacts:
+            path = artifact.get_path(by_index=artifact.batch in conflicting)
+            if digests.setdefault(path, artifact.digest) != artifact.digest:
+                raise InvalidRequest(f"the file {path!r} of job {artifact.source.job} conflicts with another input")
         check_input_paths(list(digests))
         return tuple(InputFile(path=path, digest=digest) for path, digest in digests.items())
 
@@ -91,6 +119,16 @@ class ResultBinder:
             msgspec.structs.replace(item, job=batch_job_id(batch.id, index), path=(*item.path, index))
             for index in range(batch.total)
         ]
+
+
+def _find_conflicting_batches(artifacts: Sequence[_Artifact]) -> set[str]:
+    """Return the batches in which two jobs wrote different files of the same name."""
+    digests: dict[tuple[str, str], str] = {}
+    conflicting = set()
+    for artifact in artifacts:
+        if artifact.batch and digests.setdefault((artifact.batch, artifact.name), artifact.digest) != artifact.digest:
+            conflicting.add(artifact.batch)
+    return conflicting
 
 
 def _attach_result(item: BoundResult, found: Mapping[str, JobResult]) -> BoundResult:

@@ -150,20 +150,31 @@ async def _explain_empty_result(client: AsyncClient, where: JobFilter) -> None:
     "For a map id, show the map's progress.",
     epilog=examples("job job_01jd…", "job last --json", "job map_3f…_1"),
 )
-def job(ctx: Context, job_id: Id, as_json: Json = False) -> int:
+def job(
+    ctx: Context,
+    job_id: Id,
+    show_all: Annotated[
+        bool, option("--all", help="List every step and attempt of a long run, and its latest 1,000 events.")
+    ] = False,
+    as_json: Json = False,
+) -> int:
     async def run_with_client(client: AsyncClient) -> int:
         if is_batch_id(job_id):
+            if show_all:
+                raise InvalidRequest("--all does not apply to a map", hint=f"run: blixard jobs --batch {job_id}")
             batch = await client.batch(job_id)
             print_json(batch) if as_json else print_line(describe_batch(batch))
             return 0
         found = await resolve_id(client, job_id)
         detail = await client.job(found)
+        if show_all and detail.omitted_steps:
+            detail = msgspec.structs.replace(detail, steps=await client.steps(found), omitted_steps=0)
         events = await client.events(found)
         tree = JobTree(id=detail.id, parent=None)
         with contextlib.suppress(NotFound):  # Older servers lack this route.
             tree = await client.tree(found)
         fields = {**struct_fields(detail), "events": events, "tree": tree}
-        print_result(fields, describe_job(detail, events, tree), as_json=as_json)
+        print_result(fields, describe_job(detail, events, tree, show_all=show_all), as_json=as_json)
         return 0
 
     try:

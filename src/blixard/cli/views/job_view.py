@@ -12,6 +12,7 @@ from blixard.cli.invocation import Invocation
 from blixard.cli.output import format_time, print_table, wrap_text
 from blixard.client.results import describe_error
 from blixard.domain.dependency import On
+from blixard.domain.event import EventType
 from blixard.domain.identifiers.short_ids import shorten_id, shorten_ids
 from blixard.domain.image import BUILDING_IMAGE
 from blixard.domain.job_io.log import to_single_line
@@ -19,7 +20,7 @@ from blixard.domain.outcome import EXIT_CODE
 from blixard.domain.requirements import WITHOUT_SANDBOX
 from blixard.domain.state_machine import LEASED, WAITING, JobState
 from blixard.domain.text.quantities import format_duration
-from blixard.domain.text.spec_text import describe_options, is_named_by
+from blixard.domain.text.spec_text import describe_binary, describe_options, is_named_by
 from blixard.domain.worker import SessionState
 from blixard.errors import BlixardError
 from blixard.protocol.jobs import (
@@ -33,6 +34,7 @@ from blixard.protocol.jobs import (
     StepView,
     WhyView,
 )
+from blixard.protocol.jobs.recent_history import RecentHistory, collapse_history, select_recent
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -144,8 +146,8 @@ def format_age(seconds: float) -> str:
     return f"{max(0, int(seconds))}s"
 
 
-def describe_job(job: JobDetail, events: Sequence[EventView], tree: JobTree) -> str:
-    """Return the output of `blixard job ID`."""
+def describe_job(job: JobDetail, events: Sequence[EventView], tree: JobTree, *, show_all: bool) -> str:
+    """Return the output of `blixard job ID`. Long lists are collapsed unless ``show_all`` is true."""
     from blixard.cli.views.tree_view import describe_tree  # lazy, since `blixard run` imports this module
 
     lines = format_fields(_iter_fields(job, tree.parent)) + describe_tree(tree)
@@ -156,17 +158,19 @@ def describe_job(job: JobDetail, events: Sequence[EventView], tree: JobTree) -> 
         lines += ["", job.not_kept.describe()]
     if job.after:
         lines += ["", "after", *(f"  {_describe_parent(parent)}" for parent in job.after)]
-    if job.steps:
-        lines += ["", "steps", *(f"  {_describe_step(step)}" for step in job.steps)]
-    if job.attempts:
-        lines += ["", "attempts", *(_describe_attempt(attempt) for attempt in job.attempts)]
-    if events:
-        lines += [
-            "",
-            "events",
-            *(f"  {format_time(event.at)}  {event.type}{_describe_source(event)}" for event in events),
-        ]
+    history = RecentHistory(attempts=job.attempts, steps=job.steps) if show_all else collapse_history(job)
+    recent = events if show_all else select_recent(events, lambda event: event.type is EventType.REOPENED)
+    more_events = "earlier events" if len(recent) < len(events) else ""
+    lines += _format_section("steps", [f"  {_describe_step(step)}" for step in history.steps], history.more_steps)
+    lines += _format_section("attempts", [_describe_attempt(each) for each in history.attempts], history.more_attempts)
+    lines += _format_section("events", [_describe_event(event) for event in recent], more_events)
     return "\n".join(lines)
+
+
+def _format_section(title: str, rows: list[str], hidden: str) -> list[str]:
+    """Return the rows below their title. ``hidden`` describes the rows that were left out."""
+    summary = [f"  … {hidden}; --all lists them"] if hidden else []
+    return ["", title, *summary, *rows] if rows else []
 
 
 def describe_batch(batch: BatchView) -> str:
@@ -205,10 +209,7 @@ def _iter_fields(job: JobDetail, parent: str | None) -> Iterator[tuple[str, str]
     yield "error", to_single_line(describe_error(job.error)) if job.error else ""
     yield "runs", f"{job.runtime}, isolation {job.isolation}"
     if not job.display_call or "…" in job.display_call:
-        yield (
-            "arguments",
-            f"blob {job.arguments_blob}" if job.arguments_blob else _truncate(bytes(job.arguments).decode()),
-        )
+        yield "arguments", _describe_value(job, bytes(job.arguments), job.arguments_blob)
     yield "queue", f"{job.queue}, priority {job.priority}"
     yield "tags", ", ".join(job.tags)
     yield "headers", ", ".join(f"{name}={_truncate(value)}" for name, value in job.headers.items())
@@ -227,7 +228,14 @@ def _iter_fields(job: JobDetail, parent: str | None) -> Iterator[tuple[str, str]
     yield "progress", f"{format_progress(job.progress)}, at {format_time(job.progress.at)}" if job.progress else ""
     yield "worker", job.worker or ""
     yield "exit code", "" if job.exit_code is None else str(job.exit_code)
-    yield "result", f"blob {job.result_blob}" if job.result_blob else _truncate(bytes(job.result or b"").decode())
+    yield "result", _describe_value(job, bytes(job.result or b""), job.result_blob)
+
+
+def _describe_value(job: JobDetail, value: bytes, blob: str | None) -> str:
+    """Describe a job's arguments or result, which are stored either inline or as a blob."""
+    if blob:
+        return f"blob {blob}"
+    return describe_binary(job.spec.payload, value) or _truncate(value.decode())
 
 
 def _truncate(text: str, limit: int = 2_000) -> str:
@@ -255,9 +263,10 @@ def _describe_parent(parent: ParentView) -> str:
     return f"{parent.job}: {_REQUIRED_OUTCOMES[parent.on]}, {now}"
 
 
-def _describe_source(event: EventView) -> str:
+def _describe_event(event: EventView) -> str:
     worker = f" on {event.worker}" if event.worker else ""
-    return f" (attempt {event.attempt}{worker})" if event.attempt else ""
+    source = f" (attempt {event.attempt}{worker})" if event.attempt else ""
+    return f"  {format_time(event.at)}  {event.type}{source}"
 
 
 def describe_why(view: WhyView) -> str:

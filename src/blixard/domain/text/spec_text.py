@@ -60,6 +60,14 @@ def describe_call(payload: Payload, arguments: bytes | None, sources: Sequence[R
     return text if len(text) <= MAX_CALL else f"{text[: MAX_CALL - 1]}…"
 
 
+def describe_binary(payload: Payload, value: bytes) -> str | None:
+    """Return the encoding and size of binary arguments or a binary result, or None if the stored JSON is readable."""
+    if not isinstance(payload, FunctionPayload) or payload.encoding in _READABLE or not value.startswith(b'"'):
+        return None
+    base64_digits = len(value.strip(b'"='))
+    return f"{payload.encoding}, {format_size(base64_digits * 3 // 4)}"
+
+
 def _describe_source(source: ResultSource) -> str:
     name = source.name or source.job
     if not name.endswith((".py", ".wasm")):

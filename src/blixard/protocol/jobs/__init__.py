@@ -166,6 +166,8 @@ class JobDetail(JobView, frozen=True, kw_only=True, omit_defaults=True):
     not_kept: NotKept | None = None
     attempts: list[AttemptView]
     steps: list[StepView] = []
+    """The job's open and latest steps, at most 1,000. ``omitted_steps`` counts the others."""
+    omitted_steps: int = 0
     after: list[ParentView] = []
     """The job's dependencies, at most 1,000."""
     headers: dict[str, str] = {}
@@ -305,6 +307,13 @@ class StepView(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_default
     ended_at: dt.datetime | None = None
     wake_at: dt.datetime | None = None
     blob: str | None = None
+
+
+class StepPage(msgspec.Struct, JsonView, frozen=True, kw_only=True):
+    """Up to 1,000 steps, in order. ``next_position`` fetches the next page, or is null on the last one."""
+
+    steps: list[StepView]
+    next_position: int | None
 
 
 def _null() -> msgspec.Raw:
@@ -469,6 +478,12 @@ class StreamQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     after: Position = 0
     wait: float = 0.0
+
+
+class StepsQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """List steps from ``position`` on."""
+
+    position: Position = 0
 
 
 class ResultsQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -22,6 +22,8 @@ from blixard.protocol.jobs import (
     SignalReply,
     SignalRequest,
     StatsView,
+    StepPage,
+    StepsQuery,
     StreamPage,
     StreamQuery,
     SubmitReply,
@@ -156,6 +158,17 @@ LOGS = Route(
     reply=LogPageView,
     scopes=READ_SCOPE,
     query=LogsQuery,
+)
+STEPS = Route(
+    name="steps",
+    summary="List a job's durable steps, sleeps and waits",
+    method="GET",
+    path="/jobs/{job_id}/steps",
+    request=NOTHING,
+    reply=StepPage,
+    served_by="queries.steps",
+    scopes=READ_SCOPE,
+    query=StepsQuery,
 )
 SIGNAL = Route(
     name="signal",

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import msgspec
 
 from blixard.protocol.jobs import JobDetail
+from blixard.protocol.jobs.recent_history import RecentHistory
 from blixard.protocol.tree import TreeNode
 
-MAX_ROWS = 200
 STEP = 1.25
 
 
@@ -28,20 +28,22 @@ class Bar(msgspec.Struct, frozen=True, kw_only=True):
     note: str = ""
 
 
-def build_timeline(job: JobDetail, now: dt.datetime) -> list[Bar]:
-    """Return a bar for the initial wait, then one for each attempt and step in start order."""
+def build_timeline(job: JobDetail, history: RecentHistory, now: dt.datetime) -> list[Bar]:
+    """Return a bar for each attempt and step in start order, after one for the initial wait if none is left out."""
     rows: list[tuple[str, str, str, dt.datetime, dt.datetime | None, str]] = []
-    first_start = min((a.started_at or a.claimed_at for a in job.attempts), default=None)
-    rows.append(("Waited", "wait", job.queue, job.created_at, first_start or job.finished_at, ""))
-    for attempt in job.attempts:
+    for attempt in history.attempts:
         outcome = "running" if attempt.outcome is None else attempt.outcome.replace("_", " ")
         note = f"{attempt.error.type}: {attempt.error.message}" if attempt.error else ""
         started = attempt.started_at or attempt.claimed_at
         rows.append((f"Attempt {attempt.attempt}", outcome, attempt.worker, started, attempt.finished_at, note))
-    rows += [(s.name or s.kind.value, "step", s.kind.value, s.started_at, s.ended_at, "") for s in job.steps]
-    rows = [rows[0], *sorted(rows[1:], key=lambda row: row[3])][-MAX_ROWS:]
-    total = _get_span(job.created_at, job.finished_at, now)
-    return [_make_bar(job.created_at, total, *row) for row in rows]
+    rows += [(s.name or s.kind.value, "step", s.kind.value, s.started_at, s.ended_at, "") for s in history.steps]
+    rows.sort(key=lambda row: row[3])
+    if not history.more_attempts:
+        first_start = min((a.started_at or a.claimed_at for a in job.attempts), default=None)
+        rows.insert(0, ("Waited", "wait", job.queue, job.created_at, first_start or job.finished_at, ""))
+    origin = rows[0][3]
+    total = _get_span(origin, job.finished_at, now)
+    return [_make_bar(origin, total, *row) for row in rows]
 
 
 def build_node_bars(nodes: Sequence[TreeNode], now: dt.datetime) -> list[Bar | None]:

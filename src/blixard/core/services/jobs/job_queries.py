@@ -12,7 +12,15 @@ from blixard.core.services.core import Core
 from blixard.core.services.jobs.tree import build_tree
 from blixard.core.services.jobs.waiters import Waiters
 from blixard.core.services.jobs.why import WhyService
-from blixard.core.services.views import batch_view, check_page_limit, event_view, job_detail, job_view, to_datetime
+from blixard.core.services.views import (
+    batch_view,
+    check_page_limit,
+    event_view,
+    job_detail,
+    job_view,
+    step_view,
+    to_datetime,
+)
 from blixard.core.storage.repositories.jobs import FAR_FUTURE, ListedJob, ListingBounds
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import split_short_id
@@ -32,12 +40,14 @@ from blixard.protocol.jobs import (
     JobView,
     Reason,
     StatsView,
+    StepPage,
     WaitReply,
     WhyView,
 )
 from blixard.protocol.tree import JobTree
 
 MAX_WAIT_IDS = 1_000
+STEPS_PER_PAGE = 1_000
 MAX_BACKLOGS = 20
 """Maximum number of placement classes that ``backlogs`` returns."""
 MAX_CURSOR_DIGITS = 18
@@ -86,14 +96,23 @@ class JobQueryService:
         job = await self.find_by_id(namespace, job_id)
         job_id = job.id
         parents = await self._dependencies.list_parents(namespace, job_id, MAX_AFTER)
-        steps = await self._steps.list_for_job(namespace, job_id)
+        steps, omitted = await self._steps.list_recent(namespace, job_id, STEPS_PER_PAGE)
         detail = job_detail(job, await self._jobs.attempts(job), parents, steps)
+        if omitted:
+            detail = msgspec.structs.replace(detail, omitted_steps=omitted)
         if awaited := await self._repositories.tree.count_awaited_children(namespace, [job]):
             detail = msgspec.structs.replace(detail, waits_for=awaited[job_id])
         if not job_id.startswith("sch_"):
             return detail
         schedule = await self._repositories.schedules.get_name(namespace, job_id.partition(".")[0])
         return msgspec.structs.replace(detail, schedule=schedule)
+
+    async def steps(self, namespace: str, job_id: str, *, position: int = 0) -> StepPage:
+        """Return a page of a job's steps, from ``position`` on. Raises ``JobNotFound``."""
+        job = await self.find_by_id(namespace, job_id)
+        found = await self._steps.list_page(namespace, job.id, position, STEPS_PER_PAGE + 1)
+        next_position = found.pop().position if len(found) > STEPS_PER_PAGE else None
+        return StepPage(steps=[step_view(step) for step in found], next_position=next_position)
 
     async def jobs(self, namespace: str, where: JobFilter, *, limit: int = 100, cursor: str | None = None) -> JobPage:
         """Return up to ``limit`` (1 to 1,000) jobs, newest first. Raises ``InvalidRequest``, ``ScheduleNotFound``."""

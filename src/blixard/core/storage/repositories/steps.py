@@ -87,10 +87,18 @@ class StepRepository(Repository):
         params: Params = {"namespace": ref.namespace, "id": ref.job_id, "position": position, "limit": limit}
         return msgspec.convert(await self._database.read(self._sql["list_step_records"], params), list[StepRecord])
 
-    async def list_for_job(self, namespace: str, job_id: str) -> list[StoredStep]:
-        """Return all steps in order, without their values."""
-        any_steps = await self._database.read(self._sql["has_steps"], {"namespace": namespace, "id": job_id})
-        return await self._list("list_steps", namespace, job_id) if any_steps else []
+    async def list_page(self, namespace: str, job_id: str, position: int, limit: int) -> list[StoredStep]:
+        """Return up to ``limit`` steps from ``position`` on, without their values."""
+        return await self._list("list_steps", namespace, job_id, position=position, limit=limit)
+
+    async def list_recent(self, namespace: str, job_id: str, limit: int) -> tuple[list[StoredStep], int]:
+        """Return up to ``limit`` open or latest steps in order, without their values, and the number of the others."""
+        job: Params = {"namespace": namespace, "id": job_id}
+        has_steps = await self._database.read(self._sql["has_steps"], job)
+        rows = await self._database.read(self._sql["list_recent_steps"], {**job, "limit": limit}) if has_steps else []
+        total = as_int(rows[0][-1]) if rows else 0
+        steps = sorted(map(_step_from_row, rows), key=lambda step: step.position)
+        return steps, total - len(steps)
 
     async def list_pending(self, namespace: str, job_id: str) -> list[StoredStep]:
         return await self._list("list_open_steps", namespace, job_id)
@@ -116,8 +124,8 @@ class StepRepository(Repository):
         rows = await self._database.read(self._sql["find_signal"], params)
         return bool(rows[0][1]), as_int(rows[0][0])
 
-    async def _list(self, statement: str, namespace: str, job_id: str) -> list[StoredStep]:
-        rows = await self._database.read(self._sql[statement], {"namespace": namespace, "id": job_id})
+    async def _list(self, statement: str, namespace: str, job_id: str, **page: int) -> list[StoredStep]:
+        rows = await self._database.read(self._sql[statement], {"namespace": namespace, "id": job_id, **page})
         return [_step_from_row(row) for row in rows]
 
 

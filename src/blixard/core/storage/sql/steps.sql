@@ -42,10 +42,16 @@ WHERE jobs.namespace = :namespace AND jobs.id = :id;
 SELECT 1 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq WHERE jobs.namespace = :namespace AND jobs.id = :id LIMIT 1;
 
 -- name: list_steps
--- All durable steps of a job, in order.
+-- A page of a job's durable steps, in order, from a position on.
 SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, s.blob
+FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position >= :position
+WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.position LIMIT :limit;
+
+-- name: list_recent_steps
+-- The open steps of a job, then its latest ones, each with the number of all its steps.
+SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, s.blob, count(*) OVER ()
 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position >= 0
-WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.position;
+WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.ended_at IS NOT NULL, s.position DESC LIMIT :limit;
 
 -- name: list_open_steps
 -- Open sleeps and waits of a job.

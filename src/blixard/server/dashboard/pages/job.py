@@ -11,11 +11,12 @@ from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import CommandPayload, Runtime
 from blixard.domain.state_machine import REOPENABLE, WAITING, JobState
 from blixard.domain.step import StepKind
-from blixard.domain.text.spec_text import describe_call, describe_options
+from blixard.domain.text.spec_text import describe_binary, describe_call, describe_options
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.bulk import RerunRequest
 from blixard.protocol.jobs import JobDetail, SignalRequest, SubmitRequest
+from blixard.protocol.jobs.recent_history import collapse_history
 from blixard.protocol.routes import PREFIX
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.graph import lay_out
@@ -37,6 +38,7 @@ async def show(request: PageRequest) -> Response:
     tree = await request.call(routes.TREE, job_id=job.id)
     graph = lay_out(tree)
     boxes = graph.boxes if graph else []
+    history = collapse_history(job)
     return request.render(
         "job.html",
         live_view=None if job.state.is_terminal else f"jobs/{job.id}",
@@ -49,7 +51,9 @@ async def show(request: PageRequest) -> Response:
         runs=runs,
         counterpart=find_baseline_run(job, runs),
         reasons=await explain(request, job) if job.state in WAITING else [],
-        timeline=build_timeline(job, request.now),
+        timeline=build_timeline(job, history, request.now),
+        hidden_rows=" and ".join(filter(None, [history.more_attempts, history.more_steps])),
+        binary_result=describe_binary(job.spec.payload, bytes(job.result or b"")),
         inputs=stored.inputs[:MAX_ARTIFACTS],
         has_result_arguments=bool(stored.result_sources),
         tree=tree,

@@ -274,3 +274,8 @@ def test_a_run_continues_from_a_backup(tmp_path):
         site.restart()
         (run := app.handle(job_id)).signal("go", "restored")
         assert run.result() == [False, "restored"]
+
+
+@pytest.mark.parametrize(("jobs", "files"), [(2, 150), pytest.param(10, 1_000, marks=release)])
+def test_a_job_takes_many_files(site, jobs, files):
+    assert outcome(site.start("merges_parts", jobs, files)) == files * sum(range(jobs))

@@ -299,6 +299,20 @@ def passes_an_array_and_a_file():
     return child(input=[pickled.submit("write_sum", pickled.submit("make_array"))]).submit("read", "sum")
 
 
+def write_parts(number, count):
+    for part in range(count):
+        Path(f"out/{part}.part").write_text(str(number))
+
+
+def sum_parts():
+    return sum(int(path.read_text()) for path in Path().glob("*/*.part"))
+
+
+def merges_parts(jobs, files):
+    batch = child().submit_batch(["write_parts"] * jobs, range(jobs), [files] * jobs)
+    return child(input=[batch]).submit("sum_parts")
+
+
 def passes_text(size):
     return child(echo).submit("x" * size)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from benches import images, maps, persistent, queues, server, vm_sandboxes
+from benches import images, maps, persistent, queues, server, steps, vm_sandboxes
 from benches.environments import ROOT
 from benches.harness import Bench
 from benches.results import replace_block, report
@@ -35,6 +35,7 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "files": maps.measure_files,
     "fits": maps.measure_fits,
     "workflows": maps.measure_workflows,
+    "steps": steps.measure_steps,
     "startup": server.measure_startup,
     "memory": server.measure_memory,
     "workers": server.measure_workers,

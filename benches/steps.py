@@ -1,0 +1,65 @@
+"""The cost of a workflow's durable step, beside DBOS on PostgreSQL."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+
+import psutil
+
+from benches import environments
+from benches.harness import Bench, Command, check
+from benches.queues import start_postgres
+from benches.results import Figures, format_table
+
+STEPS = 2_000
+
+
+def read_cpu_seconds() -> float:
+    """Return the CPU time of all processes that the benchmark has started, including those that have exited."""
+    own = psutil.Process()
+    return sum(sum(process.cpu_times()[:4]) for process in (own, *own.children(recursive=True)))
+
+
+def time_steps(bench: Bench, venv: Path, program: str, env: dict[str, str]) -> Figures:
+    """Return the time and CPU time per step, after subtracting those of a workflow without steps."""
+
+    def run(count: int) -> Figures:
+        before = read_cpu_seconds()
+        output, _ = bench.run([venv / "bin/python", program, str(count)], env, cwd=bench.directory / "peers")
+        seconds, result = output.split()[-2:]
+        check(int(result), count * (count - 1))
+        return {"ms": 1_000 * float(seconds), "CPU ms": 1_000 * (read_cpu_seconds() - before)}
+
+    count = bench.size(STEPS, 20)
+    run(1)  # This waits for the worker, or creates the tables.
+    empty = run(0)
+    return {figure: (value - empty[figure]) / count for figure, value in run(count).items()}
+
+
+def measure_blixard(bench: Bench) -> Figures:
+    venv = environments.checkout()
+    with bench.serve(venv, "--no-worker") as server:
+        env = {"BLIXARD_SERVER": server.url, "BLIXARD_STORAGE__DATA_DIR": str(bench.new_directory())}
+        worker: Command = [venv / "bin/blixard", "worker", "--app", "steps_blixard:app", "--processes", "1"]
+        with bench.start(worker, env, cwd=bench.directory / "peers"):
+            return time_steps(bench, venv, "steps_blixard.py", env)
+
+
+def measure_dbos(bench: Bench) -> Figures:
+    venv = environments.peers()
+    with start_postgres(bench, venv) as url:
+        return time_steps(bench, venv, "steps_dbos.py", {"BENCH_STORE": url})
+
+
+def measure_steps(bench: Bench) -> str:
+    cases = {"Blixard": functools.partial(measure_blixard, bench), "DBOS": functools.partial(measure_dbos, bench)}
+    results = bench.measure(cases, turns=3, seconds=90)
+    rows = {"Time": "ms", "CPU time of all processes": "CPU ms"}
+    return format_table(
+        [f"One of {STEPS:,} steps", "Blixard, installed app", "DBOS on PostgreSQL", "Ratio"],
+        *(
+            [title, *(results.value(name, figure, "ms") for name in cases), results.ratio("Blixard", "DBOS", figure)]
+            for title, figure in rows.items()
+        ),
+    )

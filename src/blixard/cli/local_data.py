@@ -42,6 +42,7 @@ IN_DATA = (
         OWNER_LOCK,
     ),
     *("probe", "scratch", "secret.key", "server.sock", "sessions", "store", "store.founded", "submitters", "tls", "vm"),
+    "repair.cursor",
     "wasm-cache",
 )
 IN_VMS = ("images", "kvm.json", "run", "scratch", "templates")

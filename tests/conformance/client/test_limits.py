@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from blixard.client.async_client import AsyncClient
+from blixard.core.storage.repositories.limits import LimitRepository
 from blixard.domain.job_limits import Limit, LimitRule, WhenOver
 from blixard.domain.state_machine import JobState
 from blixard.errors import InvalidRequest, LimitNotFound, QueueNotFound, WorkerNotFound
@@ -85,3 +86,13 @@ async def test_what_is_wrong_is_named(client: AsyncClient) -> None:
     assert caught.value.field == "limits"
     with pytest.raises(WorkerNotFound):
         await client.cordon_worker("session_nobody")
+
+
+async def test_queue_listing_continues_after_a_full_page(client, monkeypatch):
+    list_queues = LimitRepository.queues
+    monkeypatch.setattr("blixard.client.limits.MAX_LISTED_QUEUES", 2)
+    monkeypatch.setattr(LimitRepository, "queues", lambda *arguments: list_queues(*arguments[:-1], 2))
+    names = ["a", "b & c", "d", "e+f", "g"]
+    for name in names:
+        await client.queues.set_limit(name, LimitRule(concurrency=1))
+    assert [queue.name for queue in await client.queues.list()] == names

@@ -6,9 +6,14 @@ import pytest
 
 from blixard.core.services.maintenance.config import DAY, REST_FACTOR, PrunerConfig
 from blixard.core.services.maintenance.pruner import Pruner
+from blixard.core.services.maintenance.token_pruner import TokenPruner
 from blixard.core.storage.files.logs import LogAppend
+from blixard.domain.job import NewJob
 from blixard.domain.job_io.log import LogRecord
 from blixard.domain.job_limits import Limit, LimitRule, Share
+from blixard.protocol.jobs import SubmitRequest
+from blixard.protocol.route import Scope
+from blixard.protocol.tokens import CreateTokenRequest
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
 
 
@@ -68,3 +73,27 @@ async def test_cancelled_pass_leaves_no_logs(plane, clock, pruner, monkeypatch):
     with pytest.raises(asyncio.CancelledError):
         await running
     assert not (await plane.log_store.read(NAMESPACE, job, 0)).entries
+
+
+async def test_old_tokens_and_their_actors(plane, clock, monkeypatch):
+    monkeypatch.setattr("blixard.core.services.maintenance.token_pruner.JOBS_PER_READ", 2)
+
+    async def create(name, expires_in, made_by=None):
+        request = CreateTokenRequest(name=name, scopes=(Scope.READ,), expires_in=expires_in)
+        reply = await plane.tokens.create(NAMESPACE, request, made_by=made_by)
+        return (await plane.tokens.authenticate(reply.secret)).actor
+
+    await create("idle", 60)
+    await submit(plane, 5)
+    request = SubmitRequest(spec=make_spec(), jobs=[NewJob(id="job")])
+    await plane.submissions.submit(NAMESPACE, request, actor=await create("submitter", 60))
+    await create("valid", None, made_by=await create("maker", 60))
+    await create("recent", 300 * DAY)
+    clock.advance(366 * DAY)
+    token_pruner = plane.maintenance.find(TokenPruner)
+    assert await token_pruner.run_once() == {"tokens": 2, "actors": 1}
+    assert {token.name for token in await plane.tokens.tokens(NAMESPACE)} == {"maker", "valid", "recent"}
+    await plane.commands.cancel_job(NAMESPACE, "job")
+    clock.advance(31 * DAY)
+    await plane.maintenance.prune_now()
+    assert await token_pruner.run_once() == {"tokens": 0, "actors": 1}

@@ -101,6 +101,9 @@ class NodeClusterService(ClusterService):
         await self._database.set_voters(voters)
         return {"votes_given": len(reachable)}
 
+    async def is_synced(self) -> bool:
+        return any(node.is_synced for node in await self._registry.nodes() if node.id == self._identity.node_id)
+
     async def mark_synced(self) -> None:
         await self._registry.mark_synced(self._identity.node_id, self._clock.now())
 

@@ -46,6 +46,10 @@ class ClusterService:
         """Save the membership outside the store and return counters. Every node calls this periodically."""
         return {}
 
+    async def is_synced(self) -> bool:
+        """Return whether this node has copied all job files that existed when it joined."""
+        return True
+
     async def mark_synced(self) -> None:
         """Record that this node has copied all job files that existed when it joined."""
 

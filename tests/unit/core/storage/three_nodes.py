@@ -22,8 +22,10 @@ class Wire:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self.requests = 0
 
     def _through(self) -> PeerService:
+        self.requests += 1
         if self._node.is_cut:
             raise ServerUnreachable(f"node {self._node.number} is cut off")
         return self._node.service
@@ -77,12 +79,13 @@ class Node:
         self.is_cut = False
         self.votes = True
         self.directory = directory
+        self.wire = Wire(self)
 
         async def others() -> OtherNodes:
             peers: dict[bool, list[Peer]] = {True: [], False: []}
             for node in nodes:
                 if node is not self:
-                    peers[node.votes].append(Wire(node))
+                    peers[node.votes].append(node.wire)
             return OtherNodes(voters=peers[True], learners=peers[False], votes=self.votes)
 
         self.replicas = replicas(others)

@@ -45,6 +45,8 @@ MIN_POLL_SECONDS = 0.02
 MAX_POLL_SECONDS = 0.25
 """Bounds of the interval at which a reader following a log polls for output from other processes."""
 _MAX_PLAIN_NAME = 200
+_LOGS_PER_THREAD_CALL = 100
+"""A thread call cannot be cancelled, so this bounds the delay of a shutdown."""
 
 T = TypeVar("T")
 LogKey = tuple[str, str, int]
@@ -218,8 +220,19 @@ class LocalLogStore(LogStore):
         )
 
     async def inspect(self, key: LogKey, find: Callable[[Read, int], T]) -> T:
-        path = self.get_path(key)
-        return await asyncio.to_thread(lambda: find(partial(_read_range, path), _get_file_size(path)))
+        return (await self.inspect_many([key], find))[key]
+
+    async def inspect_many(self, keys: Sequence[LogKey], find: Callable[[Read, int], T]) -> dict[LogKey, T]:
+        """Call ``find`` on a thread with each log's read function and size. A missing log appears empty."""
+
+        def inspect_group(group: Sequence[LogKey]) -> dict[LogKey, T]:
+            paths = {key: self.get_path(key) for key in group}
+            return {key: find(partial(_read_range, path), _get_file_size(path)) for key, path in paths.items()}
+
+        found: dict[LogKey, T] = {}
+        for start in range(0, len(keys), _LOGS_PER_THREAD_CALL):
+            found |= await asyncio.to_thread(inspect_group, keys[start : start + _LOGS_PER_THREAD_CALL])
+        return found
 
     async def wait(self, namespace: str, job_id: str, attempt: int, after_offset: int, seconds: float) -> bool:
         key = (namespace, job_id, attempt)
@@ -379,10 +392,10 @@ class LocalLogStore(LogStore):
         for prefix, shard in sorted(shards.items()):
             if prefix + "\U0010ffff" <= after:
                 continue
-            for path in sorted(shard.glob("*.log")):
-                name = prefix + path.name
-                if name > after and (key := _parse_key(name)) is not None:
-                    found.append((name, key, _get_file_size(path)))
+            for file in sorted(os.listdir(shard)):  # noqa: PTH208 -- a Path for each file costs more than the listing
+                name = prefix + file
+                if name > after and file.endswith(".log") and (key := _parse_key(name)) is not None:
+                    found.append((name, key, _get_file_size(shard / file)))
                 if len(found) >= limit:
                     return found
         return found

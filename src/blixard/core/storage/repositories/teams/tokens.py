@@ -82,6 +82,23 @@ class TokenRepository(Repository):
         add = (self._sql["add_token"], _to_params(token))
         return bool((await self._database.transaction([(self._sql["delete_ended_tokens"], old), add]))[1])
 
+    async def delete_old(self, before: int, limit: int) -> int:
+        """Delete up to ``limit`` tokens that expired or were revoked before a time, and return how many."""
+        return len(await self._database.write(self._sql["delete_old_tokens"], {"before": before, "limit": limit}))
+
+    async def list_retired_actors(self) -> set[int]:
+        """Return the actors that only jobs may still refer to."""
+        return {as_int(row[0]) for row in await self._database.read(self._sql["list_retired_actors"])}
+
+    async def list_actors_of_jobs(self, after: int, limit: int) -> tuple[set[int], int | None]:
+        """Return the actors of the next ``limit`` jobs, and the next cursor or None when done."""
+        rows = await self._database.read(self._sql["list_actors_of_jobs"], {"after": after, "limit": limit})
+        actors = {as_int(row[0]) for row in rows if row[0] is not None}
+        return actors, max((as_int(row[1]) for row in rows), default=None)
+
+    async def delete_actors(self, ids: Sequence[int]) -> None:
+        await self._database.write(self._sql["delete_actors"], {"ids": encode(ids)})
+
     async def declare(self, tokens: Sequence[StoredToken], now: int) -> None:
         """Atomically store the declared tokens, and revoke those that are no longer declared."""
         listed: Params = {"tokens": encode(tokens)}

@@ -107,3 +107,30 @@ ON CONFLICT (hash) DO UPDATE SET
     namespace = excluded.namespace, name = excluded.name, scopes = excluded.scopes, expires_at = NULL,
     revoked_at = iif(declared = 'withdrawn', NULL, revoked_at), declared = 'yes'
 WHERE login_of IS NULL;
+
+-- name: delete_old_tokens
+-- Remove tokens and logins that expired or were revoked before a time, with the exceptions of delete_ended_tokens.
+DELETE FROM tokens WHERE id IN (
+    SELECT id FROM tokens
+    WHERE (revoked_at < :before OR expires_at < :before) AND declared IS NOT 'yes'
+        AND id NOT IN (SELECT a.token FROM tokens AS t JOIN actors AS a ON a.id = t.made_by)
+    ORDER BY id LIMIT :limit
+)
+RETURNING id;
+
+-- name: list_retired_actors
+-- The actors whose token, user or trigger is gone. The newest is kept, so that no id is reused.
+SELECT id FROM actors
+WHERE id < (SELECT max(id) FROM actors)
+    AND NOT EXISTS (SELECT 1 FROM tokens WHERE tokens.id = actors.token)
+    AND NOT EXISTS (SELECT 1 FROM people WHERE people.id = actors.token)
+    AND NOT EXISTS (SELECT 1 FROM triggers WHERE triggers.id = actors.token)
+    AND id NOT IN (SELECT made_by FROM tokens WHERE made_by IS NOT NULL);
+
+-- name: list_actors_of_jobs
+-- The actors of the next :limit jobs, each with its last job.
+SELECT actor, max(seq) FROM (SELECT actor, seq FROM jobs WHERE seq > :after ORDER BY seq LIMIT :limit) GROUP BY actor;
+
+-- name: delete_actors
+-- Remove actors by id.
+DELETE FROM actors WHERE id IN (SELECT value FROM json_each(:ids));

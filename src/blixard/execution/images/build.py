@@ -7,12 +7,14 @@ import contextlib
 import functools
 import hashlib
 import os
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
+from packaging.version import Version
 
 from blixard.config.settings import ImageSettings
 from blixard.domain.image import (
@@ -37,7 +39,7 @@ from blixard.execution.images.build_vm import BuildVm, OpenVms
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.images.interpreters import HostPython, worker_python
 from blixard.execution.images.project_files import read_dependency_files
-from blixard.execution.images.runtime import add_runtime, check_python, runtime_name, runtime_path
+from blixard.execution.images.runtime import MIN_PYTHON, add_runtime, check_python, runtime_name, runtime_path
 from blixard.execution.images.steps import Build, StepFailed
 from blixard.execution.images.store import FILES, ROOT, UV, BuiltImage, ImageDirectory, measure_tree, sanitize_tree
 from blixard.execution.images.vm_disks import add_disks, open_system, replace_with_disks
@@ -287,9 +289,10 @@ def _report_notes(build: Build, built: BuiltImage) -> None:
         build.note(note)
     wanted = None if build.image.python or build.image.base else files.preferred_python
     if wanted and not f"{built.python}.".startswith(f"{wanted}."):
-        build.note(
-            f".python-version asks for {wanted}, but this worker uses {built.python}; --python requires a version"
-        )
+        reason = f"it has no such version that the project accepts; to require it, use --python {wanted}"
+        if re.fullmatch(r"[0-9]+(\.[0-9]+)+", wanted) and Version(wanted) < Version(MIN_PYTHON):
+            reason = f"scripts and functions need {MIN_PYTHON} or later; a command can use --python {wanted}"
+        build.note(f".python-version asks for {wanted}, but this worker uses {built.python}, because {reason}")
 
 
 def _read_requirements(request: ImageRequest) -> list[RequirementLine]:

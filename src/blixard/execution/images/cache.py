@@ -23,7 +23,7 @@ from blixard.execution.images.contract import ImageRequest, Report
 from blixard.execution.images.interpreters import HostPython, find_python, is_installed
 from blixard.execution.images.project_files import read_dependency_files
 from blixard.execution.images.runtime import MIN_PYTHON, runtime_name
-from blixard.execution.images.steps import DISK_FULL, MAX_SHOWN_CHARACTERS
+from blixard.execution.images.steps import DISK_FULL, MAX_SHOWN_CHARACTERS, StepFailed
 from blixard.execution.images.store import ImageDirectory, mark_used
 from blixard.execution.vm.service import VmService
 
@@ -41,6 +41,8 @@ TARGET_SECONDS = 10.0
 REPORT_INTERVAL = 1.0
 MAX_REMEMBERED = 256
 MAX_NOTES = 50
+MAX_OUTPUT_COPIES = 32
+"""How many jobs get the output of one failed build. A large map would otherwise fill the disk with copies."""
 logger = logging.getLogger(__name__)
 
 
@@ -51,6 +53,7 @@ class _RunningBuild:
         self.started_at = time.monotonic()
         self.activity = "waiting for another build"
         self.notes: list[str] = []
+        self.output_copies = 0
 
 
 class _Pin(msgspec.Struct):
@@ -176,6 +179,10 @@ class ImageCache:
             if not build.task.done():
                 report(time.monotonic() - build.started_at, build.activity)
         if (error := build.task.exception()) is not None:
+            output = _find_cut_output(error)
+            if output and request.on_output is not None and build.output_copies < MAX_OUTPUT_COPIES:
+                build.output_copies += 1
+                request.on_output(output)
             raise error.with_traceback(None)  # The traceback would otherwise grow with every job.
         notes = [note[:MAX_SHOWN_CHARACTERS] for note in dict.fromkeys(build.notes)][:MAX_NOTES]
         if request.on_note is not None:
@@ -235,6 +242,13 @@ class ImageCache:
                 await asyncio.to_thread(self._directory.prune, self._settings.cache_size)
             except OSError as error:
                 logger.warning("cannot prune the image cache: %s", error)
+
+
+def _find_cut_output(error: BaseException | None) -> str | None:
+    """Return the output of the step that caused an error, if it was too long for the message."""
+    while error is not None and not isinstance(error, StepFailed):
+        error = error.__cause__
+    return error.output if error is not None and error.is_cut else None
 
 
 def _choose_python(request: ImageRequest) -> HostPython:

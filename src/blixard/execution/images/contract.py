@@ -33,6 +33,8 @@ class ImageRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The job's memory limit, which a build in a VM also gets if it is above the default."""
     on_note: Callable[[str], None] | None = None
     """Receives the warnings of a build for which the job has waited."""
+    on_output: Callable[[str], None] | None = None
+    """Receives the output of a build's failed step, if the error has only a part of it."""
 
     @property
     def cache_name(self) -> str:

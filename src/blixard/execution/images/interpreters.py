@@ -72,15 +72,15 @@ def is_installed(image: Image) -> bool:
 
 
 def contradicts_installed(requirements: Iterable[str]) -> bool:
-    """Return whether the worker's own Python has the wrong version or source for one of the requirements."""
+    """Return whether one of the requirements names a source, or the worker's own Python has the wrong version of it."""
     import importlib.metadata  # Imported lazily: only script headers need it.
 
     for text in requirements:
         with contextlib.suppress(ValueError, importlib.metadata.PackageNotFoundError):
             wanted = Requirement(text)
-            version = importlib.metadata.version(wanted.name)
-            applies = wanted.name.lower() != "blixard" and (wanted.marker is None or wanted.marker.evaluate())
-            if applies and (wanted.url or not wanted.specifier.contains(version, prereleases=True)):
+            if wanted.name.lower() == "blixard" or (wanted.marker is not None and not wanted.marker.evaluate()):
+                continue
+            if wanted.url or not wanted.specifier.contains(importlib.metadata.version(wanted.name), prereleases=True):
                 return True
     return False
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
@@ -39,6 +40,7 @@ SHOWN_LINES = 15
 MAX_SHOWN_CHARACTERS = 4000
 DISK_FULL = "the worker's disk is full"
 _NO_SPACE = ("No space left on device", "Disk quota exceeded")
+_FAILED_PACKAGE = re.compile(r"Failed to (?:download and )?build `[^`\n]{1,200}`")
 
 
 class StepFailed(ImageBuildFailed):
@@ -46,6 +48,11 @@ class StepFailed(ImageBuildFailed):
 
     def __init__(self, what: str, output: str, exit_code: int | None) -> None:
         shown = "\n".join(output.strip().splitlines()[-SHOWN_LINES:])[-MAX_SHOWN_CHARACTERS:]
+        self.is_cut = shown.splitlines() != output.strip().splitlines()
+        """Whether the message has only a part of the output."""
+        package = _FAILED_PACKAGE.search(output)
+        if package and package[0] not in shown:
+            shown = f"{package[0]}\n…\n{shown}"
         super().__init__(f"{what} failed:\n{shown or f'exit code {exit_code}'}")
         self.output = output
         self.exit_code = exit_code

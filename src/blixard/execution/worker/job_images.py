@@ -40,7 +40,10 @@ class JobImages:
         if _is_ignored(held):
             self._warn(held, "packages are installed only in sandboxes with standard isolation")
             return None
-        request = msgspec.structs.replace(_image_request(held), on_note=partial(self._print, held, "note"))
+        outputs: list[str] = []
+        request = msgspec.structs.replace(
+            _image_request(held), on_note=partial(self._print, held, "note"), on_output=outputs.append
+        )
         started_at = time.monotonic()
         try:
             if _is_pinning(held):
@@ -50,8 +53,11 @@ class JobImages:
         except (ImageBuildFailed, ImageUnavailable, OSError) as error:
             is_optional = request.image.if_missing and STALE_LOCK not in str(error)
             if is_optional and not await asyncio.to_thread(_contradicts_header, request):
-                self._warn(held, str(error))
+                hint = getattr(error, "hint", None)
+                self._warn(held, f"{error} (hint: {hint})" if hint and hint not in str(error) else str(error))
             elif not isinstance(error, ImageUnavailable):
+                for output in outputs:
+                    held.output(self._clock.now(), OutputStream.STDERR, f"{output.rstrip()}\n".encode())
                 raise
             else:
                 _report(held, time.monotonic() - started_at, f"waiting to retry: {_collapse_whitespace(error.message)}")

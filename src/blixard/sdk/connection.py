@@ -190,6 +190,11 @@ class AppConnection:
     async def upload(self, client: AsyncClient, bundle: Bundle) -> None:
         """Upload a code bundle unless it is already uploaded."""
         if bundle.digest not in self._uploaded:
+            if bundle.project is not None and not self.is_in_process:
+                from blixard.client.dependencies.notices import describe_upload
+
+                if notice := describe_upload(bundle.project):
+                    self.warn_once(notice)
             await client.put_blob(bundle.archive)
             if len(self._uploaded) >= MAX_REMEMBERED_UPLOADS:
                 self._uploaded.clear()

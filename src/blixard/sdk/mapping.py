@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from blixard.client.async_client import AsyncClient
-from blixard.client.maps.former_maps import choose_identity, describe_former_map
+from blixard.client.maps.former_maps import choose_former_map, describe_former_map, list_former_maps
 from blixard.client.maps.map_notices import MapNotices
 from blixard.client.maps.poll_throttle import PollThrottle
 from blixard.client.maps.stale_results import find_modified_file
@@ -195,8 +195,17 @@ class BatchMap(StoredBatch):
         identity = await add_named_image(client, spec, identity)
         image = self._template.options.image
         if self._resume and isinstance(image, Image) and image.local_files and spec.image and spec.image.requirements:
-            former = await asyncio.to_thread(describe_former_map, spec, image, image, [*self._arguments, *files])
-            identity = await choose_identity(client, identity, former)
+            parts = [*self._arguments, *files]
+            bundle = self._template.bundle_code().bundle
+            maps = await asyncio.to_thread(
+                list_former_maps, spec, bundle, parts, lambda older: describe_former_map(older, image, image, parts)
+            )
+            if former := await choose_former_map(client, identity, maps):
+                identity = former.identity
+                if former.changed_at is not None:
+                    self._template.warn(
+                        f"this map was started without {former.ignored}; run without resume=True to recompute it"
+                    )
         request = OpenBatchRequest(
             name=spec.name, identity=identity, total=len(self._arguments), fresh=not self._resume
         )

@@ -5,13 +5,18 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import inspect
+import os
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+import sys
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from blixard.client.dependencies.code import find_import_roots, get_project_bundler, guess_dependency_files, list_roots
+from blixard.client.dependencies.notices import describe_upload
+from blixard.client.dependencies.projects import is_project
 from blixard.domain.image import Image
 from blixard.domain.payload import (
     ELSEWHERE,
@@ -23,9 +28,11 @@ from blixard.domain.payload import (
     required_blobs,
 )
 from blixard.domain.rules.decorators import find_changed_options
+from blixard.domain.spec import JobSpec
 from blixard.errors import BlobNotFound, InvalidRequest
-from blixard.execution.bundling.archive import Bundle, list_files, read_module
-from blixard.execution.bundling.bundler import Bundler, check_defined, import_root, module_name
+from blixard.execution.bundling.archive import Bundle, ProjectFiles, is_data, list_files, read_module
+from blixard.execution.bundling.bundler import Bundler, check_defined, import_root, is_installed, module_name
+from blixard.execution.bundling.declared_files import read_included
 from blixard.execution.bundling.typed import INTERACTIVE_MODULE
 from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 
@@ -41,6 +48,9 @@ class CurrentCode(msgspec.Struct, frozen=True):
     is_changed: bool
     earlier: bytes | None = None
     """The originally submitted bundle, if it is still stored."""
+    root: Path | None = None
+    """The local directory that corresponds to the root of the bundle."""
+    project: ProjectFiles | None = None
 
 
 class PipelineRetry(msgspec.Struct, frozen=True):
@@ -54,7 +64,7 @@ class PipelineRetry(msgspec.Struct, frozen=True):
 class NewCodeRetrier:
     """Retries failed jobs and their pipelines with the current version of their code.
 
-    The code is read from ``file``, or else from files with the original names in the current directory. ``function`` is
+    The code is read from ``file``, or else from files with the original names (see ``find_file``). ``function`` is
     the jobs' function, if this process has it.
     """
 
@@ -68,6 +78,8 @@ class NewCodeRetrier:
         """The current code, or the error that explains why it is missing, keyed by the original code's digest."""
         self._stored: dict[str, str] = {}
         self._compared: set[tuple[str, str]] = set()
+        self._included: dict[str, dict[str, set[Path] | None]] = {}
+        """What ``_find_included`` returned, by the original code's digest and the function."""
 
     async def retry(self, job_id: str, *, dry_run: bool = False) -> PipelineRetry:
         """Requeue a job and the jobs that failed or were cancelled along with it.
@@ -83,6 +95,8 @@ class NewCodeRetrier:
         for old in files.keys() - self._stored.keys():
             current = self._current[old]
             assert isinstance(current, CurrentCode)  # otherwise it would not be in files
+            if current.project is not None and (notice := describe_upload(current.project)):
+                warnings.append(notice)
             self._stored[old] = await self._client.put_blob(current.content)
         request = NewCodeRequest(code={old: self._stored[old] for old in files})
         return PipelineRetry((await self._client.retry_with_code(job_id, request)).jobs, files, warnings)
@@ -98,7 +112,10 @@ class NewCodeRetrier:
                 continue
             module, _, name = job.function.partition(":")
             old, new = read_module(code.earlier, module), read_module(code.content, module)
-            if old and new and (changed := find_changed_options(old, new, name)):
+            changed = find_changed_options(old, new, name) if old and new else []
+            if "include" in changed and self._included[job.code][job.function]:
+                changed.remove("include")
+            if changed:
                 yield (
                     f"changed options of {job.function} do not apply: {', '.join(changed)}. A retry keeps the options "
                     "that the job was submitted with; submit it again to use the new ones"
@@ -123,6 +140,7 @@ class NewCodeRetrier:
                 errors.append(current)
                 continue
             _check_functions(current.file, calling)
+            await self._add_included(old, current, calling, is_own=calling[0].id == job_id)
             files[old] = current.file
         if not files and (self._file or (await self._client.recipe(job_id)).spec.requirements.app is None):
             raise next(iter(errors), None) or InvalidRequest(
@@ -130,24 +148,54 @@ class NewCodeRetrier:
             )
         return files
 
+    async def _add_included(
+        self, old: str, code: CurrentCode, jobs: Sequence[PipelineJobView], *, is_own: bool
+    ) -> None:
+        """Add the files that the jobs' decorators include now. Unlike other options, ``include`` only selects code."""
+        known = self._included.setdefault(old, {})
+        functions = {job.function for job in jobs if job.function and job.function not in known}
+        added = {function: _find_included(code, function) for function in functions}
+        if any(added.values()):
+            include = {path for paths in (known | added).values() for path in paths or ()}
+            self._current[old] = await self._bundle_again(jobs[0].id, include, is_own=is_own)
+            self._stored.pop(old, None)
+        known.update(added)
+
     async def _read(self, old: str, job_id: str, *, is_own: bool) -> CurrentCode | InvalidRequest:
         if old not in self._current:
-            payload = (await self._client.recipe(job_id)).spec.payload
-            function = self._function if is_own else None
             try:
-                self._current[old] = await read_current_code(self._client, payload, self._file, function=function)
+                self._current[old] = await self._bundle_again(job_id, (), is_own=is_own)
             except InvalidRequest as error:
                 self._current[old] = error
         return self._current[old]
 
+    async def _bundle_again(self, job_id: str, include: Collection[Path], *, is_own: bool) -> CurrentCode:
+        spec = (await self._client.recipe(job_id)).spec
+        function = self._function if is_own else None
+        return await read_current_code(self._client, spec, self._file, function=function, include=include)
+
+
+def _find_included(code: CurrentCode, function: str) -> set[Path] | None:
+    """Return the paths that a function includes, if its source shows them, except for those deleted since it ran."""
+    if code.root is None or (paths := read_included(code.content, code.root, function)) is None:
+        return None
+    earlier = paths if code.earlier is None else read_included(code.earlier, code.root, function)
+    return paths - {path for path in earlier or () if not (code.root / path).exists()}
+
 
 async def read_current_code(
-    client: AsyncClient, payload: Payload, file: Path | None = None, *, function: Callable[..., object] | None = None
+    client: AsyncClient,
+    spec: JobSpec,
+    file: Path | None = None,
+    *,
+    function: Callable[..., object] | None = None,
+    include: Collection[Path] = (),
 ) -> CurrentCode:
-    """Return the current version of a payload's code, including the data files originally sent with it.
+    """Return the current version of a job's code, with ``include`` and the data files originally sent with it.
 
     Raises ``InvalidRequest`` if the code is missing or belongs to a different job.
     """
+    payload = spec.payload
     (old,) = required_blobs(payload)
     if isinstance(payload, WasmPayload):
         path = file or find_file(payload)
@@ -162,42 +210,49 @@ async def read_current_code(
         earlier = None
     sent = [] if earlier is None else list_files(earlier)
     if function is not None and file is None:
-        bundle = (
-            _create_bundler(Path(inspect.getfile(inspect.unwrap(function))), sent)
-            .bundle_function(function, include=_existing_files(sent, Path.cwd()))
-            .bundle
-        )
+        source = Path(inspect.getfile(inspect.unwrap(function)))
+        bundler = _get_bundler(spec, source, sent)
+        bundle = bundler.bundle_function(function).bundle
         assert bundle is not None  # the original job had a bundle
-        return CurrentCode(None, bundle.archive, bundle.digest != old, earlier)
-    path = file or find_file(payload)
-    bundle = _bundle(payload, path, sent)
-    return CurrentCode(path, bundle.archive, bundle.digest != old, earlier)
+        bundle = bundler.bundle_function(function, include=[*_existing_files(sent, bundle.root), *include]).bundle
+        assert bundle is not None
+    else:
+        file = file or find_file(payload)
+        bundle = _bundle(spec, file, sent, include)
+    return CurrentCode(file, bundle.archive, not bundle.matches(old), earlier, bundle.root, bundle.project)
 
 
-def _bundle(payload: Payload, path: Path, sent: Sequence[str]) -> Bundle:
+def _bundle(spec: JobSpec, path: Path, sent: Sequence[str], include: Collection[Path]) -> Bundle:
     """Bundle the file with the previously ``sent`` files that still exist, which imports alone may not reach."""
+    payload = spec.payload
+    bundler = _get_bundler(spec, path, sent)
     if isinstance(payload, ScriptPayload):
-        script = _create_bundler(path, sent).bundle_script(path, include=_existing_files(sent, path.resolve().parent))
+        script = bundler.bundle_script(path, include=[*_existing_files(sent, path.resolve().parent), *include])
         _check_name(path, script.path, payload.path)
         return script.bundle
     assert isinstance(payload, FunctionPayload)
     module, _, name = payload.function.partition(":")
     kept = _existing_files(sent, import_root(path.resolve()))
-    code = _create_bundler(path, sent).bundle_reference(f"{path}:{name}", include=kept)
+    code = bundler.bundle_reference(f"{path}:{name}", include=[*kept, *include])
     _check_name(path, code.function.partition(":")[0], module)
     assert code.bundle is not None  # an explicit file is never treated as an installed module
     return code.bundle
 
 
-def _create_bundler(file: Path, sent: Sequence[str]) -> Bundler:
-    """Return a bundler that also searches the local projects from which modules were ``sent``."""
-    names = {name.split("/")[1] for name in sent if name.startswith(f"{ELSEWHERE}/")}
-    if names:
-        from blixard.client.dependencies.code import find_import_roots, guess_manifest
-
-        with contextlib.suppress(InvalidRequest):
-            roots = find_import_roots(Image(lock=guess_manifest(file) or str(file)))
-            return Bundler([root for root in roots if any((root / name).exists() for name in names)])
+def _get_bundler(spec: JobSpec, file: Path, sent: Sequence[str]) -> Bundler:
+    """Return a bundler for the local projects near ``file``, if the job's image or the ``sent`` files need them."""
+    stored = () if spec.image is None else spec.image.requirements
+    # A child has its workflow's bundle, even without the workflow's image.
+    elsewhere = [Path(name) for name in sent if name.startswith(f"{ELSEWHERE}/")]
+    if not (stored or elsewhere):
+        return Bundler()
+    first, *others = guess_dependency_files(stored, file) or [str(file)]
+    image = Image(lock=first, requirements=others)
+    with contextlib.suppress(InvalidRequest):
+        if stored or any(map(is_data, elsewhere)):
+            return get_project_bundler(image)
+        names = {path.parts[1] for path in elsewhere}
+        return Bundler([root for root in find_import_roots(image) if any((root / name).exists() for name in names)])
     return Bundler()
 
 
@@ -206,7 +261,11 @@ def _existing_files(sent: Sequence[str], root: Path) -> Sequence[str]:
 
 
 def find_file(payload: Payload) -> Path:
-    """Return the payload's entry point in the current directory. Raises ``InvalidRequest`` if it is not there."""
+    """Return the payload's entry point in the current directory or, for a function, in a local import root.
+
+    Raises ``InvalidRequest`` if it is not found.
+    """
+    roots = [Path()]
     match payload:
         case ScriptPayload(path=name) | WasmPayload(name=name):
             candidates = [name]
@@ -220,11 +279,12 @@ def find_file(payload: Payload) -> Path:
                 )
             module_path = module.replace(".", "/")
             candidates = [f"{module_path}.py", f"{module_path}/__init__.py"]
+            roots += _list_import_roots()
         case CommandPayload():
             raise InvalidRequest("a command has no code to update", field="new_code")
-    for name in candidates:
-        if Path(name).is_file():
-            return Path(name)
+    for path in (root / name for root in roots for name in candidates):
+        if os.path.isfile(path):  # noqa: PTH113 -- never raises
+            return path
     raise InvalidRequest(
         f"the job's code was {candidates[0]}, which is not in this directory",
         field="new_code",
@@ -232,6 +292,13 @@ def find_file(payload: Payload) -> Path:
             f"change to the file's directory, or pass the path: --new-code PATH/{shlex.quote(Path(candidates[0]).name)}"
         ),
     )
+
+
+def _list_import_roots() -> list[Path]:
+    """Return the import roots of the current project, and those of ``PYTHONPATH`` and editable installs."""
+    project = next(filter(is_project, (Path.cwd(), *Path.cwd().parents)), None)
+    roots = [] if project is None else list_roots(project)
+    return roots + [root for root in map(Path, sys.path) if not is_installed(root.resolve())]
 
 
 def _check_name(path: Path, actual: str, expected: str) -> None:

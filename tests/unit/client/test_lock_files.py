@@ -8,12 +8,11 @@ import pytest
 
 from blixard import Image, InvalidRequest
 from blixard.client.dependencies import collection
-from blixard.client.dependencies.code import find_import_roots, pack_projects
+from blixard.client.dependencies.code import get_project_bundler
 from blixard.client.dependencies.requirements import MAX_INCLUDED_FILES
 from blixard.client.lock_files import export_image, load_image
 from blixard.domain.image import MAX_PACKAGES, parse_requirements
 from blixard.domain.values.dependency_files import DependencyFiles
-from blixard.execution.bundling.bundler import Bundler
 from blixard.execution.images.project_files import write_dependency_files
 from tests.seeds import seeded
 
@@ -231,9 +230,9 @@ def test_namespace_package_in_two_projects():
         Path(name, "pyproject.toml").write_text(PROJECT.replace("shop", f"acme-{name}"))
     Path("r.txt").write_text("-e ./one\n-e ./two\n")
     Path("job.py").write_text("import acme.one\nfrom acme import two\n")
-    bundle = Bundler(find_import_roots(Image(lock="r.txt"))).bundle_script("job.py").bundle
+    bundle = get_project_bundler(Image(lock="r.txt")).bundle_script("job.py").bundle
     assert {Path(name).name for name in bundle.files} == {"job.py", "one.py", "two.py"}
-    assert pack_projects(Image(lock="r.txt")) is not None
+    assert get_project_bundler(Image(lock="r.txt")).bundle_command().files == ("acme/one.py", "acme/two.py")
 
 
 @pytest.mark.parametrize(

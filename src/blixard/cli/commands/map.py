@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import shlex
 import shutil
 import time
@@ -36,7 +35,7 @@ from blixard.cli.run.submission import (
 from blixard.cli.run.target import Target, TargetKind
 from blixard.cli.views.progress import ProgressDisplay, Tally, choose_view, suggest_warm, summarize
 from blixard.client.async_client import AsyncClient
-from blixard.client.maps.former_maps import FormerMap, choose_identity
+from blixard.client.maps.former_maps import FormerMap, choose_former_map, list_former_maps
 from blixard.client.maps.stale_results import find_modified_file
 from blixard.client.submission import add_named_image, check_readable, describe_ignored_options
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
@@ -61,7 +60,7 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
     lock: bytes | None
     inputs: MapInputs
     identity: str
-    former: FormerMap | None = None
+    former: list[FormerMap] = []
     fresh: bool
     as_json: bool
     concurrency: int | None = None
@@ -208,12 +207,18 @@ def _prepare(
         )
         # An image from a script header is already covered by the code, so leave it out of the map's identity.
         explicit = replace_image(spec, None) if spec.image and spec.image.if_missing and not spec.image.lock else spec
-        former = None
+        former = []
         if spec.image and spec.image.requirements and not fresh:
             from blixard.cli.run.images import find_former_map
 
-            parts, again = itertools.tee(parts)
-            former = find_former_map(spec, Path(file), options, invocation, again)
+            listed = list(parts)
+            parts = iter(listed)
+            former = list_former_maps(
+                spec,
+                find_bundle(target, options),
+                listed,
+                lambda older: find_former_map(older, Path(file), options, invocation, listed),
+            )
         identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(explicit), parts)
     assert code is None or isinstance(code, bytes)
     return MapRequest(
@@ -263,9 +268,10 @@ async def _run_map(
         if content is not None:
             await client.put_blob(content)
     identity = await add_named_image(client, request.spec, request.identity)
-    identity = await choose_identity(client, identity, request.former)
-    if request.former and request.former.changed_at is not None and identity == request.former.identity:
-        view.warn("this map was started without uv's settings or the script's lock: use --fresh to recompute it")
+    if former := await choose_former_map(client, identity, request.former):
+        identity = former.identity
+        if former.changed_at is not None:
+            view.warn(f"this map was started without {former.ignored}: use --fresh to recompute it")
     batch = await client.open_batch(
         OpenBatchRequest(name=request.spec.name, identity=identity, total=len(request.inputs), fresh=request.fresh)
     )

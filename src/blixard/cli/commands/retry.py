@@ -116,8 +116,8 @@ async def _warn_if_code_changed(client: AsyncClient, job_id: str) -> None:
     from blixard.sdk.new_code import read_current_code
 
     with contextlib.suppress(BlixardError, OSError):
-        payload = (await client.recipe(job_id)).spec.payload
-        if required_blobs(payload) and (code := await read_current_code(client, payload)).is_changed:
+        spec = (await client.recipe(job_id)).spec
+        if required_blobs(spec.payload) and (code := await read_current_code(client, spec)).is_changed:
             note(
                 f"{job_id} runs the code it was submitted with, but {code.file} or one of its imports has changed; "
                 f"to run the new code: blixard cancel {job_id} && blixard retry --new-code {job_id}"

@@ -15,7 +15,7 @@ import msgspec
 
 from blixard.cli.output import note
 from blixard.cli.own_project import find_local_project, project_install_command
-from blixard.client.dependencies.code import find_import_roots, pack_projects
+from blixard.client.dependencies.code import get_project_bundler
 from blixard.client.dependencies.collection import Collection
 from blixard.client.dependencies.projects import get_settings
 from blixard.client.dependencies.scan import has_nearby_index, is_project_file, scan_files
@@ -28,7 +28,8 @@ from blixard.domain.network.registry import ARCHIVE_SUFFIX
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.placement import IMAGE_LABEL
 from blixard.domain.spec import JobSpec, check_spec, replace_image
-from blixard.errors import Forbidden, ImageNotFound, InvalidRequest, LimitExceeded, NotFound
+from blixard.errors import Forbidden, ImageNotFound, InvalidRequest, NotFound
+from blixard.execution.bundling.bundler import Bundler, get_bundler
 
 if TYPE_CHECKING:
     from blixard.cli.invocation import Invocation
@@ -88,21 +89,13 @@ def _split_packages(value: str) -> list[str]:
     return [value] if re.search("[;@]", value) else re.split(r",\s*(?=[A-Za-z0-9])(?![^\[]*\])", value)
 
 
-def find_project_roots(file: Path, headers: list[str], options: CliJobOptions) -> tuple[Path, ...]:
-    """Return the import roots of the local projects that the flags or the script's header install."""
+def find_project_bundler(file: Path, headers: list[str], options: CliJobOptions) -> Bundler:
+    """Return the bundler for the local projects that the flags or the script's header install."""
     image = _add_script(read_image_flags(options), file, headers)
-    with contextlib.suppress(InvalidRequest):  # apply_image reports it.
-        return find_import_roots(image) if image is not None and image.local_files else ()
-    return ()
-
-
-def bundle_projects(options: CliJobOptions) -> bytes | None:
-    """Return the code of the image's local projects, for a command."""
-    try:
-        return pack_projects(read_image_flags(options) or Image())
-    except (LimitExceeded, OSError) as error:
-        note(f"the command runs without the project's own code: {error}")
-        return None
+    if image is not None and image.local_files:
+        with contextlib.suppress(InvalidRequest):  # apply_image reports it.
+            return get_project_bundler(image)
+    return get_bundler()
 
 
 def _add_script(image: Image | None, file: Path, headers: list[str]) -> Image | None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from blixard.cli.parsing.options import CliJobOptions
 from blixard.cli.run.map_inputs import hash_file
-from blixard.cli.run.submission import PreparedSubmission, make_payload
+from blixard.cli.run.submission import PreparedSubmission, find_bundle, make_payload
 from blixard.cli.run.target import Target, TargetKind
 from blixard.domain.payload import FunctionPayload, Payload, ScriptPayload, WasmPayload
 from blixard.domain.schedule import ScheduleOrigin
@@ -82,12 +82,15 @@ def _read_payload(spec: JobSpec, origin: ScheduleOrigin) -> Payload:
     elif not isinstance(stored, ScriptPayload):
         return stored
     target = Target(kind=kind, file=origin.code or "", member=member)
-    manifest = None
+    requirements = []
     if spec.image is not None and spec.image.requirements and not spec.image.requirements[0].endswith(".py"):
-        from blixard.client.dependencies.code import guess_manifest
+        from blixard.client.dependencies.code import guess_dependency_files
 
-        manifest = guess_manifest(Path(target.file))
-    options = CliJobOptions(include=list(origin.include), requirements=[manifest] if manifest else [])
+        requirements = guess_dependency_files(spec.image.requirements, Path(target.file))
+    options = CliJobOptions(include=list(origin.include), requirements=requirements)
+    bundle = find_bundle(target, options)
+    if bundle is not None and not isinstance(stored, WasmPayload) and bundle.matches(stored.bundle):
+        return stored
     payload = make_payload(target, options)[0]
     # The encoding of arguments belongs to the schedule, not to the code.
     return replace(payload, encoding=stored.encoding) if isinstance(stored, FunctionPayload) else payload

@@ -34,7 +34,7 @@ def warn_hidden_files(target: Target, spec: JobSpec, bundle: Bundle | None, inpu
     if spec.grants.here is not None or inputs:
         return
     own = Path(target.file).resolve()
-    modules = [] if bundle is None else [bundle.root / name for name in bundle.files if name.endswith(".py")]
+    modules = [] if bundle is None else [bundle.root / name for name in bundle.imported_files if name.endswith(".py")]
     for file in dict.fromkeys(
         [own, *filter(Path.is_file, modules)]
     ):  # Modules from elsewhere are not under the bundle's root.

@@ -78,10 +78,11 @@ def prepare(target: Target, options: CliJobOptions, invocation: Invocation) -> P
     payload = apply_typed_encoding(payload, declaration, options)
     spec, lock = make_job_spec(payload, target, declaration, options, invocation)
     if isinstance(payload, CommandPayload) and spec.image is not None and spec.image.requirements:
-        from blixard.cli.run.images import bundle_projects
-
-        if (code := bundle_projects(options)) is not None:
-            spec = msgspec.structs.replace(spec, payload=msgspec.structs.replace(payload, bundle=_digest(code)))
+        bundle = _get_bundler(target, options).bundle_command()
+        _report_upload(bundle, invocation)
+        if bundle.files:
+            code = bundle.archive
+            spec = msgspec.structs.replace(spec, payload=msgspec.structs.replace(payload, bundle=bundle.digest))
     arguments = encode_arguments(_job_arguments(target, payload))
     return PreparedSubmission(
         spec=spec,
@@ -112,7 +113,18 @@ def make_job_spec(
         return spec, None
     from blixard.cli.run.images import apply_image  # Imported lazily: most jobs have no image.
 
-    return apply_image(spec, Path(target.file), headers, options, invocation)
+    spec, lock = apply_image(spec, Path(target.file), headers, options, invocation)
+    _report_upload(find_bundle(target, options), invocation)
+    return spec, lock
+
+
+def _report_upload(bundle: Bundle | None, invocation: Invocation) -> None:
+    from blixard.client.dependencies.notices import describe_upload  # Imported lazily: most jobs have no image.
+
+    if bundle is None or bundle.project is None or (invocation.quiet and bundle.project.problem is None):
+        return
+    if notice := describe_upload(bundle.project):
+        note(notice)
 
 
 def warn_ignored_options(prepared: PreparedSubmission, options: CliJobOptions) -> None:
@@ -178,9 +190,9 @@ def _get_bundler(target: Target, options: CliJobOptions) -> Bundler:
 
     if not (headers := _read_headers(target)) and not options.requirements:
         return get_bundler()
-    from blixard.cli.run.images import find_project_roots
+    from blixard.cli.run.images import find_project_bundler
 
-    return get_bundler(find_project_roots(Path(target.file), headers, options))
+    return find_project_bundler(Path(target.file), headers, options)
 
 
 def find_bundle(target: Target, options: CliJobOptions) -> Bundle | None:

@@ -7,7 +7,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -160,8 +160,11 @@ def _find_tag(directory: Path) -> str:
     return _run_git(directory, "describe", "--tags", "--abbrev=0", "--match=[0-9]*", "--match=v[0-9]*").strip()
 
 
-def list_sources(directory: Path) -> Iterator[Path]:
-    """Yield a project's files, except for hidden files, environments, and what Git ignores."""
+def list_sources(directory: Path, select: Callable[[Path], bool] = lambda _: True) -> Iterator[Path]:
+    """Yield a project's files, except for hidden files, environments, and what Git ignores.
+
+    ``select`` can reject further files and directories.
+    """
     output = _run_git(directory, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
     ignored = {directory / name for name in output.split("\0") if not name.endswith("version.py")}
     for parent, directories, names in os.walk(directory):
@@ -170,6 +173,7 @@ def list_sources(directory: Path) -> Iterator[Path]:
                 name
                 for name in entries
                 if not (name.startswith(".") or name in _NOT_SOURCES or Path(parent, name) in ignored)
+                and select(Path(parent, name))
                 and not Path(parent, name, "pyvenv.cfg").exists()
             ]
         paths = (Path(parent, name) for name in names)

@@ -1,27 +1,53 @@
-"""Finds the maps that release 0.3 started, whose identities have another form of the image."""
+"""Finds the maps that earlier releases started, whose identities have another form of the image or the code."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.image import Image
+from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.batch import batch_id, batch_identity
 from blixard.domain.spec import JobSpec, encode_spec, replace_image
 from blixard.errors import NotFound
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
+    from blixard.execution.bundling.archive import Bundle
+
+_DATA_FILES = "the project's data files"
 
 
 class FormerMap(msgspec.Struct, frozen=True):
     identity: str
     changed_at: float | None
-    """When the files that the identity does not cover were last modified. None if release 0.3 ignored nothing."""
+    """When the files that the identity does not cover were last modified. None if there are no such files."""
+    ignored: str = "uv's settings or the script's lock"
+    """Describes those files."""
+
+
+def list_former_maps(
+    spec: JobSpec, bundle: Bundle | None, parts: Sequence[bytes], find_oldest: Callable[[JobSpec], FormerMap | None]
+) -> list[FormerMap]:
+    """Return the maps that releases 0.4 and 0.3 started for the same call. ``find_oldest`` finds the latter. Blocks."""
+    maps = []
+    changed_at = None
+    if bundle is not None and bundle.project is not None and bundle.project.names:
+        assert isinstance(spec.payload, FunctionPayload)
+        payload = msgspec.structs.replace(spec.payload, bundle=bundle.project.imported_digest)
+        spec = msgspec.structs.replace(spec, payload=payload)
+        changed_at = max((path.stat().st_mtime for path in bundle.project.data if path.exists()), default=None)
+        identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(spec), parts)
+        maps.append(FormerMap(identity, changed_at, _DATA_FILES))
+    if (oldest := find_oldest(spec)) is not None:
+        if changed_at is not None and changed_at > (oldest.changed_at or 0):
+            oldest = FormerMap(oldest.identity, changed_at, _DATA_FILES)
+        maps.append(oldest)
+    return maps
 
 
 def describe_former_map(spec: JobSpec, image: Image, former: Image | None, parts: Iterable[bytes]) -> FormerMap | None:
@@ -40,11 +66,18 @@ def describe_former_map(spec: JobSpec, image: Image, former: Image | None, parts
     return FormerMap(batch_identity(DEFAULT_NAMESPACE, encode_spec(replace_image(spec, former)), parts), changed_at)
 
 
-async def choose_identity(client: AsyncClient, identity: str, former: FormerMap | None) -> str:
-    """Return the former identity if only that map exists, and its dependency files have not changed since."""
-    if former is not None:
-        for each in (identity, former.identity):
-            with contextlib.suppress(NotFound):
-                batch = await client.batch(batch_id(each, 1))
-                return each if (former.changed_at or 0) <= batch.created_at.timestamp() else identity
-    return identity
+async def choose_former_map(client: AsyncClient, identity: str, maps: Sequence[FormerMap]) -> FormerMap | None:
+    """Return the first of ``maps`` that exists, unless ``identity`` does or the files that it ignored have changed."""
+    if not maps or await _find_start_time(client, identity) is not None:
+        return None
+    for former in maps:
+        started_at = await _find_start_time(client, former.identity)
+        if started_at is not None:
+            return former if (former.changed_at or 0) <= started_at else None
+    return None
+
+
+async def _find_start_time(client: AsyncClient, identity: str) -> float | None:
+    with contextlib.suppress(NotFound):
+        return (await client.batch(batch_id(identity, 1))).created_at.timestamp()
+    return None

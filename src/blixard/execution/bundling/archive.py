@@ -24,6 +24,19 @@ MAX_ARCHIVE_BYTES = MAX_BUNDLE_BYTES + MAX_BUNDLE_FILES * 2_048 + MIB
 MAX_LISTED_FILES = 5
 
 
+class ProjectFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """What the packages of local projects add to the files that a job imports or includes."""
+
+    imported_digest: str
+    """The digest of the bundle without these files, as releases before 0.5 created it."""
+    names: frozenset[str] = frozenset()
+    """Their paths in the bundle."""
+    data: tuple[Path, ...] = ()
+    """The local paths of those that are not Python code."""
+    problem: str | None = None
+    """Why the packages could not be added."""
+
+
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     """Code to be sent to workers.
 
@@ -36,6 +49,21 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     root: Path
     files: tuple[str, ...]
     searching: tuple[Path, ...] = ()
+    project: ProjectFiles | None = None
+
+    @property
+    def imported_files(self) -> list[str]:
+        """The files that the job imports or includes, without the rest of its projects' packages."""
+        return [name for name in self.files if self.project is None or name not in self.project.names]
+
+    def matches(self, digest: str | None) -> bool:
+        """Return whether a stored bundle has the same code, with or without the rest of the projects' packages."""
+        return digest == self.digest or (self.project is not None and digest == self.project.imported_digest)
+
+
+def is_data(path: Path) -> bool:
+    """Return whether a file in a package is neither Python source nor type information."""
+    return path.suffix not in {".py", ".pyi"} and path.name != "py.typed"
 
 
 def pack(contents: Mapping[str, bytes]) -> bytes:
@@ -145,6 +173,11 @@ def list_files(archive: bytes) -> list[str]:
         return [path for path, _ in _iter_members(archive)]
     except (tarfile.TarError, EOFError, ValueError) as error:
         raise InvalidRequest(f"invalid code bundle: {error}", field="bundle") from error
+
+
+def read_files(archive: bytes) -> dict[str, bytes]:
+    """Return the contents of a valid archive by path."""
+    return dict(_iter_members(archive))
 
 
 def read_module(archive: bytes, module: str) -> bytes | None:

@@ -1,0 +1,127 @@
+"""Commands, scripts and functions get the whole packages of their local projects."""
+
+from pathlib import Path
+
+import pytest
+
+from blixard.client.dependencies import notices
+from blixard.client.dependencies.code import get_project_bundler
+from blixard.domain.image import Image
+from blixard.domain.payload import ELSEWHERE
+from blixard.domain.rules.limits import MAX_BUNDLE_BYTES
+from blixard.errors import InvalidRequest
+from blixard.execution.bundling.archive import pack
+from blixard.execution.bundling.bundler import Bundler
+from blixard.execution.bundling.declared_files import read_included
+
+VIRTUAL = '[project]\nname = "own-shop"\nversion = "1"\n'
+INSTALLED = f'{VIRTUAL}[build-system]\nrequires = ["uv_build"]\n'
+PACKAGE = {"own_shop/__init__.py", "own_shop/flow.py", "own_shop/sql/a.sql"}
+
+
+def write(name, text=""):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_text(text)
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ".cache"))
+    write("pyproject.toml", INSTALLED)
+    write("job.py", "import own_shop")
+    for name in (*PACKAGE, "own_shop/.env", "../tests/__init__.py", "../notes.txt"):
+        write(f"src/{name}", "def run(): ...")
+
+
+def get_bundler():
+    return get_project_bundler(Image(lock="pyproject.toml"))
+
+
+def bundle_job():
+    return get_bundler().bundle_script("job.py").bundle
+
+
+def list_uploaded():
+    return {name.removeprefix(f"{ELSEWHERE}/") for name in bundle_job().files} - {"job.py"}
+
+
+def test_all_job_types_get_the_package():
+    write("job.py", "")
+    assert list_uploaded() == PACKAGE
+    assert set(get_bundler().bundle_command().files) == PACKAGE
+    assert set(get_bundler().bundle_reference("src/own_shop/flow.py:run").bundle.files) == PACKAGE
+
+
+def test_script_inside_the_package():
+    assert "sql/a.sql" in get_bundler().bundle_script("src/own_shop/flow.py").bundle.files
+
+
+def test_project_without_a_build_system():
+    write("pyproject.toml", VIRTUAL)
+    Path("src/own_shop").rename("own_shop")
+    write("unused/__init__.py")
+    assert list_uploaded() == PACKAGE
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'uv.build-backend.module-root = "backend"',
+        'hatch.build.targets.wheel.packages = ["backend/own_shop"]',
+        'setuptools.package-dir."" = "backend"',
+    ],
+)
+def test_declared_root(setting):
+    Path("src").rename("backend")
+    write("pyproject.toml", f"{INSTALLED}[tool]\n{setting}")
+    assert list_uploaded() == PACKAGE
+
+
+@pytest.mark.parametrize("pattern", ["*.sql", "sql/", "./src/own_shop/sql", "src/own_shop/sql/**/*.sql"])
+def test_exclude(pattern):
+    write("pyproject.toml", f'{INSTALLED}[tool.blixard]\nexclude = ["{pattern}", "__init__.py"]')
+    assert list_uploaded() == PACKAGE - {"own_shop/sql/a.sql"}
+
+
+def test_invalid_exclude():
+    write("pyproject.toml", f'{INSTALLED}[tool.blixard]\nexclude = "*.sql"')
+    with pytest.raises(InvalidRequest, match="list of strings"):
+        bundle_job()
+
+
+def test_edited_data_is_bundled_again():
+    first = bundle_job()
+    assert bundle_job() is first
+    write("src/own_shop/sql/a.sql", "select 1")
+    assert bundle_job().digest != first.digest
+
+
+def test_too_large_a_package_is_left_out():
+    write("src/own_shop/model.bin", "x" * MAX_BUNDLE_BYTES)
+    assert bundle_job().digest == Bundler([Path("src").resolve()]).bundle_script("job.py").bundle.digest
+    assert "Largest: own_shop/model.bin" in notices.describe_upload(bundle_job().project)
+    assert get_bundler().bundle_command().files == ()
+
+
+def test_too_many_files_are_left_out(monkeypatch):
+    monkeypatch.setattr("blixard.execution.bundling.bundler.MAX_BUNDLE_FILES", 1)
+    assert list_uploaded() == {"own_shop/__init__.py"}
+
+
+def test_data_files_are_reported_once(monkeypatch):
+    monkeypatch.setattr(notices, "MAX_REMEMBERED_FILES", 1)
+    assert ": src/own_shop/sql/a.sql;" in notices.describe_upload(bundle_job().project)
+    assert notices.describe_upload(bundle_job().project) is None
+    write("src/own_shop/VERSION")
+    assert ": src/own_shop/VERSION;" in notices.describe_upload(get_bundler().bundle_command().project)
+    assert len(Path(".cache/blixard/reported-uploads").read_text().split()) == 1
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [("FILES", {Path("sql")}), ("[Path(__file__).parent / 'a']", {Path("/code/a")}), ("['sql', find()]", None)],
+)
+def test_declared_include(value, expected):
+    source = f"FILES = ['sql']\n@app.job(include={value})\ndef run(): ..."
+    assert read_included(pack({"flow.py": source.encode()}), Path("/code"), "flow:run") == expected

@@ -31,6 +31,7 @@ from blixard.locks import FileLock, is_free
 IN_DATA = (
     *(
         "blixard.db*",
+        "ballast",
         "blobs",
         "boxes",
         "worker-boxes",

@@ -177,6 +177,12 @@ class StorageSettings(Section):
         default="",
         description="Object store for large inputs and results. Defaults to `blobs/` in data_dir.",
     )
+    reserve: int = setting(
+        Size(0, 1024 * TIB),
+        default=64 * MIB,
+        description="Free disk space that is kept for running jobs and deletions, up to a quarter of the disk. Below "
+        "it, new jobs are refused.",
+    )
     completed_retention: float = setting(
         Duration(0, 3650 * DAY), default=7 * DAY, description="How long completed jobs are kept."
     )

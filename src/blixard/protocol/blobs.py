@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from blixard.protocol.route import NOTHING, Route, Scope
 
+INPUT_HEADER = "Blixard-Input"
+"""Marks an upload for new jobs. Unlike the result of a running job, it may not use the disk's reserve."""
+
 PUT_BLOB = Route(
     name="put_blob",
     summary="Upload a blob under its SHA-256",

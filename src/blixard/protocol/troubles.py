@@ -13,7 +13,9 @@ from blixard.protocol.route import NOTHING, READ_SCOPE, Route
 
 WEBHOOK_FAILURES = ("webhook_fails", "webhook_hears_nothing")
 TRIGGER_FAILURE = "trigger_fails"
-FAILURES = ("jobs_fail", "schedule_fails", TRIGGER_FAILURE, *WEBHOOK_FAILURES)
+DISK_LOW = "disk_low"
+DISK_FULL = "disk_full"
+FAILURES = (DISK_LOW, DISK_FULL, "jobs_fail", "schedule_fails", TRIGGER_FAILURE, *WEBHOOK_FAILURES)
 """Alert codes for failures, as opposed to reasons why a job is waiting."""
 
 

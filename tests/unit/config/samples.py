@@ -31,6 +31,7 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "server.trusted_proxies": ('["10.0.0.0/8"]', "10.0.0.0/8", ("10.0.0.0/8",)),
     "storage.data_dir": ('"/t/data"', "/t/data", Path("/t/data")),
     "storage.blob_url": ('"s3://bucket/blixard"', "s3://bucket/blixard", "s3://bucket/blixard"),
+    "storage.reserve": ('"5MiB"', "5MiB", 5 << 20),
     "storage.completed_retention": ('"1h"', "1h", 3600.0),
     "storage.failed_retention": ('"2h"', "2h", 7200.0),
     "storage.events_retention": ('"3h"', "3h", 10800.0),

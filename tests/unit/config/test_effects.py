@@ -102,6 +102,7 @@ REACHED = {
     "storage.completed_retention": 3600.0,
     "storage.failed_retention": 7200.0,
     "storage.events_retention": 10800.0,
+    "storage.reserve": 5 << 20,
     "storage.audit_retention": 3456000.0,
     "worker.slots": 3,
     "worker.types": ["wasm"],
@@ -209,6 +210,7 @@ def test_the_services_are_told_leases_maintenance_and_retention(config: ControlP
     assert config.pruner.step == config.promoter.step == REACHED["maintenance.batch"]
     assert config.pruner.completed_retention == REACHED["storage.completed_retention"]
     assert config.pruner.failed_retention == REACHED["storage.failed_retention"]
+    assert config.disk_reserve == REACHED["storage.reserve"]
     assert config.audit_retention == REACHED["storage.audit_retention"]
     assert config.pruner.events_retention == REACHED["storage.events_retention"]
 

@@ -65,6 +65,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "restore": ("system.backup", _MAINTAIN, "Create a data directory from a backup."),
     "verify": ("system.backup", _MAINTAIN, "Check the integrity of backups and data directories."),
     "prune": ("system.admin", _MAINTAIN, "Delete expired jobs, events and blobs now."),
+    "compact": ("system.backup", _MAINTAIN, "Shrink the database of a stopped server."),
     "uninstall": ("system.uninstall", _MAINTAIN, "List and delete Blixard's data on this host."),
     "version": ("system.admin", _MAINTAIN, "Print the version."),
 }
@@ -75,7 +76,7 @@ IN_SHORT_HELP = (
 )
 """Commands that `blixard --help` shows."""
 LINUX_ONLY = (
-    *("serve", "worker", "vm", "vms", "backup", "restore", "verify"),
+    *("serve", "worker", "vm", "vms", "backup", "restore", "verify", "compact"),
     *(f"cluster {name}" for name in ("setup", "init", "join", "dev", "backup", "restore", "verify")),
 )
 """Commands and groups that work on this host's store, workers or VMs."""

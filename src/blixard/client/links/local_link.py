@@ -131,6 +131,7 @@ class LocalLink(Link):
             )
 
     async def put_blob(self, content: bytes | Path) -> str:
+        await self._plane.disk.check()
         return await self._plane.blob_access.put(self._namespace, content)
 
     async def read_blob(self, digest: str) -> AsyncIterator[bytes]:

@@ -22,6 +22,7 @@ from blixard.core.cluster.start_checks import check_start
 from blixard.core.cluster.status import ClusterSnapshot, NodeReport, build_cluster_view, quorum_size
 from blixard.core.services.cluster import ClusterService, disk_warnings, total_size
 from blixard.core.services.views import to_datetime
+from blixard.core.storage.hiqlite.disk import LOG_BYTES, measure_disk
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.repositories.cluster import ClusterRepository, NewNode, StoredJoinToken, StoredNode
 from blixard.core.storage.sealing import KEY_FILE
@@ -42,6 +43,8 @@ from blixard.protocol import routes
 if TYPE_CHECKING:
     from blixard_hiqlite import Status
 
+MAX_LEARNER_LAG = 200
+"""Log entries that a learner may lack when it gets its vote."""
 MIN_VOTERS = 3
 """The fewest voters that tolerate a failure. Until there are this many, only the first node votes."""
 MAX_TOKEN_SECONDS = 7 * 24 * 3600.0
@@ -85,7 +88,7 @@ class NodeClusterService(ClusterService):
             await self.promote_learners()
 
     async def promote_learners(self) -> dict[str, int]:
-        """Promote reachable learners to voters, and return the number promoted as a counter.
+        """Promote the learners that have caught up to voters, and return their number as a counter.
 
         A second node is not promoted on its own: two voters stop when either fails, whereas one voter survives the loss
         of a learner.
@@ -94,15 +97,20 @@ class NodeClusterService(ClusterService):
         waiting = [(member, api) for member, _, api, votes in status["members"] if not votes]
         if not waiting or len(status["members"]) < MIN_VOTERS:
             return {}
-        reachable = await query_peers(store_settings(self._identity, self._directory), waiting)
-        voters = [member for member, _, _, votes in status["members"] if votes or member in reachable]
-        if not reachable or len(voters) < MIN_VOTERS:
+        reports = await query_peers(store_settings(self._identity, self._directory), waiting)
+        # Writes could need the vote of a node that is still receiving a snapshot, and would wait for it.
+        needed = max(status["purged"] or 0, (status["last_applied"] or 0) - MAX_LEARNER_LAG)
+        ready = {member for member, report in reports.items() if report.last_applied >= needed}
+        voters = [member for member, _, _, votes in status["members"] if votes or member in ready]
+        if not ready or len(voters) < MIN_VOTERS:
             return {}
         await self._database.set_voters(voters)
-        return {"votes_given": len(reachable)}
+        return {"votes_given": len(ready)}
 
-    async def is_synced(self) -> bool:
-        return any(node.is_synced for node in await self._registry.nodes() if node.id == self._identity.node_id)
+    def get_reserved_bytes(self, reserve: int) -> int:
+        """Add the space for the log. That for snapshots also serves as the reserve, because a snapshot can wait."""
+        disk = measure_disk(self._directory / STORE_NAME)
+        return LOG_BYTES + max(reserve, disk.needed_for_snapshots) - disk.transient
 
     async def mark_synced(self) -> None:
         await self._registry.mark_synced(self._identity.node_id, self._clock.now())

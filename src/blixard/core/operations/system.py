@@ -45,7 +45,10 @@ async def ready(call: Call[None]) -> routes.Health:
 
 
 async def prune(call: Call[None]) -> dict[str, int]:
-    return await call.plane.maintenance.prune_now(unused=call.parse_query(routes.PruneQuery).unused)
+    await call.plane.disk.release_ballast()
+    counts = await call.plane.maintenance.prune_now(unused=call.parse_query(routes.PruneQuery).unused)
+    await call.plane.disk.shrink_now()
+    return counts
 
 
 async def plan_prune(call: Call[None]) -> dict[str, int]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from blixard.core.services.automation.schedules import ScheduleService
+from blixard.core.services.disk_space import REMEDY, DiskSpaceService, describe_low_space
 from blixard.core.services.history import HistoryService
 from blixard.core.services.jobs.job_problems import JobProblemService
 from blixard.core.services.jobs.job_queries import MAX_BACKLOGS, BacklogView, JobQueryService
@@ -19,7 +20,7 @@ from blixard.domain.state_machine import JobState
 from blixard.protocol.history import HistoryRange
 from blixard.protocol.jobs import Reason
 from blixard.protocol.schedules import MAX_RECENT_RUNS
-from blixard.protocol.troubles import TRIGGER_FAILURE, Trouble
+from blixard.protocol.troubles import DISK_FULL, DISK_LOW, TRIGGER_FAILURE, Trouble
 from blixard.protocol.webhooks import WebhookState
 
 BLOCKING_CODES = {
@@ -56,6 +57,7 @@ class AlertService:
         history: HistoryService,
         problems: JobProblemService,
         schedules: ScheduleService,
+        disk: DiskSpaceService,
         clock: Clock,
     ) -> None:
         self._repositories = repositories
@@ -63,17 +65,25 @@ class AlertService:
         self._history = history
         self._problems = problems
         self._schedules = schedules
+        self._disk = disk
         self._clock = clock
 
     async def find(self, namespace: str) -> list[Trouble]:
         """Return the alerts, starting with those that block jobs. Raises ``Unavailable`` if there is no leader."""
         return [
+            *await self._find_low_space(),
             *await self._find_blocked_jobs(namespace),
             *await self._find_failing_jobs(namespace),
             *await self._find_failing_schedules(namespace),
             *await self._find_failing_triggers(namespace),
             *await self._find_failing_webhooks(namespace),
         ]
+
+    async def _find_low_space(self) -> list[Trouble]:
+        available = await self._disk.measure_if_low()
+        if available is None:
+            return []
+        return [Trouble(code=DISK_LOW if available else DISK_FULL, text=describe_low_space(available), unblock=REMEDY)]
 
     async def _find_blocked_jobs(self, namespace: str) -> list[Trouble]:
         """Return one alert for each cause that blocks jobs, however many placement classes it affects."""

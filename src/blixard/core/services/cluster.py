@@ -50,6 +50,10 @@ class ClusterService:
         """Return whether this node has copied all job files that existed when it joined."""
         return True
 
+    def get_reserved_bytes(self, reserve: int) -> int:
+        """Return how much of the free disk space new jobs must leave, given the configured ``reserve``."""
+        return reserve
+
     async def mark_synced(self) -> None:
         """Record that this node has copied all job files that existed when it joined."""
 

@@ -11,6 +11,7 @@ import msgspec
 
 from blixard.core.services.changes import ChangeNotifier
 from blixard.core.services.cluster import ClusterService
+from blixard.core.services.disk_space import DEFAULT_RESERVE, DiskSpaceService
 from blixard.core.services.dispatch.limits import LimitService
 from blixard.core.services.dispatch.placement import PlacementService
 from blixard.core.services.jobs.dependency_resolver import DependencyResolver
@@ -45,6 +46,8 @@ class ControlPlaneConfig(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: Path | None = None
     keys: KeySource | None = None
     """Source of the encryption keys for secrets. Defaults to the key file in ``data_dir``."""
+    disk_reserve: int = DEFAULT_RESERVE
+    """Free bytes on the disk of ``data_dir`` that new jobs must leave."""
     lease_seconds: float = 10.0
     minimum_isolation: Isolation = Isolation.MINIMAL
     unsized_mb: int = 1024
@@ -76,6 +79,7 @@ class Core(msgspec.Struct, frozen=True):
     cluster: ClusterService
     replication: Replication | None
     changes: ChangeNotifier
+    disk: DiskSpaceService
     placement: PlacementService
     limits: LimitService
     dependency_resolver: DependencyResolver
@@ -130,6 +134,7 @@ def make_core(
         cluster=cluster,
         replication=replication,
         changes=ChangeNotifier(database),
+        disk=DiskSpaceService(database, cluster, config.data_dir, config.disk_reserve),
         placement=placement,
         limits=LimitService(repositories.limits, repositories.jobs, placement, clock, config.unsized_mb),
         dependency_resolver=DependencyResolver(repositories.dependencies, clock),

@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator
 from blixard.domain.rules.limits import MAX_BLOB_BYTES, MIB
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
-from blixard.server.api.http.bodies import read_chunks
+from blixard.protocol.blobs import INPUT_HEADER
+from blixard.server.api.http.bodies import find_header, read_chunks
 from blixard.server.api.http.response import Header, Response
 from blixard.server.api.operation import Endpoint, HttpCall
 
@@ -19,6 +20,9 @@ _RANGE = re.compile(r"bytes=(?P<first>\d{0,18})-(?P<last>\d{0,18})")
 
 
 async def put(call: HttpCall[bytes]) -> None:
+    if find_header(call.scope, INPUT_HEADER.lower().encode()):
+        length = find_header(call.scope, b"content-length")
+        await call.plane.disk.check(int(length or 0))
     chunks = read_chunks(call.scope, call.receive, MAX_BLOB_BYTES)
     await call.plane.blob_access.put(call.namespace, _verify_digest(chunks, call.parameters["digest"]))
 

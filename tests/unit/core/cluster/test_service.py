@@ -378,6 +378,21 @@ async def test_the_second_node_gets_its_vote_with_the_third(rig: Rig) -> None:
     assert await rig.service.promote_learners() == {}
 
 
+@pytest.mark.parametrize("leader", [{"purged": 101, "last_applied": 110}, {"last_applied": 5_000}])
+async def test_a_learner_that_is_catching_up_gets_no_vote(rig, monkeypatch, leader):
+    get_status = rig.database.status
+
+    async def get_later_status():
+        return await get_status() | leader
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rig.database, "status", get_later_status)
+        await rig.join()
+        await rig.join()
+        assert rig.database.voters == {1}
+    assert await rig.service.promote_learners() == {"votes_given": 2}
+
+
 async def test_a_node_that_never_started_is_shown_and_can_be_removed(rig: Rig) -> None:
     await rig.service.admit(rig.request(await rig.token()))
     view = await rig.service.view()

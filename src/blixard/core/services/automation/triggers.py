@@ -11,6 +11,7 @@ from http import HTTPStatus
 
 import msgspec
 
+from blixard.core.services.disk_space import DiskSpaceService
 from blixard.core.services.jobs.blob_access import BlobAccess
 from blixard.core.services.jobs.job_input import JobInputService
 from blixard.core.services.jobs.submissions import SubmissionService
@@ -33,6 +34,7 @@ from blixard.errors import (
     ConstraintFailed,
     InvalidRequest,
     LimitExceeded,
+    StoreFull,
     TriggerNotFound,
     Unauthenticated,
 )
@@ -84,6 +86,7 @@ class TriggerService:
         submissions: SubmissionService,
         inputs: JobInputService,
         blobs: BlobAccess,
+        disk: DiskSpaceService,
         keys: KeySource,
         clock: Clock,
     ) -> None:
@@ -91,6 +94,7 @@ class TriggerService:
         self._submissions = submissions
         self._inputs = inputs
         self._blobs = blobs
+        self._disk = disk
         self._keys = keys
         self._clock = clock
         self._auth_failures: dict[str, _RejectionCount] = {}
@@ -275,7 +279,7 @@ class TriggerService:
         event = msgspec.json.encode(IncomingEvent(kind, delivery, msgspec.Raw(msgspec.json.format(body, indent=-1))))
         try:
             await self._start(found, trigger, kind, delivery, event)
-        except CallerError as error:
+        except (CallerError, StoreFull) as error:
             await self._record_delivery(found, delivery, kind, DeliveryOutcome.FAILED, error.message)
             raise
         return DeliveryReply(job=delivery_job_id(found.id, delivery))
@@ -311,6 +315,7 @@ class TriggerService:
 
     async def _start(self, found: StoredTrigger, trigger: Trigger, kind: str, delivery: str, event: bytes) -> None:
         """Atomically store a message and its job. The job's input is stored first, so the job never waits for it."""
+        await self._disk.check()
         job = msgspec.structs.replace(trigger.job, id=delivery_job_id(found.id, delivery))
         if isinstance(trigger.spec.payload, FunctionPayload):
             job = await self._attach_arguments(found.namespace, job, prepend_event(job.arguments, event))

@@ -14,6 +14,7 @@ class RemovalService:
     def __init__(self, core: Core) -> None:
         self._maintenance = core.repositories.maintenance
         self._logs = core.logs
+        self._disk = core.disk
 
     async def remove(self, namespace: str, request: RemoveJobsRequest) -> RemoveJobsReply:
         """Delete jobs with their attempts, logs and results.
@@ -25,6 +26,8 @@ class RemovalService:
             raise LimitExceeded(
                 f"the request has {len(request.ids)} jobs; the limit is {MAX_BATCH_JOBS} (MAX_BATCH_JOBS)", field="ids"
             )
+        if not request.dry_run:
+            await self._disk.release_ballast()
         removed = await self._maintenance.delete_named(
             namespace, [check_id(job_id) for job_id in request.ids], dry_run=request.dry_run
         )

@@ -15,7 +15,7 @@ from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository, ScheduleUpdate, StoredSchedule
 from blixard.domain.clock import Clock
 from blixard.domain.schedule import DueTicks, OverlapPolicy, due_ticks
-from blixard.errors import CallerError, ConstraintFailed
+from blixard.errors import CallerError, ConstraintFailed, StoreFull
 from blixard.telemetry import Logger
 
 
@@ -36,18 +36,32 @@ class Scheduler:
         self._log = Logger("scheduler")
 
     async def run_once(self) -> dict[str, int]:
-        """Process due ticks, and return the numbers of ticks fired and skipped."""
+        """Process due ticks, and return the numbers of ticks fired and skipped.
+
+        A tick for which the store has no space stays due. ``StoreFull`` is then raised after the other schedules.
+        """
         counts = {"ticks_fired": 0, "ticks_skipped": 0}
+        refused: dict[str, StoreFull] = {}
         for _ in range(self._config.max_steps):
             now = self._clock.now()
             next_at = await self.next_at()
             if next_at is None or next_at > now:
                 break
-            for stored in await self._schedules.list_due(now, self._config.step):
-                advance = await self._fire(stored, now)
+            listed = await self._schedules.list_due(now, self._config.step + len(refused))
+            due = [stored for stored in listed if stored.id not in refused]
+            if not due:
+                break
+            for stored in due:
+                try:
+                    advance = await self._fire(stored, now)
+                except StoreFull as error:
+                    refused[stored.id] = error
+                    continue
                 if advance is not None:
                     counts["ticks_fired"] += advance.fired
                     counts["ticks_skipped"] += advance.skipped
+        if refused:
+            raise next(iter(refused.values()))
         return counts
 
     async def next_at(self) -> int | None:

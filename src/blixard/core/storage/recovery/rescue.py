@@ -137,6 +137,7 @@ def _read_schema(reader: apsw.Connection) -> list[tuple[str, str, str]]:
 def _copy_tables(reader: apsw.Connection, schema: list[tuple[str, str, str]], target: Path) -> list[str]:
     with closing(apsw.Connection(str(target))) as writer:
         writer.pragma("synchronous", "OFF")  # everything is synced at the end
+        writer.pragma("auto_vacuum", "INCREMENTAL")
         writer.execute("BEGIN")
         corrupt = []
         for _, name, sql in (entry for entry in schema if entry[0] == "table"):

@@ -17,6 +17,7 @@ from blixard.domain.job_io.log import to_single_line
 from blixard.errors import BlixardError, Unavailable
 from blixard.protocol.namespaces import SET_NAMESPACE, SET_QUOTA
 from blixard.protocol.route import Route, role_of
+from blixard.protocol.system import PRUNE, REMOVE_JOBS
 from blixard.protocol.tokens import CREATE_TOKEN
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.auth.access import Access, Authenticator
@@ -59,6 +60,8 @@ class AuditTrail:
         )
         if not is_logged:
             return await work()
+        if route is PRUNE or route is REMOVE_JOBS:  # On a full disk, the entry needs that space too.
+            await self._plane.disk.release_ballast()
         record = _build_entry(route.name, access, address, subject)
         entries = [
             await self._plane.audit.record(msgspec.structs.replace(record, namespace=namespace))

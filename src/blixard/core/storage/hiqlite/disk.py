@@ -1,0 +1,79 @@
+"""The disk space that a node's log and snapshots need. All functions do blocking I/O, and none needs the binding."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from pathlib import Path
+
+import msgspec
+
+from blixard.core.storage.hiqlite.settings import LOG_FILE_BYTES
+
+LOG_BYTES = 2 * LOG_FILE_BYTES
+"""Free space that a running node needs for its log."""
+REJOIN_BYTES = LOG_BYTES + LOG_FILE_BYTES // 2
+"""More than ``LOG_BYTES``, so that a node which rejoins does not leave again immediately."""
+DATABASE = Path("state_machine/db/hiqlite.db")
+_SNAPSHOTS = Path("state_machine/snapshots")
+_COMPLETE = "?" * 36
+"""Glob for complete snapshots, which are named by increasing UUIDs."""
+
+
+class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
+    """The free space on a node's disk and the sizes of its files, in bytes."""
+
+    free: int
+    database: int
+    snapshot: int
+    transient: int
+    """Snapshots that are being written, received or deleted. This space becomes free again."""
+
+    @property
+    def is_low(self) -> bool:
+        """Whether the log lacks space, apart from what a snapshot uses for the moment."""
+        return self.free + self.transient < LOG_BYTES
+
+    @property
+    def needed_to_rejoin(self) -> int:
+        """A node that rejoins restores its snapshot, which passes through the WAL."""
+        return REJOIN_BYTES + self.snapshot
+
+    @property
+    def needed_for_snapshots(self) -> int:
+        """The space for one more copy of the database, once the current snapshot has grown to its size."""
+        return self.database + max(self.database - self.snapshot, 0)
+
+
+def measure_disk(data_dir: Path) -> DiskSpace:
+    """Measure the store directory of a node."""
+    current = find_snapshot(data_dir)
+    return DiskSpace(
+        free=shutil.disk_usage(data_dir).free,
+        database=_get_size(data_dir / DATABASE),
+        snapshot=0 if current is None else _get_size(current),
+        transient=sum(map(_get_size, _list_others(data_dir, current))),
+    )
+
+
+def find_snapshot(data_dir: Path) -> Path | None:
+    """Return the snapshot that the engine would restore."""
+    return max((data_dir / _SNAPSHOTS).glob(_COMPLETE), default=None)
+
+
+def delete_stale_snapshots(data_dir: Path) -> None:
+    """Delete the partial and superseded snapshots of a stopped node."""
+    for path in _list_others(data_dir, find_snapshot(data_dir)):
+        path.unlink(missing_ok=True)
+
+
+def _list_others(data_dir: Path, current: Path | None) -> list[Path]:
+    """Return the files that are neither the current snapshot nor its journal."""
+    files = (data_dir / _SNAPSHOTS).glob("*")
+    return [path for path in files if current is None or not path.name.startswith(current.name)]
+
+
+def _get_size(path: Path) -> int:
+    with contextlib.suppress(FileNotFoundError):
+        return path.stat().st_size
+    return 0

@@ -15,6 +15,8 @@ from blixard.execution.worker.gateways.gateway import WorkerGateway
 
 DEFAULT_CACHE_BYTES = 2048 * MIB
 """Default size limit of the cache. Files of running jobs are never evicted."""
+MAX_ENTRIES = 10_000
+"""Also limits the files that are empty or used in place, which do not count toward the size limit."""
 MAX_FETCHES_PER_JOB = 64
 """Concurrent fetches of one job, so that its thousands of input files do not hold up the other jobs."""
 
@@ -100,6 +102,7 @@ class LocalFiles:
             file.task = asyncio.create_task(self._fetch(file, digest, unpacked=unpacked), name=f"fetch {digest}")
             file.task.add_done_callback(lambda task: self._on_fetched(digest, file, task))
         file.pins += 1
+        self._files.move_to_end(digest)
         return file
 
     def _on_fetched(self, digest: str, file: _LocalFile, task: asyncio.Task[None]) -> None:
@@ -130,13 +133,17 @@ class LocalFiles:
         file.path = path
 
     def _evict(self) -> None:
-        if self._size <= self._limit:
-            return
-        for digest, file in list(self._files.items()):
+        excess_bytes = self._size - self._limit
+        excess_entries = len(self._files) - MAX_ENTRIES
+        evicted: dict[str, _LocalFile] = {}
+        for digest, file in self._files.items():
+            if excess_bytes <= 0 and len(evicted) >= excess_entries:
+                break
             if file.pins <= 0 and file.path is not None:
-                self._remove(digest, file)
-            if self._size <= self._limit:
-                return
+                evicted[digest] = file
+                excess_bytes -= file.size
+        for digest, file in evicted.items():
+            self._remove(digest, file)
 
     def _remove(self, digest: str, file: _LocalFile) -> None:
         assert file.path is not None

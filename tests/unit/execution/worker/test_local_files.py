@@ -51,3 +51,17 @@ async def test_what_a_job_has_removed_itself_makes_room_like_the_rest(tmp_path: 
     files.unpin(found)
     files.unpin(await files.pin([other], None))
     assert files.pin_ready([removed]) is None
+
+
+async def test_entries_of_files_used_in_place_are_limited(tmp_path, monkeypatch):
+    monkeypatch.setattr("blixard.execution.worker.local_files.MAX_ENTRIES", 3)
+    gateway = FakeGateway()
+    fetch = gateway.fetch_blob
+    monkeypatch.setattr(gateway, "fetch_blob", lambda digest, _: fetch(digest, tmp_path / "store"))
+    files = LocalFiles(gateway, tmp_path / "files")
+    pinned, shared, *inputs = [gateway.add_blob(b"%d" % number) for number in range(6)]
+    await files.pin([pinned], None)
+    for digest in inputs:
+        files.unpin(await files.pin([shared, digest], None))
+    assert set(files._files) == {pinned, shared, inputs[-1]}
+    assert len(list((tmp_path / "store").iterdir())) == 6

@@ -27,6 +27,8 @@ MAX_LISTED = 50
 """Maximum number of keys, and of jobs, in a limit's usage report."""
 CACHE_TTL = 1.0
 """Time to live of the cached strict limits."""
+CACHE_IDLE_SECONDS = 3600.0
+"""Age at which an entry may be evicted, for example because its namespace was removed."""
 MAX_CLASSES_PER_PASS = 100
 
 
@@ -202,6 +204,9 @@ class LimitService:
 
     async def _get_cached(self, namespace: str) -> _CachedLimits:
         known = self._strict.get(namespace)
+        if known is None:
+            oldest = self._clock.monotonic() - CACHE_IDLE_SECONDS
+            self._strict = {name: cached for name, cached in self._strict.items() if cached.read_at > oldest}
         if known is None or self._clock.monotonic() - known.read_at >= CACHE_TTL:
             known = _CachedLimits(*await self._limits.list_strict(namespace), self._clock.monotonic())
             self._strict[namespace] = known

@@ -100,7 +100,7 @@ TIERS = {
     ),
     "integration": Tier(
         "all other programs, the examples in the docs, and earlier releases",
-        ("integration", "conformance/sandboxes", *_TOO_SLOW_FOR_DEFAULT),
+        ("integration", "year", "conformance/sandboxes", *_TOO_SLOW_FOR_DEFAULT),
         marked_in=("conformance", "integration", "unit"),
         packages=("git", "iproute2", "linux-libc-dev", "procps", "strace", "systemd"),
         prepare=(_WASM, _PREVIOUS),

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from benches import images, maps, persistent, queues, server, steps, vm_sandboxes
+from benches import images, maps, persistent, queues, server, steps, traffic, vm_sandboxes
 from benches.environments import ROOT
 from benches.harness import Bench
 from benches.results import replace_block, report
@@ -30,14 +30,20 @@ PAGE = ROOT / "docs/reference/measurements.md"
 MAX_BUSY_PERCENT = 10
 SECTIONS: dict[str, Callable[[Bench], str]] = {
     "queues": queues.measure_queues,
+    "rates": queues.measure_rates,
     "apps": queues.measure_apps,
+    "steady": traffic.measure_steady,
+    "backlogs": traffic.measure_backlogs,
+    "cluster": traffic.measure_cluster,
     "sandboxes": maps.measure_sandboxes,
+    "grants": maps.measure_grants,
     "files": maps.measure_files,
     "fits": maps.measure_fits,
     "workflows": maps.measure_workflows,
     "steps": steps.measure_steps,
     "startup": server.measure_startup,
     "memory": server.measure_memory,
+    "sandbox-memory": server.measure_sandbox_memory,
     "workers": server.measure_workers,
     "images": images.measure_images,
     "dashboard": server.measure_dashboard,
@@ -49,10 +55,14 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
 """Each function measures a section and returns its tables."""
 
 
-def describe_machine() -> str:
+def describe_cpu() -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    return model[1] if model else platform.machine()
+
+
+def describe_machine() -> str:
     return (
-        f"Blixard {__version__} on {len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()}), "
+        f"{len(os.sched_getaffinity(0))} cores, "
         f"{platform.freedesktop_os_release()['PRETTY_NAME']}, Python {platform.python_version()}."
     )
 
@@ -86,7 +96,9 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the servers, as after Ctrl-C
     options.json.parent.mkdir(parents=True, exist_ok=True)
     publish("machine", describe_machine(), write=options.write)
-    raw: dict[str, object] = {"machine": describe_machine(), "quick": options.quick}
+    # Each section has a caption, because sections can be measured at different times.
+    caption = f"Blixard {__version__} on {describe_cpu()}."
+    raw: dict[str, object] = {"caption": caption, "machine": describe_machine(), "quick": options.quick}
     summary, failed = [], False
     for name in options.sections or SECTIONS:
         report(f"== {name}")
@@ -98,7 +110,8 @@ def main() -> int:
         with tempfile.TemporaryDirectory(prefix="bench-", dir="/var/tmp", ignore_cleanup_errors=True) as directory:
             bench = Bench(Path(directory), quick=options.quick, only=options.only, turns=options.turns)
             try:
-                publish(name, SECTIONS[name](bench), write=options.write)
+                tables = SECTIONS[name](bench)
+                publish(name, f"{tables}\n\n{caption}", write=options.write)
             except Exception as error:  # noqa: BLE001 - the other sections still count
                 bench.results.fail(name, error)
         seconds, results = time.monotonic() - started, bench.results

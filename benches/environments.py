@@ -30,6 +30,23 @@ def release() -> Path:
 
 
 @functools.cache
+def checkout_with_cluster() -> Path:
+    return _install_cluster_store(checkout())
+
+
+@functools.cache
+def release_with_cluster() -> Path:
+    """Return a second environment of the release, because the tests share the first."""
+    return _install_cluster_store(install_commit(RELEASE_COMMIT, "bench-cluster"))
+
+
+def _install_cluster_store(venv: Path) -> Path:
+    """Install the store that is built from the environment's own sources. Each version is compiled once."""
+    output(venv / "bin/python", "-m", "blixard.core.cluster.binding")
+    return venv
+
+
+@functools.cache
 def peers() -> Path:
     requirements = ROOT / "benches/peers/requirements.txt"
     return create_venv(

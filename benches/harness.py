@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import re
 import resource
@@ -19,7 +20,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+import httpx
+
 from benches.results import Figures, Results
+from tests.ports import hold_ports
 
 SLOTS = 2
 TIMEOUT = 60.0
@@ -146,6 +150,16 @@ class Bench:
         with self.start([venv / "bin/blixard", "serve", "--port", "0", *options], env) as process:
             yield Server(process.popen.pid, process.wait_for_output(r"(http://[\d.]+:\d+)\D"), env)
 
+    @contextlib.contextmanager
+    def cluster(self, venv: Path) -> Iterator[Cluster]:
+        """Start three nodes without workers."""
+        command: Command = [venv / "bin/blixard", "cluster", "dev", "--no-worker", "--json"]
+        with (
+            hold_ports() as port,
+            self.start([*command, "--data-dir", self.new_directory(), "--port", str(port)]) as process,
+        ):
+            yield Cluster(process, json.loads(process.wait_for_output(r'(\{"nodes".*)\n'))["nodes"])
+
     def map(
         self,
         venv: Path,
@@ -172,6 +186,29 @@ class Server:
     url: str
     env: Mapping[str, str]
     """Makes commands use the server's data directory, and thus the server."""
+
+
+@dataclass(frozen=True)
+class Cluster:
+    process: Process
+    nodes: list[dict[str, Any]]
+    """As ``blixard cluster dev --json`` prints them."""
+
+    def find_leader(self, client: httpx.Client) -> dict[str, Any]:
+        """Wait until all nodes take part, and return the leader."""
+
+        def poll() -> int | None:
+            status = client.get(f"{self.nodes[0]['url']}/api/v1/cluster").raise_for_status().json()
+            return None if status["is_degraded"] else status["leader"]
+
+        leader = self.process.wait_until(poll)
+        return next(node for node in self.nodes if node["id"] == leader)
+
+    def kill(self) -> None:
+        """Kill the nodes, since a graceful stop takes ten seconds."""
+        for node in self.nodes:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(node["pid"], signal.SIGKILL)
 
 
 def _cpu_seconds() -> float:

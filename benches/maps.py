@@ -18,6 +18,8 @@ from benches.results import Cases, Figures, Results, format_table
 
 EMPTY = "empty.py:length"
 BWRAP = "`bwrap` and a new Python for each job"
+MapRow = tuple[int, Callable[[Path], Figures]]
+"""The number of jobs, and a function that runs them in an environment."""
 
 
 def run_bwrap(bench: Bench, count: int) -> Figures:
@@ -45,20 +47,30 @@ def run_commands(bench: Bench, count: int, granted: Path, venv: Path) -> Figures
     return {"jobs/s": count / figures["s"], **figures}
 
 
+def map_row(bench: Bench, function: str, expected: dict[str, int], *options: str) -> MapRow:
+    return len(expected), lambda venv: bench.map(venv, function, expected, *options)
+
+
 def measure_sandboxes(bench: Bench) -> str:
-    ours, release = environments.checkout(), environments.release()
+    count = bench.size(300, 6)
+    rows = {
+        "No grants": map_row(bench, EMPTY, lengths(count)),
+        "`--warm=fork`": map_row(bench, EMPTY, lengths(3 * count), "--warm=fork"),
+        "`--warm`": map_row(bench, EMPTY, lengths(10 * count), "--warm"),
+    }
+    cells = compare_maps(bench, rows, {BWRAP: partial(run_bwrap, bench, count // 2)})
+    return format_table(*cells, [BWRAP, str(count // 2), bench.results.value(BWRAP, "jobs/s"), "", ""])
+
+
+def measure_grants(bench: Bench) -> str:
     count, granted = bench.size(300, 6), bench.new_directory()
     files = {f"files/{number}": len(f"files/{number}") for number in range(count)}
     (bench.directory / "programs/files").mkdir()
     for name in files:
         (bench.directory / "programs" / name).write_text(name)
-
-    def row(function: str, expected: dict[str, int], *options: str) -> tuple[int, Callable[[Path], Figures]]:
-        return len(expected), lambda venv: bench.map(venv, function, expected, *options)
-
+    row = partial(map_row, bench)
     lines, read = lengths(count), ("--allow-read", str(granted))
     rows = {
-        "No grants": row(EMPTY, lines),
         "`--allow-read`": row(EMPTY, lines, *read),
         "`--allow-read`, `@app.job`": row("declared.py:length", lines, *read),
         "`--allow-read`, writing to `out/`": row("empty.py:write", lines, *read),
@@ -67,15 +79,18 @@ def measure_sandboxes(bench: Bench) -> str:
         "`--allow-write .`": row(EMPTY, lines, "--allow-write", "."),
         "`--files`": row(EMPTY, files, "--files"),
         "`--allow-host`": row(EMPTY, lines, "--allow-host", f"127.0.0.1:{free_port()}"),
-        "`--warm=fork`": row(EMPTY, lengths(3 * count), "--warm=fork"),
-        "`--warm`": row(EMPTY, lengths(10 * count), "--warm"),
     }
+    return format_table(*compare_maps(bench, rows, {}))
+
+
+def compare_maps(bench: Bench, rows: dict[str, MapRow], baselines: Cases) -> list[list[str]]:
+    """Run each map on this checkout and on the previous release, and return the header and rows of a table."""
     cases: Cases = {}
     for name, (_, run) in rows.items():
-        cases[name] = partial(run, ours)
-        cases[f"{name} {RELEASE}"] = partial(run, release)
-    results = bench.measure(cases | {BWRAP: partial(run_bwrap, bench, count // 2)}, turns=3, seconds=240)
-    return format_table(
+        cases[name] = partial(run, environments.checkout())
+        cases[f"{name} {RELEASE}"] = partial(run, environments.release())
+    results = bench.measure(cases | baselines, turns=3, seconds=180)
+    return [
         ["Map", "Jobs", "Jobs/s", f"{RELEASE}, jobs/s", "Ratio"],
         *(
             [
@@ -87,8 +102,7 @@ def measure_sandboxes(bench: Bench) -> str:
             ]
             for name, (jobs, _) in rows.items()
         ),
-        [BWRAP, str(count // 2), results.value(BWRAP, "jobs/s"), "", ""],
-    )
+    ]
 
 
 def format_times(results: Results, title: str, baseline: str, *others: str) -> str:
@@ -172,8 +186,7 @@ def measure_workflows(bench: Bench) -> str:
     cases: Cases = {}
     for name, arguments in rows.items():
         cases[name] = partial(run, ours, *arguments)
-        if name != long:  # It takes minutes in the previous release.
-            cases[f"{name} {RELEASE}"] = partial(run, release, *arguments)
+        cases[f"{name} {RELEASE}"] = partial(run, release, *arguments)
     results = bench.measure(cases, turns=3, seconds=180)
     table = format_table(
         ["Program", "Time per job", RELEASE, "Ratio"],

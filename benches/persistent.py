@@ -10,7 +10,6 @@ from pathlib import Path
 from benches import environments
 from benches.harness import Bench
 from benches.results import Figures, format_table
-from tests.ports import hold_ports
 
 OLD, LOCAL, WORKER = f"Server's host, {environments.RELEASE}", "Server's host", "Worker"
 STALLED, CLUSTER = "Worker, beside a stalled port", "Worker, through a second node"
@@ -18,9 +17,8 @@ BASELINES = {LOCAL: OLD, WORKER: LOCAL, CLUSTER: LOCAL, STALLED: WORKER}
 
 
 def measure_persistent(bench: Bench) -> str:
-    venv, release = environments.checkout(), environments.release()
+    venv, release = environments.checkout_with_cluster(), environments.release()
     blixard = venv / "bin/blixard"
-    bench.run([venv / "bin/python", "-m", "blixard.core.cluster.binding"], timeout=3600)  # compiles it once
 
     def run(environment: Path, url: str, *options: str) -> Figures:
         command = [str(environment / "bin/python"), "sandbox_calls.py", str(bench.size(60, 20)), *options]
@@ -30,9 +28,7 @@ def measure_persistent(bench: Bench) -> str:
         old, local, remote = (
             stack.enter_context(bench.serve(each, "--no-worker")).url for each in (release, venv, venv)
         )
-        options = ["--data-dir", str(bench.new_directory()), "--port", str(stack.enter_context(hold_ports()))]
-        cluster = stack.enter_context(bench.start([blixard, "cluster", "dev", "--no-worker", "--json", *options]))
-        nodes = json.loads(cluster.wait_for_output(r'(\{"nodes".*)\n'))["nodes"]
+        nodes = stack.enter_context(bench.cluster(venv)).nodes
         for url in (remote, nodes[0]["url"]):
             env = {"BLIXARD_STORAGE__DATA_DIR": str(bench.new_directory()), "BLIXARD_LOG__LEVEL": "info"}
             worker = stack.enter_context(bench.start([blixard, "worker", "--server", url, "--sandboxes", "20"], env))

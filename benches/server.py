@@ -19,7 +19,6 @@ from benches.environments import RELEASE
 from benches.harness import TIMEOUT, Bench, Command, Server, check, lengths
 from benches.results import Cases, Figures, format_table
 from tests.cache import CACHE
-from tests.ports import hold_ports
 
 PAGES = {
     "Overview": "",
@@ -97,21 +96,22 @@ def peak_memory(pid: int) -> float:
 
 
 def measure_memory(bench: Bench) -> str:
-    def run(count: int, isolation: str, venv: Path) -> Figures:
+    return compare_memory(bench, "without a sandbox", "minimal", bench.size(10_000, 10))
+
+
+def measure_sandbox_memory(bench: Bench) -> str:
+    return compare_memory(bench, "in fresh sandboxes", "standard", bench.size(200, 1))
+
+
+def compare_memory(bench: Bench, title: str, isolation: str, jobs: int) -> str:
+    def run(count: int, venv: Path) -> Figures:
         with bench.serve(venv) as server:
             bench.map(venv, "empty.py:length", lengths(count), "--isolation", isolation, env=server.env)
             children = psutil.Process(server.pid).children()
             (worker,) = (child for child in children if "blixard.execution.worker.program" in child.cmdline())
             return {"server": peak_memory(server.pid), "worker": peak_memory(worker.pid)}
 
-    rows = {
-        f"{count * factor:,} jobs {title}": partial(run, count * factor, isolation)
-        for title, isolation, count in (
-            ("without a sandbox", "minimal", bench.size(10_000, 10)),
-            ("in fresh sandboxes", "standard", bench.size(200, 1)),
-        )
-        for factor in (1, 10)
-    }
+    rows = {f"{count:,} jobs {title}": partial(run, count) for count in (jobs, 10 * jobs)}
     cases = {name + suffix: partial(row, venv) for name, row in rows.items() for suffix, venv in get_versions().items()}
     results, processes = bench.measure(cases, turns=1, seconds=140), ("server", "worker")
     return format_table(
@@ -167,25 +167,18 @@ def measure_dashboard(bench: Bench) -> str:
 
 
 def measure_failover(bench: Bench) -> str:
-    venv, name = environments.checkout(), "From `kill -9` of the leader to the next accepted job"
+    venv, name = environments.checkout_with_cluster(), "From `kill -9` of the leader to the next accepted job"
     blixard = venv / "bin/blixard"
-    bench.run([venv / "bin/python", "-m", "blixard.core.cluster.binding"], timeout=3600)  # compiles it once
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(httpx.Client(timeout=TIMEOUT, trust_env=False))
-        options = ["--data-dir", str(bench.new_directory()), "--port", str(stack.enter_context(hold_ports()))]
-        cluster = stack.enter_context(bench.start([blixard, "cluster", "dev", "--no-worker", "--json", *options]))
-        nodes = {node["id"]: node for node in json.loads(cluster.wait_for_output(r'(\{"nodes".*)\n'))["nodes"]}
-
-        def find_leader() -> int | None:
-            status = client.get(f"{nodes[1]['url']}/api/v1/cluster").raise_for_status().json()
-            return None if status["is_degraded"] else status["leader"]
+        cluster = stack.enter_context(bench.cluster(venv))
 
         def fail_over() -> Figures:
-            leader = nodes[cluster.wait_until(find_leader)]
-            survivor = next(node for node in nodes.values() if node is not leader)
+            leader = cluster.find_leader(client)
+            survivor = next(node for node in cluster.nodes if node is not leader)
             os.kill(leader["pid"], signal.SIGKILL)
             started = time.perf_counter()
-            cluster.wait_until(lambda: client.post(f"{survivor['url']}/api/v1/jobs", json=JOB).is_success)
+            cluster.process.wait_until(lambda: client.post(f"{survivor['url']}/api/v1/jobs", json=JOB).is_success)
             seconds = time.perf_counter() - started
             node = stack.enter_context(bench.start([blixard, "--data-dir", leader["data_dir"], "serve", "--no-worker"]))
             leader["pid"] = node.popen.pid
@@ -193,9 +186,7 @@ def measure_failover(bench: Bench) -> str:
             return {"s": seconds}
 
         results = bench.measure({name: fail_over}, turns=5, seconds=26)
-        for node in nodes.values():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(node["pid"], signal.SIGKILL)  # a graceful stop takes ten seconds
+        cluster.kill()
     return format_table(
         ["Cluster of three nodes", "Median", "Worst"],
         [name, results.value(name, "s", "s"), results.value(name, "s", "s", max)],

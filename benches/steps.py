@@ -48,8 +48,8 @@ def measure_blixard(bench: Bench) -> Figures:
 
 def measure_dbos(bench: Bench) -> Figures:
     venv = environments.peers()
-    with start_postgres(bench, venv) as url:
-        return time_steps(bench, venv, "steps_dbos.py", {"BENCH_STORE": url})
+    with start_postgres(bench, venv) as store:
+        return time_steps(bench, venv, "steps_dbos.py", {"BENCH_STORE": store.url})
 
 
 def measure_steps(bench: Bench) -> str:

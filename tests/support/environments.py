@@ -67,7 +67,7 @@ def create_venv(name: str, state: str, install: Callable[[Path], object]) -> Pat
     return create_once(f"venv-{name}", f"{sys.base_prefix} {sys.version}\n{state}", create)
 
 
-def install_commit(commit: str) -> Path:
+def install_commit(commit: str, name: str = "release") -> Path:
     """Return an environment with Blixard as of a commit of this repository."""
 
     def install(venv: Path) -> None:
@@ -76,4 +76,4 @@ def install_commit(commit: str) -> Path:
             output("tar", "--extract", "--directory", source, "--file", f"{source}/release.tar")
             pip_install(venv, "--constraint", CONSTRAINTS, source, "pip")
 
-    return create_venv(f"release-{commit}", "", install)
+    return create_venv(f"{name}-{commit}", "", install)

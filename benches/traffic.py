@@ -1,0 +1,139 @@
+"""An installed app under steady traffic, on an aged store, with many keys, and in a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import httpx
+
+from benches import environments
+from benches.environments import RELEASE
+from benches.harness import TIMEOUT, Bench
+from benches.queues import QUEUES, Queue, Store, run_driver
+from benches.results import Figures, format_table
+
+INSTALLED = replace(QUEUES["Blixard"], module="installed")
+KEYS = 10_000
+JOBS_PER_OLD_KEY = 10
+SERVER_RATE = 200
+CLUSTER_RATE = 50
+STEADY_SECONDS = 4
+
+
+def fill_store(bench: Bench, kind: str, keys: int, jobs_per_key: int) -> Queue:
+    """Return the installed app on a server that always starts with a copy of the same filled store."""
+    original = bench.new_directory()
+    venv = INSTALLED.install()
+    with INSTALLED.start_store(bench, venv) as store:
+        run_driver(bench, venv, store, "fill_keys.py", original, kind, keys, jobs_per_key, timeout=5 * TIMEOUT)
+
+    @contextlib.contextmanager
+    def start_copy(bench: Bench, venv: Path) -> Iterator[Store]:
+        directory = shutil.copytree(original, bench.new_directory() / "data")
+        os.sync()
+        with bench.serve(venv, "--no-worker", env={"BLIXARD_STORAGE__DATA_DIR": str(directory)}) as server:
+            yield Store(server.url, server.pid, finished_jobs=keys * jobs_per_key if kind == "aged" else 0)
+
+    return replace(INSTALLED, start_store=start_copy)
+
+
+def run_traffic(bench: Bench, queue: Queue, *, rate: int, singles: int, batched: int = 0) -> Figures:
+    venv = queue.install()
+    counts = [bench.size(count, count // 20) for count in (rate * STEADY_SECONDS, singles, batched)]
+    with queue.start_store(bench, venv) as store:
+        return run_driver(bench, venv, store, "traffic.py", f"bench_{queue.module}", store.pid, rate, *counts)
+
+
+def measure_steady(bench: Bench) -> str:
+    queues = {
+        "Blixard": INSTALLED,
+        "Blixard, aged store": fill_store(bench, "aged", bench.size(KEYS, 200), JOBS_PER_OLD_KEY),
+        "PGQueuer": QUEUES["PGQueuer"],
+        RELEASE: replace(INSTALLED, install=environments.release),
+    }
+    for queue in queues.values():
+        queue.install()
+    cases = {name: partial(run_traffic, bench, queue, rate=SERVER_RATE, singles=800) for name, queue in queues.items()}
+    results = bench.measure(cases, turns=5, seconds=120)
+    steady = format_table(
+        [f"{SERVER_RATE} jobs/s", "Store's CPU time", "Total CPU time", "Ratio to PGQueuer", "Median latency", "p99"],
+        *(
+            [
+                name,
+                *(results.value(name, figure, "ms") for figure in ("store ms", "total ms")),
+                results.ratio(name, "PGQueuer", "total ms"),
+                *(results.value(name, figure, "ms") for figure in ("median ms", "p99 ms")),
+            ]
+            for name in queues
+        ),
+    )
+    unpaced = format_table(
+        ["Four clients without pauses", "Single submissions/s", "Finished jobs/s", "Ratio to PGQueuer"],
+        *(
+            [
+                name,
+                *(results.value(name, figure) for figure in ("submitted/s", "finished/s")),
+                results.ratio(name, "PGQueuer", "finished/s"),
+            ]
+            for name in queues
+        ),
+    )
+    return f"{steady}\n\n{unpaced}"
+
+
+def measure_backlogs(bench: Bench) -> str:
+    count = bench.size(KEYS, 200)
+
+    def drain(queue: Queue) -> Figures:
+        with queue.start_store(bench, queue.install()) as store:
+            return run_driver(bench, queue.install(), store, "backlog.py", count)
+
+    kinds = {"Plain jobs": "plain", "A tenant each": "tenants", "A tag each": "tags"}
+    cases = {name: partial(drain, fill_store(bench, kind, count, 1)) for name, kind in kinds.items()}
+    results = bench.measure(cases, turns=5, seconds=50)
+    return format_table(
+        [f"{count:,} waiting jobs", "Throughput, jobs/s", "Ratio"],
+        *([name, results.value(name, "jobs/s"), results.ratio(name, "Plain jobs", "jobs/s")] for name in kinds),
+    )
+
+
+@contextlib.contextmanager
+def start_cluster(bench: Bench, venv: Path) -> Iterator[Store]:
+    """Yield the leader's address, and the parent process of all nodes."""
+    with bench.cluster(venv) as cluster, httpx.Client(timeout=TIMEOUT, trust_env=False) as client:
+        yield Store(cluster.find_leader(client)["url"], cluster.process.popen.pid)
+        cluster.kill()
+
+
+def measure_cluster(bench: Bench) -> str:
+    versions = {"Blixard": environments.checkout_with_cluster, RELEASE: environments.release_with_cluster}
+    cases = {}
+    for name, install in versions.items():
+        install()
+        queue = replace(INSTALLED, install=install, start_store=start_cluster)
+        cases[name] = partial(run_traffic, bench, queue, rate=CLUSTER_RATE, singles=300, batched=4_000)
+    results = bench.measure(cases, turns=3, seconds=120)
+    rows = {
+        f"Nodes' CPU time per job at {CLUSTER_RATE} jobs/s": ("store ms", "ms"),
+        "Median latency": ("median ms", "ms"),
+        "p99 latency": ("p99 ms", "ms"),
+        "Finished jobs/s, submitted singly by four clients": ("finished/s", ""),
+        "Finished jobs/s, submitted in batches": ("batch finished/s", ""),
+    }
+    return format_table(
+        ["Cluster of three nodes", *versions, "Ratio"],
+        *(
+            [
+                title,
+                *(results.value(name, figure, unit) for name in versions),
+                results.ratio("Blixard", RELEASE, figure),
+            ]
+            for title, (figure, unit) in rows.items()
+        ),
+    )

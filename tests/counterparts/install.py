@@ -160,6 +160,7 @@ INSTALLERS: dict[str, Callable[[Path], None]] = {
     "polars_wheels": download_wheels,
     "prometheus": install_prometheus,
     "wagtail_packages": install_conda_environment,
+    "web_stack": install_python_packages,
     "webhook_senders": install_python_packages,
 }
 """Each is called with a copy of the folder of that name, if there is one, whose files pin the versions."""

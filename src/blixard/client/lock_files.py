@@ -23,6 +23,7 @@ from blixard.domain.image import (
     parse_requirements,
 )
 from blixard.errors import InvalidRequest
+from blixard.greenlets import unpatched
 
 EXPORT_TIMEOUT = 60.0
 
@@ -104,7 +105,7 @@ def _export(path: Path) -> list[RequirementLine] | None:
     options = ["--frozen", "--offline", "--no-cache", "--color=never", "--prune=blixard"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("UV_")}
     try:
-        exported = subprocess.run(
+        exported = unpatched(subprocess.run)(
             [find_uv_bin(), "export", *options, *source],
             cwd=path.parent,
             env=environment,
@@ -114,6 +115,6 @@ def _export(path: Path) -> list[RequirementLine] | None:
             timeout=EXPORT_TIMEOUT,
             check=True,
         )
-        return parse_requirements(exported.stdout)
+        return parse_requirements(exported.stdout) if exported.stdout else None  # gevent can hide the exit code.
     except (OSError, subprocess.SubprocessError, InvalidRequest):
         return None

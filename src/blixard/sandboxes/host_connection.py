@@ -15,6 +15,7 @@ import msgspec
 
 from blixard.domain.identifiers.ids import new_id
 from blixard.errors import Unavailable
+from blixard.greenlets import unpatched
 from blixard.launch import module_command
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.sandboxes.host_calls import ALREADY_RUNNING, GOODBYE, LOG, READY, Attach, connect
@@ -114,7 +115,7 @@ class HostConnection:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         with (self._directory / LOG).open("ab") as log:
             # Use a new session, so that Ctrl-C in this terminal does not kill other clients' sandboxes.
-            process = subprocess.Popen(
+            process = unpatched(subprocess.Popen)(
                 COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, start_new_session=True
             )
         assert process.stdin is not None

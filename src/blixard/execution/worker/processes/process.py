@@ -7,12 +7,16 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
 from collections.abc import Sequence
 from typing import cast
 
 from blixard.execution.backends import linux
+from blixard.greenlets import unpatched, uses_gevent
 
 TAIL_BYTES = 8192
+UNKNOWN_EXIT_CODE = 255
+"""What asyncio also reports for a child that something else has reaped."""
 
 
 class StderrTail(asyncio.Protocol):
@@ -72,11 +76,13 @@ class WorkerProcess(ChildProcess, asyncio.SubprocessProtocol):
     """
 
     @classmethod
-    async def start(cls, command: Sequence[str], *, captures_stderr: bool) -> WorkerProcess:
+    async def start(cls, command: Sequence[str], *, captures_stderr: bool) -> ChildProcess:
         """Spawn the process. Raises ``OSError``.
 
         With ``captures_stderr``, the tail of its standard error is kept; otherwise standard error is inherited.
         """
+        if captures_stderr and uses_gevent():
+            return await _spawn_under_gevent(command)
         _, process = await asyncio.get_running_loop().subprocess_exec(
             cls,
             *command,
@@ -110,6 +116,19 @@ class WorkerProcess(ChildProcess, asyncio.SubprocessProtocol):
         self._record_exit(self._transport.get_returncode())
 
 
+async def _spawn_under_gevent(command: Sequence[str]) -> ChildProcess:
+    """Spawn an embedded client's worker without asyncio, which would use gevent's ``subprocess``."""
+    with unpatched(subprocess.Popen)(
+        command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, start_new_session=True
+    ) as spawned:
+        spawned.returncode = 0  # Keeps ``Popen`` from waiting for the process.
+        assert spawned.stdin is not None
+        assert spawned.stderr is not None
+        process = PreforkedWorker(spawned.pid, os.dup(spawned.stdin.fileno()), os.dup(spawned.stderr.fileno()))
+    await process.attach()
+    return process
+
+
 class PreforkedWorker(ChildProcess):
     """A worker forked from this process. See ``prefork.py``."""
 
@@ -133,7 +152,10 @@ class PreforkedWorker(ChildProcess):
 
     def _handle_exit(self) -> None:
         os.close(self._stdin)
-        self._record_exit(os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1]))
+        try:
+            self._record_exit(os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1]))
+        except ChildProcessError:  # gevent has reaped it.
+            self._record_exit(UNKNOWN_EXIT_CODE)
 
     def write(self, line: bytes) -> None:
         with contextlib.suppress(BrokenPipeError):  # the process has exited, which `wait` reports

@@ -1,0 +1,126 @@
+"""The thread of the blocking client's event loop, and how callers wait for it.
+
+gevent turns threads into greenlets, and a loop in a greenlet counts as running in all greenlets of its thread. Under
+gevent, the loop therefore gets a native thread, and callers wait in a way that lets other greenlets continue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import threading
+import time
+from concurrent.futures import Future
+from typing import Protocol, TypeVar
+
+from blixard.greenlets import uses_gevent
+
+JOIN_POLL_SECONDS = 0.001
+R = TypeVar("R")
+
+
+class LoopThread:
+    """Runs ``loop`` in a daemon thread, and closes it once it is stopped."""
+
+    loop: asyncio.AbstractEventLoop
+    _id: int | None = None
+
+    def start(self) -> None:
+        self.loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._run, name="blixard client", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        self._id = threading.get_native_id()
+        self.loop.run_forever()
+        self._close()
+
+    def _close(self) -> None:
+        self.loop.close()
+
+    def is_current(self) -> bool:
+        return threading.get_native_id() == self._id
+
+    def join(self) -> None:
+        self._thread.join()
+
+
+class _GeventLoopThread(LoopThread):
+    def start(self) -> None:
+        get_original = importlib.import_module("gevent.monkey").get_original
+        self._has_ended = False
+        self._error: Exception | None = None
+        # A native lock keeps other greenlets from running. They could block on a lock from before the patches.
+        self._created = get_original("_thread", "allocate_lock")()
+        self._created.acquire()
+        get_original("_thread", "start_new_thread")(self._run_with_hub, ())
+        self._created.acquire()
+        if self._error is not None:
+            raise self._error
+
+    def _run_with_hub(self) -> None:
+        try:
+            hub = importlib.import_module("gevent").get_hub()
+            self.loop = asyncio.new_event_loop()  # Its sockets belong to the hub of the thread that creates them.
+        except Exception as error:  # noqa: BLE001 -- raised by ``start``
+            self._error = error
+            return
+        finally:
+            self._created.release()
+        try:
+            self._run()
+            hub.destroy()
+        finally:
+            self._has_ended = True
+
+    def _close(self) -> None:
+        # The executor's greenlets cannot be joined once this thread has ended.
+        self.loop.run_until_complete(self.loop.shutdown_default_executor())
+        super()._close()
+
+    def join(self) -> None:
+        while not self._has_ended:
+            time.sleep(JOIN_POLL_SECONDS)
+
+
+def start_loop_thread() -> LoopThread:
+    thread = _GeventLoopThread() if uses_gevent() else LoopThread()
+    thread.start()
+    return thread
+
+
+class Latch(Protocol):
+    def acquire(self) -> object: ...
+    def release(self) -> None: ...
+
+
+class _GeventLatch:
+    def __init__(self) -> None:
+        self._event = importlib.import_module("gevent.event").Event()
+        self._loop = importlib.import_module("gevent").get_hub().loop
+
+    def acquire(self) -> None:
+        with self._loop.async_() as watcher:
+            watcher.start(lambda: None)  # Otherwise, an idle hub would report a deadlock.
+            self._event.wait()
+
+    def release(self) -> None:
+        self._loop.run_callback_threadsafe(self._event.set)
+
+
+def make_waitable(future: Future[R]) -> Future[R]:
+    """Return a future of the loop's thread, and keep gevent from reporting a wait for it as a deadlock."""
+    if uses_gevent():
+        latch = _GeventLatch()
+        future.add_done_callback(lambda _: latch.release())
+        importlib.import_module("gevent").spawn(latch.acquire)
+    return future
+
+
+def make_latch() -> Latch:
+    """Return a held lock for another thread to release. Waiting for it blocks only the current greenlet."""
+    if uses_gevent():
+        return _GeventLatch()
+    lock = threading.Lock()
+    lock.acquire()
+    return lock

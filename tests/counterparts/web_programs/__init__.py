@@ -1,0 +1,1 @@
+"""Programs that ``web_rig.py`` copies into a project's directory."""

@@ -298,3 +298,29 @@ async def test_a_token_counts_while_its_use_cannot_be_noted(
     made = await plane.tokens.create(NAMESPACE, CreateTokenRequest(name="reader", scopes=(Scope.READ,)))
     monkeypatch.setattr(plane.tokens._tokens, "record_use", AsyncMock(side_effect=StoreFull("the disk is full")))
     assert (await plane.tokens.authenticate(made.secret)).token_id == made.token.id
+
+
+async def test_pruning_delays_no_job(plane, clock, monkeypatch):
+    started = asyncio.Event()
+
+    async def prune_forever():
+        started.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(plane.maintenance._pruner, "run_once", prune_forever)
+    async with maintained(plane):
+        clock.advance(60)
+        await started.wait()
+        await promotes(plane, clock)
+
+
+async def test_one_pass_deletes_all_old_uploads(plane, clock, monkeypatch):
+    monkeypatch.setattr("blixard.core.services.jobs.blob_access.BATCH_SIZE", 2)
+    maintenance = plane.maintenance
+    await plane.namespaces.add(NAMESPACE, "team")
+    for number in range(5):
+        await plane.blob_access.put("team", b"%d" % number)
+    clock.advance(2 * DAY)
+    await maintenance._run_passes()
+    await asyncio.gather(*maintenance._background_tasks.values())
+    assert maintenance.counts["uploads"] == 5

@@ -12,6 +12,7 @@ WITH ended AS MATERIALIZED (
         a.error ->> '$.output' > 0 OR a.outcome NOT IN ('completed', 'failed') AS may_have_output
     FROM events AS e CROSS JOIN attempts AS a ON a.job = e.job AND a.attempt = e.attempt CROSS JOIN jobs AS j ON j.seq = e.job
     WHERE e.seq > :after AND e.seq <= :last AND e.type NOT IN ('submitted', 'claimed', 'started', 'progress')
+        AND (a.outcome <> 'released' OR a.started_at IS NOT NULL)
 )
 SELECT namespace, id, attempt FROM ended WHERE may_have_output
 UNION

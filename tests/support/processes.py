@@ -121,13 +121,13 @@ class Daemon:
         """Also true while it is paused."""
         return self.process is not None and self.process.returncode is None
 
-    async def spawn(self, command: Command, *, ready: str = "", **options) -> None:
+    async def spawn(self, command: Command, *, ready: str = "", patience: float = PATIENCE, **options) -> None:
         """Start the program. With ``ready``, wait until it prints a line that starts with that text."""
         options = {"cwd": ROOT, "stdin": subprocess.DEVNULL, **options}
         with self._log.open("ab") as log:
             self.process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=log, **options)
         line = b""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(patience):
             while not line.startswith(ready.encode()):
                 line = await self.process.stdout.readline()
                 assert line, f"{self._log.stem} did not start: {self.log[-3000:]}"

@@ -22,7 +22,7 @@ from blixard.core.cluster.start_checks import check_start
 from blixard.core.cluster.status import ClusterSnapshot, NodeReport, build_cluster_view, quorum_size
 from blixard.core.services.cluster import ClusterService, disk_warnings, total_size
 from blixard.core.services.views import to_datetime
-from blixard.core.storage.hiqlite.disk import LOG_BYTES, measure_disk
+from blixard.core.storage.hiqlite.disk import measure_disk
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.repositories.cluster import ClusterRepository, NewNode, StoredJoinToken, StoredNode
 from blixard.core.storage.sealing import KEY_FILE
@@ -108,9 +108,7 @@ class NodeClusterService(ClusterService):
         return {"votes_given": len(ready)}
 
     def get_reserved_bytes(self, reserve: int) -> int:
-        """Add the space for the log. That for snapshots also serves as the reserve, because a snapshot can wait."""
-        disk = measure_disk(self._directory / STORE_NAME)
-        return LOG_BYTES + max(reserve, disk.needed_for_snapshots) - disk.transient
+        return measure_disk(self._directory / STORE_NAME).get_reserved_bytes(reserve)
 
     async def mark_synced(self) -> None:
         await self._registry.mark_synced(self._identity.node_id, self._clock.now())

@@ -25,6 +25,7 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
 
     free: int
     database: int
+    wal: int
     snapshot: int
     transient: int
     """Snapshots that are being written, received or deleted. This space becomes free again."""
@@ -39,10 +40,15 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
         """A node that rejoins restores its snapshot, which passes through the WAL."""
         return REJOIN_BYTES + self.snapshot
 
-    @property
-    def needed_for_snapshots(self) -> int:
-        """The space for one more copy of the database, once the current snapshot has grown to its size."""
-        return self.database + max(self.database - self.snapshot, 0)
+    def get_reserved_bytes(self, reserve: int) -> int:
+        """Return how much of the free space new jobs must leave for the log, snapshots and ``reserve``.
+
+        The space for snapshots also serves as the reserve, because a snapshot can wait.
+        """
+        snapshot_growth = max(self.database - self.snapshot, 0)
+        # The WAL keeps growing to about this size and starting over, which must not switch refusals on and off.
+        usual_wal = min(self.wal, LOG_FILE_BYTES)
+        return LOG_BYTES + max(reserve, self.database + snapshot_growth) - self.transient - usual_wal
 
 
 def measure_disk(data_dir: Path) -> DiskSpace:
@@ -51,6 +57,7 @@ def measure_disk(data_dir: Path) -> DiskSpace:
     return DiskSpace(
         free=shutil.disk_usage(data_dir).free,
         database=_get_size(data_dir / DATABASE),
+        wal=_get_size(data_dir / f"{DATABASE}-wal"),
         snapshot=0 if current is None else _get_size(current),
         transient=sum(map(_get_size, _list_others(data_dir, current))),
     )

@@ -21,7 +21,9 @@ from pydantic_core import PydanticCustomError
 
 import blixard
 from blixard.errors import StepChanged
+from blixard.job import step_errors
 from blixard.job.step_errors import dump_error, load_error
+from blixard.sdk.installed.step_errors import load_plain_error
 from blixard.testing import inline
 from tests.conformance.services.workflows.jobs import app, bodies, calls, flow
 
@@ -76,6 +78,14 @@ class Order(pydantic.BaseModel):
 @pytest.fixture(autouse=True)
 def own_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(autouse=True, params=["uploaded", "installed", "installed, stored by 0.4"])
+def loader(request, monkeypatch):
+    if request.param != "uploaded":
+        monkeypatch.setattr(step_errors, "_loaders", [load_plain_error])
+    if request.param.endswith("0.4"):
+        monkeypatch.setattr(step_errors, "MAX_DESCRIBED_OBJECTS", 0)
 
 
 def replay(body, **options):

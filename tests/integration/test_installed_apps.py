@@ -176,3 +176,13 @@ def test_reload(project):
     running(project.shop.blocks.submit())
     worker.kill()
     until(lambda: not any(map(psutil.pid_exists, project.pids("enter"))))
+
+
+def test_stored_step_errors_run_no_code(tmp_path):
+    with open_project(tmp_path) as project:
+        project.work()
+        for workflow in (False, True):
+            job = project.shop.catches.options(workflow=workflow).submit()
+            assert job.result(PATIENCE) == "declined"
+        assert len(project.pids("declined")) == 2
+        assert project.pids("unpickled") == []

@@ -162,3 +162,22 @@ def diverges():
         return "accepted"
     Path("diverged").touch()
     return blixard.current_job().wait_for("go")
+
+
+class Trap:
+    def __reduce__(self):
+        return record, ("unpickled",)
+
+
+def decline():
+    record("declined")
+    raise LookupError("declined", Trap())
+
+
+@app.job
+def catches():
+    try:
+        blixard.current_job().step("card", decline)
+    except LookupError as error:
+        blixard.current_job().sleep(0.01)
+        return error.args[0]

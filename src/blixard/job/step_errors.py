@@ -1,4 +1,4 @@
-"""Pickles the error of a durable step. It is the job's own data, and only that job loads it.
+"""Pickles the error of a durable step. Only that job loads it, and an installed app restricts how.
 
 A step whose error is lost runs again, and may then succeed. An incomplete copy is therefore better than none.
 """
@@ -12,6 +12,7 @@ import io
 import pickle
 import sys
 import traceback
+from collections.abc import Callable, Iterator
 from types import FunctionType, MemberDescriptorType
 from typing import Any, NoReturn, cast  # Pickle's hooks take and return arbitrary objects.
 
@@ -23,6 +24,14 @@ MAX_ERROR_BYTES = 190 * 1024
 """Fits in a job call as Base64."""
 SHORT_TEXT, SHORT_VALUE = 32_000, 500
 """The lengths to which a large error's strings are cut, and if that fails, its strings and collections."""
+MAX_DESCRIBED_OBJECTS = 100
+Loader = Callable[[bytes], tuple[Exception, str]]
+_loaders: list[Loader] = []
+
+
+def set_loader(loader: Loader) -> None:
+    """Make this process load errors and their tracebacks with ``loader`` instead of unpickling them."""
+    _loaders[:] = [loader]
 
 
 def dump_error(error: Exception) -> bytes:
@@ -36,7 +45,7 @@ def dump_error(error: Exception) -> bytes:
 
 
 def load_error(data: bytes) -> Exception:
-    error, trace = _ErrorUnpickler(io.BytesIO(data)).load()
+    error, trace = _loaders[-1](data) if _loaders else _ErrorUnpickler(io.BytesIO(data)).load()
     vars(error).setdefault("__notes__", []).append(f"\nThe step raised this error in an earlier attempt:\n{trace}")
     return cast("Exception", error)
 
@@ -44,11 +53,25 @@ def load_error(data: bytes) -> Exception:
 def _dump(error: Exception, longest: int) -> bytes:
     out = io.BytesIO()
     trace = "".join(traceback.format_tb(error.__traceback__)[1:]).rstrip()[-MAX_TRACEBACK_LENGTH:]
-    _ErrorPickler(out, longest).dump((error, trace))
+    pickler = _ErrorPickler(out, longest)
+    pickler.dump((error, trace))
     if out.tell() > MAX_ERROR_BYTES:
         raise LimitExceeded(f"it is larger than {MAX_ERROR_BYTES} bytes")
-    load_error(out.getvalue())
-    return out.getvalue()
+    data = out.getvalue()
+    if _loaders:
+        # A second pickle, which release 0.4 ignores, describes the objects that the loader may have to replace.
+        pickler.dump(list(_describe(pickler.objects[:MAX_DESCRIBED_OBJECTS])))
+        if out.tell() <= MAX_ERROR_BYTES:
+            data = out.getvalue()
+    load_error(data)
+    return data
+
+
+def _describe(objects: list[object]) -> Iterator[tuple[object, tuple[str, str, list[str]]]]:
+    for value in objects:
+        bases = [base for base in type(value).__mro__[1:] if issubclass(base, BaseException)]
+        with contextlib.suppress(Exception):
+            yield value, (str(value), repr(value), [f"{base.__module__}:{base.__qualname__}" for base in bases])
 
 
 class _ErrorUnpickler(pickle.Unpickler):
@@ -60,6 +83,7 @@ class _ErrorPickler(pickle.Pickler):
     def __init__(self, out: io.BytesIO, longest: int) -> None:
         super().__init__(out, protocol=4)
         self._longest = longest
+        self.objects: list[object] = []
 
     def persistent_id(self, value: Any) -> object:
         """Replace a long value. No other hook sees the built-in types."""
@@ -71,12 +95,14 @@ class _ErrorPickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, BaseException):
+            self.objects.append(value)
             return _reduce_error(value)
         with contextlib.suppress(Exception):
             if isinstance(value, type | FunctionType | _Omitted):
                 pickle.dumps(value)
                 return NotImplemented
             if self._longest > SHORT_VALUE and not _has_finalizer(value) and "<locals>" not in type(value).__qualname__:
+                self.objects.append(value)
                 return _reduce_object(value)
         if isinstance(value, type) and issubclass(value, BaseException):
             return _find_class, (value.__module__, value.__qualname__, value.__bases__)
@@ -149,6 +175,9 @@ class _Omitted:
 
     def __repr__(self) -> str:
         return self._text
+
+    def __str__(self) -> str:
+        return str(vars(self).get("_str", self._text))
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):

@@ -26,9 +26,11 @@ from blixard.execution.backends.installed.executor import AppExecutor
 from blixard.execution.backends.installed.job import route_output
 from blixard.execution.backends.installed.messages import READY_TAG, RUN_SERVICES, STOP
 from blixard.execution.backends.packets import send_packet
+from blixard.job.step_errors import set_loader
 from blixard.sdk.app import App
 from blixard.sdk.installed.installation import Service
 from blixard.sdk.installed.loading import find_declared, load_app
+from blixard.sdk.installed.step_errors import load_plain_error
 
 RESTART_SECONDS = 1.0
 JOIN_SECONDS = 0.5
@@ -134,5 +136,6 @@ def _describe(error: BaseException) -> AttemptError:
 if __name__ == "__main__":
     _reference, _umask, _concurrency = sys.argv[1:]
     del sys.argv[1:]
+    set_loader(load_plain_error)
     os.umask(int(_umask))
     _Program(int(_concurrency)).run(_reference)

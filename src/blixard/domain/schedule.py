@@ -128,14 +128,19 @@ def check_schedule(schedule: Schedule) -> None:
             field="job",
             hint="omit them",
         )
-    if not 1 <= schedule.max_missed <= MAX_MISSED_TICKS:
+    check_policy_limits(schedule.max_missed, schedule.jitter)
+
+
+def check_policy_limits(max_missed: int, jitter: float) -> None:
+    """Raise ``LimitExceeded`` if one of a schedule's numeric policies is out of range."""
+    if not 1 <= max_missed <= MAX_MISSED_TICKS:
         raise LimitExceeded(
-            f"max_missed must be between 1 and {MAX_MISSED_TICKS} (MAX_MISSED_TICKS), got {schedule.max_missed}",
+            f"max_missed must be between 1 and {MAX_MISSED_TICKS} (MAX_MISSED_TICKS), got {max_missed}",
             field="max_missed",
         )
-    if not 0 <= schedule.jitter <= MAX_JITTER_SECONDS:
+    if not 0 <= jitter <= MAX_JITTER_SECONDS:
         raise LimitExceeded(
-            f"jitter must be between 0 and {MAX_JITTER_SECONDS:g} s (MAX_JITTER_SECONDS), got {schedule.jitter:g}",
+            f"jitter must be between 0 and {MAX_JITTER_SECONDS:g} s (MAX_JITTER_SECONDS), got {jitter:g}",
             field="jitter",
         )
 

@@ -7,7 +7,7 @@ import difflib
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypedDict, cast
+from typing import Literal, TypedDict, cast
 
 import msgspec
 
@@ -45,6 +45,7 @@ from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.sdk.parent import Parent
 from blixard.sdk.submitting.arguments import BoundCall
 
+SCHEDULE_POLICIES = ("missed", "max_missed", "overlap", "jitter")
 SCHEDULE_IGNORED = "schedule is ignored here: declare it with @app.job(schedule=…), or call app.schedule(…)"
 
 
@@ -93,6 +94,10 @@ class OptionArguments(TypedDict, total=False):
     delay: float | dt.timedelta | None
     schedule: str | float | dt.timedelta | None
     timezone: str
+    missed: str
+    max_missed: int
+    overlap: str
+    jitter: float
     unique_key: str | None
     unique_scope: str | float | dt.timedelta
     unique_policy: str
@@ -145,6 +150,10 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     delay: float | None = None
     schedule: str | int | None = None
     timezone: str = "UTC"
+    missed: Literal["skip", "once", "all"] = "once"
+    max_missed: int = 100
+    overlap: Literal["allow", "skip"] = "allow"
+    jitter: float = 0.0
     unique_key: str | None = None
     unique_scope: str | float = UniqueScope.ACTIVE.value
     unique_policy: UniquePolicy = UniquePolicy.RETURN
@@ -191,6 +200,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
         except msgspec.ValidationError as error:
             raise _invalid_option_error(error) from error
         merged.check(arguments)
+        _check_policies(merged, changes)
         _check_unique(merged._build_unique(), changes)  # noqa: SLF001 -- same class
         return merged
 
@@ -232,7 +242,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
         """Return the options that a child job would need. Those that it never inherits have the value None."""
         default = JobOptions()
         inherited = stored_options(self.spec("any", FunctionPayload(function="any:any")))
-        applied = {"schedule", "timezone"} if self.schedule else set()  # applied by the schedule
+        applied = {"schedule", "timezone", *SCHEDULE_POLICIES} if self.schedule else set()  # applied by the schedule
         applied |= {"encoding"} if self.encoding is Encoding.TYPED else set()
         return {
             name: inherited.get(name)
@@ -307,7 +317,6 @@ def _get_option_name(field: str, supplied: OptionArguments) -> str:
 _CLI_EQUIVALENTS = {
     **{f"retry_{field}": f"retry=RetryPolicy({field}=…)" for field in ("delay", "factor", "max_delay", "jitter")},
     **{f"after_{end}": f"after=job.when({end!r})" for end in ("failed", "ended")},
-    **{name: f"app.schedule(…, {name}=…)" for name in ("missed", "max_missed", "overlap", "jitter")},
     "here": "allow_read=['.']",
     "at": "run_at",
     **{name: f"image=blixard.Image({name}=…)" for name in ("packages", "python", "base")},
@@ -425,6 +434,19 @@ def _normalize_schedule(changes: dict[str, object], before: JobOptions) -> None:
         schedule, timezone if isinstance(timezone, str) else "", check="BLIXARD_JOB_ID" not in os.environ
     )
     changes["schedule"] = timing.cron if timing.cron is not None else timing.every
+
+
+def _check_policies(options: JobOptions, changes: Mapping[str, object]) -> None:
+    """Raise ``InvalidRequest`` if a schedule's policy is out of range, or is not passed together with the schedule."""
+    names = [name for name in SCHEDULE_POLICIES if name in changes]
+    if not names:
+        return
+    if changes.get("schedule") is None:
+        hint = f"use @app.job(schedule=…, {names[0]}=…) or app.schedule(…, {names[0]}=…)"
+        raise InvalidRequest(f"{names[0]} requires a schedule", field=names[0], hint=hint)
+    from blixard.domain.schedule import check_policy_limits  # Imported lazily: few jobs have a schedule.
+
+    check_policy_limits(options.max_missed, options.jitter)
 
 
 def _parse_run_at(field: str, value: object) -> object:

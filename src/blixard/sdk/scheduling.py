@@ -10,6 +10,7 @@ from blixard.client.async_client import AsyncClient
 from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing
 from blixard.errors import Forbidden, InvalidRequest
 from blixard.protocol.schedules import ScheduleView
+from blixard.sdk.options import SCHEDULE_POLICIES, JobOptions
 from blixard.sdk.submitting.arguments import check_signature
 from blixard.sdk.submitting.timing import parse_timing
 
@@ -76,6 +77,12 @@ async def sync_schedules(
     Changed schedules are replaced, and paused ones stay paused. Schedules that the app no longer declares are reported,
     or deleted if ``prune`` is true.
     """
+    try:
+        stored = await _list_schedules(client)
+    except Forbidden:  # A token with only the submit scope can store schedules but not list them.
+        if prune:
+            raise
+        stored = {}
     views: list[ScheduleView] = []
     for function in functions:
         name = function.schedule_name
@@ -83,14 +90,21 @@ async def sync_schedules(
             report(f"several functions declare the schedule {name}, and only the last one runs: use distinct names")
         options = function.template.options
         timing = parse_timing(options.schedule, options.timezone)
-        schedule = await make_schedule(function, client, timing, source=source)
+        kept = _find_manual_policies(stored.get(name), options)
+        if kept:
+            listed = ", ".join(f"{policy}={value}" for policy, value in kept.items())
+            report(
+                f"the schedule {name} keeps {listed}, which was set outside its declaration; declare that beside "
+                "`schedule`, or pruning will not remove this schedule"
+            )
+        policies = {policy: getattr(options, policy) for policy in SCHEDULE_POLICIES} | kept
+        # Without a source, the next sync recognizes the manual policies again.
+        schedule = await make_schedule(function, client, timing, source="" if kept else source, **policies)
         views.append(await client.schedules.put(name, schedule, replace=True))
-    try:
-        undeclared = await _find_undeclared(source, client, {view.name for view in views})
-    except Forbidden:  # A token with only the submit scope can store schedules but not list them.
-        if prune:
-            raise
-        return views
+        for warning in views[-1].describe_ignored(paused=False, timezone=timing.timezone):
+            report(f"{name}: {warning}")
+    declared = {view.name for view in views}
+    undeclared = [name for name, view in stored.items() if view.source == source and name not in declared]
     if prune:
         for name in undeclared:
             await client.schedules.remove(name)
@@ -102,13 +116,20 @@ async def sync_schedules(
     return views
 
 
-async def _find_undeclared(source: str, client: AsyncClient, declared: set[str]) -> list[str]:
-    """Return the names of the app's stored schedules that are not in ``declared``."""
-    names: list[str] = []
+def _find_manual_policies(stored: ScheduleView | None, options: JobOptions) -> dict[str, Any]:
+    """Return the policies that ``app.schedule`` or a command has set, and that the declaration does not mention."""
+    if stored is None or stored.source:
+        return {}
+    unmentioned = [name for name in SCHEDULE_POLICIES if name not in options.explicit]
+    return {name: getattr(stored, name) for name in unmentioned if getattr(stored, name) != getattr(options, name)}
+
+
+async def _list_schedules(client: AsyncClient) -> dict[str, ScheduleView]:
+    views: dict[str, ScheduleView] = {}
     cursor = None
     while True:
         page = await client.schedules.list(limit=1000, cursor=cursor)
-        names += [view.name for view in page.schedules if view.source == source and view.name not in declared]
+        views |= {view.name: view for view in page.schedules}
         cursor = page.cursor
         if cursor is None:
-            return names
+            return views

@@ -405,3 +405,14 @@ async def test_the_reason_of_a_run_is_short_and_only_that_of_a_bad_end(
         assert run.reason == reason
     events = (await plane.events.get_page(NAMESPACE, EventFilter(), 0)).events
     assert [event.reason for event in events if event.reason] == [reason]
+
+
+@pytest.mark.parametrize(
+    ("changes", "ticks"), [({"spec": make_spec("edited")}, 1), ({"jitter": 1.0}, 1), ({"timing": Timing(every=77)}, 0)]
+)
+async def test_replacing_keeps_a_due_tick(plane, clock, changes, ticks):
+    await put(plane, hourly())
+    clock.advance(3600)
+    await put(plane, hourly(**changes), replace=True)
+    await plane.schedules.resume(NAMESPACE, "nightly")
+    assert await fire(plane) == ticks

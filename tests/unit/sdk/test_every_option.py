@@ -53,6 +53,10 @@ VALUES = {
     "delay": 30,
     "schedule": "@daily",
     "timezone": "Europe/Berlin",
+    "missed": "all",
+    "max_missed": 5,
+    "overlap": "skip",
+    "jitter": 3,
     "unique_key": "other",
     "unique_scope": "pending",
     "unique_policy": "replace",
@@ -62,6 +66,8 @@ VALUES = {
     "cleanup": True,
 }
 UNIQUE = {"unique_key", "unique_scope", "unique_policy"}
+POLICIES = {"missed", "max_missed", "overlap", "jitter"}
+"""Always refused without a schedule."""
 REQUIRES = {
     "retry_on": {"retries": 1},
     "no_retry_on": {"retries": 1},
@@ -162,6 +168,8 @@ def test_every_option_has_a_value_here():
 @pytest.mark.parametrize("way", WAYS)
 def test_no_option_is_silently_dropped(app, requests, caplog, capsys, way):
     submit, refused, warned = WAYS[way]
+    refused = refused | POLICIES
+    warned = warned - POLICIES
 
     def outcome(name):
         others = REQUIRES.get(name, {})

@@ -66,6 +66,8 @@ def test_a_schedule_of_another_name_needs_replace(app: App) -> None:
         ({"schedule": "often"}, "schedule", "invalid cron expression"),
         ({"schedule": 0}, "schedule", "every must be between 1 and"),
         ({"schedule": 1.5}, "schedule", "1.5"),
+        ({"schedule": 60, "overlap": "never"}, "overlap", "'never'"),
+        ({"overlap": "skip"}, "overlap", "requires a schedule"),
         ({"schedule": True}, "schedule", "True"),
         ({"schedule": "@daily", "timezone": "Berlin"}, "timezone", "unknown time zone 'Berlin'"),
     ],
@@ -142,3 +144,28 @@ def test_a_schedule_setting_without_effect_is_reported_once(app, caplog, setting
         app.schedule("pulse", function, 60, replace=True, **setting)
     (warning,) = caplog.messages
     assert f"{next(iter(setting))} is ignored" in warning
+
+
+def redeclare(app, **policies):
+    app.scheduled.clear()
+    app.job(schedule=60, name="pulse", **policies)(jobs.process_id)
+    (view,) = app.sync_schedules()
+    return view
+
+
+def test_declared_policies(app):
+    view = redeclare(app, missed="all", max_missed=5, overlap="skip", jitter=3)
+    assert (view.missed, view.max_missed, view.overlap, view.jitter) == ("all", 5, "skip", 3)
+    view = redeclare(app)
+    assert (view.missed, view.max_missed, view.overlap, view.jitter) == ("once", 100, "allow", 0)
+    with pytest.raises(InvalidRequest, match="MAX_JITTER_SECONDS"):
+        app.job(schedule=60, jitter=-1)
+
+
+def test_sync_keeps_manual_policies(app, caplog):
+    redeclare(app)
+    app.schedule("pulse", app.job(jobs.process_id), 60, overlap="skip", replace=True)
+    assert [redeclare(app).overlap for _ in range(2)] == ["skip", "skip"]
+    assert "keeps overlap=skip" in caplog.text
+    view = redeclare(app, overlap="allow")
+    assert (view.overlap, view.source) == ("allow", "shop")

@@ -426,6 +426,30 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             takes="an IANA time zone name, such as Europe/Berlin",
             means="time zone of the cron expression",
         ),
+        "missed": Option(
+            kind="`str`",
+            default='`"once"`',
+            takes="skip, once or all",
+            means="which of the schedule's missed ticks run",
+        ),
+        "max_missed": Option(
+            kind="`int`",
+            default="100",
+            takes="a whole number from 1 to 1,000",
+            means='how many missed ticks run with `missed="all"`',
+        ),
+        "overlap": Option(
+            kind="`str`",
+            default='`"allow"`',
+            takes="allow or skip",
+            means="whether a tick runs while the schedule's previous job is unfinished",
+        ),
+        "jitter": Option(
+            kind="`float`",
+            default="0",
+            takes="a number of seconds",
+            means="longest random delay of a tick's job",
+        ),
         "unique_key": Option(
             kind="`str`",
             default="none",

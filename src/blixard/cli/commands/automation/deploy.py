@@ -30,11 +30,16 @@ def deploy(
     from blixard.sdk.deployment import deploy_app
 
     apps, deployments = load_apps(file), []
-    for name in dict.fromkeys(each.name for each in apps if each.functions):
+    # A framework's tasks need no declaration. Any other empty app may just be a file that does not import its jobs.
+    names = [each.name for each in apps if each.functions or (each.installation and each.installation.resolvers)]
+    if prune and not names:
+        names = [each.name for each in apps]
+    for name in dict.fromkeys(names):
         named = [each for each in dict.fromkeys(apps) if each.name == name]
         deployments.append(ctx.obj.call(partial(deploy_app, named, prune=prune, report=note)))
     if not deployments:
-        raise InvalidRequest(f"{file} declares no jobs", hint="deploy a file that imports all of the app's jobs")
+        hint = "deploy a file that imports all of the app's jobs, or remove its functions and schedules with --prune"
+        raise InvalidRequest(f"{file} declares no jobs", hint=hint)
     return _show(deployments, as_json=as_json)
 
 

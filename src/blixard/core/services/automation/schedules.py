@@ -128,6 +128,8 @@ class ScheduleService:
     ) -> bool:
         now = self._clock.now()
         next_at = None if is_paused else next_tick(schedule.timing, now, anchor=old.anchor)
+        if next_at is not None and old.next_at is not None and schedule.timing == old.schedule.timing:
+            next_at = min(next_at, old.next_at)  # A tick that is already due must still fire.
         return await self._schedules.update(old, schedule, origin=origin, is_paused=is_paused, next_at=next_at, now=now)
 
     async def schedules(self, namespace: str, *, limit: int = 100, cursor: str | None = None) -> SchedulePage:

@@ -79,6 +79,8 @@ class _Builder:
                 return self.build(value)
             case "builtins:getattr", (cls, str(member)) if isinstance(find_class(cls.name), enum.EnumType):
                 return find_class(cls.name).__members__[member]
+            case "_operator:or_", (left, right) if isinstance(self.build(left), enum.Flag):  # early Python 3.11
+                return self.build(left) | self.build(right)
             case "", (Call(args=(cls, "_unpickle")), str(key), _) if cls.name == "zoneinfo:ZoneInfo":
                 return zoneinfo.ZoneInfo(key)
             case "django.utils.functional:_lazy_proxy_unpickle", (function, (str(text),), *_) if (

@@ -110,6 +110,9 @@ class NodeClusterService(ClusterService):
     def get_reserved_bytes(self, reserve: int) -> int:
         return measure_disk(self._directory / STORE_NAME).get_reserved_bytes(reserve)
 
+    async def is_synced(self) -> bool:
+        return any(node.is_synced for node in await self._registry.nodes() if node.id == self._identity.node_id)
+
     async def mark_synced(self) -> None:
         await self._registry.mark_synced(self._identity.node_id, self._clock.now())
 

@@ -328,7 +328,9 @@ async def test_a_living_node_stays_until_others_have_its_files(rig: Rig) -> None
     await rig.database.write(Statement("copying", "UPDATE nodes SET whole_at = NULL WHERE id <> 2"))
     with pytest.raises(Conflict, match="still copying job inputs, results and logs from node 2"):
         await rig.service.remove(2, leave_two=True)
+    assert not await rig.service.is_synced()
     await rig.service.mark_synced()
+    assert await rig.service.is_synced()
     await rig.service.remove(2, leave_two=True)
     assert await rig.known() == [1, 3]
 

@@ -1,4 +1,4 @@
-"""Estimate job durations per spec from the jobs that a worker has run."""
+"""Estimate job durations per function from the jobs that a worker has run."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import math
 PREFETCH_SECONDS = 0.5
 """Seconds of work to prefetch per free slot. A sync under load takes tens of milliseconds, so this covers about ten."""
 LONG_SECONDS = 5.0
-"""The estimate for an unseen spec. It also caps every sample, so that the effect of an outlier fades."""
+"""The estimate for an unseen function. It also caps every sample, so that an outlier's effect fades."""
 WINDOW = 50
 """The window of the moving average, in jobs."""
 
 
 class JobDurations:
-    """The moving mean and standard deviation of one spec's job durations."""
+    """The moving mean and standard deviation of one function's job durations."""
 
     __slots__ = ("_count", "_mean", "_square")
 

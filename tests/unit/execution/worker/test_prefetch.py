@@ -214,3 +214,12 @@ async def test_what_is_recalled_goes_back_unless_it_has_begun(tmp_path: Path) ->
             rig.backend.finish(job)
         await gateway.until_ended("slow1", "slow2")
         assert gateway.taken("") == 0
+
+
+async def test_jobs_with_a_tag_each_are_prefetched(tmp_path):
+    gateway = Queue()
+    async with running(tmp_path, gateway, FakeBackend(slots=SLOTS, script=short_unless_held)):
+        for number in range(300):
+            gateway.submit(f"short{number}", spec=msgspec.structs.replace(kind("short"), tags=(f"t{number}",)))
+        await gateway.until_ended(*gateway.jobs)
+        assert len(gateway.requests) < 60

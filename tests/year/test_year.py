@@ -29,7 +29,7 @@ MAY_GROW = {
     "table queues": DAYS + 10,  # Pausing an unknown queue is an error, so names are kept.
     "table webhook_deliveries": 200,  # Each webhook keeps 100.
     "PlacementService._bodies": MAX_CACHE_SIZE,
-    "WorkerService._caches": 10_000,
+    "PlacementService._allowances": MAX_CACHE_SIZE,
     "SpecDecoder._cache": SpecDecoder.MAX_CACHED,
 }
 """What has no retention period, and the size that it may reach."""

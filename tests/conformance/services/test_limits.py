@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
 
 from blixard.core.services.control_plane import ControlPlane, ControlPlaneConfig, build_control_plane
-from blixard.core.services.dispatch.placement import RELOAD_SECONDS, PlacementService
+from blixard.core.services.dispatch.placement import RELOAD_SECONDS
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
-from blixard.core.storage.repositories import limits
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Limit, LimitRule, Share, WhenOver
-from blixard.domain.lease import ClaimedJob, FinishedAttempt
+from blixard.domain.lease import FinishedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.rules.limits import MAX_LIMITS
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.domain.unique import Unique
-from blixard.errors import InvalidRequest, LimitExceeded, LimitNotFound
+from blixard.errors import InvalidRequest, LimitExceeded, LimitNotFound, StoreFull
 from blixard.protocol.jobs import GraphRequest, SubmitRequest
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
@@ -68,30 +66,6 @@ async def test_no_more_than_its_concurrency_are_leased(plane: ControlPlane, work
     assert [c.ref.job_id for c in await worker.claim(want=5)] == [ids[2]]
     (view,) = await plane.limits.limits(NAMESPACE)
     assert (view.running, view.keys) == (2, 1)
-
-
-async def test_what_comes_back_during_a_claim_is_claimed_behind_its_last_attempt(
-    plane: ControlPlane, worker: ScriptedWorker, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A claim of more than a limit has room for takes two writes, and each may wait for the disk."""
-    await set_limit(plane, concurrency=2)
-    await submit(plane, 2, spec=limited("api"))
-    (back, _) = await worker.claim(want=2)
-    first_write = plane.workers._leases.claim_round_robin
-
-    async def write_slowly(**claim: Any) -> list[ClaimedJob]:  # Any: as the repository takes them
-        claimed = await first_write(**claim)
-        clock.advance(1)
-        released = FinishedAttempt(ref=back.ref, outcome=Outcome(kind=OutcomeKind.RELEASED))
-        await plane.commands.update_job_status(NAMESPACE, worker.request(finished=[released]))
-        return claimed
-
-    monkeypatch.setattr(plane.workers._leases, "claim_round_robin", write_slowly)
-    (again,) = await worker.claim(want=2)
-    assert again.ref == msgspec.structs.replace(back.ref, attempt=2)
-    one, two = (await plane.queries.job(NAMESPACE, back.ref.job_id)).attempts
-    assert one.finished_at is not None
-    assert one.finished_at <= two.claimed_at
 
 
 async def test_each_key_is_counted_by_itself(plane: ControlPlane, worker: ScriptedWorker) -> None:
@@ -410,12 +384,19 @@ async def test_there_are_only_so_many_limits(plane: ControlPlane) -> None:
     await set_limit(plane, "l7", concurrency=2)
 
 
-async def test_there_are_only_so_many_placement_classes(plane: ControlPlane) -> None:
-    service = PlacementService(plane.workers._placement._placement, FakeClock(), max_classes=3)
-    for number in range(3):
-        await service.store(NAMESPACE, make_spec(queue=f"q{number}"), "")
-    with pytest.raises(LimitExceeded, match="MAX_CLASSES"):
-        await service.store(NAMESPACE, make_spec(queue="q3"), "")
+async def test_class_cap_counts_only_unfinished_jobs(plane, worker, clock):
+    plane.workers._placement._max_classes = 3
+    for number in range(10):
+        await submit(plane, spec=make_spec(share=Share(f"old{number}")))
+        await worker.finish(await worker.claim_one())
+    for key in "abc":
+        await submit(plane, spec=make_spec(share=Share(key)))
+    with pytest.raises(StoreFull, match="MAX_CLASSES"):
+        await submit(plane, spec=make_spec(share=Share("d")))
+    await submit(plane, spec=make_spec("other function", share=Share("c")))
+    await worker.finish(await worker.claim_one())
+    clock.advance(RELOAD_SECONDS)
+    await submit(plane, spec=make_spec(share=Share("d")))
 
 
 async def test_a_waiting_worker_gets_the_job_when_its_token_comes(tmp_path: Path) -> None:
@@ -453,11 +434,7 @@ async def test_keys_that_nothing_uses_are_forgotten(
     assert (await plane.limits.limits(NAMESPACE))[0].keys == 0
 
 
-async def test_a_queue_behind_those_that_are_listed_can_be_paused(
-    plane: ControlPlane, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Queues named after tenants are many, and stay."""
-    monkeypatch.setattr(limits, "MAX_QUEUES", 1)
+async def test_pausing_returns_the_view_of_that_queue(plane: ControlPlane) -> None:
     for queue in ("a", "b"):
         await submit(plane, spec=make_spec(queue=queue))
     paused = await plane.limits.pause(NAMESPACE, "b")

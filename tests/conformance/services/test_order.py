@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from blixard.core.services.control_plane import ControlPlane
-from blixard.core.services.dispatch import placement
+from blixard.core.services.dispatch import claims
 from blixard.domain.job_limits import PRIORITY_SECONDS, Limit, LimitRule, Share
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.spec import JobSpec
@@ -62,7 +62,7 @@ async def test_no_stream_of_important_jobs_starves_the_others(
 async def test_of_very_many_classes_those_with_the_best_jobs_are_taken(
     plane: ControlPlane, worker: ScriptedWorker, monkeypatch: pytest.MonkeyPatch, *, is_limited: bool
 ) -> None:
-    monkeypatch.setattr(placement, "MANY_CLASSES", 3)
+    monkeypatch.setattr(claims, "LANES_PER_PAGE", 3)
     await plane.limits.set(NAMESPACE, "one", LimitRule(concurrency=1))
     for number in range(12):
         limits = (Limit("one", str(number)),) if is_limited else ()
@@ -100,21 +100,17 @@ async def test_claims_of_many_jobs_at_once_are_as_fair(plane: ControlPlane, work
     assert Counter(reply.specs[c.spec].name for c in reply.claimed) == {"a": 20, "b": 20, "c": 20}
 
 
-async def test_large_claims_serve_some_shares_after_the_other_and_leave_none_out(
-    plane: ControlPlane, worker: ScriptedWorker
-) -> None:
+async def test_large_claims_leave_no_share_out(plane: ControlPlane, worker: ScriptedWorker) -> None:
     tenants = [f"t{number}" for number in range(10)]
     for tenant in tenants:
         await submit(plane, 200, spec=shared(tenant))
     counts: Counter[str] = Counter()
-    for claims in range(1, 13):
+    for _ in range(12):
         reply = await worker.sync(want=64)
         assert len(reply.claimed) == 64
         served = Counter(reply.specs[c.spec].name for c in reply.claimed)
-        assert len(served) <= 5
         counts += served
-        if claims >= 4:
-            assert max(counts.values()) - min(counts[tenant] for tenant in tenants) <= 16
+        assert max(counts.values()) - min(counts[tenant] for tenant in tenants) <= 1
 
 
 async def test_shares_with_few_jobs_leave_no_claim_short(plane: ControlPlane, worker: ScriptedWorker) -> None:

@@ -17,8 +17,8 @@ The description is required. These markers are optional:
 
 Write ``(a, b) IN (SELECT * FROM (… LIMIT n))``. Without the outer ``SELECT``, SQLite 3.55 scans the whole table.
 
-A column list that several statements share is defined once per file, also with a description, and referenced in
-braces::
+A column list or other fragment that several statements share is defined once per file, also with a description.
+Statements and other fragments reference it in braces::
 
     -- list: job
     -- The columns of a job.
@@ -148,7 +148,7 @@ def _parse_statement(block: SqlBlock) -> Statement:
             return found[0]
         if name not in block.lists:
             raise InternalError(f"{block.source}: {block.name}: list {name!r} is not defined in this file")
-        return _parse_block(block.lists[name]).sql
+        return _parse_statement(block.lists[name]).sql
 
     if "{" not in statement.sql:
         return statement

@@ -200,10 +200,10 @@ MAX_LOGINS = 100
 """Active logins per user or token. A new login beyond this evicts the oldest."""
 MAX_TOKENS = 10_000
 """Valid tokens per namespace."""
-MAX_CLASSES = 20_000
+MAX_CLASSES = 100_000
 """Placement classes per namespace: distinct combinations of requirements and limit, fair-share and sticky keys.
 
-A class is deleted a few hours after its last job.
+Only classes with unfinished jobs count, and only new classes are refused.
 """
 MAX_CONCURRENCY = 1_000_000
 MAX_RATE_COUNT = 1_000_000

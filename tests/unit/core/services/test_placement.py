@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable
 from unittest.mock import AsyncMock
 
-from blixard.core.services.dispatch.placement import RELOAD_SECONDS, ClaimPlan, PlacementService
-from blixard.core.storage.repositories.leases import Pick
+import msgspec
+
+from blixard.core.services.dispatch.placement import MAX_IDLE_LANES, PlacementService
+from blixard.core.storage.repositories.placement import ClaimRules, Lane
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.rules.placement import FreeCapacity, PlacementClass
 from blixard.domain.spec import encode_spec
@@ -31,29 +32,31 @@ OFFER = WorkerOffer(capabilities={WorkerType.PROCESS: (Isolation.MINIMAL,)})
 ROOM = FreeCapacity(cpus=1, memory_mb=1024)
 
 
-async def test_a_claim_finds_its_classes_while_another_call_reads_them_anew() -> None:
-    repository, clock = AsyncMock(), FakeClock()
-    repository.get_version.return_value = (1,)
-    repository.list_classes.side_effect = lambda after: [NEEDS] if after < 1 else []
-    service = PlacementService(repository, clock)
-    assert await service.find_matching_classes(NAMESPACE, OFFER, ROOM) == [NEEDS]
-    asked = asyncio.Event()
+async def test_limit_added_while_a_lane_loads():
+    repository = AsyncMock()
+    repository.get_claim_rules.return_value = ClaimRules()
+    repository.list_due_lanes.return_value = {1: 0}
+    service = PlacementService(repository, FakeClock())
+    limited = Lane(1, has_keys=False, needs=msgspec.structs.replace(NEEDS, is_limited=True))
 
-    async def read(_: int) -> list[PlacementClass]:
-        asked.set()
-        never: asyncio.Future[list[PlacementClass]] = asyncio.get_running_loop().create_future()
-        return await never
+    async def read_before_the_limit(_):
+        repository.find_lanes = AsyncMock(return_value=[limited])
+        service.invalidate()
+        return [Lane(1, has_keys=False, needs=NEEDS)]
 
-    repository.get_version.return_value = (2,)
-    repository.list_classes.side_effect = read
-    clock.advance(RELOAD_SECONDS)
-    reading = asyncio.create_task(service.find_matching_classes(NAMESPACE, OFFER, ROOM))
-    await asked.wait()
-    gone = NEEDS.id + 1
-    assert service.predict_picks(ClaimPlan(classes=[NEEDS.id, gone]), 5) == [Pick(NEEDS.id, 5)]
-    assert service.is_round_robin([Pick(NEEDS.id, 5)], 5)
-    assert not service.is_round_robin([Pick(gone, 5)], 5)
-    reading.cancel()
+    repository.find_lanes = read_before_the_limit
+    assert await service.list_due_lanes() == [(limited, 0)]
+
+
+async def test_idle_lanes_are_evicted():
+    repository = AsyncMock()
+    repository.get_claim_rules.return_value = ClaimRules()
+    service = PlacementService(repository, FakeClock())
+    for lane in range(MAX_IDLE_LANES + 10):
+        repository.list_due_lanes.return_value = {lane: 0}
+        repository.find_lanes.return_value = [Lane(lane, has_keys=False, needs=NEEDS)]
+        await service.list_due_lanes()
+    assert len(service.match_lanes(NAMESPACE, OFFER, ROOM)) == MAX_IDLE_LANES + 1
 
 
 async def test_specs_are_found_although_another_call_forgets_them_meanwhile() -> None:

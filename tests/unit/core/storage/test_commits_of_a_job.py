@@ -35,7 +35,7 @@ async def test_a_job_costs_two_commits_and_no_change_of_thread(tmp_path: Path, m
     threads: list[str] = []
     database._connections[0].set_commit_hook(lambda: bool(threads.append(threading.current_thread().name)))
     waiting = asyncio.create_task(worker.claim(wait=3))
-    while not plane.workers._caches[worker.session].awaited_classes:
+    while not plane.workers._caches[worker.session].awaited_lanes:
         assert not waiting.done()
         await asyncio.sleep(0.001)
     (job,) = await submit(plane)

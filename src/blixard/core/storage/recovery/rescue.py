@@ -40,6 +40,13 @@ DELETE FROM batch_counts;
 INSERT INTO batch_counts (namespace, batch, state, n)
 SELECT namespace, batch, state, count(*) FROM jobs WHERE batch IS NOT NULL GROUP BY 1, 2, 3;
 """
+_RESET_LANES = """
+DELETE FROM keyed_counts;
+UPDATE limit_keys SET leased = 0;
+DELETE FROM due_classes;
+DELETE FROM due_shares;
+INSERT INTO refresh_class (class_id, now) SELECT id, 0 FROM placement_classes;
+"""
 _UNREADABLE = (apsw.CorruptError, apsw.IOError)
 _KEEP = "INSERT INTO blob_refs (digest, namespace, owner) VALUES (?, '', 'rescue') ON CONFLICT DO NOTHING"
 
@@ -159,6 +166,8 @@ def _copy_tables(reader: apsw.Connection, schema: list[tuple[str, str, str]], ta
         writer.execute(_RECOUNT)  # triggers maintain the counters from here on
         drain_intake(writer)
         lost += fill_gaps(writer)
+        if writer.table_exists("main", "due_classes"):  # The database may be older than lanes.
+            writer.execute(_RESET_LANES + _RECOUNT)
         writer.execute("COMMIT")
         return lost
 

@@ -12,6 +12,7 @@ import msgspec
 from blixard.core.storage.database import Params, Row
 from blixard.core.storage.repositories.rows import (
     as_int,
+    as_optional_int,
     as_optional_text,
     as_text,
     decode_headers,
@@ -21,6 +22,7 @@ from blixard.core.storage.repositories.rows import (
 )
 from blixard.core.storage.statements import Repository
 from blixard.domain.identifiers.ids import LOCAL_SESSION
+from blixard.domain.job_limits import PREFER_SECONDS
 from blixard.domain.lease import AttemptProgress, AttemptRef, BoundResult, ClaimedJob, FinishedAttempt, StartedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
@@ -29,23 +31,36 @@ from blixard.domain.state_machine import JobState
 
 MAX_QUICK_CLAIM = 8
 """A claim of up to this many jobs takes less than a millisecond."""
-CANDIDATES_PER_JOB = 2
-"""Candidates read per requested job, across all classes. At least one is read per class."""
-MIN_SHARES_PER_CLAIM = 4
-"""Minimum number of fair-share keys served per claim.
-
-A claim serves a quarter of the keys that have jobs if that is more, so each gets a turn within four claims.
-"""
+CANDIDATES_PER_JOB = 3
+"""Candidates read per requested job, across all lanes. At least one is read per lane."""
+MIN_CANDIDATES = 256
+SPARE_CANDIDATES = 16
+"""Extra candidates per lane, which replace those that compete for the same limit key."""
 _results_decoder = msgspec.json.Decoder(tuple[BoundResult, ...])
 _retry_decoder = msgspec.json.Decoder(RetryPolicy)
 
 
 class Pick(msgspec.Struct, frozen=True, array_like=True):
-    """A request for at most ``max_jobs`` jobs of a class that were due by ``latest`` (None for any due job)."""
+    """A request for at most ``max_jobs`` jobs of a lane."""
 
-    class_id: int
+    lane: int
     max_jobs: int
-    latest: int | None = None
+    is_sized: bool = False
+    prefers_others: bool = False
+    """Whether the worker lacks a label that the jobs prefer."""
+    may_sleep: bool = False
+    """Whether classes of the lane may have left the claim order to wait for a token."""
+
+
+class LaneState(msgspec.Struct, frozen=True):
+    """What a session could claim from a lane."""
+
+    lane: int
+    max_jobs: int
+    rank: int | None
+    """None if no job is claimable. In a lane with keys, this is the rank of the next job."""
+    next_at: int | None
+    """When a job may become claimable through the passage of time alone."""
 
 
 class EndedJob(msgspec.Struct, frozen=True):
@@ -112,6 +127,10 @@ def _ref_from_row(row: Sequence[Any]) -> AttemptRef:  # Any, as above
     return AttemptRef(row[0], row[1], row[2])
 
 
+def _lane_params(session: str, picks: Sequence[Pick], want: int, now: int) -> Params:
+    return {"session": session, "picks": encode(picks), "want": want, "now": now, "reserved": int(PREFER_SECONDS * 1e6)}
+
+
 class LeaseRepository(Repository):
     async def claim(
         self, *, session: str, worker: str, number: int, classes: Iterable[int], want: int, now: int
@@ -130,46 +149,37 @@ class LeaseRepository(Repository):
         return _claimed_jobs_from_rows(await self._database.write(statement, params), now)
 
     async def claim_limited(
-        self, *, session: str, worker: str, number: int, picks: Iterable[Pick], want: int, now: int, unsized_mb: int
+        self, *, session: str, worker: str, number: int, picks: Sequence[Pick], want: int, now: int, unsized_mb: int
     ) -> list[ClaimedJob]:
         """Lease up to ``want`` due jobs from ``picks``, atomically checking limits, quota, fair shares and sizes.
 
         ``unsized_mb`` is the memory assumed for a job that declares none.
         """
-        chosen = list(picks)
-        heads = max((pick.max_jobs for pick in chosen), default=0)
+        most = max(pick.max_jobs for pick in picks)
+        spare = min(most - 1, SPARE_CANDIDATES)
+        candidates = max(CANDIDATES_PER_JOB * want, MIN_CANDIDATES)
         params: Params = {
-            "session": session,
+            **_lane_params(session, picks, want, now),
             "worker": worker,
             "number": number,
-            "classes": encode(chosen),
-            "heads": min(heads, want, max(1, -(-CANDIDATES_PER_JOB * want // max(1, len(chosen))))),
+            "candidates": candidates,
+            "heads": min(most + spare, candidates // len(picks) + 1),
             "unsized_mb": unsized_mb,
-            "want": want,
-            "now": now,
             "max_attempts": MAX_ATTEMPTS,
         }
         return _claimed_jobs_from_rows(await self._database.write(self._sql["claim_limited_jobs"], params), now)
 
-    async def claim_round_robin(
-        self, *, session: str, worker: str, number: int, classes: Sequence[int], want: int, now: int
-    ) -> list[ClaimedJob]:
-        """Lease up to ``want`` due jobs from one class, or round-robin from the fair-share classes of one queue.
+    async def wake_classes(self, picks: Sequence[Pick], now: int) -> None:
+        """Return the classes whose keys have a token again to the claim order of the picked lanes."""
+        await self._database.write(self._sql["wake_classes"], {"picks": encode(picks), "now": now})
 
-        Nothing is claimed if a limit lacks capacity for all of them.
-        """
-        served = min(len(classes), max(MIN_SHARES_PER_CLAIM, len(classes) // 4))
-        params: Params = {
-            "session": session,
-            "worker": worker,
-            "number": number,
-            "classes": encode(classes),
-            "turn": -(-want // served),
-            "want": want,
-            "now": now,
-            "max_attempts": MAX_ATTEMPTS,
-        }
-        return _claimed_jobs_from_rows(await self._database.write(self._sql["claim_jobs_by_turns"], params), now)
+    async def find_lane_states(self, session: str, picks: Sequence[Pick], want: int, now: int) -> list[LaneState]:
+        """Return the states of the picked lanes, except those whose common concurrency limit is reached."""
+        rows = await self._database.read(self._sql["find_lane_states"], _lane_params(session, picks, want, now))
+        return [
+            LaneState(as_int(lane), as_int(max_jobs), as_optional_int(rank), as_optional_int(next_at))
+            for lane, max_jobs, rank, next_at in rows
+        ]
 
     async def list_claimed(self, session: str, number: int, now: int) -> list[ClaimedJob]:
         """Return the jobs that the sync ``number`` claimed and the session still holds."""

@@ -25,6 +25,12 @@ UPDATE sessions SET renewals = renewals + 1, last_number = max(last_number, :num
 WHERE id = :session AND namespace = :namespace AND state IN ('online', 'draining')
 RETURNING state;
 
+-- list: may_claim
+-- The guards of every claim: the queue `q` is not paused, the session takes jobs, and this sync has not claimed before.
+q.paused_at IS NULL
+AND EXISTS (SELECT 1 FROM sessions WHERE id = :session AND state = 'online' AND cordoned_at IS NULL)
+AND NOT EXISTS (SELECT 1 FROM jobs WHERE session = :session AND claim_number = :number AND state IN ('claimed', 'in_progress'))
+
 -- name: claim_jobs
 -- Lease up to :want due jobs of the given classes to a session, best first: one seek per class, then a merge of the heads.
 -- A repeated number claims nothing more: see find_claimed.
@@ -33,41 +39,157 @@ UPDATE jobs SET
     claimed_at = :now, updated_at = :now, started_at = NULL, outcome = NULL, exit_code = NULL, error = NULL
 FROM (
     SELECT head.value ->> 0 AS picked_seq
-    FROM json_each(:classes) AS c, json_each((
+    FROM json_each(:classes) AS c
+    CROSS JOIN placement_classes AS p ON p.id = c.value
+    CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
+    CROSS JOIN json_each((
         SELECT json_group_array(json_array(seq, place)) FROM (
             SELECT seq, run_at - priority * 600000000 AS place FROM jobs
             WHERE class_id = c.value AND is_ready = 1
             ORDER BY run_at - priority * 600000000, seq LIMIT :want
         )
     )) AS head
-    WHERE EXISTS (SELECT 1 FROM sessions WHERE id = :session AND state = 'online' AND cordoned_at IS NULL)
-        AND NOT EXISTS (
-            SELECT 1 FROM jobs WHERE session = :session AND claim_number = :number AND state IN ('claimed', 'in_progress')
-        )
-        AND c.value NOT IN (
-            SELECT p.id FROM queues AS q CROSS JOIN placement_classes AS p ON p.namespace = q.namespace AND p.queue = q.name
-            WHERE q.paused_at IS NOT NULL
-        )
+    WHERE {may_claim}
     ORDER BY head.value ->> 1, head.value ->> 0
     LIMIT :want
 ) AS picked
 WHERE jobs.seq = picked_seq AND jobs.attempt < :max_attempts
 RETURNING {claimed};
 
+-- list: lanes
+-- The lanes in :picks, which is [[lane, most jobs, is sized, prefers other workers], …], with the state of their limits without keys.
+SELECT p.lane AS w_lane, pick.value ->> 1 AS w_most, pick.value ->> 2 AS w_is_sized, pick.value ->> 3 AS w_prefers_others,
+    p.sticky <> '' AS w_is_sticky, p.lane_key IS NOT NULL AND p.limits <> '[]' AS w_has_limit_keys, q.served AS w_served,
+    EXISTS (SELECT 1 FROM workflow_classes WHERE id = p.id) AS w_is_workflow,
+    (SELECT coalesce(min(places), :want) FROM class_keys WHERE class_id = p.id AND key = '') AS w_places,
+    EXISTS (SELECT 1 FROM class_keys WHERE class_id = p.id AND key = '' AND places <= held) AS w_is_held,
+    (SELECT coalesce(max(token_at), 0) FROM class_keys WHERE class_id = p.id AND key = '') AS w_token_at, p.id AS w_class
+FROM json_each(:picks) AS pick
+CROSS JOIN placement_classes AS p ON p.id = (SELECT class_id FROM due_classes WHERE lane = pick.value ->> 0 ORDER BY wake_at LIMIT 1)
+CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
+
+-- list: is_reserved
+-- Whether the jobs of the class `d` are reserved for other workers for the first :reserved microseconds.
+(w_prefers_others OR w_is_sticky AND EXISTS (
+    SELECT 1 FROM placement_classes AS p CROSS JOIN homes AS h ON h.namespace = p.namespace AND h.key = p.sticky
+    CROSS JOIN sessions AS w ON w.id = h.session
+    WHERE p.id = d.class_id AND w.id <> :session AND w.state = 'online' AND w.cordoned_at IS NULL
+))
+
+-- list: opens_at
+-- The time from which the session can claim a job of the class `d`, or NULL while the class waits for a place.
+max(
+    iif(w_has_limit_keys OR w_is_held OR w_token_at > :now, (
+        SELECT CASE
+            WHEN k_places <= 0 THEN NULL
+            WHEN k_is_held AND NOT EXISTS (SELECT 1 FROM continuing_jobs WHERE class_id = d.class_id AND has_place) THEN NULL
+            WHEN w_is_workflow AND k_token_at > :now AND EXISTS (
+                SELECT 1 FROM continuing_jobs WHERE class_id = d.class_id AND has_token AND (has_place OR NOT k_is_held)
+            ) THEN 0
+            ELSE k_token_at
+        END
+        FROM (
+            SELECT min(places) AS k_places, w_is_held OR total(places <= held) AS k_is_held,
+                max(w_token_at, coalesce(max(token_at), 0)) AS k_token_at
+            FROM class_keys WHERE class_id = d.class_id AND key <> ''
+        )
+    ), 0),
+    iif({is_reserved}, (
+        SELECT run_at + :reserved FROM jobs WHERE class_id = d.class_id AND is_ready = 1 ORDER BY run_at - priority * 600000000, seq LIMIT 1
+    ), 0)
+)
+
+-- list: first_classes
+-- The first claimable class `e` of each share `s` in a lane, least served first. A lane without shares has the one share ''.
+FROM due_shares AS s CROSS JOIN due_classes AS e ON e.class_id = (
+    SELECT class_id FROM due_classes AS d
+    WHERE d.lane = w_lane AND d.wake_at = 0 AND d.share = s.share AND {opens_at} <= :now ORDER BY d.place, d.head LIMIT 1
+)
+WHERE s.lane = w_lane ORDER BY s.turn, s.place, s.head
+
+-- list: page
+-- The claimable classes that hold a lane's next :heads jobs, in claim order. The ORDER BY of the recursion makes it a priority queue.
+WITH RECURSIVE page (g_turn, g_place, g_head, g_class, g_share) AS (
+    SELECT * FROM (SELECT max(s.turn, w_served), e.place, e.head, e.class_id, e.share {first_classes} LIMIT :heads)
+    UNION ALL
+    SELECT g_turn + (SELECT CAST(1000000 / weight AS INTEGER) FROM placement_classes WHERE id = g_class), e.place, e.head, e.class_id, e.share
+    FROM page CROSS JOIN due_classes AS e ON e.class_id = (
+        SELECT class_id FROM due_classes AS d
+        WHERE d.lane = w_lane AND d.wake_at = 0 AND d.share = g_share AND (d.place, d.head) > (g_place, g_head) AND {opens_at} <= :now
+        ORDER BY d.place, d.head LIMIT 1
+    )
+    ORDER BY 1, 2, 3 LIMIT :heads
+)
+SELECT json_group_array(g_class) FROM page
+
+-- list: merge
+-- Merges the due jobs of the classes in b_classes, which is [[class, most jobs, virtual time, step], …], and reads only those that it returns.
+-- The jobs of a batch have the same place, so the next job takes two seeks.
+merge (n_turn, n_place, n_seq, n_class, n_left, n_step) AS (
+    SELECT value ->> 2, j.run_at - j.priority * 600000000, j.seq, j.class_id, value ->> 1, value ->> 3
+    FROM json_each(b_classes) CROSS JOIN jobs AS j ON j.seq = (
+        SELECT seq FROM jobs WHERE class_id = value ->> 0 AND is_ready = 1 ORDER BY run_at - priority * 600000000, seq LIMIT 1
+    )
+    UNION ALL
+    SELECT n_turn + n_step, j.run_at - j.priority * 600000000, j.seq, n_class, n_left - 1, n_step
+    FROM merge CROSS JOIN jobs AS j ON j.seq = coalesce((
+        SELECT seq FROM jobs INDEXED BY jobs_ready
+        WHERE class_id = n_class AND is_ready = 1 AND run_at - priority * 600000000 = n_place AND seq > n_seq ORDER BY seq LIMIT 1
+    ), (
+        SELECT seq FROM jobs
+        WHERE class_id = n_class AND is_ready = 1 AND run_at - priority * 600000000 > n_place ORDER BY run_at - priority * 600000000, seq LIMIT 1
+    ))
+    WHERE n_left > 1
+    ORDER BY 1, 2, 3 LIMIT (SELECT jobs FROM budget)
+)
+
+-- name: find_lane_states
+-- For each lane with a free place: the jobs that its limits without keys allow, the rank of its next claimable job, and, if it has none,
+-- when it will.
+-- quick
+-- local
+WITH lane AS MATERIALIZED ({lanes}), ranked AS MATERIALIZED (
+    SELECT *, iif(w_token_at <= :now OR w_is_workflow, coalesce(
+        (SELECT e.place {first_classes} LIMIT 1),
+        (SELECT place FROM due_classes AS d WHERE lane = w_lane AND wake_at BETWEEN 1 AND :now AND {opens_at} <= :now LIMIT 1)
+    ), NULL) AS w_rank
+    FROM lane WHERE w_places > 0
+)
+SELECT w_lane,
+    min(w_most, w_places, (
+        SELECT coalesce(min((:now - token_at) / interval + 1), :want) FROM class_keys
+        WHERE class_id = w_class AND key = '' AND interval > 0 AND NOT w_is_workflow
+    )),
+    w_rank,
+    CASE WHEN w_rank IS NOT NULL THEN NULL WHEN w_token_at > :now THEN w_token_at ELSE (
+        SELECT min(at) FROM (
+            SELECT min({opens_at}) AS at FROM due_classes AS d WHERE lane = w_lane AND wake_at <= :now
+            UNION ALL
+            SELECT min(wake_at) FROM due_classes WHERE lane = w_lane AND wake_at > :now
+        )
+    ) END
+FROM ranked;
+
+-- name: wake_classes
+-- Return the classes whose keys have a token again to the claim order of the lanes in :picks.
+-- quick
+INSERT INTO refresh_class (class_id, now)
+SELECT d.class_id, :now FROM json_each(:picks) AS pick
+CROSS JOIN due_classes AS d ON d.lane = pick.value ->> 0 AND d.wake_at BETWEEN 1 AND :now ORDER BY d.class_id;
+
 -- name: claim_limited_jobs
--- Lease due jobs where limits, shares or sizes apply: :classes is [[class, most, latest run_at or null], …], at most :heads of each.
+-- Lease due jobs where limits, shares or sizes apply, at most :heads of each lane. A sized lane offers one class, because two might not fit.
 -- Classes with a limit that has no room are left out, so the best candidate fits every limit that it counts for. Within a queue the share
 -- that was served least comes first; jobs without a share come by their place among those. A key with room for fewer than are wanted
 -- gives it to the first of its candidates, and so does the quota of their namespace. All classes are of one namespace.
 -- A class that has no room for new jobs still offers those of its continuing_jobs that already have what is lacking.
-WITH asked AS MATERIALIZED (
-    SELECT value ->> 0 AS a_class, value ->> 1 AS a_most, value ->> 2 AS a_latest FROM json_each(:classes)
+WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
+    SELECT d.class_id AS a_class, w_most AS a_most, iif({is_reserved}, :now - :reserved, NULL) AS a_latest
+    FROM lane CROSS JOIN json_each(({page})) AS paged CROSS JOIN due_classes AS d ON d.class_id = paged.value
+    WHERE w_places > 0 AND (w_token_at <= :now OR w_is_workflow) AND (paged.key = 0 OR NOT w_is_sized)
 ), usage AS MATERIALIZED (
     SELECT k.id AS r_key,
-        coalesce(l.concurrency - (
-            SELECT coalesce(sum(n.n), 0) FROM class_limits AS x CROSS JOIN class_counts AS n ON n.class_id = x.class_id
-            WHERE x.key_id = k.id AND n.state IN ('claimed', 'in_progress')
-        ), :want) AS r_leases,
+        coalesce(l.concurrency - k.leased, :want) AS r_leases,
         iif(l.concurrency IS NULL, 0, (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id)) AS r_held,
         iif(k.interval > 0, (:now + l.burst * k.interval - max(k.full_at, :now)) / max(k.interval, 1), :want) AS r_tokens
     FROM (SELECT DISTINCT x.key_id FROM asked CROSS JOIN class_limits AS x ON x.class_id = a_class) AS d
@@ -85,7 +207,7 @@ WITH asked AS MATERIALIZED (
         coalesce((u_amounts ->> 'running') - (u_used ->> 2), 1e18) AS l_running
     FROM quota
 ), open AS MATERIALIZED (
-    SELECT a_class AS o_class, a_latest AS o_latest,
+    SELECT a_class AS o_class, p.lane AS o_lane, a_latest AS o_latest,
         EXISTS (SELECT 1 FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class AND r_leases <= r_held) AS o_is_full,
         EXISTS (SELECT 1 FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class AND r_tokens <= 0) AS o_is_spent,
         min(a_most, coalesce((
@@ -101,32 +223,37 @@ WITH asked AS MATERIALIZED (
     CROSS JOIN placement_classes AS p ON p.id = a_class
     CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
     LEFT JOIN shares AS s ON s.namespace = p.namespace AND s.queue = p.queue AND s.key = p.share
-    WHERE q.paused_at IS NULL
-        AND EXISTS (SELECT 1 FROM sessions WHERE id = :session AND state = 'online' AND cordoned_at IS NULL)
-        AND NOT EXISTS (
-            SELECT 1 FROM jobs WHERE session = :session AND claim_number = :number AND state IN ('claimed', 'in_progress')
-        )
+), flow AS MATERIALIZED (
+    -- The classes of one share are merged by place.
+    SELECT o_lane AS f_lane, count(*) AS f_count, json_array(o_class, o_most, o_begin, o_step) AS f_only,
+        json_group_array(json_array(o_class, o_most, 0, 0)) AS b_classes
+    FROM open WHERE o_most > 0 AND NOT o_is_full AND NOT o_is_spent GROUP BY o_lane, o_share
+), offered (b_jobs) AS MATERIALIZED (
+    SELECT (
+        WITH RECURSIVE budget (jobs) AS (SELECT min(:heads, :candidates / count(*) + 1) FROM flow WHERE f_count > 1), {merge}
+        SELECT json_group_array(n_seq) FROM merge
+    ) FROM flow WHERE f_count > 1
+    UNION ALL
+    -- Shares with one class each are merged by virtual time.
+    SELECT (WITH RECURSIVE budget (jobs) AS (SELECT :heads), {merge} SELECT json_group_array(n_seq) FROM merge)
+    FROM (SELECT json_group_array(json(f_only)) AS b_classes FROM flow WHERE f_count = 1 GROUP BY f_lane)
+    UNION ALL
+    SELECT (
+        SELECT json_group_array(value) FROM json_each((
+            SELECT json_group_array(seq) FROM (
+                SELECT seq FROM continuing_jobs
+                WHERE class_id = o_class AND (has_place OR NOT o_is_full) AND (has_token OR NOT o_is_spent) ORDER BY place, seq LIMIT :heads
+            )
+        )) WHERE key < o_most
+    ) FROM open WHERE o_is_full OR o_is_spent
 ), candidate AS MATERIALIZED (
     SELECT j.seq AS c_seq, j.run_at - j.priority * 600000000 AS c_place, o_class AS c_class, o_stream AS c_stream,
         coalesce(o_begin - o_step + sum(o_step) OVER (
             PARTITION BY o_stream, o_share ORDER BY j.run_at - j.priority * 600000000, j.seq ROWS UNBOUNDED PRECEDING
         ), -1) AS c_charge, o_step AS c_step, o_is_full AS c_has_place,
         iif(j.attempt > 0, (SELECT r.has_token FROM continuing_jobs AS r WHERE r.seq = j.seq), 0) AS c_has_token
-    FROM open CROSS JOIN json_each(iif(o_is_full OR o_is_spent, (
-        SELECT json_group_array(seq) FROM (
-            SELECT seq FROM continuing_jobs
-            WHERE class_id = o_class AND (has_place OR NOT o_is_full) AND (has_token OR NOT o_is_spent)
-            ORDER BY place, seq LIMIT :heads
-        )
-    ), (
-        SELECT json_group_array(seq) FROM (
-            SELECT seq FROM jobs
-            WHERE class_id = o_class AND is_ready = 1
-            ORDER BY run_at - priority * 600000000, seq LIMIT :heads
-        )
-    ))) AS head CROSS JOIN jobs AS j ON j.seq = head.value
-    WHERE o_most > 0 AND (NOT o_is_spent OR EXISTS (SELECT 1 FROM workflow_classes AS w WHERE w.id = o_class))
-        AND head.key < o_most AND (o_latest IS NULL OR j.run_at <= o_latest)
+    FROM offered CROSS JOIN json_each(b_jobs) AS head CROSS JOIN jobs AS j ON j.seq = head.value CROSS JOIN open ON o_class = j.class_id
+    WHERE o_latest IS NULL OR j.run_at <= o_latest
 ), merged AS MATERIALIZED (
     SELECT c_seq, c_class, c_charge, c_step, c_has_place, c_has_token, row_number() OVER (ORDER BY c_turn, c_charge, c_place, c_seq) AS m_nth
     FROM (
@@ -168,63 +295,7 @@ FROM (
         )
         ORDER BY m_nth LIMIT :want
     )
-    ORDER BY m_nth
-) AS picked
-WHERE jobs.seq = p_seq AND jobs.attempt < :max_attempts
-RETURNING {claimed};
-
--- name: claim_jobs_by_turns
--- Lease due jobs of one class, or of classes of one queue with a share each, if each of their limits has room for all that are wanted; else nothing
--- is claimed, and claim_limited_jobs decides. The share that was served least has its turn first: :turn jobs in a row for a weight of 1, so that a
--- claim touches the pages of a few classes instead of all. Classes behind those that give enough are not looked at.
-WITH open AS MATERIALIZED (
-    SELECT p.id AS o_class, CAST(1000000 / p.weight AS INTEGER) AS o_step, iif(p.share = '', NULL, max(coalesce(s.served, 0), q.served)) AS o_begin,
-        min(
-            iif(p.share = '', :want, max(1, CAST(:turn * p.weight AS INTEGER))),
-            coalesce((SELECT n FROM class_counts WHERE class_id = p.id AND state = 'pending'), 0)
-        ) AS o_turn
-    FROM json_each(:classes) AS c
-    CROSS JOIN placement_classes AS p ON p.id = c.value
-    CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
-    LEFT JOIN shares AS s ON s.namespace = p.namespace AND s.queue = p.queue AND s.key = p.share
-    WHERE q.paused_at IS NULL
-        AND EXISTS (SELECT 1 FROM sessions WHERE id = :session AND state = 'online' AND cordoned_at IS NULL)
-        AND NOT EXISTS (
-            SELECT 1 FROM jobs WHERE session = :session AND claim_number = :number AND state IN ('claimed', 'in_progress')
-        )
-        AND NOT EXISTS (
-            SELECT 1
-            FROM (SELECT DISTINCT x.key_id FROM json_each(:classes) AS a CROSS JOIN class_limits AS x ON x.class_id = a.value) AS d
-            CROSS JOIN limit_keys AS k ON k.id = d.key_id
-            CROSS JOIN limits AS l ON l.id = k.limit_id
-            WHERE l.concurrency - (
-                SELECT coalesce(sum(n.n), 0) FROM class_limits AS x CROSS JOIN class_counts AS n ON n.class_id = x.class_id
-                WHERE x.key_id = k.id AND n.state IN ('claimed', 'in_progress')
-            ) - iif(l.concurrency IS NULL, 0, (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id)) < :want
-                OR (k.interval > 0 AND max(k.full_at, :now) + :want * k.interval > :now + l.burst * k.interval)
-        )
-), turn AS MATERIALIZED (
-    SELECT *, sum(o_turn) OVER () AS t_all, sum(o_turn) OVER (ORDER BY o_begin, o_class ROWS UNBOUNDED PRECEDING) - o_turn AS t_before
-    FROM open WHERE o_turn > 0
-), taken AS MATERIALIZED (
-    SELECT head.value AS t_seq, head.key AS t_nth, o_class AS t_class, o_begin AS t_begin, o_step AS t_step
-    FROM turn CROSS JOIN json_each((
-        SELECT json_group_array(seq) FROM (
-            SELECT seq FROM jobs
-            WHERE class_id = o_class AND is_ready = 1
-            ORDER BY run_at - priority * 600000000, seq LIMIT :want
-        )
-    )) AS head
-    WHERE t_before < :want AND (head.key < o_turn OR t_all < :want)
-    ORDER BY head.key / o_turn, o_begin, o_class, head.key LIMIT :want
-)
-UPDATE jobs SET
-    state = 'claimed', is_ready = 0, attempt = attempt + 1, session = :session, worker = :worker, claim_number = :number,
-    claimed_at = :now, updated_at = :now, started_at = NULL, outcome = NULL, exit_code = NULL, error = NULL, charge = p_charge
-FROM (
-    SELECT t_seq AS p_seq,
-        iif(t_nth + 1 = n_taken, n_taken + iif(t_begin IS NULL, 0, (t_begin + n_taken * t_step) * 1024), NULL) AS p_charge
-    FROM taken JOIN (SELECT t_class AS n_class, count(*) AS n_taken FROM taken GROUP BY t_class) ON n_class = t_class
+    ORDER BY m_nth LIMIT 1023  -- The most that a charge can count. Without a constant bound, the planner scans all jobs.
 ) AS picked
 WHERE jobs.seq = p_seq AND jobs.attempt < :max_attempts
 RETURNING {claimed};
@@ -393,9 +464,9 @@ SELECT j.namespace, j.id, j.attempt
 FROM (SELECT 1 FROM queues WHERE paused_at > :since LIMIT 1)
 CROSS JOIN jobs AS j
 WHERE j.session = :session AND j.state IN ('claimed', 'in_progress') AND +j.state = 'claimed'
-    AND j.class_id IN (
-        SELECT p.id FROM queues AS q CROSS JOIN placement_classes AS p ON p.namespace = q.namespace AND p.queue = q.name
-        WHERE q.paused_at > :since
+    AND EXISTS (
+        SELECT 1 FROM placement_classes AS p CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
+        WHERE p.id = j.class_id AND q.paused_at > :since
     );
 
 -- name: list_leases

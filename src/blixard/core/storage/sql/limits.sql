@@ -16,11 +16,7 @@ RETURNING id;
 -- Limits of a kind by name, each with its keys in use and the leases that count for it.
 SELECT l.kind, l.name, l.concurrency, l.rate, l.burst, l.when_over,
     (SELECT count(*) FROM limit_keys AS k WHERE k.limit_id = l.id),
-    (
-        SELECT coalesce(sum(n.n), 0)
-        FROM limit_keys AS k CROSS JOIN class_limits AS x ON x.key_id = k.id CROSS JOIN class_counts AS n ON n.class_id = x.class_id
-        WHERE k.limit_id = l.id AND n.state IN ('claimed', 'in_progress')
-    )
+    (SELECT coalesce(sum(k.leased), 0) FROM limit_keys AS k WHERE k.limit_id = l.id)
 FROM limits AS l WHERE l.namespace = :namespace ORDER BY l.kind, l.name LIMIT :limit;
 
 -- name: find_limits
@@ -39,10 +35,7 @@ UNION ALL SELECT 'quota', amounts FROM quotas WHERE namespace = :namespace AND a
 -- name: find_limits_of_class
 -- Every limit of a placement class with the leases and the held places that count for its key.
 SELECT l.kind, l.name, k.key, l.concurrency, l.rate, l.when_over,
-    (
-        SELECT coalesce(sum(n.n), 0) FROM class_limits AS y CROSS JOIN class_counts AS n ON n.class_id = y.class_id
-        WHERE y.key_id = k.id AND n.state IN ('claimed', 'in_progress')
-    ),
+    k.leased,
     iif(k.interval > 0 AND k.full_at > :now + (l.burst - 1) * k.interval, k.full_at - (l.burst - 1) * k.interval, NULL), k.id,
     iif(l.concurrency IS NULL, 0, (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id))
 FROM class_limits AS x CROSS JOIN limit_keys AS k ON k.id = x.key_id CROSS JOIN limits AS l ON l.id = k.limit_id
@@ -68,10 +61,7 @@ FROM jobs AS j WHERE j.namespace = :namespace AND j.id = :id;
 
 -- name: list_keys_of_limit
 -- Keys of a limit that jobs name, with the jobs that count for each and those that wait, the most used first.
-SELECT k.key, (
-    SELECT coalesce(sum(n.n), 0) FROM class_limits AS x CROSS JOIN class_counts AS n ON n.class_id = x.class_id
-    WHERE x.key_id = k.id AND n.state IN ('claimed', 'in_progress')
-) AS n_running, (
+SELECT k.key, k.leased AS n_running, (
     SELECT coalesce(sum(n.n), 0) FROM class_limits AS x CROSS JOIN class_counts AS n ON n.class_id = x.class_id
     WHERE x.key_id = k.id AND n.state IN ('pending', 'blocked')
 ) AS n_waiting
@@ -91,12 +81,11 @@ WHERE l.namespace = :namespace AND l.kind = 'named' AND l.name = :name ORDER BY 
 -- name: list_classes_over_limit
 -- For each key of a limit that lets no jobs wait, and has more due and leased ones than it allows: one of its classes.
 SELECT min(x.class_id)
-FROM limits AS l CROSS JOIN limit_keys AS k ON k.limit_id = l.id CROSS JOIN class_limits AS x ON x.key_id = k.id
-WHERE l.when_over <> 'queue' AND l.concurrency IS NOT NULL
-GROUP BY k.id, l.concurrency
-HAVING sum((SELECT count(*) FROM jobs AS j WHERE j.class_id = x.class_id AND j.is_ready = 1)) > max(0, l.concurrency - sum((
-    SELECT coalesce(sum(n.n), 0) FROM class_counts AS n WHERE n.class_id = x.class_id AND n.state IN ('claimed', 'in_progress')
-)) - (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id))
+FROM class_limits AS x INDEXED BY class_limits_pending CROSS JOIN limit_keys AS k ON k.id = x.key_id CROSS JOIN limits AS l ON l.id = k.limit_id
+WHERE x.has_pending = 1 AND l.when_over <> 'queue' AND l.concurrency IS NOT NULL
+GROUP BY x.key_id
+HAVING sum((SELECT count(*) FROM jobs AS j WHERE j.class_id = x.class_id AND j.is_ready = 1))
+    > max(0, l.concurrency - k.leased - (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id))
 LIMIT :limit;
 
 -- name: cancel_jobs_over_limit
@@ -115,7 +104,8 @@ WITH changed AS MATERIALIZED (
 ), live AS MATERIALIZED (
     SELECT v_key AS e_key, v_most AS e_most, v_policy AS e_policy, j.seq AS e_seq, j.is_ready AS e_is_due,
         j.parent IS NOT NULL AS e_is_child, 0 AS e_is_run
-    FROM over CROSS JOIN class_limits AS x ON x.key_id = v_key CROSS JOIN jobs AS j ON j.class_id = x.class_id AND j.is_ready = 1
+    FROM over CROSS JOIN class_limits AS x INDEXED BY class_limits_pending ON x.key_id = v_key AND x.has_pending = 1
+    CROSS JOIN jobs AS j ON j.class_id = x.class_id AND j.is_ready = 1
     WHERE j.attempt = 0 OR NOT EXISTS (SELECT 1 FROM holding_runs AS h WHERE h.seq = j.seq)
     UNION ALL
     SELECT v_key, v_most, v_policy, h.seq, 0, 0, 1 FROM over CROSS JOIN held_places AS h ON h.key_id = v_key
@@ -174,14 +164,16 @@ WITH loads AS MATERIALIZED (
         (SELECT coalesce(sum(n.n), 0) FROM class_counts AS n WHERE n.class_id = p.id AND n.state IN ('claimed', 'in_progress')) AS d_leased,
         iif(q.paused_at IS NULL, (SELECT count(*) FROM (SELECT 1 FROM jobs WHERE class_id = p.id AND is_ready = 1 LIMIT :limit)), 0) AS d_due,
         EXISTS (SELECT 1 FROM class_limits WHERE class_id = p.id) AS d_is_limited
-    FROM placement_classes AS p CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
+    FROM (
+        SELECT class_id FROM due_classes
+        UNION
+        SELECT class_id FROM jobs INDEXED BY jobs_leased WHERE state IN ('claimed', 'in_progress') AND session IN (SELECT id FROM sessions)
+    ) AS active
+    CROSS JOIN placement_classes AS p ON p.id = active.class_id CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
     WHERE p.namespace = :namespace AND p.is_open AND p.queue = coalesce(:queue, p.queue) AND p.labels ->> '$.blixard-sandboxes' IS NULL
 ), room AS MATERIALIZED (
     SELECT k.id AS r_key,
-        l.concurrency - (
-            SELECT coalesce(sum(n.n), 0) FROM class_limits AS x CROSS JOIN class_counts AS n ON n.class_id = x.class_id
-            WHERE x.key_id = k.id AND n.state IN ('claimed', 'in_progress')
-        ) AS r_free,
+        l.concurrency - k.leased AS r_free,
         iif(l.concurrency IS NULL, 0, (SELECT count(*) FROM held_places AS h WHERE h.key_id = k.id)) AS r_held,
         iif(k.interval > 0, (:now + l.burst * k.interval - max(k.full_at, :now)) / max(k.interval, 1), NULL) AS r_tokens
     FROM (SELECT DISTINCT x.key_id FROM loads CROSS JOIN class_limits AS x ON x.class_id = d_class WHERE d_due > 0) AS d

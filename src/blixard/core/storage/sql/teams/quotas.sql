@@ -17,11 +17,8 @@ ORDER BY l.claimed_at, l.seq LIMIT :limit;
 DELETE FROM quotas WHERE namespace = :name;
 
 -- list: waiting
--- How many jobs of the namespace of a quota wait.
-(
-    SELECT coalesce(sum(c.n), 0) FROM placement_classes AS p CROSS JOIN class_counts AS c ON c.class_id = p.id
-    WHERE p.namespace = quotas.namespace AND c.state IN ('pending', 'blocked')
-)
+-- How many jobs of the namespace wait.
+(SELECT coalesce(sum(n), 0) FROM queue_counts WHERE namespace = :namespace AND state IN ('pending', 'blocked'))
 
 -- name: charge_quota
 -- In the commit that has added :count jobs with :bytes: undo it if too many wait now or were submitted, or too much is stored. One is paid off

@@ -1,0 +1,188 @@
+"""Choose the lanes that a worker claims from. The claim statement chooses the jobs and checks every rule again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from blixard.core.services.core import Core
+from blixard.core.storage.repositories.leases import Pick
+from blixard.core.storage.repositories.placement import Lane
+from blixard.domain.lease import ClaimedJob, SyncRequest
+from blixard.domain.quota import find_exceeded, job_usage
+from blixard.domain.rules.placement import FreeCapacity, missing_labels
+from blixard.domain.worker import WorkerOffer
+
+LANES_PER_PAGE = 64
+"""Minimum number of lanes without keys that are examined at a time."""
+MAX_SERVED_NAMESPACES = 4096
+
+
+class ClaimPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The jobs that a worker could claim now. They belong to one namespace, because a reply has secrets by name."""
+
+    picks: Sequence[Pick] = ()
+    is_plain: bool = False
+    """Whether only the order of the jobs matters."""
+    is_complete: bool = True
+    """Whether no lane with due jobs was left out for its limits."""
+    next_at: int | None = None
+    """When more jobs become claimable through the passage of time alone, in microseconds since the epoch."""
+
+
+class ClaimPlanner:
+    def __init__(self, core: Core) -> None:
+        self._placement = core.placement
+        self._repositories = core.repositories
+        self._clock = core.clock
+        self._unsized_mb = core.config.unsized_mb
+        self._served_at: dict[str, int] = {}
+        self._turn = 0
+
+    def match_lanes(self, namespace: str | None, offer: WorkerOffer, request: SyncRequest) -> frozenset[int]:
+        """Return the recently due lanes that a sync would claim from. A ``namespace`` of None means all."""
+        if request.want <= 0:
+            return frozenset()
+        return self._placement.match_lanes(namespace, offer, _get_capacity(request))
+
+    async def plan(
+        self,
+        namespace: str | None,
+        offer: WorkerOffer,
+        request: SyncRequest,
+        *,
+        is_saturated: bool = False,
+        label: str | None = None,
+    ) -> ClaimPlan:
+        """Plan a claim from a namespace or, for None, from the least recently served one that has claimable jobs.
+
+        ``is_saturated`` means that the worker's last claim was filled, so that limits probably need no check.
+        ``label`` selects only jobs that have this label.
+        """
+        due = await self._placement.list_due_lanes()
+        matching = self.match_lanes(namespace, offer, request)
+        ranks = {lane.id: rank for lane, rank in due}
+        by_namespace: dict[str, list[Lane]] = {}
+        for lane, _ in due:
+            if lane.id in matching and (label is None or label in lane.needs.labels):
+                by_namespace.setdefault(lane.needs.namespace, []).append(lane)
+        times = []
+        for name in sorted(by_namespace, key=lambda name: (self._served_at.get(name, 0), name)):
+            lanes = await self._filter_by_quota(name, by_namespace[name])
+            lanes.sort(key=lambda lane: (not lane.has_keys, ranks[lane.id]))
+            if all(lane.is_plain for lane in lanes):
+                plan = _plan_unchecked(lanes[: max(request.want, LANES_PER_PAGE)], offer, request)
+            elif is_saturated and len(by_namespace) == 1 and _can_skip_check(lanes):
+                plan = _plan_unchecked(lanes, offer, request)
+            else:
+                plan = await self._plan_checked(lanes, ranks, offer, request)
+            if plan.picks:
+                if namespace is None:
+                    self._mark_served(name)
+                return plan
+            if plan.next_at is not None:
+                times.append(plan.next_at)
+        return ClaimPlan(next_at=min(times, default=None))
+
+    def plan_expected(self, lane_id: int, offer: WorkerOffer, request: SyncRequest) -> ClaimPlan:
+        """Plan a claim that shares a commit with a new job in a matching lane. The job is not yet readable."""
+        lane = self._placement.cached_lane(lane_id)
+        if lane is None or not _can_skip_check([lane]):
+            return ClaimPlan()
+        return _plan_unchecked([lane], offer, request)
+
+    async def claim(self, request: SyncRequest, worker: str, plan: ClaimPlan) -> list[ClaimedJob]:
+        """Lease the planned jobs that are still claimable."""
+        if not plan.picks:
+            return []
+        if not any(pick.may_sleep for pick in plan.picks):
+            return await self._lease(request, worker, plan)
+        wake = self._repositories.leases.wake_classes(plan.picks, self._clock.now())
+        _, claimed = await asyncio.gather(wake, self._lease(request, worker, plan))  # They share a commit.
+        return claimed
+
+    async def _lease(self, request: SyncRequest, worker: str, plan: ClaimPlan) -> list[ClaimedJob]:
+        leases = self._repositories.leases
+        owner = {"session": request.session, "worker": worker}
+        now = self._clock.now()  # Read it last, so that an attempt never starts before the previous one ended.
+        if plan.is_plain:
+            classes = [pick.lane for pick in plan.picks]
+            return await leases.claim(**owner, number=request.number, classes=classes, want=request.want, now=now)
+        return await leases.claim_limited(
+            **owner, number=request.number, picks=plan.picks, want=request.want, now=now, unsized_mb=self._unsized_mb
+        )
+
+    def _mark_served(self, namespace: str) -> None:
+        self._turn += 1
+        self._served_at[namespace] = self._turn
+        if len(self._served_at) > MAX_SERVED_NAMESPACES:
+            del self._served_at[min(self._served_at, key=self._served_at.__getitem__)]
+
+    async def _filter_by_quota(self, namespace: str, lanes: list[Lane]) -> list[Lane]:
+        """Return the lanes that fit the remaining quota, so that a worker waits instead of making futile claims."""
+        if not self._placement.has_quota(namespace):
+            return lanes
+        states = await self._repositories.quotas.list_states(self._unsized_mb, namespace)
+
+        def fits(lane: Lane) -> bool:
+            usage = job_usage(lane.needs.cpus, lane.needs.memory_mb, self._unsized_mb)
+            return not any(find_exceeded(state.quota, state.used, usage) for state in states)
+
+        return [lane for lane in lanes if fits(lane)]
+
+    async def _plan_checked(
+        self, lanes: Sequence[Lane], ranks: Mapping[int, int], offer: WorkerOffer, request: SyncRequest
+    ) -> ClaimPlan:
+        """Read the limits of all lanes with keys, which come first, and of as many others as the request needs."""
+        keyed = {lane.id for lane in lanes if lane.has_keys}
+        step = len(keyed) + max(request.want, LANES_PER_PAGE)
+        ranked: list[tuple[int, Pick]] = []
+        times = []
+        for start in range(0, len(lanes), step):
+            page = {lane.id: _pick(lane, offer, request) for lane in lanes[start : start + step]}
+            states = await self._repositories.leases.find_lane_states(
+                request.session, list(page.values()), request.want, self._clock.now()
+            )
+            for state in states:
+                if state.rank is not None:
+                    rank = state.rank if state.lane in keyed else ranks[state.lane]
+                    ranked.append((rank, msgspec.structs.replace(page[state.lane], max_jobs=state.max_jobs)))
+                elif state.next_at is not None:
+                    times.append(state.next_at)
+            if sum(pick.lane not in keyed for _, pick in ranked) >= request.want:
+                break
+        ranked.sort(key=lambda entry: (entry[0], entry[1].lane))
+        sized = [pick for _, pick in ranked if pick.is_sized]
+        # Each sized lane fits alone, but two might not.
+        picks = [pick for _, pick in ranked if not pick.is_sized] + sized[:1]
+        plain = {lane.id for lane in lanes if lane.is_plain}
+        is_plain = all(pick.lane in plain for pick in picks)
+        return ClaimPlan(
+            picks=picks, is_plain=is_plain, is_complete=len(picks) == len(lanes), next_at=min(times, default=None)
+        )
+
+
+def _can_skip_check(lanes: Sequence[Lane]) -> bool:
+    return len(lanes) <= LANES_PER_PAGE and not any(lane.needs.is_reserved for lane in lanes)
+
+
+def _plan_unchecked(lanes: Sequence[Lane], offer: WorkerOffer, request: SyncRequest) -> ClaimPlan:
+    picks = [_pick(lane, offer, request) for lane in lanes]
+    return ClaimPlan(picks=picks, is_plain=all(lane.is_plain for lane in lanes))
+
+
+def _pick(lane: Lane, offer: WorkerOffer, request: SyncRequest) -> Pick:
+    fitting = _get_capacity(request).count_fitting(lane.needs)
+    return Pick(
+        lane=lane.id,
+        max_jobs=request.want if fitting is None else min(request.want, fitting),
+        is_sized=lane.needs.is_sized,
+        prefers_others=bool(missing_labels(lane.needs.prefers, offer)),
+        may_sleep=lane.has_keys and lane.needs.is_limited,
+    )
+
+
+def _get_capacity(request: SyncRequest) -> FreeCapacity:
+    return FreeCapacity(cpus=request.free_cpus, memory_mb=request.free_memory_mb, resources=request.free_resources)

@@ -10,6 +10,7 @@ from blixard.core.storage.database import Database
 from blixard.core.storage.repositories.adoption import AdoptionRepository
 from blixard.core.storage.repositories.artifacts import ArtifactRepository
 from blixard.core.storage.repositories.batches import BatchRepository
+from blixard.core.storage.repositories.clock import ClockRepository
 from blixard.core.storage.repositories.dependencies import DependencyRepository
 from blixard.core.storage.repositories.events import EventRepository
 from blixard.core.storage.repositories.history import HistoryRepository
@@ -53,6 +54,7 @@ class Repositories:
         self.artifacts = ArtifactRepository(database, STATEMENTS)
         self.audit = AuditRepository(database, STATEMENTS)
         self.batches = BatchRepository(database, STATEMENTS)
+        self.clock = ClockRepository(database, STATEMENTS)
         self.dependencies = DependencyRepository(database, STATEMENTS)
         self.events = EventRepository(database, STATEMENTS)
         self.history = HistoryRepository(database, STATEMENTS)

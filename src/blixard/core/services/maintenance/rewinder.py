@@ -1,0 +1,47 @@
+"""Recover rate limits and schedules after the clock has been set back.
+
+A node acts only when it starts or its own clock steps back. If it acted continuously, a node with a slow clock would
+keep refilling the buckets of the others.
+"""
+
+from __future__ import annotations
+
+from blixard.core.services.core import Core
+from blixard.core.services.maintenance.config import DAY
+from blixard.core.storage.repositories.schedules import StoredSchedule
+from blixard.domain.schedule import SECOND, next_tick
+
+TOLERANCE = 10 * SECOND
+"""The clocks of a cluster may differ by this much. A smaller step only causes a pause of the same length."""
+
+
+class Rewinder:
+    def __init__(self, core: Core) -> None:
+        self._repositories = core.repositories
+        self._clock = core.clock
+        retention = core.config.pruner
+        # Only the id of its job keeps a tick from running twice, so that job must not have been pruned.
+        self._max_rewind = min(DAY, retention.completed_retention, retention.failed_retention) * SECOND
+        self._checked_at: int | None = None
+
+    async def run_once(self) -> dict[str, int]:
+        """Move stored times back if the clock may have stepped back. This pass has no counters."""
+        now = self._clock.now()
+        latest = now + TOLERANCE
+        if self._checked_at is None or self._checked_at > latest:
+            await self._repositories.clock.clamp_buckets(now, latest)
+            for namespace, name in await self._repositories.clock.list_schedules_ahead(latest):
+                stored = await self._repositories.schedules.find(namespace, name)
+                if stored is not None:
+                    await self._rewind(stored, now)
+        self._checked_at = now
+        return {}
+
+    async def _rewind(self, stored: StoredSchedule, now: int) -> None:
+        tick = next_tick(stored.schedule.timing, now, anchor=stored.anchor)
+        if tick is None or stored.next_at is None or tick in (stored.last_tick, stored.next_at):
+            return
+        if 0 < stored.updated_at - now < self._max_rewind:
+            await self._repositories.schedules.update(
+                stored, stored.schedule, origin=stored.origin, is_paused=False, next_at=tick, now=now
+            )

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from blixard.job.advice import NonRetryable, RetryAfter
     from blixard.job.context import JobContext
     from blixard.job.current import current_job
+    from blixard.job.interruptions import JobInterrupted
     from blixard.protocol.boxes import CreateSandboxRequest, SandboxState, StartProgramRequest, TerminalSize
     from blixard.protocol.bulk import BulkAction, BulkRequest, NewCodeRequest
     from blixard.protocol.cells import RunCellRequest
@@ -128,6 +129,7 @@ __all__ = [
     "JobFunction",
     "JobFuture",
     "JobHandle",
+    "JobInterrupted",
     "JobNotFound",
     "JobRequirements",
     "JobSpec",
@@ -236,6 +238,7 @@ HOMES = {
     "OutcomeKind": "blixard.domain.outcome",
     "OverlapPolicy": "blixard.domain.schedule",
     "ResultArgument": "blixard.domain.dependency",
+    "JobInterrupted": "blixard.job.interruptions",
     "RetryAfter": "blixard.job.advice",
     "RetryPolicy": "blixard.domain.retry",
     "RunCellRequest": "blixard.protocol.cells",

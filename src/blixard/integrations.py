@@ -8,8 +8,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any  # Sentry's API differs between major versions.
 
-from blixard.errors import ConfigError, JobCancelled
+from blixard.errors import ConfigError
 from blixard.job.hooks import IS_EXITING, SUBMITTED_JOBS
+from blixard.job.interruptions import FAILURE_LOGGER, get_interruption, is_reportable
 
 if TYPE_CHECKING:
     from blixard.job.context import JobContext
@@ -64,8 +65,14 @@ def use_opentelemetry(app: App) -> None:
 
 
 def use_sentry(app: App) -> None:
-    """Report each failed attempt with its job's id and name, and continue the submitter's Sentry trace."""
+    """Report each failed attempt with its job's id and name, and continue the submitter's Sentry trace.
+
+    Cancellations and ``RetryAfter`` are not reported.
+    """
     sentry = _require("sentry_sdk", "sentry")
+    # The middleware reports the same failures. Before version 3, ``ignore_logger`` applied to events.
+    logs = importlib.import_module("sentry_sdk.integrations.logging")
+    getattr(logs, "ignore_logger_for_events", logs.ignore_logger)(FAILURE_LOGGER)
 
     @app.on_submit
     def inject(headers: dict[str, str]) -> None:
@@ -81,12 +88,15 @@ def use_sentry(app: App) -> None:
                 scope.set_tags({"job.id": job.id, "job.name": job.name, "job.attempt": str(job.attempt)})
                 try:
                     yield
-                except Exception as error:
-                    if not isinstance(error, JobCancelled):
+                except BaseException as error:
+                    if is_reportable(error):
                         sentry.capture_exception(error)
                     # Keep the executor from also passing it to Sentry's ``sys.excepthook``.
                     vars(error)["__blixard_reported__"] = True
                     raise
+                interruption = get_interruption()
+                if interruption is not None and interruption.timed_out:  # The job returned too late.
+                    sentry.capture_exception(interruption)
         finally:
             if _must_flush(app):
                 sentry.flush(FLUSH_SECONDS)

@@ -1,22 +1,15 @@
 """How the backend of installed apps assigns jobs to processes."""
 
 import asyncio
-import contextlib
-import itertools
-import json
-import os
 from collections import Counter
 
 import pytest
 
-import blixard
-from blixard.domain.lease import AttemptRef
-from blixard.domain.payload import FunctionPayload
-from blixard.domain.worker import AppOptions
 from blixard.errors import ConfigError
-from blixard.execution.backends.contract import BackendSettings, Execution, StopReason
-from blixard.execution.backends.installed.backend import MAX_UNKNOWN_CLAIMS, AppBackend
+from blixard.execution.backends.contract import StopReason
+from blixard.execution.backends.installed.backend import MAX_UNKNOWN_CLAIMS
 from tests.conformance.backends.harness import Recorder
+from tests.support.app_backend import call, results, started
 from tests.waiting import PATIENCE, until_async
 
 SOURCE = """
@@ -91,35 +84,12 @@ def uses_pool(method):
     with multiprocessing.get_context(method).Pool(1) as pool:
         return pool.map(square, [2, 3])
 """
-numbers = itertools.count()
 
 
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
     (tmp_path / "shop.py").write_text(SOURCE)
     monkeypatch.chdir(tmp_path)
-
-
-@contextlib.asynccontextmanager
-async def started(tmp_path, reference="shop:app", processes=1, concurrency=1, max_jobs=None):
-    settings = BackendSettings(scratch=tmp_path, slots=processes * concurrency)
-    backend = AppBackend(settings, AppOptions(reference, processes, concurrency, max_jobs), os.environ)
-    try:
-        await backend.start()
-        yield backend
-    finally:
-        await backend.stop()
-
-
-def call(name, *args, app="shop", **fields):
-    spec = blixard.App(app, installed=True).options.spec(name, FunctionPayload(function=f"shop:{name}"))
-    fields.setdefault("arguments", json.dumps([args, {}]).encode())
-    return Execution(ref=AttemptRef("default", f"job_{next(numbers)}", 100), spec=spec, **fields)
-
-
-async def results(backend, executions):
-    outcomes = await asyncio.gather(*(backend.execute(each, Recorder()) for each in executions))
-    return [each.error or json.loads(bytes(each.result)) for each in outcomes]
 
 
 async def test_lost_jobs_have_fewer_neighbors(tmp_path):

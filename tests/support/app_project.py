@@ -75,8 +75,8 @@ class Project:
             assert (number, attempt > 1) == (index, rerun)
             assert self.output(batch_job_id(batch.id, index)) == f"start {index}\nend {index}\n"
 
-    def submit_named(self, function):
-        spec = self.shop.app.options.spec("named", FunctionPayload(function=function))
+    def submit_named(self, function, **options):
+        spec = self.shop.app.options.changed(options).spec("named", FunctionPayload(function=function))
         return self.shop.app.handle(self.client.submit(spec, NewJob(arguments=msgspec.Raw(b"[[],{}]"))))
 
 

@@ -15,6 +15,7 @@ from django.utils import timezone
 from blixard.django.framework import Task, base, make_result, normalize_json, send_signal, set_fields
 from blixard.domain.values.signatures import get_signature
 from blixard.job.current import current_job
+from blixard.job.interruptions import JobInterrupted, get_interruption
 from blixard.job.steps import JobSuspended
 
 
@@ -36,7 +37,18 @@ class _Attempt:
             self._result.errors.append(base.TaskError(exception_class_path=path, traceback="".join(trace)))
             self.finish(None, base.TaskResultStatus.FAILED)
 
-    def finish(self, value: object, status: str = base.TaskResultStatus.SUCCESSFUL) -> None:
+    def succeed(self, value: object) -> None:
+        """Report the task's result, unless it is discarded because the job was stopped first."""
+        interruption = get_interruption()
+        if interruption is None:
+            self.finish(value, base.TaskResultStatus.SUCCESSFUL)
+            return
+        try:
+            raise interruption  # Receivers log the exception that is being handled.
+        except JobInterrupted:
+            self.fail(interruption)
+
+    def finish(self, value: object, status: str) -> None:
         set_fields(self._result, status=status, finished_at=timezone.now(), _return_value=value)
         send_signal("task_finished", self._result)
 
@@ -53,7 +65,7 @@ def wrap_task(task: Task) -> Callable[..., Any]:
         except BaseException as error:
             attempt.fail(error)
             raise
-        attempt.finish(value)
+        attempt.succeed(value)
         return value
 
     async def run_task_async(*args: object, **kwargs: object) -> object:
@@ -64,7 +76,7 @@ def wrap_task(task: Task) -> Callable[..., Any]:
         except BaseException as error:
             await sync_to_async(attempt.fail)(error)
             raise
-        await sync_to_async(attempt.finish)(value)
+        await sync_to_async(attempt.succeed)(value)
         return value
 
     wrapper = functools.wraps(task.func)(run_task_async if inspect.iscoroutinefunction(task.func) else run_task)

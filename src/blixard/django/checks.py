@@ -18,16 +18,21 @@ def check_settings(app_configs: object, **_: object) -> list[checks.CheckMessage
     del app_configs
     messages: list[checks.CheckMessage] = []
     names = set()
+    threads = set()
     for alias, options in find_backends().items():
         where = f"TASKS[{alias!r}]['OPTIONS']"
         try:
             names.add((backend := parse_options(options)).app)
+            threads.add(backend.main_thread)
             messages += _check_backend(backend, where)
         except InvalidRequest as error:
             messages.append(checks.Error(error.message, error.hint, where, "blixard.E002"))
     if len(names) > 1:
         hint = "Give them the same app option, and separate their tasks with queues."
         messages.append(checks.Error("The backends name different apps.", hint, "TASKS", "blixard.E005"))
+    if len(threads) > 1:
+        hint = "They share the worker's processes, so set it in all of them."
+        messages.append(checks.Error("The backends disagree about main_thread.", hint, "TASKS", "blixard.E005"))
     for alias, database in settings.DATABASES.items():
         if database.get("OPTIONS", {}).get("pool") and not database.get("CONN_HEALTH_CHECKS"):
             text, hint = "After a database restart, the pool gives jobs broken connections.", "Set CONN_HEALTH_CHECKS."

@@ -6,12 +6,16 @@ classes, but sends the signals of both and raises exceptions that both catch.
 
 from __future__ import annotations
 
+import functools
+import logging
 import sys
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard  # Tasks have any signature.
 
 from django.core.exceptions import ImproperlyConfigured
+
+from blixard.job.interruptions import claim_for_logging
 
 _PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
 if not _PACKAGES:
@@ -44,7 +48,21 @@ def is_task(value: object) -> TypeGuard[Task]:
     return any(issubclass(type(value), import_module(f"{package}.base").Task) for package in _PACKAGES)
 
 
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Filter the framework's error records, so that a failure has one and a cancellation has none."""
+    error = sys.exception()
+    return record.levelno < logging.ERROR or error is None or claim_for_logging(error)
+
+
+@functools.cache
+def _set_up_logging() -> None:
+    import_module(f"{_PACKAGES[0]}.signals")  # It defines the receivers that log tasks.
+    for package in _PACKAGES:
+        logging.getLogger(package).addFilter(_is_worth_logging)
+
+
 def send_signal(name: str, result: TaskResult) -> None:
+    _set_up_logging()
     for package in _PACKAGES:
         if signals := sys.modules.get(f"{package}.signals"):  # Otherwise it has no receivers.
             getattr(signals, name).send(type(result.task.get_backend()), task_result=result)

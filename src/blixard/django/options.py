@@ -26,6 +26,7 @@ class BackendOptions(msgspec.Struct, frozen=True):
     app: str = msgspec.field(default_factory=_get_project_name)
     database: str = DEFAULT_DB_ALIAS
     tasks: dict[str, dict[str, Any]] = {}
+    main_thread: bool = False
     defaults: dict[str, Any] = {}
     """All other keys, which are job options."""
 
@@ -33,7 +34,7 @@ class BackendOptions(msgspec.Struct, frozen=True):
         """Return a new installed app with the default options. Raises ``InvalidRequest``."""
         for name in self.defaults.keys() & {"name", "schedule", "unique_key"}:
             raise InvalidRequest(f"{name} cannot apply to all tasks", field=name)
-        app = App(self.app, installed=True)
+        app = App(self.app, installed=True, main_thread=self.main_thread)
         app.options = app.options.changed(cast("OptionArguments", self.defaults))
         return app
 
@@ -60,7 +61,9 @@ class BackendOptions(msgspec.Struct, frozen=True):
 def parse_options(options: Mapping[str, Any]) -> BackendOptions:
     """Raises ``InvalidRequest`` for a value of the wrong type."""
     defaults = dict(options)
-    own: dict[str, object] = {name: defaults.pop(name) for name in ("app", "database", "tasks") if name in defaults}
+    own: dict[str, object] = {
+        name: defaults.pop(name) for name in ("app", "database", "main_thread", "tasks") if name in defaults
+    }
     try:
         return msgspec.convert({**own, "defaults": defaults}, BackendOptions)
     except msgspec.ValidationError as error:

@@ -80,6 +80,9 @@ class App:
     With ``installed=True``, nothing is uploaded and there is no sandbox: jobs run in long-lived processes of the
     application, which ``blixard worker --app MODULE:NAME`` starts. Each process enters the synchronous or asynchronous
     context manager ``lifespan()`` once. ``patience`` then defaults to 5 seconds.
+
+    With ``main_thread=True``, each of those processes runs one job at a time, and ordinary functions run in its main
+    thread. They can then use signals, and a timeout or cancellation raises ``JobInterrupted`` in them.
     """
 
     def __init__(
@@ -94,6 +97,7 @@ class App:
         patience: float | dt.timedelta | None = None,
         installed: bool = False,
         lifespan: Lifespan | None = None,
+        main_thread: bool = False,
     ) -> None:
         if not name or not name.isprintable():
             raise InvalidRequest("the app name must be a non-empty string of printable characters", field="name")
@@ -105,7 +109,10 @@ class App:
         self.connection = AppConnection(name, overrides, client)
         if lifespan is not None and not installed:
             raise InvalidRequest("only an installed app has a lifespan", field="lifespan", hint="add installed=True")
-        self.installation = Installation(lifespan) if installed else None
+        if main_thread and not installed:
+            hint = "add installed=True, or omit it: uploaded functions always run in the main thread"
+            raise InvalidRequest("main_thread applies only to an installed app", field="main_thread", hint=hint)
+        self.installation = Installation(lifespan, main_thread=main_thread) if installed else None
         self.connection.default_patience = INSTALLED_PATIENCE if installed else None
         defaults = JobOptions(app=name, isolation=Isolation.MINIMAL) if installed else JobOptions()
         self.options = defaults.changed({"encoding": encoding})

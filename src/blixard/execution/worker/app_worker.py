@@ -61,7 +61,12 @@ class AppWorker(Worker):
                     capabilities={WorkerType.PROCESS: ()},
                     labels=self.options.offer.labels | {APP_LABEL: self._backend.name},
                 )
-                self.options = msgspec.structs.replace(self.options, offer=offer, can_claim=self._backend.can_claim)
+                self.options = msgspec.structs.replace(
+                    self.options,
+                    offer=offer,
+                    can_claim=self._backend.can_claim,
+                    on_error=self._backend.log.record_outcome,
+                )
                 logger.info("the app %s is ready; slots: %d", self._backend.name, offer.slots)
                 await super().run()
         finally:

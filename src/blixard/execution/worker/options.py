@@ -7,6 +7,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from blixard.domain.lease import AttemptRef
+from blixard.domain.outcome import Outcome
+from blixard.domain.spec import JobSpec
 from blixard.domain.worker import WorkerOffer
 from blixard.errors import NotSupportedHere
 
@@ -37,5 +40,7 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     health_address: tuple[str, int] | None = None
     can_claim: Callable[[], bool] = lambda: True
     """Returns False while the worker cannot start jobs."""
+    on_error: Callable[[AttemptRef, JobSpec, Outcome], None] = lambda *_: None
+    """Called with the final outcome of each attempt that has an error."""
     create_images: Callable[[], ImageProvider] = _reject_images
     """Called for the first job with an image."""

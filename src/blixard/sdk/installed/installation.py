@@ -26,3 +26,5 @@ class Installation(msgspec.Struct):
 
     A function gets a thread and an event that is set at exit. A coroutine function gets a task, which is cancelled.
     """
+    main_thread: bool = False
+    """Whether ordinary functions run in the main thread, and the event loop in another."""

@@ -24,8 +24,10 @@ from blixard.execution.backends.executor.calls import format_traceback
 from blixard.execution.backends.executor.messages import FAILURE_TAG, encode
 from blixard.execution.backends.installed.executor import AppExecutor
 from blixard.execution.backends.installed.job import route_output
+from blixard.execution.backends.installed.main_thread import MainThread
 from blixard.execution.backends.installed.messages import READY_TAG, RUN_SERVICES, STOP
 from blixard.execution.backends.packets import send_packet
+from blixard.greenlets import uses_gevent
 from blixard.job.step_errors import set_loader
 from blixard.sdk.app import App
 from blixard.sdk.installed.installation import Service
@@ -80,6 +82,7 @@ class _Services:
 class _Program:
     def __init__(self, concurrency: int) -> None:
         self._concurrency, self._is_ready = concurrency, False
+        self._main_thread: MainThread | None = None
         self._channel = socket.socket(fileno=os.dup(0))
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
@@ -100,18 +103,32 @@ class _Program:
             app = load_app(reference)
             if app.installation is None:
                 raise InvalidRequest("it is not installed", field="app", hint=f"use App({app.name!r}, installed=True)")
+            _reject_gevent()
+            if app.installation.main_thread:
+                _reject_concurrency(self._concurrency)
+                self._main_thread = MainThread()
             services, lifespan = _Services(app.installation.services), app.installation.lifespan
             context = contextlib.nullcontext() if lifespan is None else lifespan()
             if isinstance(context, AbstractAsyncContextManager):
-                _run_loop(loop.create_task(self._serve(app, services, context)))
+                self._run_until_done(loop.create_task(self._serve(app, services, context)))
                 return
             with context:  # outside the loop, where Django allows queries
-                _run_loop(loop.create_task(self._serve(app, services, contextlib.nullcontext())))
+                self._run_until_done(loop.create_task(self._serve(app, services, contextlib.nullcontext())))
+
+    def _run_until_done(self, main: asyncio.Task[None]) -> None:
+        if self._main_thread is None:
+            _run_loop(main)
+        else:
+            _run_beside_loop(self._main_thread, main)
+        main.result()
 
     async def _serve(self, app: App, services: _Services, lifespan: AbstractAsyncContextManager[object]) -> None:
         async with lifespan:
+            _reject_gevent()
             stopped = asyncio.Event()
-            executor = AppExecutor(self._channel, functools.partial(find_declared, app), self._concurrency)
+            executor = AppExecutor(
+                self._channel, functools.partial(find_declared, app), self._concurrency, self._main_thread
+            )
             executor.start({STOP: stopped.set, RUN_SERVICES: services.start})
             self._is_ready = True
             send_packet(self._channel, READY_TAG + app.name.encode())
@@ -124,7 +141,38 @@ def _run_loop(main: asyncio.Task[None]) -> None:
         # These stop the loop if any task raises them. They also reach the job that awaits the task, which fails alone.
         with contextlib.suppress(SystemExit, KeyboardInterrupt):
             main.get_loop().run_until_complete(main)
-    main.result()
+
+
+def _run_beside_loop(main_thread: MainThread, main: asyncio.Task[None]) -> None:
+    """Run functions in this thread, and the app's event loop in another, until ``main`` ends."""
+
+    def run_loop() -> None:
+        asyncio.set_event_loop(main.get_loop())
+        with contextlib.suppress(BaseException):  # The caller raises the task's error.
+            _run_loop(main)
+        main_thread.stop()
+
+    threading.Thread(target=run_loop, name="blixard loop", daemon=True).start()
+    # Functions may call ``get_event_loop().run_until_complete()``, which needs a loop that is not running.
+    asyncio.set_event_loop(asyncio.new_event_loop())
+    try:
+        main_thread.run()
+    except BaseException:  # noqa: BLE001 -- for example, from a signal handler; the running loop cannot be closed
+        traceback.print_exc()
+        os._exit(1)
+    asyncio.set_event_loop(main.get_loop())
+
+
+def _reject_gevent() -> None:
+    if uses_gevent():
+        hint = "call patch_all() only in the web process; use --concurrency to run many jobs at a time"
+        raise InvalidRequest("it applies gevent's patches, which workers do not support", field="app", hint=hint)
+
+
+def _reject_concurrency(concurrency: int) -> None:
+    if concurrency > 1:
+        message = f"with main_thread, a process runs one job at a time, but --concurrency is {concurrency}"
+        raise InvalidRequest(message, field="app", hint="use --processes instead, or remove main_thread")
 
 
 def _describe(error: BaseException) -> AttemptError:

@@ -27,11 +27,15 @@ from blixard.execution.backends.attempt import (
 )
 from blixard.execution.backends.contract import BackendInfo, BackendSettings, Execution, OutcomeObserver, StopReason
 from blixard.execution.backends.executor.messages import CallResult
-from blixard.execution.backends.installed.messages import RUN_SERVICES, UNKNOWN_FUNCTION
+from blixard.execution.backends.installed.app_log import AppLog
+from blixard.execution.backends.installed.attempt import AppAttempt
+from blixard.execution.backends.installed.messages import (
+    RUN_SERVICES,
+    UNKNOWN_FUNCTION,
+)
 from blixard.execution.backends.installed.process import AppProcess
 from blixard.execution.backends.outcomes import lost_outcome, not_started_outcome, outcome_from_result, refused_outcome
 from blixard.execution.backends.requests import encode_python_task
-from blixard.execution.backends.task_backend import TaskAttempt
 from blixard.execution.backends.zygote.messages import Launch
 from blixard.launch import module_command
 
@@ -57,14 +61,17 @@ class _Pool(msgspec.Struct):
     limit: int
     max_jobs: int
     processes: list[AppProcess] = []
-    waiting: deque[TaskAttempt] = msgspec.field(default_factory=deque)
+    waiting: deque[AppAttempt] = msgspec.field(default_factory=deque)
 
 
-class AppBackend(AttemptBackend[TaskAttempt]):
+class AppBackend(AttemptBackend[AppAttempt]):
     """Implements ``BulkBackend``. It is its worker's only backend. The processes get ``environment``."""
 
-    def __init__(self, settings: BackendSettings, options: AppOptions, environment: Mapping[str, str]) -> None:
+    def __init__(
+        self, settings: BackendSettings, options: AppOptions, environment: Mapping[str, str], log: AppLog | None = None
+    ) -> None:
         super().__init__(settings)
+        self.log = log or AppLog(environment)
         self.name = ""
         """The app's name, which the first process reports."""
         self._options, self._environment = options, dict(environment)
@@ -101,14 +108,19 @@ class AppBackend(AttemptBackend[TaskAttempt]):
         self.reload()
         while processes := self._list_processes():
             await processes[0].exited.wait()
+        self.log.flush()
 
     def reload(self) -> None:
         """Replace all processes. Each finishes its running jobs first."""
         self._retry_at = 0.0
         for process in self._list_processes():
-            process.is_retiring = True
-            self._reclaim(process)
+            self.retire(process)
         self.on_slot_free()
+
+    def retire(self, process: AppProcess) -> None:
+        """Replace a process once its running jobs have finished."""
+        process.is_retiring = True
+        self._reclaim(process)
 
     def can_claim(self) -> bool:
         """Return False while the app fails to start, or long jobs keep all of its processes from being replaced."""
@@ -124,7 +136,7 @@ class AppBackend(AttemptBackend[TaskAttempt]):
             message = f"this worker runs only jobs of the app {self.name}"
             observer.ended(refused_outcome("InvalidRequest", message))
         else:
-            attempt = TaskAttempt(execution, observer, self.settings.get_grace_period(execution))
+            attempt = AppAttempt(execution, observer, self.settings.get_grace_period(execution))
             self._attempts[execution.ref] = attempt
             self._select_pool(execution).waiting.append(attempt)
             self.on_slot_free()
@@ -209,7 +221,7 @@ class AppBackend(AttemptBackend[TaskAttempt]):
         count = min(count, left, len(waiting), MAX_TICKETS - process.count_queued())
         while sent < count:
             spec, task, pace = self._get_plan(waiting[0].execution)
-            batch: list[TaskAttempt] = []
+            batch: list[AppAttempt] = []
             size, most = 0, min(count - sent, MAX_BATCH)
             while len(batch) < most and size < MAX_BATCH_BYTES and waiting[0].execution.spec is spec:
                 batch.append(attempt := waiting.popleft())
@@ -236,13 +248,13 @@ class AppBackend(AttemptBackend[TaskAttempt]):
                 self._reclaim(process)
         self._dispatch()
 
-    def _reclaim(self, process: AppProcess) -> list[TaskAttempt]:
+    def _reclaim(self, process: AppProcess) -> list[AppAttempt]:
         attempts = process.reclaim()
         if attempts:
             self._select_pool(attempts[0].execution).waiting.extendleft(reversed(attempts))
         return attempts
 
-    def on_result(self, attempt: TaskAttempt, result: CallResult) -> None:
+    def on_result(self, attempt: AppAttempt, result: CallResult) -> None:
         claims = attempt.execution.unstarted_claims
         if result.exit_code != UNKNOWN_FUNCTION or result.error is None:
             assert attempt.pace is not None
@@ -253,11 +265,11 @@ class AppBackend(AttemptBackend[TaskAttempt]):
         else:
             self._finish(attempt, Outcome(kind=OutcomeKind.FAILED, error=result.error))
 
-    def _finish(self, attempt: TaskAttempt, outcome: Outcome) -> None:
+    def _finish(self, attempt: AppAttempt, outcome: Outcome) -> None:
         if attempt.runner is not None:
             attempt.runner.stop_timers()
         self._attempts.pop(attempt.execution.ref, None)
-        attempt.finish(outcome if attempt.ending is None else attempt.build_stop_outcome(attempt.started_at))
+        attempt.conclude(outcome)
         self.on_slot_free()
 
     # Processes

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import contextvars
-import hashlib
-import inspect
 import os
 import queue
 import socket
@@ -14,14 +11,10 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
-from pathlib import Path
 from typing import Any, NoReturn  # Jobs use arbitrary values.
 
-import msgspec
-
 from blixard.domain.outcome import AttemptError
-from blixard.domain.payload import Encoding
-from blixard.execution.backends.executor.calls import CallOutcome, FunctionCaller, outcome_from_exception
+from blixard.execution.backends.executor.calls import CallOutcome, outcome_from_exception
 from blixard.execution.backends.executor.channels import MAX_DELAY_MICROSECONDS, write_journal
 from blixard.execution.backends.executor.messages import (
     MAX_JOURNAL_ENTRY_BYTES,
@@ -35,43 +28,16 @@ from blixard.execution.backends.executor.messages import (
     decode_task,
     encode,
 )
+from blixard.execution.backends.installed.caller import DeclaredCaller, drop_upload_hint, log_failure
 from blixard.execution.backends.installed.job import CURRENT, AppJob
-from blixard.execution.backends.installed.messages import UNKNOWN_FUNCTION
+from blixard.execution.backends.installed.main_thread import MainThread
+from blixard.execution.backends.installed.messages import INTERRUPTED, UNKNOWN_FUNCTION
 from blixard.execution.backends.outcomes import now
 from blixard.execution.backends.packets import PacketReader, send_packet
 from blixard.job.context import JobContext
 from blixard.job.current import set_job_host
-from blixard.job.hooks import find_hooks
-from blixard.job.naming import undecorate
 
 MAX_CALLERS = 1024
-
-
-class DeclaredCaller(FunctionCaller):
-    """Calls a function that the app has declared."""
-
-    def __init__(
-        self, task: CallSpec, declared: Callable[..., Any], run: Callable[[Coroutine[Any, Any, Any]], Any]
-    ) -> None:
-        super().__init__(task, run=run)
-        self._function = function = undecorate(declared)
-        self._hooks = find_hooks(function)
-        # A pickle could call any function, declared or not.
-        self._allows_pickle = getattr(declared, "__blixard_encoding__", None) == Encoding.PICKLE
-        self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-        if task.workflow and (file := getattr(inspect.getmodule(function), "__file__", None)):
-            with contextlib.suppress(OSError):  # Without its source, a deploy does not count as new code.
-                self._version = hashlib.sha256(Path(file).read_bytes()).hexdigest()
-
-    def _fail(self, error: BaseException) -> CallOutcome:
-        return _drop_upload_hint(error, super()._fail(error))
-
-
-def _drop_upload_hint(error: BaseException, outcome: CallOutcome) -> CallOutcome:
-    """Remove the executor's advice on missing files and modules, which applies only to uploaded code."""
-    if outcome.error is None or not isinstance(error, OSError | ImportError):
-        return outcome
-    return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=None))
 
 
 _Caller = DeclaredCaller | CallOutcome
@@ -81,12 +47,17 @@ _Caller = DeclaredCaller | CallOutcome
 class AppExecutor:
     """Implements ``JobHost``. Create it on the app's event loop; each job gets a copy of the current context.
 
-    ``find`` returns the declared function with a name, or None.
+    ``find`` returns the declared function with a name, or None. With ``main_thread``, functions run there.
     """
 
     def __init__(
-        self, channel: socket.socket, find: Callable[[str], Callable[..., Any] | None], concurrency: int
+        self,
+        channel: socket.socket,
+        find: Callable[[str], Callable[..., Any] | None],
+        concurrency: int,
+        main_thread: MainThread | None,
     ) -> None:
+        self._main_thread = main_thread
         self._channel, self._find, self._concurrency = channel, find, concurrency
         self._loop, self._context, self._pid = asyncio.get_running_loop(), contextvars.copy_context(), os.getpid()
         self._reader = PacketReader(channel)
@@ -138,8 +109,9 @@ class AppExecutor:
             else:
                 with self._lock:
                     job = self._running.get(int.from_bytes(packet[1 : 1 + NUMBER_BYTES], "little"))
-                if job is not None:
-                    job.deliver(packet[1 + NUMBER_BYTES :])
+                must_stop = job is not None and job.deliver(packet[1 + NUMBER_BYTES :])
+                if job is not None and must_stop and self._main_thread is not None:
+                    self._main_thread.interrupt(job)
 
     def _accept(self, batch: CallBatch) -> None:
         task, caller = self._callers.get(batch.task) or self._load(batch.task)
@@ -152,7 +124,7 @@ class AppExecutor:
         try:
             function = self._find(str(task.function))
         except BaseException as error:  # noqa: BLE001 -- any import-time exception fails the job
-            return task, _drop_upload_hint(error, outcome_from_exception(error, None))
+            return task, drop_upload_hint(error, outcome_from_exception(error, None))
         if function is None:
             unknown = AttemptError(
                 type="FunctionNotFound",
@@ -182,12 +154,17 @@ class AppExecutor:
     def _start_job(self, job: AppJob, caller: _Caller) -> None:
         if job.task.workflow:
             self._workflow = job
+            job.handles_stop = True  # Its cancellation runs none of its code.
         elif isinstance(caller, DeclaredCaller) and caller.is_async:
             if threading.get_ident() == self._loop_thread:
                 self._create_task(job, caller)
             else:
                 self._loop.call_soon_threadsafe(self._create_task, job, caller)
             return
+        if self._main_thread is not None:
+            self._main_thread.submit(lambda: self._run_function(job, caller))
+            return
+        job.is_in_pool = True
         self._for_threads.put((job, caller))
         if self._idle_threads:
             self._idle_threads -= 1
@@ -207,29 +184,42 @@ class AppExecutor:
 
     async def _await(self, job: AppJob, caller: DeclaredCaller) -> None:
         CURRENT.set(job)
-        self._finish(job, await job.make_cancellable(caller.call_async(job.call.arguments)), in_thread=False)
+        self._finish(job, await job.make_cancellable(caller.call_async(job.call.arguments)))
 
     def _run_functions(self) -> None:
         while True:
-            job, caller = self._for_threads.get()
-            context = self._context.copy()
-            context.run(CURRENT.set, job)
-            outcome = caller if isinstance(caller, CallOutcome) else context.run(caller.call, job.call.arguments)
-            self._finish(job, outcome, in_thread=True)
+            self._run_function(*self._for_threads.get())
+
+    def _run_function(self, job: AppJob, caller: _Caller) -> None:
+        outcome = caller if isinstance(caller, CallOutcome) else self._context.copy().run(self._call, job, caller)
+        self._finish(job, outcome)
+
+    def _call(self, job: AppJob, caller: DeclaredCaller) -> CallOutcome:
+        CURRENT.set(job)
+        job.thread = threading.get_ident()
+        main = self._main_thread
+        outcome = caller.call(job.call.arguments) if main is None else main.call(job, caller.call)
+        if job.interruption is not None and outcome.error is None:
+            log_failure(job.interruption)
+        if job.was_interrupted:  # It may have left a lock held, a response half read or a subprocess running.
+            self._concurrency = 0
+            return CallOutcome(INTERRUPTED, error=outcome.error)
+        return outcome
 
     def _run_on_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine that an ordinary function returned, for example a decorator's wrapper."""
         job = CURRENT.get()
         assert job is not None
+        job.handles_stop = True
         return asyncio.run_coroutine_threadsafe(job.make_cancellable(work), self._loop).result()
 
-    def _finish(self, job: AppJob, outcome: CallOutcome, *, in_thread: bool) -> None:
+    def _finish(self, job: AppJob, outcome: CallOutcome) -> None:
         if os.getpid() != self._pid:  # A child that the job forked has returned from the job's code.
             os._exit(outcome.exit_code)
         self._report(job, outcome)
         with self._lock:
             del self._running[job.call.number]
-            self._idle_threads += in_thread
+            self._idle_threads += job.is_in_pool
             self._start_pending()
 
     def _report(self, job: AppJob, outcome: CallOutcome) -> None:

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import io
 import os
 import socket
 import sys
+import threading
+import traceback
 from collections.abc import Coroutine
 from concurrent.futures import Future, InvalidStateError
 from contextvars import ContextVar
 from functools import cached_property
-from typing import TYPE_CHECKING, Any  # Jobs use arbitrary values.
+from typing import TYPE_CHECKING, Any, cast  # Jobs use arbitrary values.
 
 from blixard.domain.job_io.job_call import ONE_WAY, JobReply, decode_reply
+from blixard.domain.outcome import OutcomeKind
 from blixard.errors import InvalidRequest
+from blixard.execution.backends.executor.calls import FunctionCaller
 from blixard.execution.backends.executor.job_calls import JobCallClient, make_job_info
 from blixard.execution.backends.executor.messages import (
     CALL_TAG,
@@ -25,26 +30,41 @@ from blixard.execution.backends.executor.messages import (
     STDOUT_TAG,
     CallSpec,
     ExecutorCall,
+    encode,
 )
+from blixard.execution.backends.installed.messages import TIMEOUT_TAG, TimeoutReport
 from blixard.execution.backends.outcomes import now
 from blixard.execution.backends.packets import send_packet
 from blixard.job.context import JobContext
+from blixard.job.interruptions import RUNNING, JobInterrupted
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-CURRENT: ContextVar[AppJob | None] = ContextVar("blixard job of an installed app", default=None)
+CURRENT = cast("ContextVar[AppJob | None]", RUNNING)
+MAX_STACK_CHARACTERS = 8000
+_STOP_MESSAGES = {OutcomeKind.TIMED_OUT: "the job timed out", OutcomeKind.CANCELLED: "the job was cancelled"}
 
 
 class AppJob:
     """A running call. Implements ``CallChannel``, except that the process's reader thread delivers the replies."""
 
     descriptor = -1
+    interruption: JobInterrupted | None = None
+    """Why the job must stop."""
+    logged_error: BaseException | None = None
+    thread: int | None = None
+    """The thread that runs the job's code."""
+    is_in_pool = False
+    """Whether the job is an ordinary function outside the main thread."""
+    handles_stop = False
+    """Whether the job polls ``cancelled()`` or waits for a coroutine, so that it needs no ``JobInterrupted``."""
+    was_interrupted = False
 
     def __init__(self, channel: socket.socket, namespace: str, call: ExecutorCall, task: CallSpec) -> None:
         self._channel, self._namespace, self.call, self.task = channel, namespace, call, task
         self.started_at = now()
-        self.is_over = self.is_cancelled = False
+        self.is_over = False
         self._main: asyncio.Task[Any] | None = None
 
     @cached_property
@@ -70,14 +90,35 @@ class AppJob:
     def receive(self, *, wait: bool) -> None:
         raise BlockingIOError(wait)
 
-    def deliver(self, data: bytes) -> None:
-        """Handle a reply or a cancellation from the worker."""
-        if decode_reply(data).number != ONE_WAY:
+    def deliver(self, data: bytes) -> bool:
+        """Handle a reply from the worker, and return whether it is the request to stop."""
+        reply = decode_reply(data)
+        if reply.number != ONE_WAY:
             self._calls.deliver(data)
-            return
-        self.is_cancelled = True
+            return False
+        reason = OutcomeKind(reply.payload.decode())
+        timed_out = reason is OutcomeKind.TIMED_OUT
+        message = _STOP_MESSAGES.get(reason, "the worker stopped the job")
+        interruption = JobInterrupted(message, timed_out=timed_out)
+        if timed_out:
+            report = TimeoutReport(self._format_stack(), continues=self.is_in_pool and not self.handles_stop)
+            self.send_tagged(TIMEOUT_TAG, encode(report))
+        self.interruption = interruption
         if (main := self._main) is not None:
             main.get_loop().call_soon_threadsafe(main.cancel)
+        return True
+
+    def _format_stack(self) -> str | None:
+        """Return the job's frames, unless it is a waiting coroutine, whose ``CancelledError`` will have them."""
+        task = self._main
+        if self.thread is None or (task is not None and asyncio.current_task(task.get_loop()) is not task):
+            return None
+        frames = traceback.extract_stack(sys._current_frames()[self.thread])  # noqa: SLF001 -- a documented function
+        start = next(
+            (index for index, frame in enumerate(frames) if frame.filename == inspect.getfile(FunctionCaller)), -1
+        )
+        text = "".join(traceback.format_list(frames[start + 1 :]))[-MAX_STACK_CHARACTERS:]
+        return f"Stack at the timeout (most recent call last):\n{text}".encode(errors="replace").decode()
 
     def finish(self) -> None:
         for stream in (sys.stdout, sys.stderr):
@@ -92,7 +133,8 @@ class AppJob:
 
     async def make_cancellable(self, work: Coroutine[Any, Any, Any]) -> Any:
         self._main = asyncio.current_task()
-        if self.is_cancelled and self._main is not None:
+        self.thread = threading.get_ident()
+        if self.interruption is not None and self._main is not None:
             self._main.cancel()
         try:
             return await work
@@ -108,7 +150,8 @@ class _PushedCalls(JobCallClient):
             self._handle_reply(data)
 
     def is_cancelled(self) -> bool:
-        return self._channel.is_cancelled
+        self._channel.handles_stop = True
+        return self._channel.interruption is not None
 
     def _can_await_reply(self) -> bool:
         return True

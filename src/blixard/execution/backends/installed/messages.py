@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import msgspec
+
 READY_TAG = b"r"
 """To the worker, followed by the app's name: the lifespan has been entered."""
 RUN_SERVICES = b"s"
@@ -9,3 +11,15 @@ STOP = b"x"
 """To the process: exit the lifespan, then exit."""
 UNKNOWN_FUNCTION = -1
 """The exit code of a call whose function the app does not declare."""
+INTERRUPTED = -2
+"""The exit code of a call in which ``JobInterrupted`` was raised. Its process starts no further call."""
+TIMEOUT_TAG = b"t"
+"""To the worker, followed by a call's number and its ``TimeoutReport``."""
+USE_MAIN_THREAD = 'use App(main_thread=True), or "main_thread": True in Django\'s OPTIONS'
+
+
+class TimeoutReport(msgspec.Struct, frozen=True):
+    """Where a job was at its timeout, and whether it continues because its thread cannot be interrupted."""
+
+    stack: str | None = None
+    continues: bool = False

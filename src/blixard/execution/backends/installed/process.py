@@ -22,7 +22,9 @@ from blixard.execution.backends.attempt import Attempt
 from blixard.execution.backends.contract import OutputStream
 from blixard.execution.backends.executor import messages
 from blixard.execution.backends.executor.messages import NUMBER_BYTES, CallBatch, CallResult, encode
-from blixard.execution.backends.installed.messages import READY_TAG, STOP
+from blixard.execution.backends.installed.app_log import AppLog
+from blixard.execution.backends.installed.attempt import AppAttempt
+from blixard.execution.backends.installed.messages import INTERRUPTED, READY_TAG, STOP, TIMEOUT_TAG, TimeoutReport
 from blixard.execution.backends.packets import (
     InvalidPacket,
     PacketReader,
@@ -33,7 +35,7 @@ from blixard.execution.backends.packets import (
 )
 from blixard.execution.backends.pipeline import Pipeline
 from blixard.execution.backends.requests import build_executor_call
-from blixard.execution.backends.task_backend import TaskAttempt, TaskRunner
+from blixard.execution.backends.task_backend import TaskRunner
 from blixard.execution.backends.zygote.messages import KILL, Exited, Launch, SpawnFailed, decode_control
 from blixard.launch import module_command
 
@@ -44,12 +46,16 @@ FORCED_EXIT_SECONDS = 1.0
 """Time for the lifespan to exit while such a job is still running. It is short, because the job has no lease."""
 MAX_PACKETS = 1_000
 """Packets read at a time. The socket holds fewer, so this includes the output of every journaled result."""
+PIPE_BYTES = 1 << 16
 _STREAMS = {messages.STDOUT_TAG: OutputStream.STDOUT, messages.STDERR_TAG: OutputStream.STDERR}
 
 
 class ProcessListener(Protocol):
+    log: AppLog
+
     def on_ready(self, process: AppProcess, name: str) -> None: ...
-    def on_result(self, attempt: TaskAttempt, result: CallResult) -> None: ...
+    def on_result(self, attempt: AppAttempt, result: CallResult) -> None: ...
+    def retire(self, process: AppProcess) -> None: ...
     def on_exit(self, process: AppProcess) -> None: ...
 
 
@@ -58,7 +64,7 @@ class AppProcess:
 
     def __init__(self, listener: ProcessListener, launch: Launch, limit: int, lock_fd: int | None) -> None:
         self._listener, self._loop, self.limit = listener, asyncio.get_running_loop(), limit
-        self.attempts: dict[int, TaskAttempt] = {}
+        self.attempts: dict[int, AppAttempt] = {}
         """The running attempts and then the queued ones, by call number."""
         self.is_ready = self.is_retiring = self.is_stopping = False
         self.finished = 0
@@ -75,9 +81,13 @@ class AppProcess:
             self._pipeline.join(self._channel)
             theirs.callback(os.close, memory := create_memfd(encode(launch)))
             passed = [theirs.enter_context(control).fileno(), memory, theirs.enter_context(channel).fileno()]
+            self._output, output = os.pipe()
+            ours.callback(os.close, self._output)
+            theirs.callback(os.close, output)
             self._supervisor = subprocess.Popen(
                 [*module_command(f"{__package__}.supervise", "-S"), *map(str, [os.getpid(), *passed])],
                 stdin=subprocess.DEVNULL,
+                stderr=output,
                 pass_fds=passed if lock_fd is None else [*passed, lock_fd],
                 start_new_session=True,
             )
@@ -86,6 +96,9 @@ class AppProcess:
         self._channel.setblocking(False)
         self._loop.add_reader(self._channel.fileno(), self.receive)
         self._loop.add_reader(self._control.fileno(), self._read_control)
+        self._lines = listener.log.open_process_stream()
+        os.set_blocking(self._output, False)
+        self._loop.add_reader(self._output, self._read_output)
         self._spawned_at = time.monotonic()
         self._deadline: asyncio.TimerHandle | None = None
 
@@ -94,7 +107,7 @@ class AppProcess:
         if not self.is_ready and time.monotonic() - self._spawned_at > START_SECONDS:
             self.kill(f"did not start within {START_SECONDS:g} s")
 
-    def run(self, task: bytes, attempts: Sequence[TaskAttempt]) -> None:
+    def run(self, task: bytes, attempts: Sequence[AppAttempt]) -> None:
         """Queue attempts of one spec in the process."""
         for attempt in attempts:
             attempt.number = next(self._numbers)
@@ -103,7 +116,7 @@ class AppProcess:
         self._pipeline.issue_tickets([call.number for call in calls])
         self.send(encode(CallBatch(attempts[0].execution.ref.namespace, task, calls)))
 
-    def reclaim(self) -> list[TaskAttempt]:
+    def reclaim(self) -> list[AppAttempt]:
         """Remove and return the attempts that have not started."""
         return [self.attempts.pop(number) for number in sorted(self._pipeline.revoke_tickets())]
 
@@ -118,7 +131,7 @@ class AppProcess:
             if attempt.runner is None and not attempt.is_done:
                 self._start(attempt)
 
-    def _start(self, attempt: TaskAttempt) -> None:
+    def _start(self, attempt: AppAttempt) -> None:
         runner = attempt.runner = _JobRunner(attempt, self)
         runner.start_timers()
         attempt.start()
@@ -150,6 +163,13 @@ class AppProcess:
         except (InvalidPacket, msgspec.DecodeError):
             self.kill("wrote to Blixard's channel")
 
+    def _read_output(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            data = os.read(self._output, PIPE_BYTES)
+            self._lines.write(data)
+            if not data:
+                self._loop.remove_reader(self._output)
+
     def _read_packets(self) -> None:
         for _ in range(MAX_PACKETS):
             try:
@@ -169,18 +189,25 @@ class AppProcess:
             self._listener.on_ready(self, packet[1:].decode())
         elif tag == messages.FAILURE_TAG:
             self.start_error = msgspec.msgpack.decode(packet[1:], type=AttemptError)
-        elif tag != messages.CALL_TAG and tag not in _STREAMS:
+        elif tag not in {messages.CALL_TAG, TIMEOUT_TAG} and tag not in _STREAMS:
             self._handle_result(messages.decode_result(packet))
         elif attempt := self.attempts.get(int.from_bytes(packet[1 : 1 + NUMBER_BYTES], "little")):
             if attempt.runner is None:
                 self._start(attempt)
             data = packet[1 + NUMBER_BYTES :]
-            attempt.write(_STREAMS[tag], data) if tag in _STREAMS else attempt.call(decode_call(data))
+            if tag in _STREAMS:
+                attempt.write_and_copy(_STREAMS[tag], data, self._listener.log)
+            elif tag == TIMEOUT_TAG:
+                attempt.timeout_report = msgspec.msgpack.decode(data, type=TimeoutReport)
+            else:
+                attempt.call(decode_call(data))
 
     def _handle_result(self, result: CallResult) -> None:
         if (attempt := self.attempts.pop(result.number, None)) is not None:
             self.finished += 1
             self.active_at = self._loop.time()
+            if result.exit_code == INTERRUPTED:
+                self._listener.retire(self)
             self._listener.on_result(attempt, result)
 
     def stop(self, seconds: float = LIFESPAN_EXIT_SECONDS) -> None:
@@ -208,6 +235,9 @@ class AppProcess:
         self._supervisor.wait()  # It closes the socket only by exiting.
         self.is_retiring, self.problem = True, self.problem or "was killed"
         self.receive()
+        self._read_output()
+        self._lines.flush()
+        self._loop.remove_reader(self._output)
         self._listener.on_exit(self)
         if self._deadline is not None:
             self._deadline.cancel()
@@ -221,7 +251,7 @@ class AppProcess:
 class _JobRunner(TaskRunner):
     """Stops one job, and kills its process only if the job ignores that."""
 
-    def __init__(self, attempt: TaskAttempt, process: AppProcess) -> None:
+    def __init__(self, attempt: AppAttempt, process: AppProcess) -> None:
         super().__init__(attempt)
         self._process = process
 
@@ -231,7 +261,8 @@ class _JobRunner(TaskRunner):
     def terminate(self) -> None:
         if not self.is_ending:
             self.is_ending = True
-            self.reply(self.attempt, JobReply(ONE_WAY))
+            reason = self.attempt.ending or OutcomeKind.LOST
+            self.reply(self.attempt, JobReply(ONE_WAY, reason.encode()))
 
     def kill(self) -> None:
         self._timers.append(self._loop.call_later(0 if self.is_ending else UNWIND_SECONDS, self._kill_process))

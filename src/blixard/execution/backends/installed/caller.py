@@ -1,0 +1,77 @@
+"""Calls a function of an installed app, and reports its failures inside the app's process."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import inspect
+import logging
+import re
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any  # Jobs use arbitrary values.
+
+import msgspec
+
+from blixard.domain.payload import Encoding
+from blixard.execution.backends.executor.calls import CallOutcome, FunctionCaller, outcome_from_exception
+from blixard.execution.backends.executor.messages import CallSpec
+from blixard.execution.backends.installed.job import CURRENT
+from blixard.execution.backends.installed.messages import USE_MAIN_THREAD
+from blixard.job.hooks import find_hooks
+from blixard.job.interruptions import FAILURE_LOGGER, claim_for_logging, is_reportable
+from blixard.job.naming import undecorate
+
+_NEEDS_MAIN_THREAD = re.compile(
+    r"main thread|no current event loop in thread|objects created in a thread|'_thread\._local' object has no"
+)
+
+
+class DeclaredCaller(FunctionCaller):
+    """Calls a function that the app has declared."""
+
+    def __init__(
+        self, task: CallSpec, declared: Callable[..., Any], run: Callable[[Coroutine[Any, Any, Any]], Any]
+    ) -> None:
+        super().__init__(task, run=run)
+        self._function = function = undecorate(declared)
+        self._hooks = find_hooks(function)
+        # A pickle could call any function, declared or not.
+        self._allows_pickle = getattr(declared, "__blixard_encoding__", None) == Encoding.PICKLE
+        self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        if task.workflow and (file := getattr(inspect.getmodule(function), "__file__", None)):
+            with contextlib.suppress(OSError):  # Without its source, a deploy does not count as new code.
+                self._version = hashlib.sha256(Path(file).read_bytes()).hexdigest()
+
+    def _fail(self, error: BaseException) -> CallOutcome:
+        job = CURRENT.get()
+        assert job is not None
+        if not is_reportable(error):  # Error trackers also use ``sys.excepthook``.
+            return outcome_from_exception(error, None)
+        outcome = super()._fail(error)
+        if outcome.exit_code:
+            log_failure(error)
+        if job.is_in_pool and outcome.error is not None and _NEEDS_MAIN_THREAD.search(outcome.error.message):
+            return _replace_hint(outcome, f"to run functions in the main thread, {USE_MAIN_THREAD}")
+        return drop_upload_hint(error, outcome)
+
+
+def log_failure(error: BaseException) -> None:
+    """Pass the current job's failure to the app's log handlers."""
+    job = CURRENT.get()
+    assert job is not None
+    logger = logging.getLogger(FAILURE_LOGGER)  # Created late, because ``dictConfig`` disables existing loggers.
+    if logger.hasHandlers() and claim_for_logging(error):
+        with contextlib.suppress(Exception):  # A broken handler must not hide the job's own error.
+            logger.error("job %s (%s) failed", job.call.job_id, job.task.name, exc_info=error)
+
+
+def drop_upload_hint(error: BaseException, outcome: CallOutcome) -> CallOutcome:
+    """Remove the executor's advice on missing files and modules, which applies only to uploaded code."""
+    return _replace_hint(outcome, None) if isinstance(error, OSError | ImportError) else outcome
+
+
+def _replace_hint(outcome: CallOutcome, hint: str | None) -> CallOutcome:
+    if outcome.error is None:
+        return outcome
+    return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=hint))

@@ -1,0 +1,144 @@
+"""An installed app for the tests of threads, interruptions and logs. Variables select its options."""
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import blixard
+
+state = {}
+
+
+@contextlib.contextmanager
+def lifespan():
+    logging.basicConfig(filename="records")
+    print("entering", os.getenv("PAY_KEY"))
+    state["loop"] = asyncio.get_event_loop()
+    with contextlib.closing(sqlite3.connect(":memory:")) as state["database"]:
+        yield
+    Path(f"exited-{os.getpid()}").touch()
+
+
+@contextlib.asynccontextmanager
+async def async_lifespan():
+    with lifespan():
+        yield
+
+
+app = blixard.App(
+    "shop",
+    installed=True,
+    lifespan=async_lifespan if os.getenv("ASYNC_LIFESPAN") else lifespan,
+    main_thread=not os.getenv("THREADS"),
+)
+
+
+@app.job
+def pid():
+    return os.getpid()
+
+
+@app.job
+def query():
+    return state["database"].execute("SELECT 1").fetchone()[0]
+
+
+@app.job
+def sets_handler():
+    signal.signal(signal.SIGALRM, print)
+    return 1
+
+
+@app.job
+def runs_loop():
+    return asyncio.get_event_loop().run_until_complete(asyncio.sleep(0, 1))
+
+
+@app.job
+async def on_loop():
+    child = await asyncio.create_subprocess_exec("false")
+    assert asyncio.get_running_loop() is state["loop"]
+    assert threading.current_thread() is not threading.main_thread()
+    return await child.wait()
+
+
+@app.job
+def calls_loop():
+    return asyncio.run_coroutine_threadsafe(on_loop(), state["loop"]).result()
+
+
+@app.job
+def hangs():
+    try:
+        print(subprocess.Popen(["sleep", "600"]).pid)
+        while True:
+            with contextlib.suppress(Exception):
+                time.sleep(600)
+    except blixard.JobInterrupted as error:
+        time.sleep(0.2)  # The signal is not repeated.
+        print("timed out:", error.timed_out)
+        raise
+
+
+@app.job
+def polls():
+    job = blixard.current_job()
+    print(job.cancelled())
+    while not job.cancelled():
+        time.sleep(0.01)
+    time.sleep(0.2)
+    print("finished")
+
+
+@app.job
+def returns_late():
+    from blixard.job.interruptions import get_interruption
+
+    print("started")
+    while get_interruption() is None:
+        time.sleep(0.01)
+
+
+@app.job
+async def awaits():
+    print("started")
+    await asyncio.Event().wait()
+
+
+@app.job
+def wraps():
+    return awaits()
+
+
+@app.job
+async def blocks_loop():
+    hangs()
+
+
+@app.job
+def retries():
+    raise blixard.RetryAfter(0)
+
+
+@app.job
+def noisy():
+    print("half", end="")
+    print(json.dumps({"severity": "ERROR"}), file=sys.stderr)
+    print(" a line")
+    subprocess.run(["echo", "from a subprocess"], check=True)
+    sys.stdout.writelines(os.environ["PAY_KEY"])
+    raise ValueError(os.environ["DATABASE_URL"])
+
+
+@app.job(workflow=True)
+def flow():
+    return blixard.current_job().step("query", query) + sets_handler.submit().result()

@@ -212,7 +212,7 @@ def test_a_command_sees_only_its_base(site, registry):
     )
     words = output_of(site, image, f"({line}) 2>&1").split("\n")
     assert " ".join(words) == (
-        "hello from busybox job newold /: app bin dev etc home proc run tmp work  /home: job user "
+        "hello from busybox job newold /: app bin dev etc home proc run sys tmp work  /home: job user "
         "touch: /app/b: Read-only file system "
     )
     assert "the image has no Python" in site.error(site.call(image, "version"))

@@ -114,7 +114,7 @@ for word in ('CapPrm', 'CapEff', 'CapBnd', 'CapInh', 'CapAmb'):
     "attack the kernel": "buffer = ctypes.create_string_buffer(256)\nrefused(call, 'bpf', 0, buffer, 128); refused(call, 'perf_event_open', buffer, 0, -1, -1, 0); refused(call, 'userfaultfd', 0); refused(call, 'io_uring_setup', 1, buffer); refused(call, 'init_module', buffer, 1, b''); refused(call, 'finit_module', 0, b'', 0); refused(call, 'kexec_load', 0, 0, None, 0)",
     "set the clock and the machine": "refused(time.clock_settime, time.CLOCK_REALTIME, 1.0); refused(socket.sethostname, 'evil'); refused(call, 'reboot', 0xfee1dead, 672274793, 0, None); refused(call, 'swapon', b'/work/x', 0); refused(call, 'acct', b'/work/x'); refused(call, 'personality', 0x0400000)",
     "raise its own limits": "soft, hard = resource.getrlimit(resource.RLIMIT_NPROC)\nif hard == resource.RLIM_INFINITY: escaped('no limit')\ntry:\n    resource.setrlimit(resource.RLIMIT_NPROC, (hard + 1, hard + 1)); escaped('limit')\nexcept (OSError, ValueError): pass",
-    "leave its cgroup": "for path in glob.glob('/sys/fs/cgroup/*'): escaped(path)",
+    "leave its cgroup": "for path in glob.glob('/sys/fs/cgroup/**', recursive=True):\n    if os.access(path, os.W_OK) or path.endswith(('procs', 'tasks')): escaped(path)",
     "find descriptors of ours": """
 for name in os.listdir('/proc/self/fd'):
     try: target = os.readlink('/proc/self/fd/' + name)

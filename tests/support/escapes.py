@@ -30,7 +30,7 @@ FORMS = ("script", "command")
 UNGRANTED = "script without grants"
 """Its sandbox is prepared in advance, on the shared root."""
 SECRET = "the secret of the host"
-HIDDEN = ("/var", "/srv", "/mnt", "/boot", "/opt", "/sys", "/etc/ssh", "/run/docker.sock")
+HIDDEN = ("/var", "/srv", "/mnt", "/boot", "/opt", "/etc/ssh", "/run/docker.sock")
 ATTEMPTS = [
     (name, form)
     for name, source in ATTACKS.items()
@@ -88,7 +88,7 @@ def make_facts(root: Path, outsider: subprocess.Popen[bytes], port: int, abstrac
         "abstract": abstract,
         "home": home,
         "shown": shown_in_home(home),
-        "hidden": {path: shown_in_home(path) for path in HIDDEN},
+        "hidden": {path: shown_in_home(path) for path in HIDDEN} | {"/sys": ["fs"], "/sys/fs": ["cgroup"]},
     }
 
 

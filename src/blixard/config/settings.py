@@ -309,8 +309,17 @@ class SandboxSettings(Section):
         "the CLI or SDK submits jobs, not on the server.",
     )
     memory: int = setting(Size(16 * MIB, 1024 * TIB), default=GIB, description="Memory limit per job.")
+    memory_scope: Literal["process", "job"] = setting(
+        Choice(("process", "job")),
+        default="process",
+        description="What a sandbox's memory limit applies to without a cgroup, as in a container: each process, or "
+        "the sum of the job's processes and private files.",
+    )
     processes: int = setting(
-        Integer(1, 65536), default=128, description="Maximum number of processes and threads per job."
+        Integer(1, 65536),
+        default=128,
+        description="Maximum number of processes and threads per job. The value 128 grows by 12 for each of the host's "
+        "CPUs beyond two; other values are exact.",
     )
     disk: int = setting(
         Size(MIB, 1024 * TIB),

@@ -113,6 +113,7 @@ class Attempt:
         "execution",
         "grace",
         "handles_cancel",
+        "has_exceeded_memory",
         "has_output_files",
         "is_done",
         "is_start_reported",
@@ -143,6 +144,8 @@ class Attempt:
         self.is_done = False
         self.has_output_files = False
         """Whether the job's output files are at ``Execution.output``."""
+        self.has_exceeded_memory = False
+        """Whether the supervisor killed one of the job's processes at the memory limit."""
         self.stray_files: tuple[str, ...] = ()
         """Stray files: those that the job wrote outside its output directory."""
         self.grace = grace

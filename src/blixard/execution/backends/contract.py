@@ -6,6 +6,7 @@ Every backend must pass the tests in tests/conformance/backends.
 from __future__ import annotations
 
 import enum
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Protocol, runtime_checkable
@@ -220,6 +221,14 @@ class LazyBackend(ExecutionBackend, Protocol):
         """Begin the postponed start in the background, unless a job has done so."""
 
 
+DEFAULT_PROCESSES = 128
+BASE_CPUS = 2
+"""The number of CPUs whose threads fit within a job's limits. Libraries start threads for each CPU of the host."""
+THREADS_PER_CPU = 12
+RESERVED_MB_PER_CPU = 192
+"""The stacks and buffers of those threads, which stay mostly unused. NumPy and SciPy each reserve 40 MiB per CPU."""
+
+
 class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Settings shared by all backends.
 
@@ -247,7 +256,11 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Whether all jobs are commands, so that the zygote need not load what Python jobs use."""
     grace_seconds: float = 5.0
     memory_mb: int = 1024
-    processes: int = 128
+    limits_total_memory: bool = False
+    """Whether a sandbox's memory limit applies to the sum of its processes even without a cgroup."""
+    host_cpus: int = msgspec.field(default_factory=lambda: os.cpu_count() or 1)
+    """All of the host's CPUs, since some libraries ignore quotas and affinity."""
+    processes: int = DEFAULT_PROCESSES
     disk_mb: int = 1024
     """Limit on the combined size of a job's private directories."""
     open_files: int = 1024
@@ -255,6 +268,18 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     wasm_cache: Path | None = None
     wasm_cache_bytes: int = 1024 * MIB
     """Maximum size of the compiled module cache."""
+
+    @property
+    def process_limit(self) -> int:
+        """The number of processes and threads in a sandbox. Only the default grows with the host."""
+        if self.processes != DEFAULT_PROCESSES:
+            return self.processes
+        return self.processes + THREADS_PER_CPU * max(0, self.host_cpus - BASE_CPUS)
+
+    @property
+    def reserved_mb(self) -> int:
+        """How much a process may reserve beyond its memory limit, as long as it does not use it."""
+        return RESERVED_MB_PER_CPU * max(0, self.host_cpus - BASE_CPUS)
 
     def get_grace_period(self, execution: Execution) -> float:
         """Return the seconds between SIGTERM and SIGKILL when the job is cancelled or times out."""

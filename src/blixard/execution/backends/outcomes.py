@@ -147,6 +147,14 @@ def _error_from_signal(number: int, memory_mb: int | None) -> AttemptError:
     return AttemptError(type="KilledBySignal", message=f"the job was killed by {name}", hint=hint)
 
 
+def to_memory_limit_error(error: AttemptError, memory_mb: int, *, counts_files: bool = False) -> AttemptError:
+    hint = "raise the limit with --memory (in Python: memory_mb)"
+    if counts_files:
+        hint += "; files in the job's private directories count toward it"
+    message = f"the job needs more than its memory limit of {memory_mb} MiB"
+    return msgspec.structs.replace(error, type="MemoryLimit", message=message, hint=hint)
+
+
 def timeout_outcome(timeout: float, started_at: int | None, *, traceback: str | None = None) -> Outcome:
     return _build_timeout_outcome(
         started_at,

@@ -6,6 +6,8 @@ import os
 import sys
 from functools import cached_property
 
+import msgspec
+
 from blixard.domain.payload import CommandPayload, FunctionPayload, Runtime, ScriptPayload
 from blixard.domain.requirements import Isolation
 from blixard.execution.backends.access import find_home_links, resolve_access
@@ -22,7 +24,7 @@ from blixard.execution.backends.requests import (
     list_input_placements,
 )
 from blixard.execution.backends.runner_backend import Plan, RunnerBackend
-from blixard.execution.backends.zygote.messages import Launch
+from blixard.execution.backends.zygote.messages import Launch, MemoryRule
 
 NOTES = (
     "minimal: memory_mb limits the private memory of each of a job's processes separately",
@@ -77,16 +79,23 @@ class ProcessBackend(RunnerBackend):
     def build_warm_launch(self, execution: Execution) -> Launch:
         spec = execution.spec
         directory = self.new_directory()
-        return Launch(
+        launch = Launch(
             directory=directory,
             working_directory=os.path.join(directory, "work"),
             environment=_build_environment(directory, self._short_scratch),
             single_use=False,
             forks=spec.warm == "fork",
-            memory_mb=spec.requirements.memory_mb,
             processors=get_cpu_limit(spec),
             output=f"{directory}-out",
         )
+        return self._limit_memory(launch, spec.requirements.memory_mb)
+
+    def _limit_memory(self, launch: Launch, memory_mb: int | None) -> Launch:
+        if memory_mb is None:
+            return launch
+        reserved = self.settings.reserved_mb
+        rule = MemoryRule(memory_mb, limits_processes=True) if reserved else None
+        return msgspec.structs.replace(launch, memory_mb=memory_mb + reserved, memory_rule=rule)
 
     @cached_property
     def _short_scratch(self) -> str:
@@ -104,7 +113,7 @@ class ProcessBackend(RunnerBackend):
         granted = access.working_directory
         directory = self.new_directory()
         spec = execution.spec
-        return Launch(
+        launch = Launch(
             directory=directory,
             working_directory=os.path.join(directory, "work") if granted is None else granted.source,
             environment=_build_environment(directory, self._short_scratch)
@@ -115,9 +124,9 @@ class ProcessBackend(RunnerBackend):
             home_links=find_home_links(spec.grants, os.path.join(directory, "home")),
             placeholders=find_placeholders(access, copies=True),
             output=execution.output,
-            memory_mb=spec.requirements.memory_mb,
             processors=get_cpu_limit(spec),
         )
+        return self._limit_memory(launch, spec.requirements.memory_mb)
 
 
 def _build_environment(directory: str, short_parent: str | None = None) -> dict[str, str]:

@@ -55,6 +55,7 @@ from blixard.execution.backends.zygote.messages import (
     Forgotten,
     Launch,
     Listening,
+    MemoryExceeded,
     Role,
     SpawnFailed,
     Starting,
@@ -558,6 +559,10 @@ class Runner:
             self.stray_files += message.names
         elif isinstance(message, Unfinished):
             self.unfinished = message.line
+        elif isinstance(message, MemoryExceeded):
+            if self.sent:
+                self.sent[0].warn(message.line)
+                self.sent[0].has_exceeded_memory |= message.has_killed
         else:
             self._handle_exit(message)
 

@@ -51,6 +51,7 @@ def add_base(plan: SandboxPlan, root: str, *, is_writable: bool) -> SandboxPlan:
             plan,
             writable_root=os.path.realpath(root),
             files=(*files, _APT_SETTINGS),
+            limit_files=(),
             seccomp=seccomp.compile_filter(seccomp.host_architecture(), BUILD_RULES),
             limits=msgspec.structs.replace(plan.limits, bounds_files=False),
         )

@@ -13,7 +13,17 @@ from pathlib import Path
 
 import blixard
 from blixard.errors import NotSupportedHere
-from blixard.execution.backends.sandbox.plan import HOME, INSIDE_ID, TEMPORARY, WORK, BindMount, SymbolicLink, TextFile
+from blixard.execution.backends.processors import CpuLimit
+from blixard.execution.backends.sandbox.plan import (
+    CGROUP,
+    HOME,
+    INSIDE_ID,
+    TEMPORARY,
+    WORK,
+    BindMount,
+    SymbolicLink,
+    TextFile,
+)
 
 SYSTEM = "/usr"
 SYSTEM_LINKS = ("/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")
@@ -57,7 +67,7 @@ NETWORK_FILES = (
 )
 PROCESSORS = "/sys/devices/system/cpu"
 SYSROOT = "/run/blixard/machine"
-"""Directory under which lscpu finds ``PROCESSORS`` and /proc, because a sandbox has no /sys."""
+"""Directory under which lscpu finds ``PROCESSORS`` and /proc, which a sandbox's /sys lacks."""
 RESOLVER = "/etc/resolv.conf"
 LIBRARY = "/run/blixard/lib"
 """Where Blixard's package appears in a sandbox if its host path is under one of the sandbox's own directories."""
@@ -123,6 +133,23 @@ def generated_files(*, network: bool, hosts: str = "") -> tuple[TextFile, ...]:
     if network and os.path.exists(RESOLVER):
         files.append(TextFile(RESOLVER, Path(RESOLVER).read_text(encoding="utf-8", errors="replace")))
     return tuple(files)
+
+
+@functools.lru_cache(maxsize=64)
+def limit_files(memory: int, cpus: float | None) -> tuple[TextFile, ...]:
+    """Return the cgroup files from which libraries read their limits. ``memory`` is in bytes.
+
+    Both versions are present, because some libraries choose by the host's /proc/self/cgroup. The soft limits are
+    omitted: with them, Node would cap its heap at half of the limit, and fail jobs that fit.
+    """
+    values = {
+        "memory.max": str(memory),
+        "memory/memory.limit_in_bytes": str(memory),
+    }
+    if cpus is not None:
+        values["cpu.max"] = CpuLimit(cpus).settings(2)["cpu.max"]
+        values["cpu/cpu.cfs_quota_us"], values["cpu/cpu.cfs_period_us"] = values["cpu.max"].split()
+    return tuple(TextFile(f"{CGROUP}/{name}", f"{value}\n") for name, value in values.items())
 
 
 def network_binds() -> Iterator[BindMount]:

@@ -20,6 +20,8 @@ GENERATED = "/run/blixard"
 BUILD_MOUNTS = ("/dev", "/proc", GENERATED, WORK)
 """The only parts of a sandbox that are mounted in a ``SandboxPlan.writable_root``."""
 VENV = f"{IMAGE}/venv"
+CGROUP = "/sys/fs/cgroup"
+"""Where libraries look for their limits. In a sandbox, it holds plain read-only files."""
 TELL = "/run/blixard/tell"
 """Path of the pipe on which a command sends report lines to its worker."""
 INSIDE_ID = 1000
@@ -113,6 +115,7 @@ class SandboxPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     - ``host_uid``, ``host_gid``: the job's user and group on the host; never 0.
     - ``moved_library``: the paths of Blixard's package on the host and in the sandbox.
+    - ``limit_files``: the files in ``CGROUP``, unless the shared root has the same. They do not affect ``layout``.
     - ``is_command``: the job executes another program.
     - ``layout``: None unless the root is based on a ``SharedRoot``, which then holds ``moved_library``. It is an opaque
       digest of the files and mount points that the job adds there, so only jobs with the same layout may share one.
@@ -127,6 +130,7 @@ class SandboxPlan(msgspec.Struct, frozen=True, kw_only=True):
     host_gid: int
     links: tuple[SymbolicLink, ...] = ()
     files: tuple[TextFile, ...] = ()
+    limit_files: tuple[TextFile, ...] = ()
     network: bool = False
     listeners: tuple[SandboxListener, ...] = ()
     seccomp: bytes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import os
+from typing import Literal
 
 import msgspec
 
@@ -62,6 +63,17 @@ class CodeLocation(msgspec.Struct, frozen=True, array_like=True):
         return os.path.join(self.directory, "code")
 
 
+class MemoryRule(msgspec.Struct, frozen=True, array_like=True):
+    """How a supervisor applies a memory limit to the memory that its job really uses."""
+
+    limit_mb: int
+    limits_processes: bool
+    """Whether to kill a process that exceeds the limit by itself. False if RLIMIT_DATA already prevents that."""
+    total: Literal["ignore", "warn", "kill"] = "ignore"
+    """What happens if the job's processes and private files exceed the limit together."""
+    outlives_processes: bool = False
+
+
 class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How to start one runner. Paths are host paths, except ``working_directory``, which is as the job sees it.
 
@@ -93,7 +105,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The process's private copy of the bundle. If None, it uses the bundle directly."""
     plan: bytes | None = None
     memory_mb: int | None = None
-    """Limit on the private memory of each of the job's processes."""
+    """Limit on the private memory that each of the job's processes may reserve."""
+    memory_rule: MemoryRule | None = None
     output: str | None = None
     """Where the supervisor moves the output directory after the job, unless it is empty.
 
@@ -180,6 +193,13 @@ class Unfinished(msgspec.Struct, frozen=True, array_like=True, tag=True):
     line: str
 
 
+class MemoryExceeded(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Supervisor to worker: the job broke its ``MemoryRule``. ``line`` is a message for the job's log."""
+
+    line: str
+    has_killed: bool = False
+
+
 class SpawnFailed(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Supervisor or zygote to worker: the job could not start, and none of its code has run.
 
@@ -192,7 +212,7 @@ class SpawnFailed(msgspec.Struct, frozen=True, array_like=True, tag=True):
     exit_code: int | None = None
 
 
-ControlMessage = Starting | Listening | Forgotten | Unfinished | Exited | SpawnFailed
+ControlMessage = Starting | Listening | Forgotten | Unfinished | MemoryExceeded | Exited | SpawnFailed
 
 OPEN_TO_JOB = 0o666
 """Mode of a job's anonymous pipes. A root worker's job runs as another user but may reopen /dev/stdin and so on."""

@@ -1,0 +1,94 @@
+"""Limits on hosts with many CPUs, and without a cgroup."""
+
+import asyncio
+import contextlib
+import tempfile
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from blixard.domain.outcome import OutcomeKind
+from blixard.execution.backends.contract import StopReason
+from blixard.execution.backends.process import ProcessBackend
+from blixard.execution.backends.sandbox.backend import SandboxBackend
+from tests.conformance.backends.harness import Recorder
+from tests.support.sandbox_backend import function, place, run, run_command, settings_of
+
+__all__ = ["place"]
+
+RESERVE = "import mmap; mmap.mmap(-1, 1200 << 20, mmap.MAP_PRIVATE)"
+USE = "import time; data = b'x' * (200 << 20); time.sleep(600)"
+FOUR_PROCESSES = "import os, time; os.fork(); os.fork(); data = b'x' * (40 << 20); time.sleep(600)"
+FILE = "import time; open('/tmp/a', 'wb').writelines([bytes(1 << 20)] * 150); time.sleep(600)"
+SHARING = "import multiprocessing, time; data = b'x' * (60 << 20); multiprocessing.Pool(4).map(time.sleep, [1.5] * 4)"
+
+
+@pytest.fixture
+async def start(place, monkeypatch):
+    monkeypatch.setattr("blixard.execution.backends.sandbox.backend.find_hierarchies", tuple)
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start_backend(kind=SandboxBackend, **settings):
+            backend = kind(msgspec.structs.replace(settings_of(place), disk_mb=256, **settings))
+            await backend.start()
+            stack.push_async_callback(backend.stop)
+            return backend
+
+        yield start_backend
+
+
+async def find_error(backend, place, body, memory_mb=64):
+    directory = Path(tempfile.mkdtemp(dir=place))
+    outcome, _ = await run(backend, function(directory, body, memory_mb=memory_mb))
+    return outcome.error and outcome.error.type
+
+
+@pytest.mark.parametrize("kind", [SandboxBackend, ProcessBackend])
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        pytest.param(RESERVE, None, id="reserved"),
+        pytest.param(USE, "MemoryLimit", id="used"),
+        pytest.param(f"import subprocess; subprocess.run(['python', '-c', {USE!r}])", None, id="survived"),
+        pytest.param(
+            f"import multiprocessing; multiprocessing.Pool(1).map(exec, [{USE!r}])",
+            "MemoryLimit",
+            id="pool",
+            marks=pytest.mark.release,
+        ),
+    ],
+)
+async def test_only_used_memory_counts(start, place, kind, body, expected):
+    assert await find_error(await start(kind, host_cpus=16), place, body) == expected
+
+
+async def test_limit_on_the_total(start, place):
+    backend = await start(limits_total_memory=True)
+    assert await find_error(backend, place, FOUR_PROCESSES) == "MemoryLimit"
+    assert await find_error(backend, place, FILE) == "MemoryLimit"
+    assert await find_error(backend, place, SHARING, memory_mb=128) is None
+
+
+async def test_total_only_warns_by_default(start, place):
+    backend = await start()
+    execution = function(place, FOUR_PROCESSES, memory_mb=64)
+    observer = Recorder()
+    running = asyncio.create_task(backend.execute(execution, observer))
+    await observer.wait(lambda: "together exceed its memory limit of 64 MiB; raise it" in observer.stderr)
+    backend.interrupt(execution.ref, StopReason.CANCEL)
+    assert (await running).kind is OutcomeKind.CANCELLED
+
+
+@pytest.mark.parametrize(("setting", "limit"), [(128, 872), (32, 32)])
+async def test_default_process_limit_grows(start, setting, limit):
+    _, output = await run_command(await start(host_cpus=64, processes=setting), "bash", "-c", "ulimit -u")
+    assert int(output.stdout) == limit
+
+
+async def test_cgroup_files_show_the_limit(start):
+    backend = await start()
+    script = "cd /sys/fs/cgroup; echo 1 >memory.max; cat memory.max memory/memory.limit_in_bytes"
+    for memory_mb in (None, 384, 64, None):
+        _, output = await run_command(backend, "sh", "-c", script, memory_mb=memory_mb)
+        assert output.stdout.split() == [str((memory_mb or 1024) << 20)] * 2

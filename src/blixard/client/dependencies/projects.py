@@ -15,6 +15,7 @@ from urllib.parse import quote
 from blixard.client.dependencies.collection import Collection, file_error, join_path, to_local_path
 from blixard.domain.image import PASSWORD_HINT
 from blixard.domain.values.dependency_files import CONFIG_FILES, PROJECT, PackageIndex, Table, list_indexes
+from blixard.greenlets import unpatched
 
 MANIFEST = "pyproject.toml"
 _DEPENDENCIES = {"dependencies", "optional-dependencies"}
@@ -151,7 +152,8 @@ def _run_git(directory: Path, *arguments: str) -> str:
     """Return Git's output, or an empty string if it fails."""
     with contextlib.suppress(OSError, subprocess.SubprocessError):
         command = ["git", *arguments]
-        return os.fsdecode(subprocess.check_output(command, cwd=directory, stderr=subprocess.DEVNULL, timeout=60))
+        done = unpatched(subprocess.run)(command, cwd=directory, capture_output=True, timeout=60, check=False)
+        return "" if done.returncode else os.fsdecode(done.stdout)
     return ""
 
 

@@ -458,11 +458,14 @@ def _get_error_hint(error: BaseException, root: str | None) -> str | None:
             )
         if root is not None and os.path.realpath(name).startswith(os.path.realpath(root) + os.sep):
             relative = os.path.relpath(os.path.realpath(name), os.path.realpath(root))
+            if "/." in f"/{relative}":
+                return "hidden files are never uploaded with the code; rename the file, or install its package's wheel"
             if relative.startswith(ELSEWHERE + os.sep):
                 return (
                     "modules from other directories are uploaded without their data files; install the package in "
                     "the worker's environment, or move it next to your code and add the data with --include (in "
-                    "Python: include=[…])"
+                    "Python: include=[…]); --requirements pyproject.toml uploads a project's files that Git does "
+                    "not ignore"
                 )
             hint = (
                 f"data files next to the code are uploaded only if included: --include {relative} (in Python: "

@@ -52,6 +52,15 @@ async def test_few_failures_among_many_jobs_are_none(plane: ControlPlane, worker
     assert await codes(plane) == []
 
 
+async def test_a_large_map_hides_no_failures(plane, worker):
+    await end(plane, worker, 6, good=False, name="flow")
+    await end(plane, worker, 60, good=True)
+    assert await codes(plane) == ["jobs_fail"]
+    assert (await plane.alerts.find(NAMESPACE))[0].text == "6 jobs like 'flow' failed in the last hour"
+    await plane.bulk.step(NAMESPACE, BulkRequest(action=BulkAction.RETRY, where=JobFilter(name="flow")))
+    assert await codes(plane) == []
+
+
 async def test_a_schedule_that_fails_again_and_again_is_a_trouble(plane: ControlPlane, worker: ScriptedWorker) -> None:
     schedule = Schedule(spec=make_spec("report", retry=ONCE), timing=Timing(cron="0 3 * * *"))
 

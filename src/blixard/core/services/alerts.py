@@ -46,7 +46,8 @@ REJECTION_SECONDS = 24 * 3600
 """How long the alert for a rejected trigger message lasts."""
 MAX_NAMES_SHOWN = 3
 MAX_FAILING = 100
-"""Maximum number of failing schedules examined."""
+"""Maximum number of failing schedules or job names examined."""
+_SEE_PROBLEMS = "run `blixard problems` to group them by error"
 
 
 class AlertService:
@@ -113,19 +114,34 @@ class AlertService:
             counts.get(JobState.FAILED, 0) for counts in (await self._repositories.jobs.count(namespace)).values()
         )
         failed, ended = min(past.total.failed, now), past.total.failed + past.total.completed
-        if failed < MIN_FAILED_JOBS or failed < ended * MIN_FAILURE_RATE:
+        if failed < MIN_FAILED_JOBS:
             return []
         recent = await self._problems.summarize_recent(namespace)
         failed -= recent.ignored
-        if failed < MIN_FAILED_JOBS or failed < ended * MIN_FAILURE_RATE:
+        if failed < MIN_FAILED_JOBS:
             return []
+        if failed < ended * MIN_FAILURE_RATE:
+            return await self._find_failing_names(namespace, dismissed=past.total.failed - failed)
         detail = ""
         if recent.worst is not None and recent.worst[1] * 2 > failed:
             worst = recent.worst[0]
             detail = f", most of them {worst.name!r}" if worst.name else ""
             detail += f" with {worst.error_type}" if detail and worst.error_type else ""
         text = f"{failed:,} of {ended:,} jobs that finished in the last hour failed{detail}"
-        return [Trouble(code="jobs_fail", text=text, unblock="run `blixard problems` to group them by error")]
+        return [Trouble(code="jobs_fail", text=text, unblock=_SEE_PROBLEMS)]
+
+    async def _find_failing_names(self, namespace: str, *, dismissed: int) -> list[Trouble]:
+        """Return an alert for the job names with a high failure rate, which a large map would hide in the total.
+
+        ``dismissed`` is the number of failures that were retried or are ignored.
+        """
+        rates = await self._history.list_failure_rates(namespace, MAX_FAILING)
+        failing = [(name, count) for name, count, done in rates if count >= (count + done) * MIN_FAILURE_RATE]
+        failed = sum(count for _, count in failing) - dismissed
+        if failed < MIN_FAILED_JOBS:
+            return []
+        text = f"{failed:,} jobs like {failing[0][0]!r} failed in the last hour"
+        return [Trouble(code="jobs_fail", text=text, unblock=_SEE_PROBLEMS)]
 
     async def _find_failing_schedules(self, namespace: str) -> list[Trouble]:
         failing = [

@@ -45,6 +45,11 @@ class HistoryService:
             failing=[FailingKind(name=name, queue=queue_name, failed=failed) for queue_name, name, failed in failing],
         )
 
+    async def list_failure_rates(self, namespace: str, limit: int) -> list[tuple[str, int, int]]:
+        """Return (job name, failed, completed) rows for the job names that failed most in the last hour."""
+        span, _ = self._get_span(HistoryRange.HOUR)
+        return await self._history.list_failure_rates(namespace, span, limit)
+
     async def sparklines(self, namespace: str, queues: Collection[str]) -> dict[str, list[int]]:
         """Return the number of finished jobs per queue over the last hour, in two-minute intervals."""
         until = self._clock.now() // 60_000_000 // SPARKLINE_MINUTES * SPARKLINE_MINUTES + SPARKLINE_MINUTES

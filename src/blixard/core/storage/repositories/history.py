@@ -107,6 +107,12 @@ class HistoryRepository(Repository):
         rows = await self._database.read(statement, _range_params(span, namespace=namespace, queue=queue, limit=limit))
         return [(as_text(row[0]), as_text(row[1]), as_int(row[2])) for row in rows]
 
+    async def list_failure_rates(self, namespace: str, span: Span, limit: int) -> list[tuple[str, int, int]]:
+        """Return (job name, failed, completed) rows for the job names with the most failures in a span of minutes."""
+        params = _range_params(span, namespace=namespace, limit=limit)
+        rows = await self._database.read(self._sql["list_failure_rates"], params)
+        return [(as_text(row[0]), as_int(row[1]), as_int(row[2])) for row in rows]
+
     async def delete_old(self, minutes_before: int, hours_before: int, limit: int) -> int:
         """Remove up to ``limit`` outdated counters of each kind; return how many."""
         removed = 0

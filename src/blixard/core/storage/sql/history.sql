@@ -139,6 +139,22 @@ WHERE m.measure = 2 AND m.minute >= :since AND m.minute < :until
     AND s.namespace = :namespace AND s.name <> '' AND :queue IN ('', s.queue)
 GROUP BY s.id ORDER BY failed DESC, s.queue, s.name LIMIT :limit;
 
+-- name: list_failure_rates
+-- Name, failed jobs and completed jobs of the names that failed most in the minutes [:since, :until).
+-- local
+WITH RECURSIVE minutes (at) AS (SELECT :since UNION ALL SELECT at + 1 FROM minutes WHERE at + 1 < :until)
+SELECT worst.name, worst.failed, (
+    SELECT coalesce(sum(c.n), 0)
+    FROM minutes CROSS JOIN history_minutes AS c ON c.minute = at AND c.series = worst.id AND c.measure = 1
+)
+FROM (
+    SELECT s.id, s.name, sum(m.n) AS failed
+    FROM history_minutes AS m INDEXED BY history_minutes_failed CROSS JOIN history_series AS s ON s.id = m.series
+    WHERE m.measure = 2 AND m.minute >= :since AND m.minute < :until AND s.namespace = :namespace AND s.name <> ''
+    GROUP BY s.id ORDER BY failed DESC, s.id LIMIT :limit
+) AS worst
+ORDER BY worst.failed DESC, worst.name;
+
 -- name: list_failing_hours
 -- Queue, name and number of the jobs that failed most in [:since, :until), counted by hours.
 -- local

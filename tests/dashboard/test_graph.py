@@ -4,7 +4,7 @@ import urllib.request
 
 import pytest
 
-from blixard.domain.rules.limits import MAX_DRAWN_NODES, MAX_TREE_NODES, MAX_WORKFLOW_CHILDREN
+from blixard.domain.rules.limits import MAX_DRAWN_NODES, MAX_TREE_NODES
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from tests.dashboard.site import HURT, Worker
 from tests.dashboard.watching import barriers, open_tab
@@ -58,7 +58,7 @@ def test_the_page_of_the_largest_workflow_is_small(site, worker):
     for level in range(11):
         names = [f"step_{level}_{index}_with_a_rather_long_name" for index in range(20)]
         layer = [run.submit(name, "x" * 100, after=layer) for name in names]
-    run.map("part", MAX_WORKFLOW_CHILDREN - 220)
+    run.map("part", 10_000 - 220)
     run.suspend()
     run.run_children(20)
 
@@ -66,7 +66,7 @@ def test_the_page_of_the_largest_workflow_is_small(site, worker):
     with urllib.request.urlopen(f"{site.url}/ui/jobs/{run.id}", timeout=30) as response:
         page = response.read()
 
-    assert (len(tree["nodes"]), tree["omitted"]) == (MAX_TREE_NODES, MAX_WORKFLOW_CHILDREN - MAX_TREE_NODES)
+    assert (len(tree["nodes"]), tree["omitted"]) == (MAX_TREE_NODES, 10_000 - MAX_TREE_NODES)
     assert page.count(b"<use ") == MAX_DRAWN_NODES
     assert b"9,920 more jobs not shown" in page
     assert len(page) < 100_000

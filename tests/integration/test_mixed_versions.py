@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -15,7 +16,7 @@ from tests.compat.run_programs import HERE, users_environment
 from tests.ports import hold_ports
 from tests.release import cells
 from tests.support import previous_release
-from tests.support.processes import ProcessTree, answers
+from tests.support.processes import ProcessTree, answers, stop
 from tests.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.timeout(300)
@@ -79,11 +80,13 @@ class Site:
         server = self._processes.start(command, **self._options(release, local=True))
         until(lambda: server.poll() is not None or answers(self.port + 1), "the server listens")
         assert (self.get("health/live")["version"] == self.old_version) == (release == "old")
+        return server
 
     def work(self, release, *options):
         before = len(self.get("workers"))
-        self._processes.start(["blixard", "worker", *(options or ("--slots", "4"))], **self._options(release))
+        worker = self._processes.start(["blixard", "worker", *(options or ("--slots", "4"))], **self._options(release))
         until(lambda: len(self.get("workers")) > before, "the worker has registered")
+        return worker
 
     def run(self, release, *command, fails=False, local=False):
         """Return the command's output, or its error output if it is expected to fail."""
@@ -135,6 +138,43 @@ def test_released_programs_work(site, server, worker, client, programs):
     site.work(worker)
     for name in PROGRAMS[programs]:
         assert site.run(client, "python", HERE / "programs" / name).endswith("ok")
+
+
+@pytest.mark.parametrize("version", cells(previous_release.COMMITS, ci=[previous_release.VERSION]))
+def test_suspended_runs_survive_a_rolling_upgrade(site, version):
+    def await_suspension(job):
+        until(lambda: "the signal 'go'" in str(site.get(f"jobs/{job}/why")), "the job waits for the upgrade")
+
+    site.old_version = version
+    program = shutil.copy(Path(__file__).with_name("suspended_programs.py"), site.home)
+    old_server = site.serve("old")
+    old_worker = site.work("old")
+    jobs = site.run("old", "python", program, "start").split()
+    for job in jobs:
+        await_suspension(job)
+    stop(old_server)
+    site.serve("new")
+    site.work("new")
+    stop(old_worker)
+    site.run("old", "python", program, *jobs)
+
+
+@pytest.mark.release
+def test_continued_run_waits_for_a_new_worker(site):
+    shutil.copy(Path(__file__).with_name("suspended_programs.py"), site.home)
+    site.serve("new")
+    new_worker = site.work("new")
+    job = site.run("new", "blixard", "submit", "--workflow", "suspended_programs.py:continues")
+    for name in ("go", "number"):
+        site.run("old", "blixard", "signal", job, name, "1")
+    until(lambda: "the signal 'number'" in str(site.get(f"jobs/{job}/why")), "the second history waits")
+    site.work("old")
+    stop(new_worker)
+    site.run("old", "blixard", "signal", job, "number", "2")
+    assert "from release 0.5" in site.run("old", "blixard", "why", job)
+    site.work("new")
+    site.run("old", "blixard", "wait", job)
+    assert json.loads(site.run("old", "blixard", "job", job, "--json"))["result"] == 2
 
 
 def test_new_features_wait_for_a_new_worker(site):

@@ -124,12 +124,9 @@ RESULTS = {
     "catches_by_class": ["ValueError", "ConnectionError", "JobFailed"],
 }
 ERRORS = {
-    ("drops_a_map",): "never submitted",
-    ("drops_a_chain",): "never submitted",
     ("maps_handles", False): r"\.result\(\)",
     ("maps_handles", True): r"\.result\(\)",
-    ("passes_text", 600_000): "(256 KiB|262144).*handle",
-    ("passes_text", 2_000_000): "(256 KiB|262144).*handle",
+    ("passes_text", 2_000_000): "1048576.*handle",
     ("lists_artifacts",): r"input=\[handle\]",
     ("catches_its_own_class",): "error_type is 'OutOfStockError'",
     ("gets_no_json",): "ResultNotSerializable.*pickle",
@@ -150,7 +147,12 @@ def test_errors(site, case):
 
 @pytest.mark.parametrize(
     ("case", "warning"),
-    [(["drops_a_chain", True], "never submitted"), (["writes_then_waits"], "discarded 'out/report.txt'")],
+    [
+        (["drops_a_map"], "never submitted"),
+        (["drops_a_chain"], "never submitted"),
+        (["drops_a_chain", True], "never submitted"),
+        (["writes_then_waits"], "discarded 'out/report.txt'"),
+    ],
 )
 def test_warnings(site, log_of, case, warning):
     (run := site.start(*case)).result()

@@ -82,12 +82,23 @@ async def blocks():
     order.append(await step)
     return order
 
+def continues():
+    job().continue_as_new("is_large", job().step_options(retries=1).step("large", "x".__mul__, 10**6))
+
+def is_large(text):
+    return len(echo.submit(job().step("copy", str, text)).result())
+
+async def paces():
+    await echo.submit(1).result_async()
+    print("pacing")
+    await asyncio.sleep(1.1)
+
 def loops():
     return sum(echo.options(isolation="minimal").submit(number).result() for number in range(40))
 
 @app.job(workflow=True, secrets=["KEY"])
-def flow(name):
-    return globals()[name]()
+def flow(name, *args):
+    return globals()[name](*args)
 
 if __name__ == "__main__":
     from blixard.testing import inline
@@ -113,6 +124,8 @@ EXPECTED = {
     "diverges": "StepChanged",
     "hides_secrets": True,
     "blocks": [1, "other task", "sent"],
+    "continues": 10**6,
+    "paces": None,
 }
 release = pytest.mark.release
 
@@ -153,6 +166,7 @@ def test_suspension_is_invisible(tmp_path, options):
     assert (output.count("finally"), output.count("caught"), output.count(WORKFLOW_EXITED)) == (1, 0, 0), output
     assert "discarded 'out/report.txt'" in output
     assert (output.count("declining"), output.count("uploading")) == (1, 1)
+    assert output.count("pacing") == 1
     assert not options or "masked 44" in output
 
 

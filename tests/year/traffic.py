@@ -67,7 +67,8 @@ async def fails(year, worker, ref):
 @script
 async def uses_everything(year, worker, ref):
     calls = {
-        "step_done": {"position": 0, "name": "a", "started_at": year.clock.now(), "value": 1},
+        "step_done": {"position": 0, "name": "a", "started_at": year.clock.now(), "value": "x" * 2000},
+        "warn": {"topic": "types", "text": year.word()},
         "yield": {"position": 0, "value": 1},
         "submit": {"function": "jobs:child", "arguments": [[], {}], "key": "1"},
     }

@@ -116,5 +116,6 @@ def _check_outside_job(settings: Settings, *, is_default: bool) -> None:
             "the option workflow=True (--workflow) lets the SDK submit child jobs, "
             "and so does blixard.current_job().submit(f, ...); "
             "for other jobs, specify a server (App(server=...), "
-            "BLIXARD_SERVER, a token and allow_net) or a granted data_dir",
+            "BLIXARD_SERVER, a token and allow_net) or a granted data_dir. "
+            "A decorator above @app.job also runs in the job; if it submits, give the wrapper another name",
         )

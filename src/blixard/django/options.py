@@ -25,6 +25,7 @@ def _get_project_name() -> str:
 class BackendOptions(msgspec.Struct, frozen=True):
     app: str = msgspec.field(default_factory=_get_project_name)
     database: str = DEFAULT_DB_ALIAS
+    strict_replay: bool = False
     tasks: dict[str, dict[str, Any]] = {}
     main_thread: bool = False
     defaults: dict[str, Any] = {}
@@ -34,7 +35,7 @@ class BackendOptions(msgspec.Struct, frozen=True):
         """Return a new installed app with the default options. Raises ``InvalidRequest``."""
         for name in self.defaults.keys() & {"name", "schedule", "unique_key"}:
             raise InvalidRequest(f"{name} cannot apply to all tasks", field=name)
-        app = App(self.app, installed=True, main_thread=self.main_thread)
+        app = App(self.app, installed=True, main_thread=self.main_thread, strict_replay=self.strict_replay)
         app.options = app.options.changed(cast("OptionArguments", self.defaults))
         return app
 
@@ -62,7 +63,9 @@ def parse_options(options: Mapping[str, Any]) -> BackendOptions:
     """Raises ``InvalidRequest`` for a value of the wrong type."""
     defaults = dict(options)
     own: dict[str, object] = {
-        name: defaults.pop(name) for name in ("app", "database", "main_thread", "tasks") if name in defaults
+        name: defaults.pop(name)
+        for name in ("app", "database", "main_thread", "strict_replay", "tasks")
+        if name in defaults
     }
     try:
         return msgspec.convert({**own, "defaults": defaults}, BackendOptions)

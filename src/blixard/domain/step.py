@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
 
 from blixard.domain.rules.limits import (
+    KIB,
+    MAX_ATTEMPTS,
     MAX_NAME_LENGTH,
     MAX_SIGNAL_BYTES,
+    MAX_SIGNAL_NAMES,
     MAX_STEP_BYTES,
     MAX_STEPS,
     MAX_TIMEOUT_SECONDS,
@@ -24,6 +28,14 @@ NEVER = 1 << 53
 MAX_SLEEP_SECONDS = 10 * 365 * 24 * 3600.0
 assert MAX_SLEEP_SECONDS > MAX_TIMEOUT_SECONDS
 RECORDS_PER_PAGE = 200
+SHORT_RESULT_BYTES = KIB
+"""Results up to this size are replayed a page at a time, and do not count toward ``MAX_HISTORY_BYTES``."""
+LONG_RUN_CALL = "long_run"
+"""Call type that keeps workers of release 0.4 from the job. It fails unless all servers are newer."""
+NEAR_LIMIT = 0.8
+"""The fraction of a history's limit from which a job gets a warning."""
+CONTINUE_HINT = "a workflow can start a new history with current_job().continue_as_new(...)"
+"""The end of the hint of every limit on a history."""
 Digest = Annotated[str, msgspec.Meta(max_length=32)]
 """Identifies the arguments of a step."""
 
@@ -49,15 +61,17 @@ class StepDone(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     started_at: WireInt
     value: msgspec.Raw
     digest: Digest | None = None
+    object_digest: Digest | None = None
 
 
-class StepFailed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class StepFailed(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job's report that a step raised. ``error`` is a pickle in Base64, which only that job loads."""
 
     position: WireInt
     name: str
     digest: Digest
     error: str
+    object_digest: Digest | None = None
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -68,17 +82,24 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True):
     name: str
     digest: str | None
     state: Literal["new", "stored", "failed", "retried"] = "new"
+    object_digest: str | None = None
+    """Identifies the attributes of the arguments that ``digest`` covers only by type."""
+    names: tuple[str, ...] = ()
+    """The signals of a ``wait_for_any``. Only a journal's records have them."""
 
 
-class Pause(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Pause(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job's request to sleep for ``seconds``, or to wait for the signal ``name``.
 
-    For a wait, ``seconds`` is the timeout, and None waits indefinitely.
+    For a wait, ``seconds`` is the timeout, and None waits indefinitely. With ``names``, any of those signals ends
+    it. With ``peek``, the wait is started but not ended, so no signal is consumed.
     """
 
     position: WireInt
     name: str
     seconds: float | None = None
+    names: tuple[str, ...] = ()
+    peek: bool = False
 
 
 class StepAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -90,12 +111,39 @@ class StepAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     is_over: bool
     value: msgspec.Raw = msgspec.Raw(b"null")
     is_timed_out: bool = False
+    signal: str | None = None
+    """The name of the signal that ended a wait."""
+    ready_at: int | None = None
+    """After a peek, the time since which the wait can end."""
+
+
+def history_limit_error(message: str, advice: str, field: str | None = None) -> LimitExceeded:
+    """Return the error for a full history. ``advice`` is an alternative to continuing as new."""
+    return LimitExceeded(message, field=field, hint=f"{advice}; {CONTINUE_HINT}")
+
+
+def is_history_limit(error: BaseException) -> bool:
+    """Return whether an error reports a full history, which a retry cannot help."""
+    return isinstance(error, LimitExceeded) and (error.hint or "").endswith(CONTINUE_HINT)
+
+
+def check_can_resume(attempts: int) -> None:
+    """Raise ``LimitExceeded`` if a job with this many attempts in its history could never be claimed again."""
+    if attempts >= MAX_ATTEMPTS:
+        raise history_limit_error(f"a job can wait at most {MAX_ATTEMPTS} times (MAX_ATTEMPTS)", "wait less often")
+
+
+def check_signal_names(names: Sequence[str]) -> None:
+    if len(names) > MAX_SIGNAL_NAMES:
+        raise LimitExceeded(f"a wait accepts at most {MAX_SIGNAL_NAMES} signal names (MAX_SIGNAL_NAMES)", field="name")
+    for name in names:
+        check_step_name(name)
 
 
 def check_step(position: int, name: str) -> None:
     if not 0 <= position < MAX_STEPS:
-        raise LimitExceeded(
-            f"a job is limited to {MAX_STEPS} steps (MAX_STEPS)", field="name", hint="combine several steps into one"
+        raise history_limit_error(
+            f"a job is limited to {MAX_STEPS} steps (MAX_STEPS)", "combine several steps into one", "name"
         )
     check_step_name(name)
 

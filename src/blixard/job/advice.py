@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import math
 
+from blixard.domain.step import is_history_limit
 from blixard.errors import InvalidRequest
 
 
@@ -31,3 +32,16 @@ class RetryAfter(Exception):
     @property
     def __blixard_retry_after__(self) -> float:
         return self.seconds
+
+
+def is_retryable(error: BaseException) -> bool:
+    return getattr(type(error), "__blixard_retryable__", True) is not False and not is_history_limit(error)
+
+
+def attach_hint(error: BaseException, hint: str) -> None:
+    """Set the hint that is shown if the error ends the job and has no other hint."""
+    vars(error)["__blixard_hint__"] = hint
+
+
+def get_attached_hint(error: BaseException) -> str | None:
+    return vars(error).get("__blixard_hint__")

@@ -5,17 +5,20 @@ from __future__ import annotations
 import datetime as dt
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, ParamSpec, TypeVar, cast  # Payloads are arbitrary JSON.
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, cast  # Payloads are arbitrary JSON.
 
 import msgspec
 
 from blixard.domain.job_io.job_call import CHILD_OPTIONS, CallKind, ProgressReport
 from blixard.domain.rules.limits import MAX_NOTE_LENGTH, MAX_TIMEOUT_SECONDS
 from blixard.errors import InvalidRequest, JobCancelled
-from blixard.job.calls import JobCallSender, WorkerChannel
+from blixard.job.calls import JobCallSender, WorkerChannel, run_blocking
 from blixard.job.children import ChildRequests, assume_ignored
 from blixard.job.keywords import accept_keywords
 from blixard.job.steps import Steps
+
+if TYPE_CHECKING:
+    from blixard.job.step_options import StepOptions
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -44,7 +47,7 @@ class JobContext:
         self._info = facts
         self._channel = line
         self._calls = JobCallSender(line)
-        self._steps = Steps(self._calls, facts.id)
+        self._steps = Steps(self._calls, facts.id, facts.attempt)
         self._children = ChildRequests()
         self._deadline = None if facts.timeout is None else facts.started_at + int(facts.timeout * 1e6)
 
@@ -173,6 +176,7 @@ class JobContext:
         The result is stored as JSON before this method returns, so a tuple comes back as a list. An exception is stored
         too, and raised again until the job is retried. A step is identified by its name and plain arguments, or else by
         its position. If the job crashes before the outcome is stored, the next attempt calls the function again.
+        Use ``step_options`` to retry a step or to keep the type of its result.
 
         Raises ``StepChanged`` if the steps differ from an earlier attempt, ``InvalidRequest`` for an invalid name or
         result, and ``LimitExceeded`` if the result is too large or there are too many steps.
@@ -185,6 +189,17 @@ class JobContext:
     ) -> R:
         """Like ``step``, but for a coroutine function."""
         return cast("R", await self._steps.step_async(name, function, args, kwargs))
+
+    def step_options(self, *, retries: int = 0, returns: object = None) -> StepOptions:
+        """Return an object whose ``step`` and ``step_async`` methods use these options.
+
+        A step that raises is called up to ``retries`` more times. The job keeps its slot and waits 1 s, doubling up to
+        60 s, unless the error is ``RetryAfter`` or ``NonRetryable``. ``returns`` is the type of the result, such as
+        ``Decimal`` or a Pydantic model, which is preserved as with ``encoding="typed"``.
+        """
+        from blixard.job.step_options import StepOptions  # Imported lazily: it pulls in the typed encoding.
+
+        return StepOptions(self._steps, retries, returns, skips_delays=getattr(self._channel, "skips_delays", False))
 
     def sleep(self, duration: float | dt.timedelta) -> None:
         """Suspend the job for ``duration`` (seconds or a timedelta) without occupying a worker slot.
@@ -201,6 +216,27 @@ class JobContext:
         none arrives within ``timeout``.
         """
         return self._steps.wait_for(signal, timeout)
+
+    def wait_for_any(self, *signals: str, timeout: float | dt.timedelta | None = None) -> tuple[str, Any]:
+        """Wait for the oldest signal that has one of these names, and return its name and value.
+
+        The job is suspended as in ``wait_for``. Raises ``WaitTimedOut`` if none arrives within ``timeout``.
+        """
+        return run_blocking(self._steps.wait_for_any(signals, timeout, is_async=False))
+
+    async def wait_for_any_async(self, *signals: str, timeout: float | dt.timedelta | None = None) -> tuple[str, Any]:  # noqa: ASYNC109 -- durable
+        """Like ``wait_for_any``, but a workflow's other tasks keep running. A cancelled wait consumes no signal."""
+        return await self._steps.wait_for_any(signals, timeout, is_async=True)
+
+    def continue_as_new(self, /, *args: object, **kwargs: object) -> NoReturn:
+        """End this call of a workflow, and call its function again with these arguments and an empty history.
+
+        Like a return, this runs ``finally`` blocks and waits for the workflow's children. The job keeps its id and its
+        unconsumed signals, and a deployed function switches to its latest code.
+
+        Raises ``InvalidRequest`` outside a workflow's function, inside a step, or for invalid arguments.
+        """
+        self._steps.continue_as_new(args, kwargs)
 
     def tell(self, kind: str, payload: object) -> None:
         """Send a one-way message to the worker. This is a low-level method for features built on the channel."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import enum
 import hashlib
-from collections.abc import Callable
+import types
+import weakref
+from collections.abc import Callable, Iterable
 
 import msgspec
 
@@ -13,6 +16,8 @@ _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _VALUE_MODULES = frozenset(("datetime", "decimal", "fractions", "pathlib", "uuid"))
 """The modules whose objects are identified by their text."""
 _MAX_DEPTH = 50
+_MAX_OBJECTS = 1_000
+"""Nested objects to inspect per argument. A client, for example, may lead to most of the process."""
 
 
 class Fingerprint:
@@ -20,6 +25,8 @@ class Fingerprint:
 
     def __init__(self, value: object, describe_other: Callable[[object], object] = lambda _: "") -> None:
         self.has_set = False
+        self.objects: list[object] = []
+        """The objects that are not plain data."""
         self._describe_other = describe_other
         self._path: set[int] = set()
         self.digest = hashlib.sha256(self._describe(value)).hexdigest()[:32]
@@ -52,8 +59,50 @@ class Fingerprint:
         elif isinstance(value, enum.Enum | str | int | float | range) or _is_value_type(type(value)):
             content = str(value)
         else:
+            self.objects.append(value)
             content = self._describe_other(value)
         return [type(value).__name__.encode(), self._describe(content)]
+
+
+class ObjectDigests:
+    """Digests of objects' public attributes. Each is read once, since a replay skips the steps that change it."""
+
+    def __init__(self, salt: str) -> None:
+        self._salt = salt
+        self._known: dict[int, tuple[Callable[[], object], str]] = {}
+
+    def digest(self, objects: Iterable[object]) -> str:
+        return Fingerprint([self._salt, *map(self._digest_one, objects)]).digest
+
+    def _digest_one(self, value: object) -> str:
+        known = self._known.get(id(value))
+        if known is None or known[0]() is not value:
+            known = self._known[id(value)] = _make_reference(value), _digest_attributes(value)
+        return known[1]
+
+
+def _make_reference(value: object) -> Callable[[], object]:
+    try:
+        return weakref.ref(value)
+    except TypeError:
+        return lambda: value
+
+
+def _digest_attributes(root: object) -> str:
+    remaining = _MAX_OBJECTS
+
+    def list_public(value: object) -> dict[str, object]:
+        nonlocal remaining
+        remaining -= 1
+        if remaining < 0 or isinstance(value, type | types.ModuleType):
+            return {}
+        slots = [name for cls in type(value).__mro__ for name in vars(cls).get("__slots__", ())]
+        attributes = {name: getattr(value, name, None) for name in slots} | getattr(value, "__dict__", {})
+        return {name: item for name, item in attributes.items() if not name.startswith("_")}
+
+    with contextlib.suppress(Exception):  # Reading attributes may run the object's code.
+        return Fingerprint(root, list_public).digest
+    return ""
 
 
 def _is_value_type(cls: type) -> bool:

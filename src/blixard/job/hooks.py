@@ -26,6 +26,8 @@ class Hooks:
     def __init__(self) -> None:
         self.on_submit: list[Callable[[dict[str, str]], object]] = []
         self.middleware: list[Middleware] = []
+        self.strict_replay = False
+        """Whether a workflow stops, instead of warning, before a deploy makes it repeat a child."""
 
     def attach(self, function: object) -> None:
         """Apply the hooks to a function. Workers find functions by name, which need not lead through the app."""

@@ -4,76 +4,137 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import heapq
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Any  # Replies are arbitrary JSON.
 
 import msgspec
 
-from blixard.domain.step import RECORDS_PER_PAGE, FindStep, StepDone, StepFailed, StepKind, StepRecord, check_step
+from blixard.domain.step import (
+    RECORDS_PER_PAGE,
+    FindStep,
+    StepAnswer,
+    StepDone,
+    StepFailed,
+    StepKind,
+    StepRecord,
+    check_step,
+)
 from blixard.errors import InvalidRequest, JobCancelled, StepChanged
+from blixard.job.advice import attach_hint
 from blixard.job.calls import JobCallSender, warn
-from blixard.job.fingerprints import Fingerprint
+from blixard.job.fingerprints import Fingerprint, ObjectDigests
 from blixard.job.step_errors import dump_error, load_error
 
 Ask = Callable[[str, object], Awaitable[Any]]
-_Call = tuple[StepKind, str, str | None]
 ORDER_HINT = "every attempt must run the same steps; compute changing values inside a step, and use sorted() on sets"
+_STORED_ERROR_HINT = (
+    "a step raises its stored error again until the job is retried; to retry the step itself, use "
+    "current_job().step_options(retries=3).step(...)"
+)
 
 
 class StepRecords:
     """Thread-safe. ``salt`` makes the digests of equal arguments differ between jobs."""
 
+    _is_journaled = False
+    """Whether a journal keeps the calls in order, so that they need no further checks."""
+
     def __init__(self, calls: JobCallSender, salt: str) -> None:
         self._salt = salt
         self._lock = threading.Lock()
         self._records: dict[int, StepRecord] = {}
-        self._by_call: dict[_Call, list[int]] = {}
+        self._calls = calls
+        self._objects = ObjectDigests(salt)
+        self._queues: dict[Hashable, list[int]] = {}
+        """A heap of positions for each key under which records are looked up."""
+        self._results: dict[int, dict[int, StepAnswer]] = {}
+        """Pages of short results, by their first position."""
+        self._reached: dict[str, int] = {}
+        """By name, the highest position that a call has matched by its arguments."""
+        self._lent: set[Hashable] = set()
+        """The exact keys of the records that calls with other objects have used."""
         self._used: set[int] = set()
         self._next = 0
         """The lowest position that this attempt has not used."""
         self._borrowed: dict[str, set[str | None]] = {}
         """By name, the digests of the records that calls with other arguments have used."""
         self._is_positional = False
+        for record in self._read_records():
+            self._records[record.position] = record
+            self._enqueue(_call_key(record), record)
+            if record.object_digest is not None:
+                self._enqueue(_exact_key(record), record)
+
+    def _read_records(self) -> list[StepRecord]:
+        records: list[StepRecord] = []
         try:
-            while page := calls.ask("step_records", max(self._records, default=-1) + 1):
-                for record in msgspec.convert(page, list[StepRecord]):
-                    self._add(record)
+            while page := self._calls.ask("step_records", records[-1].position + 1 if records else 0):
+                records += msgspec.convert(page, list[StepRecord])
                 if len(page) < RECORDS_PER_PAGE:
                     break
         except InvalidRequest:  # Servers before 0.4 and fake jobs store neither arguments nor errors.
             self._is_positional = True
+        return records
 
-    def _add(self, record: StepRecord) -> None:
-        if self._records.setdefault(record.position, record) is record:
-            self._by_call.setdefault((record.kind, record.name, record.digest), []).append(record.position)
+    def _enqueue(self, key: Hashable, record: StepRecord) -> None:
+        heapq.heappush(self._queues.setdefault(key, []), record.position)
 
-    def match(self, kind: StepKind, name: str, arguments: object = None) -> StepRecord:
+    def _find(self, key: Hashable) -> StepRecord | None:
+        """Return the oldest unused record with this key."""
+        positions = self._queues.get(key)
+        while positions and positions[0] in self._used:
+            heapq.heappop(positions)
+        return self._records[positions[0]] if positions else None
+
+    def match(self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = ()) -> StepRecord:
         """Return the record of a call, which may be new. Raises ``StepChanged`` or ``InvalidRequest``."""
-        digest = None if arguments is None or self._is_positional else Fingerprint((self._salt, arguments)).digest
+        digest, object_digest = self._digest(arguments)
         with self._lock:
-            record = self._find((kind, name, digest)) or self._match_changed(StepRecord(self._next, kind, name, digest))
+            call = StepRecord(self._next, kind, name, digest, object_digest=object_digest, names=names)
+            record = self._match_equal(call) or self._match_changed(call)
             check_step(record.position, name)
             self._used.add(record.position)
             while self._next in self._used:
                 self._next += 1
-            return record
+            return msgspec.structs.replace(record, name=name, object_digest=object_digest, names=names)
 
-    def _find(self, call: _Call) -> StepRecord | None:
-        return self._records.get(min(set(self._by_call.get(call, ())) - self._used, default=-1))
+    def _digest(self, arguments: object) -> tuple[str | None, str | None]:
+        if arguments is None or self._is_positional:
+            return None, None
+        fingerprint = Fingerprint((self._salt, arguments))
+        if self._is_journaled or not fingerprint.objects:
+            return fingerprint.digest, None
+        return fingerprint.digest, self._objects.digest(fingerprint.objects)
+
+    def _match_equal(self, call: StepRecord) -> StepRecord | None:
+        """Return the oldest record with equal plain arguments, preferring one whose objects are equal too."""
+        record = self._find(_exact_key(call))
+        if record is None:
+            if _exact_key(call) in self._lent:
+                raise _mixed_up_error(call)
+            record = self._find(_call_key(call))
+            if record is not None and record.object_digest is not None and record.state != "retried":
+                self._lent.add(_exact_key(record))
+        if record is not None and call.digest is not None and not self._is_journaled:
+            self._reached[call.name] = max(record.position, self._reached.get(call.name, 0))
+        return record
 
     def _match_changed(self, call: StepRecord) -> StepRecord:
         if call.digest in self._borrowed.get(call.name, ()):
-            raise StepChanged(
-                f"the result of step {call.name!r} for these arguments was already returned for other arguments",
-                hint=ORDER_HINT,
-            )
+            raise _mixed_up_error(call)
         if call.position not in self._records:
             return call
         if (undigested := self._find((call.kind, call.name, None))) is not None:
             return undigested
         record = self._match_position(call)
-        if record.state in {"stored", "failed"}:
+        if record.kind is StepKind.STEP and record.state in {"stored", "failed"}:
+            if record.position < self._reached.get(call.name, 0):
+                raise StepChanged(
+                    f"this attempt has skipped calls of step {call.name!r}, and a new call would get their results",
+                    hint=ORDER_HINT,
+                )
             if call.name not in self._borrowed:
                 warn(
                     f"step {call.name!r} has other arguments than in an earlier attempt, whose result it returns; "
@@ -93,31 +154,75 @@ class StepRecords:
             )
         return record
 
+    def find_short_result(self, record: StepRecord) -> StepAnswer | None:
+        """Return the outcome that an earlier attempt stored, if it is short. Its neighbors are fetched with it."""
+        if record.state != "stored":
+            return None
+        first = record.position - record.position % RECORDS_PER_PAGE
+        if first not in self._results:
+            self._results[first] = {}
+            with contextlib.suppress(InvalidRequest):  # Servers before 0.5 return one result at a time.
+                page = self._calls.ask_json("step_results", msgspec.json.encode(first))
+                self._results[first] = msgspec.json.decode(page, type=dict[int, StepAnswer])
+        return self._results[first].get(record.position)
+
     async def load(self, record: StepRecord, ask: Ask) -> bytes | Exception | None:
         """Return a step's stored JSON or error, or None if it must run."""
         if record.state == "failed" and (stored := await ask("step_error", record.position)):
             try:
-                return load_error(base64.b64decode(stored))
+                loaded = load_error(base64.b64decode(stored))
             except Exception as error:  # noqa: BLE001 -- the class may have changed in any way
                 warn(f"step {record.name!r} runs again, because its error cannot be loaded: {error}")
+            else:
+                attach_hint(loaded, _STORED_ERROR_HINT)
+                return loaded
+        if (short := self.find_short_result(record)) is not None:
+            return bytes(short.value)
         if record.state == "stored" or self._is_positional:
             reply = await ask("step", FindStep(record.position, record.name))
             return msgspec.json.encode(reply.get("value")) if reply["is_over"] else None
         return None
 
-    async def store(self, record: StepRecord, started_at: int, outcome: bytes | Exception, ask: Ask) -> None:
-        """Durably store a step's JSON or error. Raises ``InvalidRequest`` if the JSON contains a secret."""
-        if isinstance(outcome, bytes):
-            done = StepDone(record.position, record.name, started_at, msgspec.Raw(outcome), record.digest)
-            try:
-                await ask("step_done", done)
-            except InvalidRequest:  # During a rolling upgrade, the worker may have moved to an older server.
-                await ask("step_done", msgspec.structs.replace(done, digest=None))
-        elif record.digest is not None and not isinstance(outcome, JobCancelled):
+    async def store_result(self, record: StepRecord, started_at: int, data: bytes, ask: Ask) -> int:
+        """Durably store a step's JSON. Raises ``InvalidRequest`` if it contains a secret or exceeds a limit.
+
+        Returns the size of the history's results if that is near its limit, and otherwise 0.
+        """
+        done = StepDone(record.position, record.name, started_at, msgspec.Raw(data), record.digest)
+        try:
+            total = await _send_report("step_done", done, record, ask)
+        except InvalidRequest:  # During a rolling upgrade, the worker may have moved to an older server.
+            total = await ask("step_done", msgspec.structs.replace(done, digest=None))
+        return total if isinstance(total, int) else 0
+
+    async def store_error(self, record: StepRecord, failure: Exception, ask: Ask) -> None:
+        """Durably store a step's error, or warn that the step will run again."""
+        if record.digest is not None and not isinstance(failure, JobCancelled):
             step = record.position, record.name, record.digest
             try:
-                await ask("step_failed", StepFailed(*step, base64.b64encode(dump_error(outcome)).decode()))
+                report = StepFailed(*step, base64.b64encode(dump_error(failure)).decode())
+                await _send_report("step_failed", report, record, ask)
             except Exception as error:  # noqa: BLE001 -- pickling runs the job's code
                 warn(f"step {record.name!r} will run again on replay, because its error cannot be stored: {error}")
                 with contextlib.suppress(InvalidRequest):
                     await ask("step_failed", StepFailed(*step, ""))
+
+
+async def _send_report(kind: str, report: StepDone | StepFailed, record: StepRecord, ask: Ask) -> Any:
+    if record.object_digest is not None:
+        with contextlib.suppress(InvalidRequest):  # Servers before 0.5 reject the field.
+            return await ask(kind, msgspec.structs.replace(report, object_digest=record.object_digest))
+    return await ask(kind, report)
+
+
+def _call_key(record: StepRecord) -> Hashable:
+    return record.kind, record.name, record.digest
+
+
+def _exact_key(record: StepRecord) -> Hashable:
+    return record.kind, record.name, record.digest, record.object_digest
+
+
+def _mixed_up_error(call: StepRecord) -> StepChanged:
+    message = f"the result of step {call.name!r} for these arguments was already returned for other arguments"
+    return StepChanged(message, hint=ORDER_HINT)

@@ -5,16 +5,29 @@ from __future__ import annotations
 import datetime as dt
 import threading
 import time
+import zlib
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any  # Values are arbitrary JSON.
+from typing import TYPE_CHECKING, Any, NoReturn  # Values are arbitrary JSON.
 
 import msgspec
 
 from blixard.domain.job_io.job_call import ChildRequest
-from blixard.domain.step import Pause, StepAnswer, StepKind, StepRecord, check_pause, check_step_value
+from blixard.domain.job_io.job_warning import WarningTopic
+from blixard.domain.rules.limits import MAX_ATTEMPTS, MAX_HISTORY_BYTES, MAX_NAME_LENGTH, MAX_STEPS
+from blixard.domain.step import (
+    Pause,
+    StepAnswer,
+    StepKind,
+    StepRecord,
+    check_pause,
+    check_signal_names,
+    check_step_value,
+)
+from blixard.domain.values.json_changes import find_changed_type
 from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest, WaitTimedOut
 from blixard.job.calls import JobCallSender, run_blocking
+from blixard.job.long_runs import OLD_MAX_STEP_BYTES, OLD_MAX_STEPS, HistoryReporter
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
@@ -34,8 +47,10 @@ class JobSuspended(BaseException):
 class Steps:
     """The durable calls of one attempt of the job ``job_id``. Workflows use a subclass."""
 
-    def __init__(self, calls: JobCallSender, job_id: str) -> None:
+    def __init__(self, calls: JobCallSender, job_id: str, attempt: int = 1) -> None:
         self.calls = calls
+        self.reporter = HistoryReporter(calls)
+        self._attempt_number = attempt
         self._job_id = job_id
         self._lock = threading.Lock()
         self._loaded: StepRecords | None = None
@@ -54,7 +69,7 @@ class Steps:
     def step(self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         async def body() -> bytes | Exception:
             try:
-                return _encode(function(*args, **kwargs))
+                return self._encode(name, function(*args, **kwargs))
             except Exception as error:  # noqa: BLE001 -- stored, then raised
                 return error
 
@@ -65,22 +80,47 @@ class Steps:
     ) -> Any:
         async def body() -> bytes | Exception:
             try:
-                return _encode(await function(*args, **kwargs))
+                return self._encode(name, await function(*args, **kwargs))
             except Exception as error:  # noqa: BLE001 -- stored, then raised
                 return error
 
         return _unwrap(await self._run(name, (args, kwargs), body, is_async=True))
 
+    def _encode(self, name: str, value: object) -> bytes:
+        try:
+            data = require_json(value, "the step's result")
+        except InvalidRequest as error:
+            hint = f"declare its type with step_options(returns=...), or {error.hint}"
+            raise InvalidRequest(error.message, field=error.field, hint=hint) from error.__cause__
+        check_step_value(len(data))
+        if (type_name := find_changed_type(value)) is not None:
+            text = f"step {name!r} returns its {type_name} as plain JSON; step_options(returns=...) keeps the type"
+            self.reporter.warn(WarningTopic.TYPES, text, key=type_name)
+        return data
+
+    def _match(self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = ()) -> StepRecord:
+        record = self._records.match(kind, name, arguments, names)
+        if record.position >= OLD_MAX_STEPS:
+            self.reporter.exclude_old_workers()
+        self.reporter.warn_near_limit(record.position + 1, MAX_STEPS, "steps")
+        return record
+
     async def _run(self, name: str, arguments: object, body: StepBody, *, is_async: bool) -> bytes | Exception:
         ask = self.calls.ask_async if is_async else self._ask_blocking
-        record = self._records.match(StepKind.STEP, name, arguments)
+        record = self._match(StepKind.STEP, name, arguments)
         stored = await self._records.load(record, ask)
         return await self._execute(record, body, ask) if stored is None else stored
 
     async def _execute(self, record: StepRecord, body: StepBody, ask: Ask) -> bytes | Exception:
         started_at = _now()
         outcome = await body()
-        await self._records.store(record, started_at, outcome, ask)
+        if isinstance(outcome, Exception):
+            await self._records.store_error(record, outcome, ask)
+            return outcome
+        if len(outcome) > OLD_MAX_STEP_BYTES:
+            self.reporter.exclude_old_workers()
+        total = await self._records.store_result(record, started_at, outcome, ask)
+        self.reporter.warn_near_limit(total, MAX_HISTORY_BYTES, "bytes of step results")
         return outcome
 
     async def _ask_blocking(self, kind: str, payload: object) -> Any:
@@ -96,15 +136,49 @@ class Steps:
             raise WaitTimedOut(f"signal {signal!r} was not received within {seconds:g} s")
         return msgspec.json.decode(state.value)
 
-    def _pause(self, kind: StepKind, name: str, seconds: float | None) -> StepAnswer:
-        record = self._records.match(kind, name)
+    async def wait_for_any(
+        self,
+        signals: tuple[str, ...],
+        timeout: float | dt.timedelta | None,  # noqa: ASYNC109 -- it is durable
+        *,
+        is_async: bool,
+    ) -> tuple[str, Any]:
+        if not signals or not all(isinstance(name, str) for name in signals):
+            hint = "pass each name as an argument: wait_for_any('approve', 'reject', timeout=60)"
+            raise InvalidRequest(f"expected the names of signals, got {signals!r:.200}", field="name", hint=hint)
+        names = tuple(sorted(set(signals)))
+        check_signal_names(names)
+        seconds = None if timeout is None else _to_seconds("timeout", timeout)
+        self.reporter.require_upgrade("wait_for_any")
+        pause = StepKind.WAIT, _name_wait(names), seconds, names
+        state = await self._pause_async(*pause) if is_async else self._pause(*pause)
+        if state.signal is None:
+            raise WaitTimedOut(f"signal {' or '.join(map(repr, names))} was not received within {seconds or 0:g} s")
+        return state.signal, msgspec.json.decode(state.value)
+
+    def continue_as_new(self, args: tuple[object, ...], kwargs: dict[str, object]) -> NoReturn:
+        del args, kwargs
+        raise InvalidRequest(
+            "only a workflow can continue as new", hint="add workflow=True; in tests, use blixard.testing.inline"
+        )
+
+    async def _pause_async(
+        self, kind: StepKind, name: str, seconds: float | None, names: tuple[str, ...]
+    ) -> StepAnswer:
+        return self._pause(kind, name, seconds, names)
+
+    def _pause(self, kind: StepKind, name: str, seconds: float | None, names: tuple[str, ...] = ()) -> StepAnswer:
+        record = self._match(kind, name, names=names)
         if not (state := self._check_pause(record, seconds)).is_over:
+            self.reporter.warn_near_limit(self._attempt_number, MAX_ATTEMPTS, "attempts")
             raise JobSuspended(record.position)
         return state
 
-    def _check_pause(self, record: StepRecord, seconds: float | None) -> StepAnswer:
-        """Start a sleep or wait unless it has started, and return its state."""
-        pause = msgspec.json.encode(Pause(record.position, record.name, seconds))
+    def _check_pause(self, record: StepRecord, seconds: float | None, *, peek: bool = False) -> StepAnswer:
+        """Start a sleep or wait unless it has started, and return its state. A peek consumes no signal."""
+        if (stored := self._records.find_short_result(record)) is not None:
+            return stored
+        pause = msgspec.json.encode(Pause(record.position, record.name, seconds, record.names, peek))
         return msgspec.json.decode(self.calls.ask_json(record.kind, pause), type=StepAnswer)
 
     def submit(self, request: ChildRequest) -> str:
@@ -120,10 +194,11 @@ def _unwrap(outcome: bytes | Exception) -> Any:
     return msgspec.json.decode(outcome)
 
 
-def _encode(value: object) -> bytes:
-    data = require_json(value, "the step's result")
-    check_step_value(len(data))
-    return data
+def _name_wait(names: tuple[str, ...]) -> str:
+    """Return the step name of a wait for these signals."""
+    name = " or ".join(names)
+    checksum = f"… {zlib.crc32(name.encode()):08x}"
+    return name if len(name) <= MAX_NAME_LENGTH else name[: MAX_NAME_LENGTH - len(checksum)] + checksum
 
 
 def _to_seconds(field: str, value: float | dt.timedelta) -> float:

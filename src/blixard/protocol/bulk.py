@@ -80,11 +80,13 @@ class NewCodeRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Retry a failed job and its pipeline, optionally with updated code.
 
     ``code`` maps the digest of each old bundle or module to the digest of its replacement, which must already be
-    uploaded. ``dry_run`` changes nothing and lists the jobs and their current code.
+    uploaded. ``dry_run`` changes nothing and lists the jobs and their current code. ``reopen`` names failed children
+    or maps of a workflow that run again although its code has handled their failures.
     """
 
     code: dict[str, str] = {}
     dry_run: bool = False
+    reopen: list[str] = []
 
 
 class PipelineJobView(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -1,23 +1,19 @@
-"""Warns, once per function, when JSON serialization changes the type of an argument or result."""
+"""Warns, once per function, when JSON serialization changes the type of an argument, result or signal."""
 
 from __future__ import annotations
 
 import collections
 import functools
-import itertools
 import logging
 import re
 from collections.abc import Callable
-from typing import Any  # Arguments can be of any type.
 
-from blixard.domain.values.json_text import survives_round_trip
+from blixard.domain.values.json_changes import find_changed_type
 from blixard.domain.values.signatures import get_signature
 
 logger = logging.getLogger(__name__)
 _MAX_CHECKS = 100
 """Number of calls to inspect per function, and of values per call. Inspecting more would slow down large maps."""
-_MAX_ITEMS = 1000
-_PLAIN = frozenset((type(None), bool, int, float, str))
 _HARMLESS = re.compile(
     r"(?:None|inspect._empty|bool|int|float|str|list|tuple|dict\[str,|Any|object|typing\.|<class|[\s\[\]|,.'>])*"
 )
@@ -30,7 +26,7 @@ def warn_if_arguments_change(function: Callable[..., object], arguments: object)
     name = _qualified_name(function)
     if _check_counts[name] < _MAX_CHECKS:
         _check_counts[name] += 1
-        if (type_name := _find_change(arguments)) is not None:
+        if (type_name := find_changed_type(arguments)) is not None:
             _warn(name, "an argument", type_name)
 
 
@@ -39,6 +35,17 @@ def warn_if_result_changes(function: Callable[..., object], value: object) -> No
     kind = _changed_result(function)
     if kind is not None and value not in (None, [], {}) and _check_counts[_qualified_name(function)] < _MAX_CHECKS:
         _warn(_qualified_name(function), "the result", kind)
+
+
+def warn_if_signal_changes(value: object) -> None:
+    """Log a warning, once per type, if the value of a signal will arrive as another type."""
+    if (type_name := find_changed_type(value)) is not None:
+        _warn_signal_type(type_name)
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_signal_type(type_name: str) -> None:
+    logger.warning("a signal's value of type %s arrives as plain JSON; convert it after the wait", type_name)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -68,21 +75,3 @@ def _warn(name: str, what: str, kind: str) -> None:
 
 def _qualified_name(function: Callable[..., object]) -> str:
     return f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', function)}"
-
-
-def _find_change(value: Any) -> str | None:
-    """Return the type name of the first value that JSON changes. Tuples, which become lists, are ignored."""
-    pending = collections.deque([value])
-    for _ in range(_MAX_ITEMS):
-        if not pending:
-            return None
-        item = pending.popleft()
-        if type(item) in {list, tuple}:
-            pending.extend(itertools.islice(item, _MAX_ITEMS))
-        elif type(item) is dict:
-            if other := [key for key in itertools.islice(item, _MAX_ITEMS) if not isinstance(key, str)]:
-                return f"dict with keys of type {type(other[0]).__qualname__}"
-            pending.extend(itertools.islice(item.values(), _MAX_ITEMS))
-        elif type(item) not in _PLAIN and not survives_round_trip(item):
-            return type(item).__qualname__
-    return None

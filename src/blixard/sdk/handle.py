@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast  # Jobs yield arbitrary values.
@@ -19,6 +19,7 @@ from blixard.domain.values.json_text import require_json
 from blixard.errors import JobFailed
 from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
+from blixard.sdk.changes import warn_if_signal_changes
 from blixard.sdk.connection import current_workflow
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.parent import Parent
@@ -181,7 +182,13 @@ class JobHandle(Parent, Generic[R_co]):
         """Cancel the job and return its state. Raises ``InvalidTransition`` if it has already finished."""
         return self.client.cancel(self.id).state
 
-    def retry(self, *, new_code: bool | str | os.PathLike[str] = False, pipeline: bool = False) -> JobState:
+    def retry(
+        self,
+        *,
+        new_code: bool | str | os.PathLike[str] = False,
+        pipeline: bool = False,
+        reopen: str | Sequence[str] = (),
+    ) -> JobState:
         """Requeue a failed or cancelled job and return its state. Raises ``InvalidTransition`` in any other state.
 
         ``pipeline=True`` also requeues the jobs that failed or were cancelled along with it. Completed jobs keep their
@@ -191,17 +198,23 @@ class JobHandle(Parent, Generic[R_co]):
         function, the code is looked up in the current directory; pass a path to select the file. Raises
         ``InvalidRequest`` if the code is not found or lacks a function that would be called again.
 
+        ``reopen`` takes the ids of a workflow's failed children or maps. They run again even though the workflow has
+        handled their failures. It implies ``pipeline=True``.
+
         Jobs keep the options they were submitted with. A warning lists any that the new code has changed.
         """
         self._result = None
-        if pipeline and new_code is False:
-            return self._retried_state(self.client.retry_with_code(self.id, NewCodeRequest()).jobs)
+        children = [reopen] if isinstance(reopen, str) else list(reopen)
+        if (pipeline or children) and new_code is False:
+            return self._retried_state(self.client.retry_with_code(self.id, NewCodeRequest(reopen=children)).jobs)
         if new_code is False:
             return self.client.retry(self.id).state
         from blixard.sdk.new_code import NewCodeRetrier  # Imported lazily: it pulls in the bundler.
 
         file = None if new_code is True else Path(new_code)
-        retried = self.client.call(lambda client: NewCodeRetrier(client, file, self._function).retry(self.id))
+        retried = self.client.call(
+            lambda client: NewCodeRetrier(client, file, self._function).retry(self.id, reopen=children)
+        )
         for warning in retried.warnings:
             logger.warning("%s", warning)
         return self._retried_state(retried.jobs)
@@ -217,9 +230,9 @@ class JobHandle(Parent, Generic[R_co]):
         ``key`` is an idempotency key: repeating it does not send a second signal. Raises ``InvalidTransition`` if the
         job has finished.
         """
-        self.client.signal(
-            self.id, SignalRequest(name=name, value=msgspec.Raw(require_json(value, "the signal's value")), key=key)
-        )
+        data = require_json(value, "the signal's value")
+        warn_if_signal_changes(value)
+        self.client.signal(self.id, SignalRequest(name=name, value=msgspec.Raw(data), key=key))
 
     def _decode_yielded(self, value: msgspec.Raw) -> Any:
         plain = msgspec.json.decode(value)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any  # Arguments and results can be of any typ
 import msgspec
 
 from blixard.domain.payload import Encoding
-from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_JOB_CALL_BYTES
+from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES
 from blixard.domain.values.converters import NotCarried
 from blixard.domain.values.encodings import read_value, suggest_replacement, write_value
 from blixard.domain.values.json_text import encode_json
@@ -63,10 +63,9 @@ def encode_arguments(
 
 def check_size(data: bytes) -> bytes:
     """Return the encoded arguments unchanged, or raise ``LimitExceeded`` if they are too large."""
-    if len(data) > MAX_JOB_CALL_BYTES and current_workflow() is not None:
+    if len(data) > MAX_ARGUMENTS_BYTES and current_workflow() is not None:
         raise LimitExceeded(
-            f"the arguments are {len(data)} bytes; the limit in a workflow is {MAX_JOB_CALL_BYTES} "
-            "(MAX_JOB_CALL_BYTES)",
+            f"the arguments are {len(data)} bytes; the limit is {MAX_ARGUMENTS_BYTES} (MAX_ARGUMENTS_BYTES)",
             field="arguments",
             hint="create the data in another child, and pass that child's handle instead of its result",
         )

@@ -23,7 +23,7 @@ from blixard.domain.rules.limits import MAX_CLAIM, MAX_CPUS, MAX_INLINE_RESULT_B
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
-from blixard.domain.step import NEVER, SUSPENDED, StepAnswer, StepKind
+from blixard.domain.step import NEVER, SUSPENDED, Pause, StepAnswer, StepKind
 from blixard.domain.worker import APP_LABEL, Registration, WorkerOffer
 from blixard.execution.worker.artifacts import ArtifactShipper
 from blixard.execution.worker.bound_results import bind_results
@@ -88,8 +88,8 @@ class InlineWorker:
         self._numbers: dict[str, int] = {}
         self._gateway = LocalGateway(plane, DEFAULT_NAMESPACE)
         self._calls = itertools.count(1)
-        self._listening: set[str] = set()
-        """Jobs waiting for a signal. The clock is not advanced for them, since the test may still send it."""
+        self._listening: dict[str, set[int]] = {}
+        """The positions of each job's open waits. The clock is not advanced for them, since the test may signal."""
         self._racing: set[str] = set()
         """Workflows waiting for children or a timer. Meanwhile, the time that jobs really take advances the clock."""
         self._claimed_at = 0.0
@@ -113,13 +113,12 @@ class InlineWorker:
         request = JobCallRequest(ref=call.ref, number=next(self._calls), kind=kind, payload=msgspec.Raw(payload))
         reply = bytes((await self._gateway.call(call.session, request)).payload)
         if kind == StepKind.WAIT and not msgspec.json.decode(reply, type=StepAnswer).is_over:
-            self._listening.add(call.ref.job_id)
-        if (
-            kind == WorkflowCall.SUSPEND
-            and (until := msgspec.json.decode(payload, type=Suspension)).ids
-            and until.wake_at
-        ):
-            self._racing.add(call.ref.job_id)
+            self._listening.setdefault(call.ref.job_id, set()).add(msgspec.json.decode(payload, type=Pause).position)
+        if kind == WorkflowCall.SUSPEND:
+            until = msgspec.json.decode(payload, type=Suspension)
+            self._listening.get(call.ref.job_id, set()).intersection_update(until.steps)
+            if until.ids and until.wake_at:
+                self._racing.add(call.ref.job_id)
         if kind == WorkflowCall.SUBMIT:
             for children in msgspec.json.decode(payload, type=ChildSubmission).calls:
                 self.expect(children.spec.requirements)
@@ -138,7 +137,7 @@ class InlineWorker:
                 await self._sync(session, [failed], want=0)
                 reply = await self._sync(session, want=1)
             for claimed in reply.claimed:
-                self._listening.discard(claimed.ref.job_id)
+                self._listening.pop(claimed.ref.job_id, None)
                 self._racing.discard(claimed.ref.job_id)
                 self._claimed_at = time.monotonic()
                 return await self._complete(session, claimed, reply)
@@ -244,7 +243,9 @@ class InlineWorker:
             job.id: job.run_at
             for job in page.jobs
             # A workflow that waits only for its children is never due.
-            if job.id not in self._listening and (job.attempt or self.waiters.count) and job.run_at < to_datetime(NEVER)
+            if not self._listening.get(job.id)
+            and (job.attempt or self.waiters.count)
+            and job.run_at < to_datetime(NEVER)
         }
         # A child may be waiting for the test, so its workflow's timer expires only if the test waits too.
         if not (due if self.waiters.count else due.keys() - self._racing):

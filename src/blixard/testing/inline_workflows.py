@@ -23,7 +23,7 @@ class WorkflowThread:
 
     def __init__(self, code: Callable[[], CallOutcome], *, replay: bool) -> None:
         self.is_paused = False
-        self._replay = replay
+        self.replays = replay
         self._runs_steps = True
         self._to_test: queue.SimpleQueue[CallOutcome | Callable[[], None] | None] = queue.SimpleQueue()
         self._resume: queue.SimpleQueue[bool] = queue.SimpleQueue()
@@ -48,7 +48,7 @@ class WorkflowThread:
         self._resume.put(False)
 
     def pause(self, *, in_step: bool) -> bool:
-        self.is_paused = is_paused = in_step or not self._replay
+        self.is_paused = is_paused = in_step or not self.replays
         error = JobSuspended() if is_paused else finish_middleware(TEST_CONTEXT.get(), JobSuspended())
         self._to_test.put(outcome_from_exception(error, None))
         return is_paused and self._resume.get()

@@ -27,6 +27,9 @@ class FakeJob:
     to custom handlers.
     """
 
+    skips_delays = True
+    """Makes a step's retries start immediately."""
+
     def __init__(self, facts: JobInfo, answers: Mapping[str, CallHandler] | None = None) -> None:
         self.context = JobContext(facts, self)
         self.progress: list[ProgressReport] = []
@@ -90,6 +93,8 @@ class FakeJob:
                 return StepAnswer(is_over=True)
             case "wait":
                 return self._receive_signal(msgspec.json.decode(payload, type=Pause))
+            case "long_run" | "warn":
+                return None
             case "child_options":  # a fake job has no options to compare with
                 return []
             case "submit":
@@ -102,9 +107,9 @@ class FakeJob:
 
     def _receive_signal(self, pause: Pause) -> StepAnswer:
         for index, (name, value) in enumerate(self._signals):
-            if name == pause.name:
+            if name in (pause.names or [pause.name]):
                 del self._signals[index]
-                return StepAnswer(is_over=True, value=msgspec.Raw(encode_json(value)))
+                return StepAnswer(is_over=True, value=msgspec.Raw(encode_json(value)), signal=name)
         if pause.seconds is None:
             raise InvalidRequest(
                 f"the job is waiting for the signal {pause.name!r}, which the test has not sent",

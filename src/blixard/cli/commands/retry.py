@@ -47,6 +47,7 @@ MAX_SEARCHED = 100
         "retry --pipeline",
         "retry --new-code",
         "retry --new-code pipeline.py",
+        "retry job_01jd… --reopen child_7c1e…",
         "retry --failed --name report --since 1h --dry-run",
         "retry --error ConnectionError --yes",
         "retry --all",
@@ -62,6 +63,12 @@ def retry(
         bool, option("--pipeline", help="Also retry the pipeline's failed and cancelled jobs.")
     ] = False,
     new_code: Annotated[bool, option("--new-code", help="Use the current code, from FILE if one is given.")] = False,
+    reopen: Annotated[
+        list[str] | None,
+        option(
+            "--reopen", metavar="ID", help="Also run a workflow's child or map whose failure it handled. Repeatable."
+        ),
+    ] = None,
     *,
     selection: bulk.BulkOptions,
 ) -> int:
@@ -73,10 +80,12 @@ def retry(
         job_ids = None
     if failed:
         selection = msgspec.structs.replace(selection, states=[*(selection.states or []), StateWord.FAILED])
+    if reopen and (selection.has_filter or sum(not arg.endswith(CODE_SUFFIXES) for arg in job_ids or ()) != 1):
+        raise InvalidRequest("--reopen needs the id of one workflow", hint="blixard retry WORKFLOW --reopen CHILD")
     if new_code:
-        return _retry_with_new_code(invocation, job_ids or [], selection)
-    if pipeline:
-        return _retry_pipelines(invocation, job_ids or [], selection)
+        return _retry_with_new_code(invocation, job_ids or [], selection, reopen or [])
+    if pipeline or reopen:
+        return _retry_pipelines(invocation, job_ids or [], selection, reopen or [])
     bulk.check_selection(job_ids or [], selection, BulkAction.RETRY)
     if selection.has_filter:
         return bulk.apply_by_filter(invocation, BulkAction.RETRY, selection)
@@ -124,7 +133,9 @@ async def _warn_if_code_changed(client: AsyncClient, job_id: str) -> None:
             )
 
 
-def _retry_with_new_code(invocation: Invocation, args: list[str], selection: bulk.BulkOptions) -> int:
+def _retry_with_new_code(
+    invocation: Invocation, args: list[str], selection: bulk.BulkOptions, reopen: list[str]
+) -> int:
     files = [arg for arg in args if arg.endswith(CODE_SUFFIXES)]
     ids = [arg for arg in args if arg not in files]
     if len(files) > 1:
@@ -136,13 +147,14 @@ def _retry_with_new_code(invocation: Invocation, args: list[str], selection: bul
     file = Path(files[0]) if files else None
     if file is not None and not file.is_file():
         raise InvalidRequest(f"file not found: {file}", field="--new-code", hint="check the path")
-    return _retry_pipelines(invocation, ids, selection, file, with_code=True)
+    return _retry_pipelines(invocation, ids, selection, reopen, file, with_code=True)
 
 
 def _retry_pipelines(
     invocation: Invocation,
     ids: list[str],
     selection: bulk.BulkOptions,
+    reopen: list[str],
     file: Path | None = None,
     *,
     with_code: bool = False,
@@ -160,12 +172,13 @@ def _retry_pipelines(
                 return 1
         else:
             selected = [await resolve_id(client, job_ref) for job_ref in ids] or [await _find_failed(client, file)]
+        children = [child if is_batch_id(child) else await resolve_id(client, child) for child in reopen]
         retrier = NewCodeRetrier(client, file)
 
         async def retry_one(job_id: str) -> PipelineRetry:
             if with_code:
-                return await retrier.retry(job_id, dry_run=selection.dry_run)
-            reply = await client.retry_with_code(job_id, NewCodeRequest(dry_run=selection.dry_run))
+                return await retrier.retry(job_id, dry_run=selection.dry_run, reopen=children)
+            reply = await client.retry_with_code(job_id, NewCodeRequest(dry_run=selection.dry_run, reopen=children))
             return PipelineRetry(reply.jobs, {})
 
         done: dict[str, PipelineJobView] = {}

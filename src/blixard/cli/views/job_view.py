@@ -154,6 +154,8 @@ def describe_job(job: JobDetail, events: Sequence[EventView], tree: JobTree, *, 
     if job.error is not None:
         lines += ["", (job.error.traceback or describe_error(job.error)).rstrip()]
         lines += [wrap_text(sys.stdout, job.error.hint, indent="hint: ")] if job.error.hint else []
+    for warning in job.warnings:
+        lines += ["", f"warning: {warning}"]
     if job.not_kept is not None:
         lines += ["", job.not_kept.describe()]
     if job.after:

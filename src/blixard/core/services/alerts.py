@@ -16,11 +16,12 @@ from blixard.core.services.jobs.job_queries import MAX_BACKLOGS, BacklogView, Jo
 from blixard.core.storage.repositories.all import Repositories
 from blixard.core.storage.repositories.webhooks import StoredWebhook
 from blixard.domain.clock import Clock
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.state_machine import JobState
 from blixard.protocol.history import HistoryRange
 from blixard.protocol.jobs import Reason
 from blixard.protocol.schedules import MAX_RECENT_RUNS
-from blixard.protocol.troubles import DISK_FULL, DISK_LOW, TRIGGER_FAILURE, Trouble
+from blixard.protocol.troubles import DISK_FULL, DISK_LOW, JOB_WARNING, TRIGGER_FAILURE, Trouble
 from blixard.protocol.webhooks import WebhookState
 
 BLOCKING_CODES = {
@@ -44,6 +45,8 @@ MIN_AUTH_FAILURES = 5
 """Consecutive trigger messages with an invalid signature that raise an alert."""
 REJECTION_SECONDS = 24 * 3600
 """How long the alert for a rejected trigger message lasts."""
+WARNING_SECONDS = 24 * 3600
+"""How long the alert for a job's warning lasts."""
 MAX_NAMES_SHOWN = 3
 MAX_FAILING = 100
 """Maximum number of failing schedules or job names examined."""
@@ -78,6 +81,7 @@ class AlertService:
             *await self._find_failing_schedules(namespace),
             *await self._find_failing_triggers(namespace),
             *await self._find_failing_webhooks(namespace),
+            *await self._find_job_warnings(namespace),
         ]
 
     async def _find_low_space(self) -> list[Trouble]:
@@ -142,6 +146,20 @@ class AlertService:
             return []
         text = f"{failed:,} jobs like {failing[0][0]!r} failed in the last hour"
         return [Trouble(code="jobs_fail", text=text, unblock=_SEE_PROBLEMS)]
+
+    async def _find_job_warnings(self, namespace: str) -> list[Trouble]:
+        """Return an alert for each of the latest jobs that may repeat work or are near a limit."""
+        since = self._clock.now() - WARNING_SECONDS * 1_000_000
+        found = []
+        for topic in (WarningTopic.NEW_CODE, WarningTopic.LIMIT):
+            warnings = await self._repositories.steps.list_recent_warnings(namespace, topic, since, MAX_NAMES_SHOWN)
+            found += [
+                Trouble(
+                    code=JOB_WARNING, text=f"Job {job_id}: {text}", unblock=f"run `blixard job {job_id}` for details"
+                )
+                for job_id, text in warnings.items()
+            ]
+        return found
 
     async def _find_failing_schedules(self, namespace: str) -> list[Trouble]:
         failing = [

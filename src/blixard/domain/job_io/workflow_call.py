@@ -12,11 +12,11 @@ from blixard.domain.grants import Grants
 from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation, VmMode
-from blixard.domain.rules.limits import KIB, MAX_JOB_CALL_BYTES, WireInt
+from blixard.domain.rules.limits import KIB, MAX_STEPS, WireInt
 from blixard.domain.spec import JobSpec
 
-PAGE_BYTES = MAX_JOB_CALL_BYTES - KIB
-"""Size of the items in one call or reply, which leaves room for the envelope."""
+PAGE_BYTES = 255 * KIB
+"""Size of the items in one page. With its envelope, it fits in a call of release 0.4, which relies on this size."""
 BLOB_PAGE_BYTES = PAGE_BYTES // 4 * 3
 """Bytes of a large result per reply, before base64 encoding."""
 KNOWN_PER_PAGE = 2_500
@@ -41,6 +41,8 @@ class WorkflowCall(enum.StrEnum):
     """The id of a child and an offset; a page of its result, if that is a blob."""
     SUSPEND = "workflow_suspend"
     """``Suspension``, or only its ids; whether there is anything to wait for."""
+    CONTINUE = "workflow_continue"
+    """``Continuation``; nothing. It takes effect if the attempt then ends as suspended."""
     POLL = "workflow_poll"
     """``ChildPoll``; ``ChildEnds``."""
     JOURNAL = "workflow_journal"
@@ -67,7 +69,7 @@ class EntryKind(enum.StrEnum):
     UPGRADE = "upgrade"
     """The run was started by release 0.3, without a journal."""
     END = "end"
-    """The failures that ended the run."""
+    """A failure or a refused call that ended the run. ``retry --reopen`` appends these too."""
     VERSION = "version"
     """The digest of the installed code that the following entries come from."""
     NEW_CODE = "new_code"
@@ -99,6 +101,16 @@ class Suspension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     is_any: bool = False
     steps: list[WireInt] = []
     wake_at: WireInt | None = None
+
+
+class Continuation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The encoded arguments of a workflow's next history.
+
+    ``unread`` lists the waits whose outcomes the code has not received. Their signals are queued again.
+    """
+
+    arguments: msgspec.Raw
+    unread: Annotated[list[WireInt], msgspec.Meta(max_length=MAX_STEPS)] = []
 
 
 class ChildPoll(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -146,6 +158,8 @@ class WorkflowState(msgspec.Struct, frozen=True, kw_only=True):
     function: str = ""
     """The workflow's ``module:qualname``, unless it is a script."""
     image: Image | None = None
+    continued_after: int = 0
+    """The attempt that ended the previous history."""
 
 
 class ChildCalls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -52,8 +52,8 @@ MAX_DRAWN_NODES = 80
 """Nodes of a tree that the dashboard draws."""
 MAX_CHILDREN = 1_000
 """Unfinished children per job."""
-MAX_WORKFLOW_CHILDREN = 10_000
-"""Children per workflow, finished or not, including the jobs of its maps."""
+MAX_WORKFLOW_CHILDREN = 100_000
+"""Children per history of a workflow, finished or not, including the jobs of its maps."""
 MAX_WORKFLOW_DEPTH = 16
 """Nesting depth of workflows."""
 MAX_JOURNAL_ENTRIES = 50_000
@@ -90,16 +90,20 @@ MIN_SECRET_BYTES = 4
 MAX_SECRETS = 1_000
 """Secrets per namespace."""
 MAX_SECRETS_PER_JOB = 32
-MAX_STEPS = 1_000
-"""Durable steps, sleeps and waits per job, combined."""
-MAX_STEP_BYTES = 192 * KIB
+MAX_STEPS = 25_000
+"""Durable steps, sleeps and waits per history of a job, combined."""
+MAX_HISTORY_BYTES = 256 * MIB
+"""Combined size of the step results and errors in a history, except those of at most 1 KiB."""
+MAX_STEP_BYTES = 1 * MIB
 """Size of a step's result as JSON."""
 MAX_HERE_ENTRIES = 1_000
 """Files and directories from the submitter's directory that appear in a job's working directory."""
 MAX_STDIN_BYTES = 1024 * MIB
 """Size of a job's standard input."""
 MAX_SIGNALS = 1_000
-"""Signals per job, including those already received."""
+"""Unconsumed signals per job."""
+MAX_SIGNAL_NAMES = 32
+"""Names in one ``wait_for_any``."""
 MAX_SIGNAL_BYTES = 64 * KIB
 MAX_ERROR_CLASSES = 32
 """Base classes recorded for an exception. The most distant ones are dropped."""
@@ -127,7 +131,7 @@ MAX_ATTEMPTS = 10_000
 DEFAULT_MAX_LOST = 3
 DEFAULT_OUTPUT_BYTES = 10 * MIB
 """Combined stdout and stderr captured per attempt."""
-MAX_JOB_CALL_BYTES = 256 * KIB
+MAX_JOB_CALL_BYTES = 1280 * KIB
 """Size of a call from a job to its worker, and of the reply, as JSON."""
 MAX_REPORT_LINE_BYTES = 64 * KIB
 """Size of one report line from a command or Wasm module."""

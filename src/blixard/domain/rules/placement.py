@@ -44,11 +44,14 @@ IMAGE_LABEL = _feature_label("image")
 _VM_BUILDS = _feature_label("vm-builds")
 _HEADERS = _feature_label("headers")
 _JOURNAL_LABEL = "blixard-workflow-journal"
+LONG_RUNS_LABEL = _feature_label("long-runs")
+"""Added to a running job's class once its history holds something that release 0.4 cannot replay."""
 _TICKS, _TICK_VARIABLE = _feature_label("scheduled-for"), "BLIXARD_SCHEDULED_FOR"
 FEATURES: Mapping[str, str] = {
     _TICKS: _TICK_VARIABLE,
     _HEADERS: "job headers",
     _JOURNAL_LABEL: "workflows from release 0.4",
+    LONG_RUNS_LABEL: "steps and workflows from release 0.5",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
     _VM_BUILDS: "building images safely for virtual machines",
     _TYPED_VALUES: "encoding='typed'",

@@ -171,6 +171,8 @@ class JobDetail(JobView, frozen=True, kw_only=True, omit_defaults=True):
     after: list[ParentView] = []
     """The job's dependencies, at most 1,000."""
     headers: dict[str, str] = {}
+    warnings: list[str] = []
+    """Warnings about the job's steps and children, from any of its attempts."""
 
 
 class AttemptView(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -18,26 +18,32 @@ from blixard.domain.job_io.workflow_call import (
     ChildEnd,
     ChildEnds,
     ChildPoll,
+    ChildRoute,
     JournalPage,
     KnownChild,
     WorkflowCall,
     WorkflowState,
 )
-from blixard.domain.rules.batch import is_batch_id
+from blixard.domain.rules.batch import batch_job_id, is_batch_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.domain.state_machine import JobState
 from blixard.errors import BlixardError, InvalidRequest
 from blixard.job.context import JobContext, get_calls
 from blixard.job.current import exit_job
 from blixard.job.hooks import finish_middleware
+from blixard.job.long_runs import HistoryReporter
 from blixard.job.steps import JobSuspended
-from blixard.protocol.jobs import JobResult
+from blixard.protocol.jobs import JobDetail, JobResult
+from blixard.sdk.replay.open_files import OpenFiles
 
 T = TypeVar("T")
 
 
 class InlineHost(Protocol):
     """Replaces the exit of the process under ``testing.inline``."""
+
+    replays: bool
+    """Whether a suspension abandons the workflow's thread."""
 
     def pause(self, *, in_step: bool) -> bool:
         """Report a suspension. Return True in the next attempt, or False if this thread is abandoned."""
@@ -60,12 +66,15 @@ class Attempt:
         self.job = job
         self.calls = get_calls(job)
         self.calls.is_blocking = True
+        self.reporter = HistoryReporter(self.calls)
         self.host = INLINE_HOST.get()
+        self._files = OpenFiles(owns_process=self.host is None)
         self.thread = threading.current_thread()
         self.lock = threading.Condition()
         """Protects the journal and the waits. Reentrant, and never held while the workflow's code runs."""
         self.is_in_code = False
         self.is_over = False
+        self.has_run_steps = False
         self._is_abandoned = False
         self._clock_offset = 0
         self.asked: set[str] = set()
@@ -78,6 +87,11 @@ class Attempt:
         self._unread: dict[str, None] = {}
         self.read_ahead(self.known)
         self._unpolled = list(self.known)
+
+    @property
+    def number(self) -> int:
+        """The number of this attempt within the current history."""
+        return self.job.attempt - self.workflow.continued_after
 
     def _load_children(self) -> None:
         self.known: dict[str, KnownChild] = {}
@@ -108,6 +122,11 @@ class Attempt:
 
     def call(self, kind: WorkflowCall, payload: object, reply: type[T]) -> T:
         return msgspec.json.decode(self.ask(kind, payload), type=reply)
+
+    def fetch_detail(self, job_id: str) -> JobDetail:
+        """Return the details of a child, or of a map's first job."""
+        route = ChildRoute("job", batch_job_id(job_id, 0) if is_batch_id(job_id) else job_id, msgspec.Raw(b"null"))
+        return self.call(WorkflowCall.REQUEST, route, JobDetail)
 
     def check_running(self) -> None:
         if self._is_abandoned:
@@ -188,6 +207,8 @@ class Attempt:
 
     def suspend(self, journal_length: int, *, in_step: bool) -> None:
         """End the attempt without unwinding the code. Returns only under ``inline``, in the next attempt."""
+        if self.host is None or self.host.replays:
+            self._flush_files()
         if self.host is None:
             exit_job(finish_middleware(self.job, JobSuspended()))
         if not self.host.pause(in_step=in_step):
@@ -205,10 +226,15 @@ class Attempt:
         with self.lock:
             if not self.is_in_code:
                 raise error
+            self._flush_files()
             if self.host is None:
                 exit_job(finish_middleware(self.job, error))
             self.host.abandon(error)
             self._halt()
+
+    def _flush_files(self) -> None:
+        if self.has_run_steps and self.is_in_code:
+            self._files.flush()
 
     def _halt(self) -> NoReturn:
         """Block an abandoned workflow's thread. Its other threads unwind, or they would keep Python from exiting."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from typing import cast
 
 import msgspec
 
@@ -24,15 +25,18 @@ from blixard.domain.job_io.workflow_call import (
 )
 from blixard.domain.payload import Encoding, FunctionPayload
 from blixard.domain.rules.batch import batch_id, batch_identity, batch_job_id
-from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_JOB_CALL_BYTES
+from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_JOB_CALL_BYTES, MAX_WORKFLOW_CHILDREN
 from blixard.domain.text.spec_text import describe_call
 from blixard.domain.values.encodings import write_value
+from blixard.domain.values.json_text import survives_round_trip
 from blixard.errors import LimitExceeded, QuotaExceeded
 from blixard.job.calls import run_blocking
 from blixard.job.fingerprints import Fingerprint
+from blixard.job.long_runs import OLD_MAX_CALL_BYTES
 from blixard.sdk.connection import CallTemplate
+from blixard.sdk.replay.attempt import IN_STEP
 from blixard.sdk.replay.failures import Failures
-from blixard.sdk.replay.journal import JournalCommand
+from blixard.sdk.replay.journal import CallShape, JournalCommand
 from blixard.sdk.replay.notices import cleaned_up_error, divergence_error
 from blixard.sdk.replay.scheduler import WorkflowScheduler
 from blixard.sdk.replay.specs import ChildSpecs
@@ -49,7 +53,9 @@ class _Unordered(bytes):
 
 def identify_arguments(encoding: Encoding, arguments: object, data: bytes) -> bytes:
     """Return ``data``, the encoded arguments, with what their key needs. The other encodings sort sets themselves."""
-    if encoding is Encoding.MSGPACK or (encoding is Encoding.JSON and data.count(b"[") > 2):
+    if encoding is Encoding.MSGPACK or (
+        encoding is Encoding.JSON and data.count(b"[") > 2 and not _is_plain(arguments)
+    ):
         fingerprint = Fingerprint(arguments, partial(write_value, encoding))
         if fingerprint.has_set:
             data = _Unordered(data)
@@ -57,11 +63,21 @@ def identify_arguments(encoding: Encoding, arguments: object, data: bytes) -> by
     return data
 
 
+def _is_plain(arguments: object) -> bool:
+    """Return whether ``(args, kwargs)`` holds only JSON types. This is much faster than a fingerprint."""
+    args, kwargs = cast("tuple[Sequence[object], dict[str, object]]", arguments)
+    return survives_round_trip([list(args), dict(kwargs)])
+
+
 class Children:
     def __init__(self, scheduler: WorkflowScheduler, failures: Failures, root: str | None) -> None:
         self._scheduler = scheduler
         self._attempt = scheduler.attempt
         self._failures = failures
+        self._changes = scheduler.changes
+        self._shapes: dict[str, CallShape] = {}
+        """The earlier shape of each reused call that the present code writes differently."""
+        self._job_count = sum(child.jobs for child in self._attempt.known.values())
         self._specs = ChildSpecs(root, self._attempt.workflow)
         self._planned: dict[str, tuple[CallTemplate, NewJob]] = {}
         self._to_reopen: dict[str, Callable[[], object]] = {}
@@ -78,21 +94,24 @@ class Children:
         """Return the key and id of a call or map, from its function, arguments and dependencies."""
         self._attempt.check_replayable()
         edges = sorted((edge.job, edge.on) for edge in job.after), [(item.job, item.path) for item in job.results]
-        call, scope = (
-            msgspec.json.encode([self._specs.get_function_name(template), edges]),
-            self._attempt.workflow.scope,
-        )
+        function = self._specs.get_function_name(template)
+        call = msgspec.json.encode([function, edges]).decode()
+        scope = self._attempt.workflow.scope
 
-        def derive(parts: Iterable[bytes]) -> tuple[str, str]:
-            key = (
-                self._scheduler.number(batch_identity(kind, call.decode(), parts)[:32]) if arguments else EMPTY_MAP.key
-            )
+        def derive(parts: Iterable[bytes], number: Callable[[str], str] = self._scheduler.number) -> tuple[str, str]:
+            key = number(batch_identity(kind, call, parts)[:32]) if arguments else EMPTY_MAP.key
             return key, child_id(scope, key) if kind == "call" else batch_id(map_identity(scope, key), 1)
 
         found = derive(data.identity if isinstance(data, _Unordered) else data for data in arguments)
         if self._scheduler.journal.is_upgraded and _Unordered in map(type, arguments):
             old = derive(arguments)
             found = old if old[1] in self._attempt.known else found
+        if arguments and found[1] not in self._attempt.known:
+            for shape, reshaped in self._changes.iter_spellings(_get_name(template), function, arguments):
+                if derive(reshaped, self._scheduler.peek_number)[1] in self._attempt.known:
+                    found = derive(reshaped)
+                    self._shapes[found[1]] = shape
+                    break
         self._failures.after[found[1]] = job.after
         return found
 
@@ -110,18 +129,28 @@ class Children:
         for job_id, (template, job) in planned.items():
             if job_id not in self._scheduler.journal.owed:
                 action = f"submits {self._describe(template, bytes(job.arguments))}"
+                if job_id in new:
+                    function = self._specs.get_function_name(template)
+                    self._changes.check_child(job_id, function, bytes(job.arguments), action, planned)
             await self._command(job_id, template, action, partial(self._resubmit, template, job))
         if new:
             await self._scheduler.perform(next(iter(new)), action, partial(self._send, submission, action))
             self._attempt.asked.update(new)
+            self._count_jobs(len(new))
+
+    def _count_jobs(self, added: int) -> None:
+        self._job_count += added
+        self._attempt.reporter.warn_near_limit(self._job_count, MAX_WORKFLOW_CHILDREN, "children")
 
     def _describe(self, template: CallTemplate, arguments: bytes) -> str:
         function = self._specs.get_function_name(template)
         return describe_call(FunctionPayload(function=function, encoding=template.options.encoding), arguments)
 
     async def _command(self, job_id: str, template: CallTemplate, action: str, reopen: Callable[[], None]) -> None:
-        name = template.options.name or template.name
-        await self._scheduler.command(job_id, name, action=action, cleanup=template.options.cleanup)
+        name = _get_name(template)
+        await self._scheduler.command(
+            job_id, name, action=action, cleanup=template.options.cleanup, shape=self._shapes.get(job_id)
+        )
         if (known := self._attempt.known.get(job_id)) is not None:
             self._attempt.asked.add(job_id)
             if known.runs_again:
@@ -143,15 +172,37 @@ class Children:
             latest[kind].jobs.append(job)
         return ChildSubmission(calls)
 
-    async def submit_inheriting(self, request: ChildRequest, send: Callable[[], str]) -> str:
-        """Submit a child for ``current_job().submit``, whose id the server chooses."""
-        identity = Fingerprint((request.key, request.function, bytes(request.arguments))).digest
+    async def submit_inheriting(self, request: ChildRequest, send: Callable[[ChildRequest], str]) -> str:
+        """Submit a child for ``current_job().submit``, whose id the server derives from the request's key."""
+        if history := self._attempt.workflow.continued_after:
+            request = msgspec.structs.replace(request, key=f"{history} {request.key}")
         call = f"submit({request.function})"
-        job_id = (await self._scheduler.request(identity, call, lambda: send().encode())).decode()
+        request, shape = self._match_request(request, call)
+        if len(msgspec.json.encode(request)) > OLD_MAX_CALL_BYTES:
+            self._attempt.reporter.exclude_old_workers()
+        reply = await self._scheduler.request(
+            _identify_request(request), call, lambda: send(request).encode(), shape=shape
+        )
+        job_id = reply.decode()
         self._attempt.asked.add(job_id)
         if job_id in self._attempt.known and self._attempt.known[job_id].runs_again:
-            self._to_reopen[job_id] = send
+            self._to_reopen[job_id] = partial(send, request)
         return job_id
+
+    def _match_request(self, request: ChildRequest, call: str) -> tuple[ChildRequest, CallShape | None]:
+        """Return the request as earlier code wrote it, with its shape if that differs. Exit if it may repeat work."""
+        submitted = self._scheduler.journal.child_ids
+        key = self._scheduler.peek_number(_identify_request(request))
+        if key in submitted or IN_STEP.get():
+            return request, None
+        arguments = bytes(request.arguments)
+        for shape, (reshaped,) in self._changes.iter_spellings(call, request.function, [arguments]):
+            earlier = msgspec.structs.replace(request, arguments=msgspec.Raw(reshaped))
+            if self._scheduler.peek_number(_identify_request(earlier)) in submitted:
+                return earlier, shape
+        action = f"submits {describe_call(FunctionPayload(function=request.function), arguments)}"
+        self._changes.check_child(key, request.function, arguments, action)
+        return request, None
 
     async def submit_map(self, template: CallTemplate, arguments: Sequence[bytes]) -> str:
         key, batch = self._identify("map", template, template.options.model(), arguments)
@@ -160,10 +211,13 @@ class Children:
         else:
             action = f"submits a map that starts with {self._describe(template, arguments[0])}"
             send, known = partial(self._send_map, template, arguments, key), self._attempt.known.get(batch)
+            if known is None:
+                self._changes.check_child(batch, self._specs.get_function_name(template), b"", action)
             await self._command(batch, template, action, partial(send, 0, ""))
             if known is None or known.jobs < len(arguments):
                 rest = partial(send, 0, action) if known is None else partial(send, known.jobs, "")
                 await self._scheduler.perform(batch, action, rest)
+                self._count_jobs(len(arguments) - (known.jobs if known else 0))
         self._attempt.asked.add(batch)
         self._attempt.sizes[batch] = len(arguments)
         return batch
@@ -199,6 +253,8 @@ class Children:
                 field="arguments",
                 hint="pass a child's handle instead of its result, and use submit_batch instead of a large group",
             )
+        if size > OLD_MAX_CALL_BYTES:
+            self._attempt.reporter.exclude_old_workers()
         with translate_error_fields():
             if new and self._awaited and not self._first_new:
                 # Release 0.3 did not record rejected calls, so they look new.
@@ -226,6 +282,14 @@ class Children:
             for job_id in ids:
                 self._to_reopen.pop(job_id)()
             self._attempt.evict_failures()
+
+
+def _get_name(template: CallTemplate) -> str:
+    return template.options.name or template.name
+
+
+def _identify_request(request: ChildRequest) -> str:
+    return Fingerprint((request.key, request.function, bytes(request.arguments))).digest
 
 
 async def _sleep(seconds: float) -> None:

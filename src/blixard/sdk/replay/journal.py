@@ -8,8 +8,13 @@ import msgspec
 
 from blixard.domain.job_io.workflow_call import PAGE_BYTES, EntryKind, JournalEntry, JournalPage, WorkflowCall
 from blixard.domain.rules.batch import parent_batch_id
+from blixard.domain.rules.limits import MAX_JOURNAL_ENTRIES
 from blixard.domain.step import StepRecord
 from blixard.sdk.replay.attempt import Attempt
+
+CallShape = tuple[int, tuple[str, ...]]
+"""The number of a call's positional arguments, and its keywords in order."""
+_REFUSED = "refused "
 
 
 class JournalCommand(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -19,6 +24,10 @@ class JournalCommand(msgspec.Struct, frozen=True, omit_defaults=True):
     line: str = ""
     cleanup: bool = False
     step: StepRecord | None = None
+    shape: CallShape | None = None
+    """How earlier code wrote this call, if the present code writes it differently."""
+    is_checked: bool = False
+    """Whether it was compared with ``Journal.skipped``. Release 0.4 did not, and what it accepted stays accepted."""
 
 
 class Observation(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -53,6 +62,17 @@ class Journal:
         self.discarded: set[bytes] = set()
         self.waived: dict[str, JournalCommand] = {}
         """The commands that followed a failure that was then retried."""
+        self.skipped: dict[str, JournalCommand] = {}
+        """The commands from before a change of code that the new code has not repeated."""
+        self.unconfirmed: dict[str, EntryKind] = {}
+        """Those whose change the user has not accepted, each with its cause: ``NEW_CODE`` or ``VERSION``."""
+        self.accepted: set[str] = set()
+        """The commands that stopped the run before its latest ``--new-code``."""
+        self.shapes: dict[str, dict[CallShape, None]] = {}
+        """By job name, the shapes under which calls have been reused."""
+        self.child_ids: dict[str, str] = {}
+        """The child of each ``current_job().submit`` command."""
+        self.ever_failed: set[str] = set()
         self.is_upgraded = False
         self.is_retry = False
         """Whether the latest entry is a retry."""
@@ -73,14 +93,9 @@ class Journal:
     def _apply(self, entry: JournalEntry) -> None:
         match entry.kind:
             case EntryKind.COMMAND:
-                command = msgspec.json.decode(entry.value, type=JournalCommand)
-                self._commands[entry.key] = self.length, command
-                self._last_command, self._ended_by = self.length, []
-                if command.step is not None:
-                    self.steps[command.step.position] = command.step
+                self._apply_command(entry.key, msgspec.json.decode(entry.value, type=JournalCommand))
             case EntryKind.OBSERVATION:
-                self._observations[entry.key] = self.length, msgspec.json.decode(entry.value, type=Observation)
-                self._carried.discard(entry.key)
+                self._apply_observation(entry.key, msgspec.json.decode(entry.value, type=Observation))
             case EntryKind.TIMER:
                 self.deadlines[entry.key] = msgspec.json.decode(entry.value, type=int)
             case EntryKind.DISCARDED:
@@ -94,9 +109,38 @@ class Journal:
             case EntryKind.RETRY:
                 self._retry()
             case EntryKind.VERSION:
+                self._skip_commands(self.length, EntryKind.VERSION)
                 self._version, self._commands, self._carried = entry.key, {}, set(self._observations)
         self.is_retry = entry.kind is EntryKind.RETRY or (self.is_retry and entry.kind is EntryKind.VERSION)
         self.length += 1
+
+    def _apply_command(self, key: str, command: JournalCommand) -> None:
+        self._commands[key] = self.length, command
+        self._last_command = self.length
+        self._ended_by = []
+        if command.step is not None:
+            self.steps[command.step.position] = command.step
+        if command.shape is not None:
+            self.shapes.setdefault(command.call, {})[command.shape] = None
+        self.skipped.pop(key, None)
+        self.unconfirmed.pop(key, None)
+        if not command.is_checked:
+            self.skipped.clear()
+        if not command.is_checked or key in self.accepted:
+            self.unconfirmed.clear()
+            self.accepted.clear()
+
+    def _apply_observation(self, key: str, seen: Observation) -> None:
+        self._observations[key] = self.length, seen
+        self._carried.discard(key)
+        self.ever_failed.update(seen.failed)
+        if seen.data.startswith(b"child_"):
+            self.child_ids[key] = seen.data.decode()
+
+    def _skip_commands(self, end: int, cause: EntryKind) -> None:
+        commands = {key: command for key, (at, command) in self._commands.items() if at < end}
+        self.skipped = commands | self.skipped
+        self.unconfirmed |= dict.fromkeys(commands, cause)
 
     def _retry(self) -> None:
         """Forget the failure that ended the run and what no command followed. Waive the commands after that failure."""
@@ -108,7 +152,10 @@ class Journal:
             if at < self._last_command and key not in reopened and not (at > cut and seen.is_transient)
         }
         self.waived |= {key: command for key, (at, command) in self._commands.items() if at > cut}
-        cut = -1 if self._has_new_code else cut
+        if self._has_new_code:
+            self._skip_commands(cut, EntryKind.NEW_CODE)
+            self.accepted = {key.removeprefix(_REFUSED) for key in self._ended_by if key.startswith(_REFUSED)}
+            cut = -1
         self._commands = {key: item for key, item in self._commands.items() if item[0] < cut}
         self._carried |= {key for key, (at, _) in self._observations.items() if at > cut}
         self.deadlines, self._ended_by, self._has_new_code = {}, [], False
@@ -133,6 +180,20 @@ class Journal:
         """Return the failures that a retry must not reopen."""
         return sorted({name for _, seen in self._observations.values() for name in seen.failed})
 
+    def list_permanent(self) -> list[str]:
+        """Return the subjects of the failures that the next retry would not reopen."""
+        reopened = self._find_reopened()
+        return [
+            seen.subject
+            for key, (at, seen) in self._observations.items()
+            if seen.failed and at < self._last_command and key not in reopened
+        ]
+
+    def record_refusal(self, key: str) -> None:
+        """Durably record that this command stops the run, so that ``--new-code`` can accept it."""
+        self.append(EntryKind.END, _REFUSED + key)
+        self.flush()
+
     def find_position(self, key: str) -> int | None:
         return self._observations[key][0] if key in self._observations else None
 
@@ -155,6 +216,7 @@ class Journal:
 
     def flush(self) -> None:
         with self._attempt.exit_on_error():
+            self._attempt.reporter.warn_near_limit(self.length, MAX_JOURNAL_ENTRIES, "journal entries")
             while self._unwritten:
                 count = size = 0
                 for entry in self._unwritten:

@@ -7,8 +7,8 @@ import functools
 import itertools
 import math
 import selectors
+import sys
 import threading
-import warnings
 from asyncio import _enter_task, _leave_task
 from collections import deque
 from collections.abc import Callable
@@ -24,13 +24,17 @@ MAX_SPINS = 10_000
 SCHEDULER: ContextVar[WorkflowScheduler | None] = ContextVar("blixard workflow scheduler", default=None)
 _IN_LOOP: ContextVar[bool] = ContextVar("blixard between the callbacks of a workflow's loop", default=False)
 _as_completed = asyncio.as_completed
+_new_event_loop = asyncio.new_event_loop
 
 
 def install_loop() -> None:
     """Make ``asyncio.run`` use a ``WorkflowLoop`` wherever ``SCHEDULER`` is set. Other code is not affected."""
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+    for module in (asyncio, asyncio.events):
+        vars(module)["new_event_loop"] = functools.partial(_new_loop, _new_event_loop)
+    if sys.version_info < (3, 14) and hasattr(asyncio, "get_event_loop_policy"):
+        # In these versions, get_event_loop() also creates a loop, and does so through the policy.
         policy = asyncio.get_event_loop_policy()
-    vars(policy).setdefault("new_event_loop", functools.partial(_new_loop, policy.new_event_loop))
+        vars(policy).setdefault("new_event_loop", functools.partial(_new_loop, policy.new_event_loop))
     vars(asyncio)["as_completed"] = _as_completed_in_order
 
 

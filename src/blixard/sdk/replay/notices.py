@@ -6,13 +6,11 @@ import itertools
 import os
 from pathlib import Path
 
-import msgspec
-
 from blixard.domain.artifact import OUTPUT_VARIABLE
-from blixard.domain.job_io.workflow_call import ChildRoute, EntryKind, WorkflowCall
-from blixard.domain.rules.batch import batch_job_id, is_batch_id
+from blixard.domain.job_io.workflow_call import EntryKind
+from blixard.domain.rules.batch import is_batch_id, parent_batch_id
 from blixard.errors import StepChanged
-from blixard.job.advice import NonRetryable
+from blixard.job.advice import NonRetryable, attach_hint
 from blixard.job.calls import warn
 from blixard.protocol.jobs import JobDetail
 from blixard.sdk.replay.attempt import Attempt
@@ -21,17 +19,20 @@ from blixard.sdk.replay.journal import Journal, JournalCommand
 MAX_NAMES = 10
 
 
+def describe_child(job_id: str, detail: JobDetail) -> str:
+    """Describe the call of a child or map. For a map, ``detail`` is its first job."""
+    call = detail.display_call or detail.name
+    return f"a map that starts with {call}" if is_batch_id(job_id) else call
+
+
 def divergence_error(attempt: Attempt, key: str, command: JournalCommand, action: str) -> StepChanged:
     """Return the error for an attempt that does ``action`` before it has repeated a command."""
-    call = command.call
-    if key in attempt.known:
-        route = ChildRoute("job", batch_job_id(key, 0) if is_batch_id(key) else key, msgspec.Raw(b"null"))
-        call = attempt.call(WorkflowCall.REQUEST, route, JobDetail).display_call or call
-        call = f"a map that starts with {call}" if is_batch_id(key) else call
+    call = describe_child(key, attempt.fetch_detail(key)) if key in attempt.known else command.call
+    locks = "A wait runs no `finally` block, so acquire locks in a step too. " if action.startswith("raises") else ""
     return StepChanged(
         f"the workflow called {call}{command.line} in an earlier attempt, but now {action} instead",
         hint="a workflow restarts after each wait and must repeat its calls; read files, times and random values in "
-        "current_job().step(...) or in a child, and use sorted() on sets. To accept the change, run "
+        f"current_job().step(...) or in a child, and use sorted() on sets. {locks}To accept the change, run "
         f"`blixard retry --new-code {attempt.job.id}`",
     )
 
@@ -41,6 +42,19 @@ def cleaned_up_error(attempt: Attempt, call: str) -> NonRetryable:
         f"the workflow cannot be retried, because {call} has cleaned up after its failure; start a new run with "
         f"`blixard rerun {attempt.job.id}`"
     )
+
+
+def suggest_reopening(attempt: Attempt, journal: Journal, error: BaseException) -> None:
+    """Give the error that ends a run a hint that lists the failed children that a plain retry would keep."""
+    subjects = dict.fromkeys(parent_batch_id(subject) or subject for subject in journal.list_permanent())
+    if ids := [job_id for job_id in subjects if job_id in attempt.asked]:
+        flags = " ".join(f"--reopen {job_id}" for job_id in ids[:MAX_NAMES])
+        others = f"; `blixard jobs --parent {attempt.job.id} --state failed` lists more" if ids[MAX_NAMES:] else ""
+        attach_hint(
+            error,
+            "a retry keeps the failures that the workflow has handled, unless it raises `from` their errors; to run "
+            f"those jobs again: `blixard retry {attempt.job.id} {flags}`{others}",
+        )
 
 
 def warn_waived(journal: Journal) -> None:

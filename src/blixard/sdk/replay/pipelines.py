@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from blixard.errors import InvalidRequest
+from blixard.domain.job_io.job_warning import WarningTopic
+from blixard.job.long_runs import HistoryReporter
 from blixard.sdk.awaiting.lazy_map import LazyMap
-from blixard.sdk.workflow import Pipeline, PlannedCall
+from blixard.sdk.workflow import Pipeline
 
 logger = logging.getLogger(__name__)
 
@@ -35,18 +36,15 @@ def _replace_leaves(value: object, replace: Callable[[object], object]) -> objec
     return replace(value)
 
 
-def check_unused(unused: dict[object, str], *, has_children: bool) -> None:
-    """Raise ``InvalidRequest`` for an unused map, or for an unused chain or group in a run without children.
-
-    Anything else only causes a warning, since code may build several pipelines and submit one of them.
-    """
-    for item, name in unused.items():
-        if isinstance(item, LazyMap):
-            raise InvalidRequest(
-                f"{name} was never submitted, because its results were not read",
-                hint="wrap the map in list(), return it, or use submit_batch()",
-            )
-        if not has_children and not isinstance(item, PlannedCall):
-            raise InvalidRequest(f"{name} was never submitted", hint="call .submit() on it, or return it")
-    for name in dict.fromkeys(unused.values()):
-        logger.warning("%s was never submitted; call .submit() on it, or return it", name)
+def warn_unused(unused: dict[object, str], reporter: HistoryReporter) -> None:
+    """Warn about maps and pipelines that were never submitted. It is no error, since code may return early."""
+    warnings = dict.fromkeys(
+        f"{name} was never submitted, because its results were not read; wrap it in list(), or use submit_batch()"
+        if isinstance(item, LazyMap)
+        else f"{name} was never submitted; call .submit() on it, or return it"
+        for item, name in unused.items()
+    )
+    for warning in warnings:
+        logger.warning("%s", warning)
+    if warnings:
+        reporter.store_warning(WarningTopic.UNUSED, "; ".join(warnings))

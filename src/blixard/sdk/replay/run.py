@@ -6,13 +6,23 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
-from blixard.domain.job_io.workflow_call import FAILED_PER_PAGE, EntryKind, FailedChild, Suspension, WorkflowCall
+import msgspec
+
+from blixard.domain.job_io.workflow_call import (
+    FAILED_PER_PAGE,
+    Continuation,
+    EntryKind,
+    FailedChild,
+    Suspension,
+    WorkflowCall,
+)
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.batch import parent_batch_id
 from blixard.domain.rules.workflow_children import unsupported_feature_error
-from blixard.errors import BlixardError, JobCancelled, JobError, WorkerLost
+from blixard.errors import BlixardError, InvalidRequest, JobCancelled, JobError, WorkerLost
 from blixard.job.context import replace_steps
 from blixard.job.current import current_job
+from blixard.job.steps import JobSuspended
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.batch import Batch
 from blixard.sdk.connection import CallTemplate, activate_workflow
@@ -21,11 +31,12 @@ from blixard.sdk.replay.attempt import Attempt
 from blixard.sdk.replay.child_errors import add_cause
 from blixard.sdk.replay.children import Children, identify_arguments
 from blixard.sdk.replay.client import BlockingWorkflowClient, WorkflowClient
+from blixard.sdk.replay.continuation import ContinuedAsNew
 from blixard.sdk.replay.failures import Failures, child_failed_error
 from blixard.sdk.replay.journal import Journal
 from blixard.sdk.replay.loop import SCHEDULER, install_loop
-from blixard.sdk.replay.notices import cleaned_up_error, warn_missing, warn_waived
-from blixard.sdk.replay.pipelines import check_unused, submit_returned
+from blixard.sdk.replay.notices import cleaned_up_error, suggest_reopening, warn_missing, warn_waived
+from blixard.sdk.replay.pipelines import submit_returned, warn_unused
 from blixard.sdk.replay.scheduler import WorkflowScheduler, block
 from blixard.sdk.replay.steps import WorkflowSteps
 from blixard.sdk.results import PARENT_ENDED
@@ -64,7 +75,8 @@ class WorkflowRun:
         self.client = BlockingWorkflowClient(self._calls)
         self._children = Children(self.scheduler, self._failures, root)
         self.scheduler.on_gate, self.scheduler.on_suspend = self._children.reopen, self._children.check_upgraded
-        replace_steps(self.attempt.job, WorkflowSteps(self.scheduler, self._children))
+        self._steps = WorkflowSteps(self.scheduler, self._children, encoding)
+        replace_steps(self.attempt.job, self._steps)
 
     def identify(self, encoding: Encoding, arguments: object, data: bytes) -> bytes:
         return identify_arguments(encoding, arguments, data)
@@ -124,27 +136,52 @@ class WorkflowRun:
                 for subject in dict.fromkeys(self._iter_sources(error, set())):
                     journal.append(EntryKind.END, subject)
                 journal.flush()
+                suggest_reopening(self.attempt, journal, error)
             raise
         # Users see the log of the last attempt.
         warn_missing(journal)
         if not has_warned:
             warn_waived(journal)
+        if self._steps.next_arguments is not None:
+            continuation = Continuation(msgspec.Raw(self._steps.next_arguments), self._steps.list_unread())
+            self.attempt.ask(WorkflowCall.CONTINUE, continuation)
+            raise JobSuspended
         return value
+
+    def _call_code(self, code: Callable[[], object]) -> object:
+        """Return the code's result, or None if it continues as new."""
+        try:
+            value = code()
+        except ContinuedAsNew:
+            return None
+        except BaseExceptionGroup as group:
+            continued, errors = group.split(ContinuedAsNew)
+            if continued is None:
+                raise
+            if errors is not None:
+                raise errors from None
+            return None
+        if self._steps.next_arguments is not None:
+            raise InvalidRequest(
+                "the workflow returned after calling continue_as_new",
+                hint="await the task that calls it, and do not catch BaseException",
+            )
+        return submit_returned(value)
 
     def _run_to_end(self, code: Callable[[], object]) -> object:
         self.attempt.is_in_code = True
         try:
-            value = submit_returned(code())
+            value = self._call_code(code)
         except (Exception, SystemExit) as error:
             self._wait_for_children(f"raises {type(error).__name__}")
             if (isinstance(error, SystemExit) and not error.code) or self._failures.find_source(error):
                 self._check_children(error)
             if isinstance(error, SystemExit) and not error.code:
-                check_unused(self.unused, has_children=bool(self.attempt.asked))
+                warn_unused(self.unused, self.attempt.reporter)
             raise
-        self._wait_for_children("returns")
+        self._wait_for_children("returns" if self._steps.next_arguments is None else "continues as new")
         self._check_children(None)
-        check_unused(self.unused, has_children=bool(self.attempt.asked))
+        warn_unused(self.unused, self.attempt.reporter)
         return self._resolve(value)
 
     def _wait_for_children(self, action: str) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextvars import ContextVar
 from typing import NoReturn, TypeVar
@@ -20,7 +20,8 @@ from blixard.errors import BlixardError
 from blixard.job.calls import run_blocking
 from blixard.protocol.transport.problems import Problem, error_from_problem, problem_from_error
 from blixard.sdk.replay.attempt import IN_STEP, Attempt
-from blixard.sdk.replay.journal import Journal, JournalCommand, Observation
+from blixard.sdk.replay.changed_code import ChangedCode
+from blixard.sdk.replay.journal import CallShape, Journal, JournalCommand, Observation
 from blixard.sdk.replay.notices import divergence_error, warn_discarded
 from blixard.sdk.replay.waits import Lane, Wait, find_line
 
@@ -35,6 +36,10 @@ BUSY_SECONDS = 1.0
 DIVERGED_SECONDS = 3.0
 """How long a call waits at the gate, since another thread may still repeat the missing command."""
 DIVERGED_IO_SECONDS = 30.0
+MAX_SLEEP_IN_PLACE = 5.0
+"""The longest ``asyncio.sleep`` that does not suspend a workflow without unfinished children."""
+SLEEP_IN_PLACE_WINDOW = 60.0
+"""The seconds into an attempt after which such sleeps suspend it too."""
 LONG_JOURNAL = 16
 """From this many entries on, a workflow waits in place briefly, so that replays do not make a loop quadratic."""
 _IS_BLOCKING: ContextVar[bool] = ContextVar("blixard within a workflow's blocking call", default=False)
@@ -55,6 +60,7 @@ class WorkflowScheduler:
     def __init__(self, attempt: Attempt, journal: Journal) -> None:
         self.attempt = attempt
         self.journal = journal
+        self.changes = ChangedCode(attempt, journal)
         self.on_gate: Callable[[], None] = lambda: None
         """Called before anything new happens, to reopen children."""
         self.on_suspend: Callable[[], None] = lambda: None
@@ -70,7 +76,8 @@ class WorkflowScheduler:
         self.poll_delay = 1.0
         self.has_tasks = False
         self._has_foreign = False
-        self._counters: dict[str, Iterator[int]] = {}
+        self._counts: Counter[str] = Counter()
+        self._at_gate: set[str] = set()
         self._lanes: dict[Lane, None] = {}
         self._new_timers: list[Wait] = []
         self._threads = set(threading.enumerate())
@@ -80,24 +87,47 @@ class WorkflowScheduler:
         # Waiting in place counts toward the attempt's timeout, so leave most of it to the code.
         deadline, now = attempt.job.deadline, time.time()
         self._stay_until = float("inf") if deadline is None else now + (deadline.timestamp() - now) / 10
+        self._sleep_until = min(self._stay_until, now + SLEEP_IN_PLACE_WINDOW)
 
     def number(self, call: str) -> str:
         """Return the key of a call: the call and the number of equal calls before it."""
-        return f"{call}.{next(self._counters.setdefault(call, itertools.count()))}"
+        with self.attempt.lock:
+            key = self.peek_number(call)
+            self._counts[call] += 1
+            return key
+
+    def peek_number(self, call: str) -> str:
+        """Return the key that ``number`` would return next."""
+        return f"{call}.{self._counts[call]}"
 
     # Commands and the gate
 
     async def command(
-        self, key: str, call: str, *, action: str = "", cleanup: bool = False, step: StepRecord | None = None
+        self,
+        key: str,
+        call: str,
+        *,
+        action: str = "",
+        cleanup: bool = False,
+        step: StepRecord | None = None,
+        shape: CallShape | None = None,
     ) -> None:
         """Repeat a recorded command, or add a new one. Call ``prepare_effect`` before executing it."""
         with self.attempt.lock:
             is_new = self.journal.owed.pop(key, None) is None
             self.polled, self.poll_delay = {}, 1.0
             self._record_progress()
-        if is_new:
-            await self._wait_at_gate(action or f"calls {call}")
-            self.journal.append(EntryKind.COMMAND, key, JournalCommand(call, find_line(), cleanup, step))
+        if not is_new:
+            return
+        self._at_gate.add(key)
+        await self._wait_at_gate(action or f"calls {call}")
+        self._at_gate.discard(key)
+        if key not in self.journal.skipped:
+            self.changes.warn_before_new_call()
+        if shape is not None:
+            self.attempt.reporter.exclude_old_workers()
+        command = JournalCommand(call, find_line(), cleanup, step, shape, is_checked=bool(self.journal.skipped))
+        self.journal.append(EntryKind.COMMAND, key, command)
 
     async def pass_gate(self, action: str) -> None:
         """Exit with ``StepChanged`` unless the attempt has repeated every recorded command."""
@@ -114,6 +144,8 @@ class WorkflowScheduler:
 
     def _diverge(self, wait: Wait) -> NoReturn:
         key, command = next(iter(self.journal.owed.items()))
+        for refused in list(self._at_gate):
+            self.journal.record_refusal(refused)
         self.attempt.exit(divergence_error(self.attempt, key, command, wait.action + wait.line))
 
     async def prepare_effect(self, action: str) -> None:
@@ -134,12 +166,14 @@ class WorkflowScheduler:
         self.sources[id(error)] = error, key
         raise error
 
-    async def request(self, identity: str, call: str, effect: Callable[[], bytes], cancels: str = "") -> bytes:
+    async def request(
+        self, identity: str, call: str, effect: Callable[[], bytes], cancels: str = "", shape: CallShape | None = None
+    ) -> bytes:
         """Execute a command once, and record its reply."""
         if IN_STEP.get():
             return effect()
         key = self.number(identity)
-        await self.command(key, call)
+        await self.command(key, call, shape=shape)
         if (seen := self.journal.replay(key)) is None:
             data = await self.perform(key, f"calls {call}", effect)
             seen = self.journal.observe(key, Observation("", [cancels] if cancels else (), data, is_transient=True))
@@ -251,6 +285,9 @@ class WorkflowScheduler:
             self._check(lane)
             if (wait := lane.satisfied.first()) is None:
                 return self._rest(lane)
+            if not wait.consume():
+                lane.open[lane.satisfied.pop()] = None
+                return 0.0
             if wait.key:
                 failed = [wait.key] if wait.is_timer else ()
                 self.journal.observe(wait.key, Observation(wait.subject, failed, is_transient=wait.seconds is not None))
@@ -333,11 +370,21 @@ class WorkflowScheduler:
         if all(wait.is_timer for wait in waits):
             # The timer may be the timeout of a thread's work. The loop's own threads are idle unless it has I/O.
             has_work = any(not (each.daemon or each.name.startswith("asyncio_")) for each in self._list_threads())
-            if has_short or has_io or has_work:
+            if has_short or has_io or has_work or self._sleeps_in_place(waits):
                 return float("inf")
         if has_io or (has_short and self.attempt.host is None):
             return BUSY_SECONDS
         return IDLE_SECONDS if self.is_concurrent() else 0.0
+
+    def _sleeps_in_place(self, timers: Sequence[Wait]) -> bool:
+        """Return whether the workflow only pauses briefly, which is not worth repeating the code before the pause."""
+        attempt = self.attempt
+        is_brief = any(wait.is_sleep and (wait.seconds or 0) <= MAX_SLEEP_IN_PLACE for wait in timers)
+        if not is_brief or attempt.host is not None or time.time() > self._sleep_until:
+            return False
+        children = {job_id for job_id in attempt.asked if attempt.sizes.get(job_id) != 0}
+        attempt.poll(children)
+        return children <= attempt.ends.keys()
 
     def _plan_suspension(self, waits: Sequence[Wait]) -> Suspension:
         groups = [wait for wait in waits if wait.ids]
@@ -349,7 +396,7 @@ class WorkflowScheduler:
         steps = [wait.pause[0] for wait in waits if wait.pause]
         # A task that ticks while others wait would resume the run all the time, so its short timers are stretched.
         # So are its other sleeps once half of the attempts are used, by one more second each time.
-        now, excess = self.attempt.now(), self.attempt.job.attempt - MAX_ATTEMPTS // 2 if ids or steps else 0
+        now, excess = self.attempt.now(), self.attempt.number - MAX_ATTEMPTS // 2 if ids or steps else 0
         delays = {wait: max(self._ticked * wait.is_short, excess * wait.is_sleep) for wait in waits}
         times = [
             max(wait.deadline, now + int(delays[wait] * 1e6) if delays[wait] else 0) for wait in waits if wait.deadline
@@ -369,9 +416,11 @@ class WorkflowScheduler:
         """Exit, or return False if there is nothing to wait for. Under ``inline``, return True in the next attempt."""
         with self.attempt.exit_on_error():
             self.on_suspend()
+            self.changes.update_warning()
             if not self.attempt.call(WorkflowCall.SUSPEND, until, bool):
                 return False
             warn_discarded(self.journal)
+            self.attempt.reporter.warn_near_limit(self.attempt.number, MAX_ATTEMPTS, "attempts")
             self.flush()
             self.attempt.suspend(self.journal.length, in_step=bool(self.running_steps))
             self._progress_at = time.monotonic()

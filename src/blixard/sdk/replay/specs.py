@@ -12,11 +12,10 @@ import msgspec
 
 from blixard.client.grants import split_grant
 from blixard.domain.image import Image
-from blixard.domain.job_io.workflow_call import ChildCalls, WorkflowState
+from blixard.domain.job_io.workflow_call import PAGE_BYTES, ChildCalls, WorkflowState
 from blixard.domain.network.host import PIP
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.requirements import DEFAULT_ISOLATION_VARIABLE, Isolation
-from blixard.domain.rules.limits import MAX_JOB_CALL_BYTES
 from blixard.domain.rules.options import apply_default_isolation
 from blixard.domain.rules.workflow_children import check_supported, excess_permission_error
 from blixard.errors import InvalidRequest
@@ -73,7 +72,7 @@ class ChildSpecs:
             loaded, lock = load_image(image)
             # A plain list is smaller, and needs no access to the worker's index.
             has_access = grants.network or set(grants.hosts) >= {PIP, *loaded.hosts}
-            prefers_list = not has_access or len(lock or b"") > MAX_JOB_CALL_BYTES // 2
+            prefers_list = not has_access or len(lock or b"") > PAGE_BYTES // 2
             image, lock = (export_image(image) if prefers_list and has_uv_lock(image) else None) or (loaded, lock)
         except ModuleNotFoundError as error:  # The workflow itself runs in an image or a VM.
             raise InvalidRequest(

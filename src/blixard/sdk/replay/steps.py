@@ -7,18 +7,21 @@ import threading
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from functools import partial
-from typing import Any  # Steps take and return arbitrary values.
+from typing import Any, NoReturn  # Steps take and return arbitrary values.
 
 import msgspec
 
 from blixard.domain.job_io.job_call import ChildRequest
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.workflow_call import Suspension, WorkflowCall
+from blixard.domain.payload import Encoding
 from blixard.domain.step import StepAnswer, StepKind, StepRecord
-from blixard.errors import BlixardError, StepChanged
+from blixard.errors import BlixardError, InvalidRequest, StepChanged
 from blixard.job.step_records import StepRecords
 from blixard.job.steps import JobSuspended, StepBody, Steps
 from blixard.sdk.replay.attempt import IN_STEP
 from blixard.sdk.replay.children import Children
+from blixard.sdk.replay.continuation import ContinuedAsNew, encode_continuation
 from blixard.sdk.replay.journal import Observation
 from blixard.sdk.replay.scheduler import WorkflowScheduler, block
 from blixard.sdk.replay.waits import Wait, find_line
@@ -29,27 +32,48 @@ _METHODS = {StepKind.STEP: "step({!r})", StepKind.SLEEP: "sleep()", StepKind.WAI
 class _JournaledRecords(StepRecords):
     """Also knows the steps that started without storing anything, and leaves changed names to the gate."""
 
+    _is_journaled = True
+
     def __init__(self, scheduler: WorkflowScheduler) -> None:
+        self._journal = journal = scheduler.journal
         super().__init__(scheduler.attempt.calls, scheduler.attempt.job.id)
-        self._journal = scheduler.journal
-        for record in self._journal.steps.values():
-            self._add(msgspec.structs.replace(record, state="new"))
+        self._free = max(self._records, default=-1) + 1
+        for record in journal.steps.values():
+            key = _key(record)
+            # What followed a failure, such as step("report", send, "failed"), has no result for the retry's path.
+            is_stale = key in journal.waived and key not in journal.owed
+            # Only new code may change the signals of a wait.
+            if not is_stale and (record.kind is not StepKind.WAIT or key in journal.skipped):
+                for name in _list_names(record):
+                    self._enqueue((record.kind, name), record)
+
+    def _read_records(self) -> list[StepRecord]:
+        records = {record.position: record for record in super()._read_records()}
+        for position, journaled in self._journal.steps.items():
+            stored = records.get(position) or msgspec.structs.replace(journaled, state="new")
+            records[position] = msgspec.structs.replace(stored, name=journaled.name)
+        return list(records.values())
 
     def _match_position(self, call: StepRecord) -> StepRecord:
-        for position in () if IN_STEP.get() else sorted(self._journal.steps.keys() - self._used):
-            record = self._records[position]
-            # What followed a failure, such as step("report", send, "failed"), has no result for the retry's path.
-            is_stale = _key(record) in self._journal.waived and _key(record) not in self._journal.owed
-            if (record.kind, record.name) == (call.kind, call.name) and not is_stale:
-                return record
-        return msgspec.structs.replace(call, position=max(self._used | self._records.keys()) + 1)
+        """Return the oldest record with the call's name, or for a wait, with one of its signals."""
+        similar = [record for name in _list_names(call) if (record := self._find((call.kind, name))) is not None]
+        if similar and not IN_STEP.get():
+            return min(similar, key=lambda record: record.position)
+        while self._free in self._used:
+            self._free += 1
+        return msgspec.structs.replace(call, position=self._free)
 
 
 class WorkflowSteps(Steps):
     """Calls inside a step are not journaled, since a replay skips them."""
 
-    def __init__(self, scheduler: WorkflowScheduler, children: Children) -> None:
-        super().__init__(scheduler.attempt.calls, scheduler.attempt.job.id)
+    def __init__(self, scheduler: WorkflowScheduler, children: Children, encoding: Encoding) -> None:
+        super().__init__(scheduler.attempt.calls, scheduler.attempt.job.id, scheduler.attempt.number)
+        self.reporter = scheduler.attempt.reporter
+        self.next_arguments: bytes | None = None
+        """The encoded arguments of ``continue_as_new``, once the code has called it."""
+        self._encoding = encoding
+        self._received: set[int] = set()
         self._scheduler = scheduler
         self._attempt = scheduler.attempt
         self._journal = scheduler.journal
@@ -62,7 +86,7 @@ class WorkflowSteps(Steps):
         return block(self.submit_async(request))
 
     async def submit_async(self, request: ChildRequest) -> str:
-        return await self._children.submit_inheriting(request, partial(Steps.submit, self, request))
+        return await self._children.submit_inheriting(request, partial(Steps.submit, self))
 
     def step(self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         host = self._attempt.host
@@ -70,22 +94,76 @@ class WorkflowSteps(Steps):
             return super().step(name, function, args, kwargs)
         return super().step(name, lambda *_, **__: host.run_step(partial(function, *args, **kwargs)), args, kwargs)
 
-    async def _command(self, kind: StepKind, name: str, arguments: object = None) -> StepRecord:
+    def continue_as_new(self, args: tuple[object, ...], kwargs: dict[str, object]) -> NoReturn:
+        if IN_STEP.get():
+            raise InvalidRequest("a step cannot continue as new", field="step", hint="move the call out of the step")
+        arguments = encode_continuation(self._attempt.workflow.function, self._encoding, args, kwargs)
+        self.reporter.require_upgrade("continue_as_new")
+        self.next_arguments = arguments
+        raise ContinuedAsNew
+
+    def list_unread(self) -> list[int]:
+        """Return the positions of the history's waits whose outcomes this attempt has not received."""
+        waits = (record.position for record in self._journal.steps.values() if record.kind is StepKind.WAIT)
+        return [position for position in waits if position not in self._received]
+
+    async def _command(
+        self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = ()
+    ) -> StepRecord:
         self._attempt.check_running()
         try:
-            record = self._records.match(kind, name, arguments)
+            record = self._match(kind, name, arguments, names)
         except StepChanged as error:
             self._attempt.exit(StepChanged(error.message + find_line(), hint=error.hint))
-        await self._scheduler.command(_key(record), _METHODS[kind].format(name), step=record)
+        await self._scheduler.command(_key(record), _describe(record), step=record)
         return record
 
-    def _pause(self, kind: StepKind, name: str, seconds: float | None) -> StepAnswer:
+    def _pause(self, kind: StepKind, name: str, seconds: float | None, names: tuple[str, ...] = ()) -> StepAnswer:
         if IN_STEP.get():
-            return super()._pause(kind, name, seconds)
-        record = block(self._command(kind, name))
-        pause = record.position, lambda: self._check_pause(record, seconds).is_over
-        block(self._scheduler.wait(Wait(_key(record), f"waits in {_METHODS[kind].format(name)}", pause=pause)))
-        return self._check_pause(record, seconds)
+            return super()._pause(kind, name, seconds, names)
+        if kind is StepKind.WAIT and threading.current_thread() is not self._attempt.thread:
+            text = (
+                "a wait for a signal in a thread cannot be cancelled, and keeps the workflow from finishing; "
+                "use wait_for_any(...) or wait_for_any_async(...) instead"
+            )
+            self.reporter.warn(WarningTopic.THREADS, text)
+        record = block(self._command(kind, name, names=names))
+        return block(self._await_pause(record, seconds, can_cancel=False))
+
+    async def _pause_async(
+        self, kind: StepKind, name: str, seconds: float | None, names: tuple[str, ...]
+    ) -> StepAnswer:
+        if IN_STEP.get():
+            return super()._pause(kind, name, seconds, names)
+        return await self._await_pause(await self._command(kind, name, names=names), seconds, can_cancel=True)
+
+    async def _await_pause(self, record: StepRecord, seconds: float | None, *, can_cancel: bool) -> StepAnswer:
+        """Wait for a sleep or signal. A wait that can be cancelled consumes its signal only when it is its turn."""
+        answer = StepAnswer(is_over=False)
+
+        def find_end() -> int | None:
+            nonlocal answer
+            answer = self._check_pause(record, seconds, peek=can_cancel)
+            # A signal that was consumed before a crash goes first, before another outcome can cancel its wait.
+            return -1 if answer.is_over else answer.ready_at
+
+        def consume() -> bool:
+            nonlocal answer
+            if not answer.is_over and not wait.is_cancelled():
+                self._scheduler.flush()  # A replay must reach this wait by the same path.
+                answer = self._check_pause(record, seconds)
+            return answer.is_over
+
+        wait = Wait(_key(record), f"waits in {_describe(record)}", pause=(record.position, find_end), consume=consume)
+        await self._scheduler.wait(wait)
+        if not answer.is_over:  # The journal ended the wait.
+            answer = self._check_pause(record, seconds)
+        if answer.signal is not None and answer.signal not in _list_names(record):
+            message = f"the workflow received the signal {answer.signal!r}, but now calls {_describe(record)} instead"
+            hint = "keep that name in the wait until the run has ended or continued as new"
+            self._attempt.exit(StepChanged(message + find_line(), hint=hint))
+        self._received.add(record.position)
+        return answer
 
     async def _run(self, name: str, arguments: object, body: StepBody, *, is_async: bool) -> bytes | Exception:
         if IN_STEP.get():
@@ -156,6 +234,7 @@ class WorkflowSteps(Steps):
         with self._attempt.lock:
             self._attempt.check_running()
             self._scheduler.running_steps[_key(record)] = threading.current_thread()
+            self._attempt.has_run_steps = True
         token = IN_STEP.set(True)
         try:
             return await self._execute(record, body, self._ask_blocking)
@@ -171,3 +250,13 @@ class WorkflowSteps(Steps):
 
 def _key(record: StepRecord) -> str:
     return f"step {record.position}"
+
+
+def _list_names(record: StepRecord) -> tuple[str, ...]:
+    return record.names or (record.name,)
+
+
+def _describe(record: StepRecord) -> str:
+    if record.names:
+        return f"wait_for_any({', '.join(map(repr, record.names))})"
+    return _METHODS[record.kind].format(record.name)

@@ -32,8 +32,10 @@ class Wait:
     """The children and maps that must all end. With ``seconds``, one is enough."""
     seconds: float | None = None
     deadline: int | None = None
-    pause: tuple[int, Callable[[], bool]] | None = None
-    """The position of a sleep or a wait for a signal, and a function that returns whether it is over."""
+    pause: tuple[int, Callable[[], int | None]] | None = None
+    """The position of a sleep or a wait for a signal, and a function that returns since when it can end, if it can."""
+    consume: Callable[[], bool] = lambda: True
+    """Takes the wait's signal just before its delivery. Returns False if another wait has taken it."""
     start: Callable[[], None] | None = None
     """Starts a step, once the gate is open."""
     ended_at: int | None = None
@@ -57,7 +59,7 @@ class Wait:
     def find_end(self, attempt: Attempt) -> int | None:
         """Return the time at which the wait was satisfied, or None if it is not. Its children must be polled first."""
         if self.pause is not None:
-            return attempt.now() if self.pause[1]() else None
+            return self.pause[1]()
         times = [attempt.ends[job_id].at for job_id in self.ids if job_id in attempt.ends]
         if self.deadline is not None:
             return min(times, default=self.deadline if self.deadline <= attempt.now() else None)
@@ -73,6 +75,9 @@ class WaitQueue:
 
     def push(self, order: int, wait: Wait) -> None:
         heapq.heappush(self._heap, (order, next(self._numbers), wait))
+
+    def pop(self) -> Wait:
+        return heapq.heappop(self._heap)[2]
 
     def first(self) -> Wait | None:
         while self._heap and self._heap[0][2].is_over:

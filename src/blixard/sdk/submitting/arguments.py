@@ -80,6 +80,14 @@ def check_no_handles(values: Iterable[object]) -> None:
         )
 
 
+def contains_handles(arguments: Iterable[object]) -> bool:
+    """Return whether an argument is a handle, or a list or dict with one."""
+    found: list[tuple[Path, Parent]] = []
+    for value in arguments:
+        _extract(value, (), Encoding.JSON, found)
+    return bool(found)
+
+
 @functools.lru_cache(maxsize=1024)
 def find_signature(function: Callable[..., object]) -> inspect.Signature | None:
     """Return the function's signature, or None if it has none.

@@ -42,7 +42,8 @@ _STOPPED = encode_frame(
     {
         "error": {
             "code": "unavailable",
-            "message": "the sandbox was killed or reached its end of life, or it was paused",
+            "message": "the sandbox was killed or reached its end of life, or it was paused; "
+            "output does not extend its timeout, so create it with a longer one or call set_timeout",
         }
     },
     is_last=True,

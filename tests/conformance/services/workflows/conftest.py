@@ -8,13 +8,14 @@ import msgspec
 import pytest
 
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
+from blixard.core.storage.database import Statement
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.domain.lease import FinishedAttempt
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.requirements import JobRequirements
 from blixard.domain.state_machine import JobState
-from blixard.protocol.jobs import JobFilter, SubmitRequest
+from blixard.protocol.jobs import JobFilter, SignalRequest, SubmitRequest
 from blixard.testing.inline_run import JobVariables, PausedWorkflows, run_call
 from blixard.testing.inline_worker import InlineWorker
 from tests.conformance.services.conftest import make_store
@@ -112,6 +113,18 @@ class Rig:
     async def job(self, job_id):
         return await self.plane.queries.find_by_id(NAMESPACE, job_id)
 
+    async def detail(self, job_id):
+        return await self.plane.queries.job(NAMESPACE, job_id)
+
+    async def signal(self, job_id, name, value=None, key=None):
+        """Send a signal a moment after the previous event, and return whether it is new."""
+        self.clock.advance(0.001)
+        request = SignalRequest(name=name, value=msgspec.Raw(msgspec.json.encode(value)), key=key)
+        return (await self.plane.steps.signal(NAMESPACE, job_id, request)).is_new
+
+    async def count(self, table):
+        return (await self.plane.database.read(Statement("count", f"SELECT count(*) FROM {table}")))[0][0]
+
     async def named(self, name="echo"):
         """Return the jobs of a function in the order of their submission."""
         page = await self.plane.queries.jobs(NAMESPACE, JobFilter(name=f"flow.{name}"), limit=1000)
@@ -149,6 +162,12 @@ def rig(plane, clock, tmp_path):
     with contextlib.chdir(tmp_path):
         yield (rig := Rig(plane, clock))
         rig.paused.close()
+
+
+@pytest.fixture(params=["replayed", "paused"])
+def both(request, rig):
+    rig.paused = PausedWorkflows(replay=request.param == "replayed")
+    return rig
 
 
 cluster_in_release = pytest.mark.parametrize(

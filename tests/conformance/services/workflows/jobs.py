@@ -47,3 +47,13 @@ def next_day(day: dt.date) -> dt.date:
 @app.job
 def listen():
     return blixard.current_job().wait_for("note")
+
+
+@app.job
+def charge(month, currency="EUR"):
+    return echo(f"{month} {currency}")
+
+
+@app.job(workflow=True, encoding="typed")
+async def skip_to_march(day: dt.date) -> dt.date:
+    return day if day.month == 3 else blixard.current_job().continue_as_new(day + dt.timedelta(days=31))

@@ -43,6 +43,8 @@ class World:
         self.outside = 0
         self.latest = None
         self.fails_at_end = False
+        self.mailbox = []
+        """The signals for ``wait_for_any`` in the order in which they were sent. Only the plain run removes them."""
         self.runs = defaultdict(list)
         """The outcome of each run of each child and step. None is a failure."""
 
@@ -72,10 +74,10 @@ class Program:
         self.tasks.append(asyncio.create_task(work))
         return self.tasks[-1]
 
-    async def main(self, tree):
+    async def main(self, tree, start=0):
         asyncio.get_running_loop().set_exception_handler(lambda *_: None)
         try:
-            value = await self.run(tree, 0)
+            value = await self.run(tree, start)
         finally:
             while not self.is_dead and (pending := [task for task in self.tasks if not task.done()]):
                 await asyncio.wait(pending)
@@ -112,6 +114,8 @@ class Program:
                 got = await self.receive(label, self.step(label, None))
             case "sleep" | "signal":
                 got = self.pause(op, label)
+            case "any" | "blocking any":
+                got = await self.wait_for_any(("a", "b", "ab")[x % 3], label if op == "any" else None)
             case "timer":
                 await asyncio.sleep(SECONDS)
             case "share":
@@ -184,7 +188,7 @@ class Real(Program):
     def is_dead(self):
         return self.attempt._is_abandoned or self.attempt.is_over
 
-    async def main(self, tree):
+    async def main(self, tree, start=0):
         loop = asyncio.get_running_loop()
         call_at = loop.call_at
 
@@ -193,7 +197,7 @@ class Real(Program):
             return call_at(when, lambda: (self.timing.append(turn), callback(*args)), context=context)
 
         loop.call_at = traced
-        return await super().main(tree)
+        return await super().main(tree, start)
 
     def submit(self, label):
         if label.startswith("map"):
@@ -242,6 +246,11 @@ class Real(Program):
         self.signal = label
         return self.job.wait_for(label)
 
+    async def wait_for_any(self, names, turn):
+        if turn is None:
+            return self.job.wait_for_any(*names)
+        return await self.trace(turn, self.job.wait_for_any_async(*names))
+
 
 class Plain(Program):
     """An uninterrupted run without Blixard, in which work ends as it last did in the world, with the given timing."""
@@ -250,7 +259,7 @@ class Plain(Program):
         super().__init__(world)
         self.timing, self.waiting, self.effects = iter(timing), {}, set()
 
-    def run_once(self, tree):
+    def run_once(self, tree, start=0):
         program = self
 
         class Selector(selectors.DefaultSelector):
@@ -268,7 +277,7 @@ class Plain(Program):
 
         with contextlib.closing(Loop(Selector())) as loop:
             try:
-                return loop.run_until_complete(self.main(tree))
+                return loop.run_until_complete(self.main(tree, start))
             except (WorkFailedError, OSError) as error:
                 return type(error).__name__, str(error)
             finally:
@@ -286,10 +295,19 @@ class Plain(Program):
     def submit(self, label):
         self.effects.update(self.parts(label))
 
-    async def result(self, label, turn):
+    async def await_turn(self, turn):
         if turn is not None:
             self.waiting[turn] = (event := asyncio.Event()).set
             await event.wait()
+
+    async def wait_for_any(self, names, turn):
+        await self.await_turn(turn)
+        signal = next(each for each in self.world.mailbox if each[0] in names)
+        self.world.mailbox.remove(signal)
+        return signal
+
+    async def result(self, label, turn):
+        await self.await_turn(turn)
         values = [check(self.outcome(part)) for part in self.parts(label)]
         return values if label.startswith("map") else values[-1]
 

@@ -17,9 +17,11 @@ from blixard.sdk.replay.attempt import Attempt
 from blixard.sdk.replay.journal import Journal
 from blixard.sdk.replay.loop import SCHEDULER
 from blixard.sdk.replay.scheduler import WorkflowScheduler
+from blixard.sdk.replay.steps import WorkflowSteps
 from blixard.testing.inline_run import InlineJob, _job_info
 from blixard.testing.inline_worker import InlineResult
 from tests.conformance.services.worker import NAMESPACE, completed, failed
+from tests.conformance.services.workflows.conftest import value_of
 from tests.conformance.services.workflows.programs import LEAVES, SECONDS, Plain, Real, World, generate
 
 # The tasks of a killed attempt never finish.
@@ -72,9 +74,12 @@ class Trial:
         plain = Plain(self.world, self.program.timing)
         result = (job.error.type, job.error.message) if job.error else msgspec.json.decode(job.result)
         assert await asyncio.to_thread(plain.run_once, self.tree) == result, job.error and job.error.traceback
+        self.check_effects(plain.effects)
+
+    def check_effects(self, expected):
         effects = {label for label, runs in self.world.runs.items() if runs}
-        assert plain.effects <= effects, "effects are missing"
-        assert {label.split()[0] for label in effects - plain.effects} <= self.excused, "there are extra effects"
+        assert expected <= effects, "effects are missing"
+        assert {label.split()[0] for label in effects - expected} <= self.excused, "there are extra effects"
         assert not any(any(runs[:-1]) for runs in self.world.runs.values()), "completed work ran again"
 
     async def retry(self, error):
@@ -154,11 +159,49 @@ class Trial:
         return end not in {"Killed", "Suspended"}
 
 
-async def sweep(rig, seeds):
+class LongTrial(Trial):
+    """Three histories, whose waits race for two kinds of signals."""
+
+    def __init__(self, rig, seed, stats):
+        super().__init__(rig, seed, stats)
+        self.drifts = False
+        leaves = [*LEAVES, "blocking any", *["any"] * 10]
+        race = "race", generate(self.dice, 1, leaves), generate(self.dice, 1, leaves)
+        self.tree = [("except", [race, *generate(self.dice, 1, leaves)], [])]
+        self.timings = {}
+
+    async def body(self, history=0, start=0):
+        program = self.program = Real(self.world, names_steps=False)
+        value = await program.main(self.tree, start)
+        self.timings[history] = program.timing
+        return value if history == 2 else program.job.continue_as_new("main", history + 1, value)
+
+    async def pass_time(self):
+        await super().pass_time()
+        for name in self.dice.choices("ab", k=self.dice.randrange(4)):
+            self.world.mailbox.append((name, len(self.world.mailbox)))
+            await self.rig.signal(self.id, *self.world.mailbox[-1])
+
+    async def run(self):
+        self.id = await self.rig.start(self.body)
+        result = value_of(await self.finish())
+        value = 0
+        effects = set()
+        for history in range(3):
+            plain = Plain(self.world, self.timings[history])
+            value = await asyncio.to_thread(plain.run_once, self.tree, value)
+            effects |= plain.effects
+        assert value == result
+        self.check_effects(effects)
+        unconsumed = f"job_signals JOIN jobs ON jobs.seq = job WHERE id = '{self.id}' AND name IN ('a', 'b')"
+        assert await self.rig.count(unconsumed) == len(self.world.mailbox), "a signal was lost"
+
+
+async def sweep(rig, seeds, trial=Trial):
     stats = Counter()
     for seed in seeds:
         try:
-            await Trial(rig, seed, stats).run()
+            await trial(rig, seed, stats).run()
         except AssertionError as error:
             error.add_note(f"seed {seed}")
             raise
@@ -176,6 +219,23 @@ async def test_random_programs(rig):
 @pytest.mark.parametrize("first", range(0, 2000, 100))
 async def test_many_random_programs(rig, first):
     await sweep(rig, range(first, first + 100))
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "seeds", [range(8), pytest.param(range(8, 150), marks=pytest.mark.release)], ids=["few", "many"]
+)
+async def test_continuations_and_signal_races(rig, seeds):
+    assert (await sweep(rig, seeds, LongTrial))["Killed"]
+
+
+@pytest.mark.release
+@in_memory
+async def test_peeking_is_needed(rig, monkeypatch):
+    check = WorkflowSteps._check_pause
+    monkeypatch.setattr(WorkflowSteps, "_check_pause", lambda *args, **_: check(*args))
+    with pytest.raises(AssertionError):
+        await sweep(rig, range(100), LongTrial)
 
 
 def skip_entries(skipped):

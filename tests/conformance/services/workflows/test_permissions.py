@@ -217,7 +217,7 @@ async def test_what_a_workflow_cannot_do_is_refused_with_field_and_hint(rig, tmp
             ("stream", lambda: next(child.stream())),
             ("step", lambda: step("a", echo.submit, 1)),
             ("step", lambda: step("b", child.result)),
-            ("arguments", lambda: echo.submit("x" * 300_000)),
+            ("arguments", lambda: echo.submit("x" * 1_100_000)),
             ("function", submit_from_elsewhere),
             ("route", app.client.jobs),
             ("route", child.why),

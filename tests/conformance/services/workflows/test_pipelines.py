@@ -65,7 +65,9 @@ async def test_unused_pipelines_are_reported(rig, caplog):
         lambda: group(echo.call(1)),
     ):
         job = await rig.run(lambda create=create: bool(create()))
-        assert "flow.echo was never submitted" in job.error.message
+        assert job.state == "completed"
+        assert "flow.echo was never submitted" in (await rig.detail(job.id)).warnings[0]
+    caplog.clear()
     await rig.result(lambda: bool([echo.map([]), group([]), chain(echo.call(1)).then(echo.call()).submit()]))
     assert "never submitted" not in caplog.text
     await rig.result(lambda: chain(echo.call(1)) and echo.submit(2))
@@ -105,7 +107,7 @@ async def test_hints_name_what_works(rig):
         (lambda: echo.map(echo.submit([1])), ".result()"),
         (lambda: echo.map([echo.submit(1)]), ".result()"),
         (lambda: echo.map([1, echo.submit(1)]), ".result()"),
-        (lambda: echo.submit("x" * 600_000), "handle"),
+        (lambda: echo.submit("x" * 1_100_000), "handle"),
         (lambda: echo.map(["x" * 2_000_000]), "handle"),
         (lambda: echo.submit(1).artifacts(), "input=[handle]"),
         (lambda: pickled.submit("make", [Fraction(1)]), "handle"),

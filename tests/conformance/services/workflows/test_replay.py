@@ -12,7 +12,6 @@ from blixard.core.services.jobs import workflows
 from blixard.protocol.bulk import BulkAction, BulkRequest
 from blixard.protocol.jobs import JobFilter, SignalRequest
 from blixard.sdk.replay import journal, run, scheduler
-from blixard.testing.inline_run import PausedWorkflows
 from tests.conformance.services.worker import NAMESPACE
 from tests.conformance.services.workflows.conftest import value_of
 from tests.conformance.services.workflows.jobs import append, broken, calls, echo, listen
@@ -22,12 +21,6 @@ pytestmark = pytest.mark.parametrize(
 )
 job = blixard.current_job
 any_job = pytest.mark.parametrize("workflow", [True, False])
-
-
-@pytest.fixture(params=["replayed", "paused"])
-def both(request, rig):
-    rig.paused = PausedWorkflows(replay=request.param == "replayed")
-    return rig
 
 
 async def call(value):

@@ -86,3 +86,12 @@ async def test_heartbeat_does_not_use_up_the_attempts(rig, monkeypatch):
         waiting = await rig.advance(waiting.id, 2)
     assert waiting.state == "pending"
     assert 2 < rig.job_calls["workflow_begin"] < 12
+
+
+async def test_loop_needs_no_policy(rig, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.delattr(asyncio, "get_event_loop_policy", raising=False)
+        patch.delattr(asyncio.events, "get_event_loop_policy", raising=False)
+        patch.setattr(asyncio.events, "set_event_loop", lambda _: None)
+        sleeping = await rig.run(lambda: asyncio.sleep(600, "done"))
+        assert value_of(await rig.advance(sleeping.id, 700)) == "done"

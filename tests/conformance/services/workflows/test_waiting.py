@@ -180,8 +180,8 @@ async def test_steps_and_sleeps_mix_with_waits_and_a_signal_is_sent_once(rig):
     rig.clock.advance(6)
     await rig.maintain()
     assert value_of(await rig.finish(job.id)) is True
-    (child,) = await rig.named("listen")
-    assert (await rig.plane._core.repositories.steps.find_signal(NAMESPACE, child.id, ""))[1] == 1
+    assert len(await rig.named("listen")) == 1
+    assert await rig.count("job_signals") == 1
 
 
 async def _gather(work):

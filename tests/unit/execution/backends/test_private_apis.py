@@ -1,5 +1,8 @@
 """The private attributes of CPython that Blixard relies on. ``scripts/test-versions`` runs this on each Python."""
 
+import asyncio
+import collections
+import contextlib
 import importlib
 import multiprocessing
 import os
@@ -13,6 +16,7 @@ import pytest
 NAMES = """
 _io:_IOBase _locale:setlocale _socket:socket _thread:_count
 _signal:alarm _signal:getsignal _signal:pthread_sigmask _signal:setitimer _signal:signal _signal:sigpending
+asyncio:_enter_task asyncio:_leave_task asyncio:BaseEventLoop._run_once asyncio:Handle._context
 atexit:_clear atexit:_ncallbacks atexit:_run_exitfuncs
 logging:_handlerList
 multiprocessing.context:_default_context._default_context
@@ -57,3 +61,18 @@ def test_module_is_marked_during_import(monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(tmp_path)
     importlib.import_module("marked")
     assert sys.modules.pop("marked").WAS_MARKED
+
+
+def test_ready_queue_of_a_loop():
+    with contextlib.closing(asyncio.SelectorEventLoop()) as loop:
+        handle = loop.call_soon(int)
+        assert vars(loop)["_ready"] == collections.deque([handle])
+
+
+def test_asyncio_run_looks_up_its_loop_factory(monkeypatch):
+    async def get_loop():
+        return asyncio.get_running_loop()
+
+    loop = asyncio.SelectorEventLoop()
+    monkeypatch.setattr(asyncio.events, "new_event_loop", lambda: loop)
+    assert asyncio.run(get_loop()) is loop

@@ -6,6 +6,7 @@ import msgspec
 
 from blixard.core.services.dispatch.job_calls import CallHandlers, LeasedCall
 from blixard.core.services.dispatch.placement import PlacementService
+from blixard.core.services.jobs.steps import StepService
 from blixard.core.services.jobs.submissions import SubmissionService
 from blixard.core.services.jobs.workflows import WorkflowService
 from blixard.core.services.views import to_datetime
@@ -15,6 +16,7 @@ from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.domain.event import EventType
 from blixard.domain.job import Job, NewJob
 from blixard.domain.job_io.job_call import CHILD_INHERITS, CHILD_OPTIONS, ChildRequest
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.workflow_call import child_id
 from blixard.domain.payload import FunctionPayload, ScriptPayload
 from blixard.domain.rules.ignored_options import find_overridden, stored_options
@@ -34,12 +36,14 @@ class ChildService:
         placement: PlacementService,
         submissions: SubmissionService,
         workflows: WorkflowService,
+        steps: StepService,
     ) -> None:
         self._jobs = jobs
         self._events = events
         self._placement = placement
         self._submissions = submissions
         self._workflows = workflows
+        self._steps = steps
 
     def handlers(self) -> CallHandlers:
         return {SUBMIT: self.submit, CHILD_OPTIONS: self.check_options}
@@ -102,6 +106,11 @@ class ChildService:
                     "job.child(key, …)"
                 )
                 raise
+            if not parent.spec.workflow:  # A workflow compares the calls itself.
+                text = (
+                    f"the retry submits {child_request.function} in place of {conflict.job_id}, and may repeat its work"
+                )
+                await self._steps.warn(ref, WarningTopic.NEW_CODE, text)
         # The updated code makes a different call at this position. Keys are printable, so a key with line breaks cannot
         # collide with a user's key.
         return msgspec.json.encode(

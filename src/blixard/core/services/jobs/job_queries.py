@@ -98,6 +98,8 @@ class JobQueryService:
         parents = await self._dependencies.list_parents(namespace, job_id, MAX_AFTER)
         steps, omitted = await self._steps.list_recent(namespace, job_id, STEPS_PER_PAGE)
         detail = job_detail(job, await self._jobs.attempts(job), parents, steps)
+        if warnings := await self._steps.list_warnings(namespace, job_id):
+            detail = msgspec.structs.replace(detail, warnings=warnings)
         if omitted:
             detail = msgspec.structs.replace(detail, omitted_steps=omitted)
         if awaited := await self._repositories.tree.count_awaited_children(namespace, [job]):

@@ -42,17 +42,20 @@ class NewCodeService:
         Raises ``JobNotFound``, ``BlobNotFound``, ``InvalidTransition``, ``LimitExceeded``, or ``InvalidRequest`` if no
         job uses the code to be replaced.
         """
+        retried = []
         for enclosing, state in await self._workflows.list_enclosing(namespace, check_id(job_id)):
             if state not in REOPENABLE:
                 break
             job_id = enclosing
+            retried.append(enclosing)
         found, is_complete = await self._dependencies.find_failed_pipeline(namespace, job_id, MAX_PIPELINE_JOBS + 1)
         _check_pipeline(job_id, found, is_complete=is_complete)
         levels = _group_by_level(found)
         pipeline = [job for level in levels for job in level]
         specs = await self._placement.get_specs({job.spec_id for job in pipeline})
+        marks = await self._mark_reopened(namespace, retried, request.reopen)
         if not request.dry_run:
-            await self._reopen(namespace, job_id, levels, specs, request.code)
+            await self._reopen(namespace, job_id, levels, specs, request.code, marks)
         current = {job.id: job for job in await self._jobs.find_many(namespace, [job.id for job in pipeline])}
         return NewCodeReply(
             jobs=[
@@ -69,6 +72,25 @@ class NewCodeService:
             ]
         )
 
+    async def _mark_reopened(
+        self, namespace: str, workflows: Sequence[str], children: Sequence[str]
+    ) -> list[tuple[Statement, Params]]:
+        """Return the writes that make the workflows forget these children's failures. Raises ``InvalidRequest``."""
+        if len(children) > MAX_GRAPH_JOBS:
+            raise LimitExceeded(f"a retry can reopen at most {MAX_GRAPH_JOBS} jobs (MAX_GRAPH_JOBS)", field="reopen")
+        writes = []
+        for child in dict.fromkeys(children):
+            check_id(child, field="reopen")
+            parents = [each for each in workflows if await self._workflows.has_failed_child(namespace, each, child)]
+            if not parents:
+                raise InvalidRequest(
+                    f"{child} is not a failed or cancelled child of the retried job",
+                    field="reopen",
+                    hint="list the children with `blixard jobs --parent ID --state failed`",
+                )
+            writes.append(self._workflows.announce_reopened(namespace, parents[0], child))
+        return writes
+
     async def _reopen(
         self,
         namespace: str,
@@ -76,6 +98,7 @@ class NewCodeService:
         levels: Sequence[Sequence[PipelineJob]],
         specs: Mapping[int, JobSpec],
         code: Mapping[str, str],
+        marks: Sequence[tuple[Statement, Params]],
     ) -> None:
         known = {_code_digest(spec.payload) for spec in specs.values()}
         if unknown := code.keys() - known:
@@ -90,7 +113,7 @@ class NewCodeService:
         now = self._clock.now()
         classes = {job.spec_id: job.class_id for level in levels for job in level}
         digests: dict[int, str] = {}
-        writes: list[tuple[Statement, Params]] = []
+        writes = list(marks)
         for spec_id, spec in specs.items():
             if (old := _code_digest(spec.payload)) is not None and old in code:
                 changed = msgspec.structs.replace(spec, payload=_replace_code(spec.payload, code[old]))
@@ -99,6 +122,7 @@ class NewCodeService:
                 writes.append((statement, params))
         if code or any(spec.requirements.app for spec in specs.values()):  # A deploy changes no digest.
             writes.append(self._workflows.announce_new_code(namespace, job_id))
+            writes.append(self._workflows.record_code_change(namespace, job_id, now))
         reopened = 0
         for part in _chunk_levels([job.id for job in level] for level in levels):
             reopened += await self._jobs.retry_levels(namespace, part, now, specs=digests, preceding=writes)

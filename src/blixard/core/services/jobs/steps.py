@@ -10,20 +10,28 @@ from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.steps import StepRepository, StoredStep
 from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import check_id, new_id
-from blixard.domain.rules.limits import MAX_INLINE_RESULT_BYTES, MAX_SIGNALS
+from blixard.domain.job_io.job_warning import MAX_WARNING_LENGTH, WARN_CALL, JobWarning, WarningTopic
+from blixard.domain.job_io.log import to_single_line
+from blixard.domain.lease import AttemptRef
+from blixard.domain.rules.limits import MAX_ATTEMPTS, MAX_HISTORY_BYTES, MAX_INLINE_RESULT_BYTES, MAX_SIGNALS
 from blixard.domain.step import (
+    NEAR_LIMIT,
     RECORDS_PER_PAGE,
+    SHORT_RESULT_BYTES,
     FindStep,
     Pause,
     StepAnswer,
     StepDone,
     StepFailed,
     StepKind,
+    check_can_resume,
     check_pause,
+    check_signal_names,
     check_signal_value,
     check_step,
     check_step_name,
     check_step_value,
+    history_limit_error,
 )
 from blixard.errors import InvalidTransition, JobNotFound, LeaseLost, LimitExceeded, StepChanged
 from blixard.protocol.jobs import SignalReply, SignalRequest
@@ -45,8 +53,10 @@ class StepService:
             "step_failed": self._fail,
             "step_error": self._find_error,
             "step_records": self._list_records,
+            "step_results": self._list_results,
             "sleep": self._sleep,
             "wait": self._wait,
+            WARN_CALL: self._warn,
         }
 
     async def signal(self, namespace: str, job_id: str, request: SignalRequest) -> SignalReply:
@@ -76,15 +86,28 @@ class StepService:
         job = await self._jobs.find_by_id(namespace, job_id)
         if job is None:
             raise JobNotFound(job_id)
-        exists, count = await self._steps.find_signal(namespace, job_id, key)
-        if exists:
+        if await self._steps.has_signal(namespace, job_id, key):
             return
         if job.state.is_terminal:
             raise InvalidTransition(job_id, job.state, "signalled", hint="a finished job cannot receive signals")
-        if count >= MAX_SIGNALS:
-            raise LimitExceeded(f"job {job_id!r} already has {MAX_SIGNALS} signals (MAX_SIGNALS)", field="name")
+        # Do not count again: the job may have consumed a signal since this one was refused.
+        raise LimitExceeded(
+            f"job {job_id!r} already has {MAX_SIGNALS} signals that it has not consumed (MAX_SIGNALS)",
+            field="name",
+            hint=f"send the signal again once the job has caught up; `blixard why {job_id}` shows what it waits for",
+        )
+
+    async def warn(self, ref: AttemptRef, topic: WarningTopic, text: str) -> None:
+        """Replace a job's stored warning on a topic. An empty text withdraws it."""
+        warning = JobWarning(topic, to_single_line(text)[:MAX_WARNING_LENGTH])
+        await self._steps.set_warning(ref, warning, self._clock.now())
 
     # Job call handlers
+
+    async def _warn(self, call: LeasedCall) -> bytes:
+        warning = decode_payload(call.payload, JobWarning)
+        await self.warn(call.ref, warning.topic, warning.text)
+        return b"null"
 
     async def _find(self, call: LeasedCall) -> bytes:
         request = decode_payload(call.payload, FindStep)
@@ -93,12 +116,15 @@ class StepService:
         if step is None:
             return _encode_reply(StepAnswer(False))
         _check_step_matches(step, StepKind.STEP, request.name)
-        return _encode_reply(StepAnswer(True, await self._load_value(step)))
+        return _encode_reply(await self._load_outcome(step))
 
     async def _complete(self, call: LeasedCall) -> bytes:
+        """Store a result. Reply with the size of the history's results if that is near its limit."""
         report = decode_payload(call.payload, StepDone)
         check_step(report.position, report.name)
         check_step_value(len(report.value))
+        counted_bytes = _count_bytes(len(report.value))
+        total = await self._check_history_size(call, counted_bytes)
         is_large = len(report.value) > MAX_INLINE_RESULT_BYTES
         now = self._clock.now()
         step = StoredStep(
@@ -111,14 +137,28 @@ class StepService:
             value=None if is_large else bytes(report.value).decode(),
             blob=await self._blobs.put(bytes(report.value)) if is_large else None,
             digest=report.digest,
+            object_digest=report.object_digest,
+            counted_bytes=counted_bytes,
         )
         await self._add(call, step)
-        return b"null"
+        return msgspec.json.encode(total if total >= NEAR_LIMIT * MAX_HISTORY_BYTES else None)
+
+    async def _check_history_size(self, call: LeasedCall, added: int) -> int:
+        """Return the size of the history's results with ``added`` bytes, or 0 if none are. Raises ``LimitExceeded``."""
+        if not added:
+            return 0
+        total = (await self._steps.measure_history(call.ref)).step_bytes + added
+        if total > MAX_HISTORY_BYTES:
+            message = f"a job's step results are limited to {MAX_HISTORY_BYTES} bytes in total (MAX_HISTORY_BYTES)"
+            raise history_limit_error(message, "return references to large data", "value")
+        return total
 
     async def _fail(self, call: LeasedCall) -> bytes:
         report = decode_payload(call.payload, StepFailed)
         check_step(report.position, report.name)
-        if not await self._steps.add_error(call.session, call.ref, report):
+        counted_bytes = _count_bytes(len(report.error))
+        await self._check_history_size(call, counted_bytes)
+        if not await self._steps.add_error(call.session, call.ref, report, counted_bytes):
             raise _lease_lost_error(call)
         return b"null"
 
@@ -128,6 +168,11 @@ class StepService:
     async def _list_records(self, call: LeasedCall) -> bytes:
         first = decode_payload(call.payload, Position)
         return msgspec.json.encode(await self._steps.list_records(call.ref, first, RECORDS_PER_PAGE))
+
+    async def _list_results(self, call: LeasedCall) -> bytes:
+        first = decode_payload(call.payload, Position)
+        steps = await self._steps.list_short_results(call.ref, first, RECORDS_PER_PAGE, SHORT_RESULT_BYTES)
+        return msgspec.json.encode({step.position: await self._load_outcome(step) for step in steps})
 
     async def _sleep(self, call: LeasedCall) -> bytes:
         request = decode_payload(call.payload, Pause)
@@ -141,6 +186,7 @@ class StepService:
 
     async def _suspend(self, call: LeasedCall, kind: StepKind, request: Pause) -> bytes:
         check_step(request.position, request.name)
+        check_signal_names(request.names)
         now = self._clock.now()
         wake_at = None if request.seconds is None else now + int(request.seconds * 1e6)
         step = StoredStep(
@@ -150,15 +196,27 @@ class StepService:
             attempt=call.ref.attempt,
             started_at=now,
             wake_at=wake_at,
+            names=request.names,
         )
         stored = await self._add(call, step)
-        if stored.ended_at is None:
+        ready_at = None
+        if stored.ended_at is None and request.peek:
+            ready_at = await self._find_ready_time(call, stored, now)
+        elif stored.ended_at is None:
             await self._steps.complete_if_ready(call.session, call.ref, request.position, now)
             stored = await self._steps.find(call.ref, request.position) or stored
-        if stored.ended_at is None:
-            return _encode_reply(StepAnswer(False))
-        is_timed_out = kind is StepKind.WAIT and stored.signal is None
-        return _encode_reply(StepAnswer(True, await self._load_value(stored), is_timed_out))
+        if stored.ended_at is not None:
+            return _encode_reply(await self._load_outcome(stored))
+        if call.ref.attempt >= MAX_ATTEMPTS and not request.peek:
+            check_can_resume((await self._steps.measure_history(call.ref)).attempts)
+        return _encode_reply(StepAnswer(False, ready_at=ready_at))
+
+    async def _find_ready_time(self, call: LeasedCall, wait: StoredStep, now: int) -> int | None:
+        """Return since when a signal or its timeout can end a wait, or None if neither can."""
+        arrived_at = await self._steps.find_signal_time(call.ref, wait.position)
+        if arrived_at is None and wait.wake_at is not None and wait.wake_at <= now:
+            return wait.wake_at
+        return arrived_at
 
     async def _add(self, call: LeasedCall, step: StoredStep) -> StoredStep:
         """Store a step and return it, or return the matching step that an earlier attempt or call stored."""
@@ -167,13 +225,23 @@ class StepService:
         stored = await self._steps.find(call.ref, step.position)
         if stored is None:
             raise _lease_lost_error(call)
-        _check_step_matches(stored, step.kind, step.name)
+        # New code may change which signals a workflow's wait accepts.
+        is_renamed = bool(stored.names or step.names) and stored.name != step.name
+        _check_step_matches(stored, step.kind, stored.name if is_renamed else step.name)
+        if is_renamed:
+            await self._steps.rename_wait(call.session, call.ref, step)
         return stored
 
-    async def _load_value(self, step: StoredStep) -> msgspec.Raw:
-        if step.blob is not None:
-            return msgspec.Raw(await self._blobs.get(step.blob))
-        return msgspec.Raw((step.value or "null").encode())
+    async def _load_outcome(self, step: StoredStep) -> StepAnswer:
+        value = (step.value or "null").encode() if step.blob is None else await self._blobs.get(step.blob)
+        if step.signal is None:
+            return StepAnswer(True, msgspec.Raw(value), is_timed_out=step.kind is StepKind.WAIT)
+        return StepAnswer(True, msgspec.Raw(value), signal=step.signal_name or step.name)
+
+
+def _count_bytes(size: int) -> int:
+    """Exempt short results, so that they need no further read and write. ``MAX_STEPS`` bounds their total."""
+    return size if size > SHORT_RESULT_BYTES else 0
 
 
 def _lease_lost_error(call: LeasedCall) -> LeaseLost:

@@ -204,7 +204,7 @@ class WhyService:
             runs = [] if has_place else await self._limits.list_holding_runs(limit.key_id, MAX_HOLDERS_SHOWN)
             holders = [f"{other} on {worker}" for other, worker in leased]
             holders += [f"{run} (waiting for its children)" for run in runs]
-            reasons.append(_limit_reached_reason(limit, used, holders))
+            reasons.append(_limit_reached_reason(limit, used, holders, has_runs=bool(runs)))
         if limit.token_at is not None and not has_token:
             reasons.append(_rate_limit_reason(limit, (limit.token_at - now) / 1e6))
         return reasons
@@ -317,10 +317,11 @@ def _suspension_reason(job: Job, step: StoredStep) -> Reason:
     until = "" if step.wake_at is None else f" until {to_datetime(step.wake_at):%Y-%m-%d %H:%M:%S} UTC"
     if step.kind is StepKind.SLEEP:
         return Reason(code="sleeps", text=f"it is sleeping{until}", unblock="the job will resume automatically")
+    names = step.names or (step.name,)
     return Reason(
         code="waits_for_signal",
-        text=f"it is waiting for the signal {step.name!r}{until}",
-        unblock=f"run `blixard signal {job.id} {step.name} VALUE` to resume it",
+        text=f"it is waiting for the signal {' or '.join(map(repr, names))}{until}",
+        unblock=f"run `blixard signal {job.id} {names[0]} VALUE` to resume it",
     )
 
 
@@ -509,13 +510,15 @@ def _limit_command(limit: ClassLimit) -> str:
     return f"`blixard queue set {limit.name}" if limit.kind == QUEUE else f"`blixard limit set {limit.name}"
 
 
-def _limit_reached_reason(limit: ClassLimit, used: int, holders: list[str]) -> Reason:
+def _limit_reached_reason(limit: ClassLimit, used: int, holders: list[str], *, has_runs: bool) -> Reason:
+    separate = "give the workflow its own queue or limit, " if has_runs else ""
     held, more = ", ".join(holders), used - len(holders)
     return Reason(
         code="limit_concurrency",
         text=f"{_label(limit)} allows {limit.concurrency} at a time, and {used} are running: {held}"
         + (f" and {more} more" if more > 0 else ""),
-        unblock=f"wait for one to finish, cancel one, or raise the limit: {_limit_command(limit)} --concurrency N`",
+        unblock=f"wait for one to finish, cancel one, {separate}or raise the limit: "
+        f"{_limit_command(limit)} --concurrency N`",
     )
 
 

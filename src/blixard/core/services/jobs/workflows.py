@@ -13,6 +13,7 @@ from blixard.core.services.core import Core
 from blixard.core.services.dispatch.job_calls import CallHandlers, LeasedCall, decode_payload
 from blixard.core.services.jobs.dependencies import sort_topologically
 from blixard.core.services.jobs.job_commands import JobCommandService
+from blixard.core.services.jobs.long_runs import LongRunService
 from blixard.core.services.jobs.new_jobs import assign_ids
 from blixard.core.services.jobs.steps import StepService
 from blixard.core.services.jobs.submissions import SubmissionService
@@ -31,6 +32,7 @@ from blixard.domain.job_io.workflow_call import (
     ChildPoll,
     ChildRoute,
     ChildSubmission,
+    Continuation,
     JournalEntry,
     JournalPage,
     MapPage,
@@ -44,7 +46,6 @@ from blixard.domain.job_io.workflow_call import (
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.batch import BatchKey, batch_id, is_batch_id, parent_type
 from blixard.domain.rules.limits import (
-    MAX_ATTEMPTS,
     MAX_BATCH_JOBS,
     MAX_GRAPH_JOBS,
     MAX_JOURNAL_BYTES,
@@ -54,7 +55,7 @@ from blixard.domain.rules.limits import (
 )
 from blixard.domain.rules.workflow_children import check_downloads, check_lock, resolve_child_spec
 from blixard.domain.spec import JobSpec
-from blixard.domain.step import NEVER
+from blixard.domain.step import LONG_RUN_CALL, NEVER, check_can_resume, history_limit_error
 from blixard.errors import BlobNotFound, ConstraintFailed, Forbidden, InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol import routes
 from blixard.protocol.jobs import SignalRequest, SubmitRequest
@@ -81,7 +82,8 @@ class _Workflow(msgspec.Struct, frozen=True):
     def scope(self) -> str:
         # Include the sequence number, so that a new job does not inherit the children of a deleted job with the same
         # id.
-        return f"{self.lease.job_id}#{self.stored.seq}"
+        scope = f"{self.lease.job_id}#{self.stored.seq}"
+        return f"{scope}#{self.stored.continued_after}" if self.stored.continued_after else scope
 
 
 class WorkflowService:
@@ -97,6 +99,7 @@ class WorkflowService:
         self._stored = core.repositories
         self._submissions = submissions
         self._steps = steps
+        self._long_runs = LongRunService(core, submissions, steps)
         self._routes: Mapping[str, Callable[[str, str], Awaitable[object]]] = {
             routes.JOB.name: lambda namespace, job_id: queries().job(namespace, job_id),
             routes.CANCEL.name: commands.cancel_job,
@@ -111,12 +114,14 @@ class WorkflowService:
             WorkflowCall.RESULTS: self._make_handler(self._get_results, _id_list_type(MAX_BATCH_JOBS)),
             WorkflowCall.READ: self._make_handler(self._read, tuple[str, Position]),
             WorkflowCall.SUSPEND: self._make_handler(self._suspend, Suspension | ChildIds),
+            WorkflowCall.CONTINUE: self._make_handler(self._continue, Continuation),
             WorkflowCall.POLL: self._make_handler(self._poll, ChildPoll),
             WorkflowCall.JOURNAL: self._make_handler(self._read_journal, Position),
             WorkflowCall.RECORD: self._make_handler(self._record, tuple[Position, list[JournalEntry]]),
             WorkflowCall.KEEP: self._make_handler(self._keep, ChildIds),
             WorkflowCall.FAILURES: self._make_handler(self._list_failures, Position),
             WorkflowCall.REQUEST: self._make_handler(self._handle_request, ChildRoute),
+            LONG_RUN_CALL: self._long_runs.exclude_old_workers,
         }
 
     def _make_handler(
@@ -159,6 +164,7 @@ class WorkflowService:
             children=await self._stored.workflows.list_known(workflow.stored, offset, KNOWN_PER_PAGE),
             function=workflow.spec.payload.function if isinstance(workflow.spec.payload, FunctionPayload) else "",
             image=workflow.spec.image,
+            continued_after=workflow.stored.continued_after,
         )
 
     async def _submit(self, workflow: _Workflow, submission: ChildSubmission) -> list[str]:
@@ -205,17 +211,17 @@ class WorkflowService:
     async def _check_limits(self, workflow: _Workflow, new: int, *, is_nested: bool) -> None:
         stored = workflow.stored
         if await self._stored.workflows.count_children(stored) + new > MAX_WORKFLOW_CHILDREN:
-            raise LimitExceeded(
+            raise history_limit_error(
                 f"a workflow can have at most {MAX_WORKFLOW_CHILDREN} children (MAX_WORKFLOW_CHILDREN)",
                 field="children",
-                hint="do more work per job, or split the work among children that are workflows themselves",
+                advice="do more work per job, or split the work among children that are workflows themselves",
             )
         line = await self._stored.workflows.list_enclosing(stored.namespace, workflow.lease.job_id) if is_nested else ()
         if len(line) >= MAX_WORKFLOW_DEPTH:
-            raise LimitExceeded(
+            raise history_limit_error(
                 f"workflows can be nested at most {MAX_WORKFLOW_DEPTH} levels deep (MAX_WORKFLOW_DEPTH)",
                 field="workflow",
-                hint="use a loop instead of recursion",
+                advice="use a loop instead of recursion",
             )
 
     async def _open_map(self, workflow: _Workflow, name: str, page: MapPage) -> None:
@@ -321,10 +327,10 @@ class WorkflowService:
             raise InvalidRequest(f"the journal has {length} entries, not {position}", field="position")
         _, *totals = itertools.accumulate((len(msgspec.json.encode(entry)) + 1 for entry in entries), initial=size)
         if length + len(entries) > MAX_JOURNAL_ENTRIES or totals[-1] > MAX_JOURNAL_BYTES:
-            raise LimitExceeded(
+            raise history_limit_error(
                 f"a workflow's journal is limited to {MAX_JOURNAL_ENTRIES} calls, results and timers "
                 f"(MAX_JOURNAL_ENTRIES) and {MAX_JOURNAL_BYTES} bytes (MAX_JOURNAL_BYTES)",
-                hint="use map(), or split the work among children that are workflows themselves",
+                advice="use map(), or split the work among children that are workflows themselves",
             )
         with _translate_lease_errors(workflow):
             await self._stored.workflows.append_journal(
@@ -364,11 +370,13 @@ class WorkflowService:
             waits = await self._stored.workflows.replace_waits(
                 workflow.stored, workflow.lease, until, self._core.clock.now()
             )
-        if waits and workflow.lease.attempt >= MAX_ATTEMPTS:  # The workflow could never be claimed again.
-            raise LimitExceeded(
-                f"a workflow can wait at most {MAX_ATTEMPTS} times (MAX_ATTEMPTS)", hint="wait for several jobs at once"
-            )
+        if waits:
+            check_can_resume(workflow.lease.attempt - workflow.stored.continued_after)
         return waits
+
+    async def _continue(self, workflow: _Workflow, request: Continuation) -> None:
+        with _translate_lease_errors(workflow):
+            await self._long_runs.stage(workflow.stored, workflow.lease, workflow.spec, request)
 
     async def _list_failures(self, workflow: _Workflow, offset: int) -> object:
         return await self._stored.workflows.list_failed(workflow.stored, offset, FAILED_PER_PAGE)

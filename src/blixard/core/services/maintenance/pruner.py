@@ -11,7 +11,7 @@ from blixard.core.services.dispatch.placement import PRUNE_AGE_SECONDS
 from blixard.core.services.maintenance.config import REST_FACTOR, PrunerConfig
 from blixard.core.storage.files.blobs import BlobStore
 from blixard.core.storage.files.logs import LogStore
-from blixard.core.storage.repositories.maintenance import MaintenanceRepository
+from blixard.core.storage.repositories.maintenance import DeletedJob, MaintenanceRepository
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.standard_input import INPUT_LOG, PROGRESS_LOG
 from blixard.domain.state_machine import JobState
@@ -27,6 +27,7 @@ UNUSED_GRACE_SECONDS = 60.0
 A client whose blob was deleted uploads it again or reports an error.
 """
 BLOB_BATCH_SIZE = 500
+CONTINUED_JOBS_PER_STEP = 20
 FULL_SCAN_SECONDS = 3600.0
 """Interval between rechecks of jobs kept past their retention for their dependents or their unique key."""
 
@@ -76,6 +77,7 @@ class Pruner:
         counts = {"jobs": 0}
         for states, before in self._get_job_cutoffs().items():
             counts["jobs"] += await self._prune_jobs(states, before)
+        await self._prune_old_logs()
         counts["events"] = await self._delete_all(self._maintenance.delete_events, events_before)
         if is_sweep_due:
             counts |= await self._sweep()
@@ -133,6 +135,12 @@ class Pruner:
             await delete_logs(self._logs, jobs)
         return len(jobs), since
 
+    async def _prune_old_logs(self) -> None:
+        """Delete the logs of the attempts that workflows dropped when they continued as new."""
+        while jobs := await self._maintenance.list_old_logs(CONTINUED_JOBS_PER_STEP, self._config.step):
+            await self._logs.delete([(namespace, job_id, log) for namespace, job_id, logs in jobs for log in logs])
+            await self._maintenance.record_pruned_logs(jobs)
+
     async def _delete_all(self, delete: Callable[[int, int], Awaitable[int]], before: int) -> int:
         removed = 0
         while count := await delete(before, self._config.step):
@@ -188,12 +196,12 @@ class Pruner:
                 found.removed_bytes += blob.size
 
 
-async def delete_logs(logs: LogStore, jobs: Iterable[tuple[str, str, int]]) -> None:
-    """Delete the output and input logs of deleted jobs, each given as (namespace, id, number of attempts)."""
+async def delete_logs(logs: LogStore, jobs: Iterable[DeletedJob]) -> None:
+    """Delete the output and input logs of deleted jobs, each given as (namespace, id, attempt numbers)."""
     await logs.delete(
         [
             (namespace, job_id, log)
             for namespace, job_id, attempts in jobs
-            for log in (INPUT_LOG, PROGRESS_LOG, *range(1, attempts + 1))
+            for log in (INPUT_LOG, PROGRESS_LOG, *attempts)
         ]
     )

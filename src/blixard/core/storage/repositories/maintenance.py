@@ -10,8 +10,8 @@ from blixard.core.storage.statements import Repository
 from blixard.domain.state_machine import JobState
 
 NO_LIMIT = -1
-DeletedJob = tuple[str, str, int]
-"""Namespace, id and number of attempts, which identify the job's logs."""
+DeletedJob = tuple[str, str, range]
+"""Namespace, id and attempt numbers, which identify the job's logs."""
 
 
 class MaintenanceRepository(Repository):
@@ -44,7 +44,22 @@ class MaintenanceRepository(Repository):
         """Delete the oldest jobs that finished in [since, before). Return them, and ``since`` for the next call."""
         params = _bind_finished(states, since, before, limit, now)
         rows = await self._database.write(self._sql["delete_finished_jobs"], params)
-        return _to_deleted_jobs(rows), max((as_int(row[3]) for row in rows), default=since)
+        return _to_deleted_jobs(rows), max((as_int(row[4]) for row in rows), default=since)
+
+    async def list_old_logs(self, max_jobs: int, max_logs: int) -> list[DeletedJob]:
+        """Return attempts that continuations have dropped and that still have logs, up to ``max_logs`` per job."""
+        params: Params = {"limit": max_jobs, "logs": max_logs}
+        return _to_deleted_jobs(await self._database.read(self._sql["list_old_logs"], params))
+
+    async def record_pruned_logs(self, jobs: Sequence[DeletedJob]) -> None:
+        """Record that the logs that ``list_old_logs`` returned are deleted."""
+        await self._database.transaction(
+            [
+                (self._sql[name], {"namespace": namespace, "id": job_id, "attempt": attempts.stop - 1})
+                for namespace, job_id, attempts in jobs
+                for name in ("record_pruned_logs", "finish_pruning_logs")
+            ]
+        )
 
     async def count_finished(self, states: Sequence[JobState], before: int, now: int) -> int:
         """Return how many jobs ``delete_finished`` could delete now."""
@@ -123,4 +138,4 @@ def _bind_finished(states: Sequence[JobState], since: int, before: int, limit: i
 
 
 def _to_deleted_jobs(rows: Sequence[Row]) -> list[DeletedJob]:
-    return [(as_text(row[0]), as_text(row[1]), as_int(row[2])) for row in rows]
+    return [(as_text(row[0]), as_text(row[1]), range(as_int(row[3]) + 1, as_int(row[2]) + 1)) for row in rows]

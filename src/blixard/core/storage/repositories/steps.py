@@ -5,8 +5,16 @@ from __future__ import annotations
 import msgspec
 
 from blixard.core.storage.database import Params, Row
-from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_optional_text, as_text
+from blixard.core.storage.repositories.rows import (
+    as_int,
+    as_optional_int,
+    as_optional_text,
+    as_text,
+    encode,
+    first_column,
+)
 from blixard.core.storage.statements import Repository
+from blixard.domain.job_io.job_warning import JobWarning, WarningTopic
 from blixard.domain.lease import AttemptRef
 from blixard.domain.step import StepFailed, StepKind, StepRecord
 
@@ -14,7 +22,8 @@ from blixard.domain.step import StepFailed, StepKind, StepRecord
 class StoredStep(msgspec.Struct, frozen=True, kw_only=True):
     """A stored step. Times are microseconds since the epoch.
 
-    ``ended_at`` is None while the step is waiting. ``signal`` identifies the signal that ended the wait.
+    ``ended_at`` is None while the step is waiting. ``signal`` identifies the signal that ended the wait, and
+    ``names`` are those that ``wait_for_any`` accepts. ``counted_bytes`` count toward ``MAX_HISTORY_BYTES``.
     """
 
     position: int
@@ -28,6 +37,17 @@ class StoredStep(msgspec.Struct, frozen=True, kw_only=True):
     value: str | None = None
     blob: str | None = None
     digest: str | None = None
+    object_digest: str | None = None
+    names: tuple[str, ...] = ()
+    signal_name: str | None = None
+    counted_bytes: int = 0
+
+
+class HistorySize(msgspec.Struct, frozen=True):
+    """The bytes of step results and the attempts that a job has used since its submission or last continuation."""
+
+    step_bytes: int
+    attempts: int
 
 
 def _step_from_row(row: Row) -> StoredStep:
@@ -42,6 +62,8 @@ def _step_from_row(row: Row) -> StoredStep:
         signal=as_optional_int(row[7]),
         value=as_optional_text(row[8]),
         blob=as_optional_text(row[9]),
+        names=() if row[10] is None else msgspec.json.decode(as_text(row[10]), type=tuple[str, ...]),
+        signal_name=as_optional_text(row[11]),
     )
 
 
@@ -59,8 +81,26 @@ class StepRepository(Repository):
             "value": step.value,
             "blob": step.blob,
             "digest": step.digest,
+            "object_digest": step.object_digest,
+            "names": encode(step.names) if step.names else None,
+            "counted_bytes": step.counted_bytes,
         }
         return bool(await self._database.write(self._sql["add_step"], params))
+
+    async def rename_wait(self, session: str, ref: AttemptRef, step: StoredStep) -> None:
+        """Give the open wait at the step's position the step's name and signals."""
+        params: Params = {"position": step.position, "name": step.name, "names": encode(step.names or [step.name])}
+        await self._database.write(self._sql["rename_wait"], {**_lease_params(session, ref), **params})
+
+    async def find_signal_time(self, ref: AttemptRef, position: int) -> int | None:
+        """Return when the signal arrived that would end a wait, or None if there is none."""
+        params: Params = {"namespace": ref.namespace, "id": ref.job_id, "position": position}
+        rows = await self._database.read(self._sql["find_next_signal"], params)
+        return as_int(rows[0][0]) if rows else None
+
+    async def measure_history(self, ref: AttemptRef) -> HistorySize:
+        rows = await self._database.read(self._sql["measure_history"], {"namespace": ref.namespace, "id": ref.job_id})
+        return HistorySize(as_int(rows[0][0]), ref.attempt - as_int(rows[0][1])) if rows else HistorySize(0, 0)
 
     async def complete_if_ready(self, session: str, ref: AttemptRef, position: int, now: int) -> None:
         """Complete a sleep or wait step whose time has come or whose signal has arrived."""
@@ -73,9 +113,16 @@ class StepRepository(Repository):
         rows = await self._database.read(self._sql["find_step"], params)
         return _step_from_row(rows[0]) if rows else None
 
-    async def add_error(self, session: str, ref: AttemptRef, step: StepFailed) -> bool:
+    async def add_error(self, session: str, ref: AttemptRef, step: StepFailed, counted_bytes: int) -> bool:
         """Store a step's error. Return False if the session does not hold the attempt."""
-        params: Params = {"position": step.position, "name": step.name, "digest": step.digest, "error": step.error}
+        params: Params = {
+            "position": step.position,
+            "name": step.name,
+            "digest": step.digest,
+            "error": step.error,
+            "object_digest": step.object_digest,
+            "counted_bytes": counted_bytes,
+        }
         return bool(await self._database.write(self._sql["add_step_error"], {**_lease_params(session, ref), **params}))
 
     async def find_error(self, ref: AttemptRef, position: int) -> str | None:
@@ -100,6 +147,12 @@ class StepRepository(Repository):
         steps = sorted(map(_step_from_row, rows), key=lambda step: step.position)
         return steps, total - len(steps)
 
+    async def list_short_results(self, ref: AttemptRef, position: int, limit: int, size: int) -> list[StoredStep]:
+        """Return the ended steps among ``limit`` positions whose values have at most ``size`` bytes."""
+        return await self._list(
+            "list_short_results", ref.namespace, ref.job_id, position=position, limit=limit, bytes=size
+        )
+
     async def list_pending(self, namespace: str, job_id: str) -> list[StoredStep]:
         return await self._list("list_open_steps", namespace, job_id)
 
@@ -118,11 +171,27 @@ class StepRepository(Repository):
         }
         return bool(await self._database.write(self._sql["add_signal"], params))
 
-    async def find_signal(self, namespace: str, job_id: str, key: str) -> tuple[bool, int]:
-        """Return whether a signal with this key exists, and how many signals the job has."""
+    async def has_signal(self, namespace: str, job_id: str, key: str) -> bool:
         params: Params = {"namespace": namespace, "id": job_id, "key": key}
-        rows = await self._database.read(self._sql["find_signal"], params)
-        return bool(rows[0][1]), as_int(rows[0][0])
+        return bool(await self._database.read(self._sql["find_signal"], params))
+
+    async def set_warning(self, ref: AttemptRef, warning: JobWarning, now: int) -> None:
+        """Replace a job's warning on a topic, or delete it if the text is empty."""
+        key: Params = {"namespace": ref.namespace, "id": ref.job_id, "topic": warning.topic}
+        if warning.text:
+            await self._database.write(self._sql["set_job_warning"], {**key, "text": warning.text, "now": now})
+        else:
+            await self._database.write(self._sql["delete_job_warning"], key)
+
+    async def list_warnings(self, namespace: str, job_id: str) -> list[str]:
+        params: Params = {"namespace": namespace, "id": job_id}
+        return first_column(await self._database.read(self._sql["list_job_warnings"], params))
+
+    async def list_recent_warnings(self, namespace: str, topic: WarningTopic, since: int, limit: int) -> dict[str, str]:
+        """Return the latest warnings on a topic by job id, newest first."""
+        params: Params = {"namespace": namespace, "topic": topic, "since": since, "limit": limit}
+        rows = await self._database.read(self._sql["list_recent_warnings"], params)
+        return {as_text(job_id): as_text(text) for job_id, text in rows}
 
     async def _list(self, statement: str, namespace: str, job_id: str, **page: int) -> list[StoredStep]:
         rows = await self._database.read(self._sql[statement], {"namespace": namespace, "id": job_id, **page})

@@ -10,16 +10,27 @@ from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.repositories.dependencies import ParentLease
 from blixard.core.storage.repositories.rows import as_int, as_text, encode
 from blixard.core.storage.statements import Repository
-from blixard.domain.job_io.workflow_call import ChildEnd, EntryKind, FailedChild, JournalEntry, KnownChild, Suspension
+from blixard.domain.job_io.workflow_call import (
+    ChildEnd,
+    Continuation,
+    EntryKind,
+    FailedChild,
+    JournalEntry,
+    KnownChild,
+    Suspension,
+)
+from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 
 
-class StoredWorkflow(msgspec.Struct, frozen=True):
+class StoredWorkflow(msgspec.Struct, frozen=True, array_like=True):
     namespace: str
     seq: int
     spec_id: int
     priority: int
     submitter: str
+    class_id: int
+    continued_after: int
 
 
 class ChildMark(msgspec.Struct, frozen=True):
@@ -32,9 +43,7 @@ class ChildMark(msgspec.Struct, frozen=True):
 class WorkflowRepository(Repository):
     async def find(self, namespace: str, job_id: str) -> StoredWorkflow | None:
         rows = await self._database.read(self._sql["find_workflow"], {"namespace": namespace, "id": job_id})
-        return next(
-            (StoredWorkflow(namespace, as_int(r[0]), as_int(r[1]), as_int(r[2]), as_text(r[3])) for r in rows), None
-        )
+        return msgspec.convert((namespace, *rows[0]), StoredWorkflow) if rows else None
 
     async def list_enclosing(self, namespace: str, job_id: str) -> list[tuple[str, JobState]]:
         """Return the id and state of a job and of the workflows that contain it, innermost first."""
@@ -130,6 +139,58 @@ class WorkflowRepository(Repository):
         rows = [(entry.kind, entry.key, total, bytes(entry.value).decode()) for entry, total in entries]
         params: Params = {"workflow": workflow.seq, "position": position, "entries": encode(rows)}
         await self._database.transaction([self.require_lease(workflow, lease), (self._sql["append_journal"], params)])
+
+    async def find_later_deploy(self, workflow: StoredWorkflow) -> JobSpec | None:
+        """Return the deployed spec with a top-level workflow's name, if it is newer than the workflow's own code."""
+        rows = await self._database.read(self._sql["find_later_deploy"], {"workflow": workflow.seq})
+        return msgspec.json.decode(as_text(rows[0][0]), type=JobSpec) if rows else None
+
+    async def stage_continuation(
+        self, workflow: StoredWorkflow, lease: ParentLease, request: Continuation, spec_write: tuple[Statement, Params]
+    ) -> None:
+        """Store the next history's arguments and spec. Raises ``ConstraintFailed`` like ``require_lease``."""
+        params: Params = {
+            "workflow": workflow.seq,
+            "attempt": lease.attempt,
+            "spec": spec_write[1]["digest"],
+            "unread": encode(request.unread),
+            "arguments": bytes(request.arguments).decode(),
+        }
+        staging = self._sql["stage_continuation"], params
+        await self._database.transaction([self.require_lease(workflow, lease), spec_write, staging])
+
+    async def require_label(self, job: StoredWorkflow, lease: ParentLease, class_id: int, label: str, now: int) -> int:
+        """Move a running job to the copy of a class that also requires a label, and return that copy's id.
+
+        Raises ``ConstraintFailed`` like ``require_lease``.
+        """
+        rows = await self._database.write(
+            self._sql["add_labelled_class"], {"class_id": class_id, "label": label, "now": now}
+        )
+        labelled = as_int(rows[0][0])
+        if labelled != job.class_id:
+            target: Params = {"workflow": job.seq, "class_id": labelled}
+            await self._database.transaction(
+                [
+                    self.require_lease(job, lease),
+                    (self._sql["copy_spec_to_class"], {**target, "now": now}),
+                    (self._sql["count_running_job"], {"workflow": job.seq, "change": -1}),
+                    (self._sql["move_running_job"], target),
+                    (self._sql["count_running_job"], {"workflow": job.seq, "change": 1}),
+                ]
+            )
+        return labelled
+
+    async def has_failed_child(self, namespace: str, job_id: str, child: str) -> bool:
+        """Return whether ``child`` is a failed or cancelled child of the job, or a map with one."""
+        params: Params = {"namespace": namespace, "id": job_id, "child": child}
+        return bool(await self._database.read(self._sql["has_failed_child"], params))
+
+    def announce_reopened(self, namespace: str, job_id: str, child: str) -> tuple[Statement, Params]:
+        return self._sql["append_end"], {"namespace": namespace, "id": job_id, "child": child}
+
+    def record_code_change(self, namespace: str, job_id: str, now: int) -> tuple[Statement, Params]:
+        return self._sql["record_code_change"], {"namespace": namespace, "id": job_id, "now": now}
 
     def announce_new_code(self, namespace: str, job_id: str) -> tuple[Statement, Params]:
         return self._sql["append_new_code"], {"namespace": namespace, "id": job_id}

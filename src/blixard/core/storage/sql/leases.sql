@@ -1,6 +1,8 @@
 -- list: claimed
--- Columns of a claimed job for its worker, and those that order the answer.
-namespace, id, attempt, spec_id, arguments, arguments_blob, inputs, run_at - priority * 600000000, seq, charge, deadline, results,
+-- Columns of a claimed job for its worker, and those that order the answer. A continuation replaces the arguments, but keeps the input files.
+namespace, id, attempt, spec_id, coalesce(continued_with, arguments), iif(continued_after, NULL, arguments_blob), inputs,
+run_at - priority * 600000000, seq, charge, deadline,
+iif(continued_after, (SELECT json_group_array(json(value)) FROM json_each(results) WHERE value ->> '$.path[0]' = 'input'), results),
 unstarted_claims, lost, scheduled_root, headers
 
 -- list: used
@@ -53,7 +55,7 @@ FROM (
     ORDER BY head.value ->> 1, head.value ->> 0
     LIMIT :want
 ) AS picked
-WHERE jobs.seq = picked_seq AND jobs.attempt < :max_attempts
+WHERE jobs.seq = picked_seq AND jobs.attempt < :max_attempts + continued_after
 RETURNING {claimed};
 
 -- list: lanes
@@ -297,7 +299,7 @@ FROM (
     )
     ORDER BY m_nth LIMIT 1023  -- The most that a charge can count. Without a constant bound, the planner scans all jobs.
 ) AS picked
-WHERE jobs.seq = p_seq AND jobs.attempt < :max_attempts
+WHERE jobs.seq = p_seq AND jobs.attempt < :max_attempts + continued_after
 RETURNING {claimed};
 
 -- name: find_claimed
@@ -486,21 +488,21 @@ WITH picked AS MATERIALIZED (
 UPDATE jobs SET
     state = CASE
         WHEN cancel_requested_at IS NOT NULL THEN 'cancelled'
-        WHEN attempt >= :max_attempts THEN 'failed'
+        WHEN attempt >= :max_attempts + continued_after THEN 'failed'
         WHEN +state = 'in_progress' AND lost >= max_lost THEN 'failed'
         ELSE 'pending'
     END,
-    is_ready = cancel_requested_at IS NULL AND attempt < :max_attempts AND NOT (+state = 'in_progress' AND lost >= max_lost),
+    is_ready = cancel_requested_at IS NULL AND attempt < :max_attempts + continued_after AND NOT (+state = 'in_progress' AND lost >= max_lost),
     finished_at = iif(
-        cancel_requested_at IS NOT NULL OR attempt >= :max_attempts OR (+state = 'in_progress' AND lost >= max_lost), :now, NULL
+        cancel_requested_at IS NOT NULL OR attempt >= :max_attempts + continued_after OR (+state = 'in_progress' AND lost >= max_lost), :now, NULL
     ),
-    outcome = CASE WHEN cancel_requested_at IS NOT NULL THEN 'cancelled' WHEN +state = 'in_progress' OR attempt >= :max_attempts THEN 'lost' ELSE 'released' END,
+    outcome = CASE WHEN cancel_requested_at IS NOT NULL THEN 'cancelled' WHEN +state = 'in_progress' OR attempt >= :max_attempts + continued_after THEN 'lost' ELSE 'released' END,
     lost = lost + (+state = 'in_progress'),
     exit_code = NULL,
     expires_at = iif(+state = 'in_progress', NULL, expires_at),
     error = CASE
         WHEN cancel_requested_at IS NOT NULL AND error IS NOT NULL THEN error
-        WHEN +state = 'in_progress' OR attempt >= :max_attempts THEN json_object('type', 'WorkerLost', 'message', :message)
+        WHEN +state = 'in_progress' OR attempt >= :max_attempts + continued_after THEN json_object('type', 'WorkerLost', 'message', :message)
     END,
     updated_at = :now
 FROM picked

@@ -44,7 +44,7 @@ ORDER BY coalesce(min(expires_at, deadline), expires_at, deadline) LIMIT 1;
 -- name: delete_finished_jobs
 -- Remove ended jobs past their retention, oldest first, except those whose end or result other jobs wait for; triggers remove their attempts and blob references.
 -- What ended before :finished_since was looked at already.
--- A child stays as long as its workflow, whose retry would otherwise run it again.
+-- A child stays as long as its workflow's history, because a retry would otherwise run it again.
 DELETE FROM jobs WHERE seq IN (
     SELECT seq FROM jobs
     WHERE finished_at IS NOT NULL AND finished_at >= :finished_since AND finished_at < :finished_before AND state IN (SELECT value FROM json_each(:states))
@@ -58,10 +58,11 @@ DELETE FROM jobs WHERE seq IN (
         ))
         AND (parent IS NULL OR NOT EXISTS (
             SELECT 1 FROM jobs AS p CROSS JOIN specs AS s ON s.id = p.spec_id WHERE p.seq = jobs.parent AND s.body ->> '$.workflow'
+                AND EXISTS (SELECT 1 FROM children WHERE parent = p.seq AND child = jobs.seq)
         ))
     ORDER BY finished_at, seq LIMIT :limit
 )
-RETURNING namespace, id, attempt, finished_at;
+RETURNING namespace, id, attempt, pruned_logs, finished_at;
 
 -- name: delete_named_jobs
 -- Remove those of the named jobs that have ended, except those whose end or result other jobs wait for.
@@ -72,6 +73,7 @@ DELETE FROM jobs WHERE seq IN (
         AND (j.parent IS NULL OR NOT EXISTS (
             SELECT 1 FROM jobs AS p CROSS JOIN specs AS s ON s.id = p.spec_id
             WHERE p.seq = j.parent AND s.body ->> '$.workflow' AND p.state <> 'completed'
+                AND EXISTS (SELECT 1 FROM children WHERE parent = p.seq AND child = j.seq)
                 AND (p.finished_at IS NULL OR p.id NOT IN (SELECT value FROM json_each(:ids)))
                 AND NOT EXISTS (SELECT 1 FROM namespaces WHERE name = :namespace AND closed_at IS NOT NULL)
         ))
@@ -81,7 +83,22 @@ DELETE FROM jobs WHERE seq IN (
             WHERE w.namespace = j.namespace AND w.batch = j.batch AND c.finished_at IS NULL
         ))
 )
-RETURNING namespace, id, attempt;
+RETURNING namespace, id, attempt, pruned_logs;
+
+-- name: list_old_logs
+-- Workflows whose continuation has dropped attempts, each with the last log to delete now and the last one that is deleted.
+SELECT j.namespace, j.id, min(h.prune_logs_to, j.pruned_logs + :logs), j.pruned_logs
+FROM job_histories AS h INDEXED BY job_histories_with_old_logs CROSS JOIN jobs AS j ON j.seq = h.job
+WHERE h.prune_logs_to IS NOT NULL AND h.job > 0 ORDER BY h.job LIMIT :limit;
+
+-- name: record_pruned_logs
+-- Record that a job's logs are deleted up to an attempt.
+UPDATE jobs SET pruned_logs = max(pruned_logs, :attempt) WHERE namespace = :namespace AND id = :id AND continued_after > :attempt;
+
+-- name: finish_pruning_logs
+-- Stop listing a job once all its old logs are deleted.
+UPDATE job_histories SET prune_logs_to = NULL
+WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND prune_logs_to <= :attempt;
 
 -- name: delete_events
 -- Remove those of the :limit oldest events that are past their retention: the others are not walked. The newest stays, so that positions are never given twice.

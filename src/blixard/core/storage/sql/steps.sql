@@ -1,7 +1,8 @@
 -- name: add_step
 -- Store a step or wait of an attempt at one position, if the session holds it. An existing one stays and is not returned.
-INSERT INTO steps (job, position, kind, name, attempt, started_at, ended_at, wake_at, value, blob, digest)
-SELECT jobs.seq, :position, :kind, :name, jobs.attempt, :started_at, :ended_at, :wake_at, :value, :blob, :digest
+INSERT INTO steps (job, position, kind, name, attempt, started_at, ended_at, wake_at, value, blob, digest, object_digest, names, counted_bytes)
+SELECT jobs.seq, :position, :kind, :name, jobs.attempt, :started_at, :ended_at, :wake_at, :value, :blob, :digest, :object_digest, :names,
+    :counted_bytes
 FROM jobs
 WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
     AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
@@ -9,18 +10,33 @@ WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
 ON CONFLICT (job, position) DO NOTHING
 RETURNING position;
 
+-- name: rename_wait
+-- Make an open wait accept other signals, if the session holds the attempt.
+UPDATE steps SET name = :name, names = :names WHERE position = :position AND ended_at IS NULL AND job = (
+    SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id AND attempt = :attempt
+        AND +session = :session AND +state IN ('claimed', 'in_progress')
+);
+
+-- list: next_signal
+-- The oldest unconsumed signal that ends the wait at :position of the job in `jobs`.
+(
+    SELECT min((SELECT min(g.seq) FROM job_signals AS g WHERE g.job = s.job AND g.name = n.value))
+    FROM steps AS s CROSS JOIN json_each(coalesce(s.names, json_array(s.name))) AS n
+    WHERE s.job = jobs.seq AND s.position = :position AND s.kind = 'wait'
+)
+
+-- name: find_next_signal
+-- When the signal arrived that would end a wait.
+SELECT created_at FROM job_signals WHERE seq = (SELECT {next_signal} FROM jobs WHERE namespace = :namespace AND id = :id);
+
 -- name: settle_step
 -- End an open sleep whose time has come, or an open wait whose signal or time has come; each signal ends one wait, the oldest first.
 UPDATE steps SET
     ended_at = :now,
     signal = picked_signal,
-    value = (SELECT value FROM job_signals WHERE seq = picked_signal)
+    (signal_name, value) = (SELECT name, value FROM job_signals WHERE seq = picked_signal)
 FROM (
-    SELECT jobs.seq AS picked_job, (
-        SELECT min(g.seq) FROM steps AS s JOIN job_signals AS g ON g.job = s.job AND g.name = s.name
-        WHERE s.job = jobs.seq AND s.position = :position AND s.kind = 'wait'
-            AND NOT EXISTS (SELECT 1 FROM steps AS t WHERE t.signal = g.seq)
-    ) AS picked_signal
+    SELECT jobs.seq AS picked_job, {next_signal} AS picked_signal
     FROM jobs
     WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
         AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
@@ -32,7 +48,7 @@ RETURNING position;
 
 -- name: find_step
 -- The step of a job at one position.
-SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, s.value, s.blob
+SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, s.value, s.blob, s.names, s.signal_name
 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position = :position
 WHERE jobs.namespace = :namespace AND jobs.id = :id;
 
@@ -43,26 +59,41 @@ SELECT 1 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq WHERE jobs.namespac
 
 -- name: list_steps
 -- A page of a job's durable steps, in order, from a position on.
-SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, s.blob
+SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, s.blob, s.names, s.signal_name
 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position >= :position
 WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.position LIMIT :limit;
 
 -- name: list_recent_steps
 -- The open steps of a job, then its latest ones, each with the number of all its steps.
-SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, s.blob, count(*) OVER ()
+SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, s.blob, s.names, s.signal_name, count(*) OVER ()
 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position >= 0
 WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.ended_at IS NOT NULL, s.position DESC LIMIT :limit;
 
 -- name: list_open_steps
--- Open sleeps and waits of a job.
-SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, NULL
+-- Open sleeps and waits of a job, except the waits that a workflow has cancelled.
+SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, NULL, NULL, s.names, NULL
 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.ended_at IS NULL
-WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY s.position;
+WHERE jobs.namespace = :namespace AND jobs.id = :id
+    AND (s.names IS NULL OR s.awaited_by IS jobs.attempt OR NOT EXISTS (SELECT 1 FROM journal WHERE job = jobs.seq))
+ORDER BY s.position;
+
+-- name: list_short_results
+-- The ended steps among :limit positions whose values have at most :bytes.
+SELECT s.position, s.kind, s.name, s.attempt, s.started_at, s.ended_at, s.wake_at, s.signal, s.value, NULL, s.names, s.signal_name
+FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position >= :position AND s.position < :position + :limit
+WHERE jobs.namespace = :namespace AND jobs.id = :id
+    AND s.ended_at IS NOT NULL AND s.blob IS NULL AND coalesce(octet_length(s.value), 0) <= :bytes;
+
+-- name: measure_history
+-- The counted bytes of a job's step results and errors, and the attempt that ended its previous history.
+-- quick
+SELECT coalesce((SELECT step_bytes FROM job_histories WHERE job = jobs.seq), 0), continued_after
+FROM jobs WHERE namespace = :namespace AND id = :id;
 
 -- name: add_step_error
 -- Store or replace the error of a step, if the session holds the attempt.
-INSERT OR REPLACE INTO step_errors (job, position, name, digest, error)
-SELECT jobs.seq, :position, :name, :digest, :error FROM jobs
+INSERT OR REPLACE INTO step_errors (job, position, name, digest, error, object_digest, counted_bytes)
+SELECT jobs.seq, :position, :name, :digest, :error, :object_digest, :counted_bytes FROM jobs
 WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
     AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
     AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
@@ -75,26 +106,47 @@ WHERE jobs.namespace = :namespace AND jobs.id = :id;
 
 -- name: list_step_records
 -- A page of a job's stored and failed steps, from a position on.
-SELECT s.position, s.kind, s.name, s.digest, 'stored'
+SELECT s.position, s.kind, s.name, s.digest, 'stored', s.object_digest
 FROM jobs CROSS JOIN steps AS s ON s.job = jobs.seq AND s.position >= :position
 WHERE jobs.namespace = :namespace AND jobs.id = :id
 UNION ALL
-SELECT e.position, 'step', e.name, e.digest, iif(e.is_retried, 'retried', 'failed')
+SELECT e.position, 'step', e.name, e.digest, iif(e.is_retried, 'retried', 'failed'), e.object_digest
 FROM jobs CROSS JOIN step_errors AS e ON e.job = jobs.seq AND e.position >= :position
 WHERE jobs.namespace = :namespace AND jobs.id = :id AND NOT EXISTS (SELECT 1 FROM steps WHERE job = e.job AND position = e.position)
 ORDER BY 1 LIMIT :limit;
 
 -- name: add_signal
--- Store a signal to a job that has not ended, as long as it has fewer than :most. One of the same key is the same signal.
+-- Store a signal to a job that has not ended, as long as it has fewer than :most unconsumed ones. One of the same key is the same signal.
 INSERT INTO job_signals (job, key, name, value, created_at)
 SELECT jobs.seq, :key, :name, :value, :now FROM jobs
 WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.state NOT IN ('completed', 'failed', 'cancelled')
-    AND (SELECT count(*) FROM job_signals AS g WHERE g.job = jobs.seq) < :most
+    AND (SELECT count(*) FROM job_signals AS g WHERE g.job = jobs.seq AND g.name > '') < :most
 ON CONFLICT (job, key) DO NOTHING
 RETURNING seq;
 
 -- name: find_signal
--- Whether a signal with this key exists, and the number of the job's signals.
-SELECT count(*), count(*) FILTER (WHERE g.key = :key)
-FROM jobs CROSS JOIN job_signals AS g ON g.job = jobs.seq
+-- One row if the job has a signal with this key.
+SELECT 1 FROM jobs CROSS JOIN job_signals AS g ON g.job = jobs.seq AND g.key = :key
 WHERE jobs.namespace = :namespace AND jobs.id = :id;
+
+-- name: set_job_warning
+-- Store or replace a job's warning on a topic. Repeating the text does not renew it.
+INSERT INTO job_warnings (job, topic, namespace, at, text)
+SELECT seq, :topic, namespace, :now, :text FROM jobs WHERE namespace = :namespace AND id = :id
+ON CONFLICT (job, topic) DO UPDATE SET at = excluded.at, text = excluded.text WHERE text <> excluded.text;
+
+-- name: delete_job_warning
+-- Withdraw a job's warning on a topic.
+DELETE FROM job_warnings WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND topic = :topic;
+
+-- name: list_job_warnings
+-- The warnings of a job.
+-- quick
+-- local
+SELECT w.text FROM jobs CROSS JOIN job_warnings AS w ON w.job = jobs.seq WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY w.topic;
+
+-- name: list_recent_warnings
+-- The latest warnings on a topic since a time, with the ids of their jobs.
+-- local
+SELECT j.id, w.text FROM job_warnings AS w CROSS JOIN jobs AS j ON j.seq = w.job
+WHERE w.namespace = :namespace AND w.topic = :topic AND w.at >= :since ORDER BY w.at DESC LIMIT :limit;

@@ -1,7 +1,8 @@
 -- name: find_workflow
--- The number, spec, priority and submitter of a job.
+-- The number, spec, priority, submitter and class of a job, and the attempt that ended its previous history.
 -- quick
-SELECT j.seq, j.spec_id, j.priority, c.submitter FROM jobs AS j CROSS JOIN placement_classes AS c ON c.id = j.class_id
+SELECT j.seq, j.spec_id, j.priority, c.submitter, j.class_id, j.continued_after
+FROM jobs AS j CROSS JOIN placement_classes AS c ON c.id = j.class_id
 WHERE j.namespace = :namespace AND j.id = :id;
 
 -- name: list_enclosing_workflows
@@ -169,3 +170,70 @@ INSERT INTO journal (job, position, kind, key, total, value)
 SELECT job, position + 1, 'new_code', '', total + 32, 'null' FROM journal
 WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id AND finished_at IS NOT NULL)
 ORDER BY position DESC LIMIT 1;
+
+-- name: record_code_change
+-- Record when an ended workflow got new code, so that it does not adopt an earlier deploy.
+INSERT INTO job_histories (job, code_changed_at)
+SELECT j.seq, :now FROM jobs AS j CROSS JOIN specs AS s ON s.id = j.spec_id
+WHERE j.namespace = :namespace AND j.id = :id AND j.finished_at IS NOT NULL AND s.body ->> '$.workflow'
+ON CONFLICT (job) DO UPDATE SET code_changed_at = excluded.code_changed_at;
+
+-- name: has_failed_child
+-- One row if a job has a failed or cancelled child with this id, or in this map.
+SELECT 1 FROM jobs AS p CROSS JOIN jobs AS j INDEXED BY jobs_failed_children
+CROSS JOIN children AS c ON c.parent = j.parent AND c.child = j.seq
+WHERE p.namespace = :namespace AND p.id = :id
+    AND j.parent = p.seq AND j.parent IS NOT NULL AND j.state IN ('failed', 'cancelled') AND :child IN (j.id, j.batch)
+LIMIT 1;
+
+-- name: append_end
+-- Make an ended workflow's next retry treat a child's failure as one that ended the run.
+INSERT INTO journal (job, position, kind, key, total, value)
+SELECT job, position + 1, 'end', :child, total + 32 + length(:child), 'null' FROM journal
+WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id AND finished_at IS NOT NULL)
+ORDER BY position DESC LIMIT 1;
+
+-- name: find_later_deploy
+-- The deployed spec with a top-level job's name, if it was deployed after the job got its code.
+SELECT f.body -> '$.spec'
+FROM jobs AS j CROSS JOIN specs AS s ON s.id = j.spec_id CROSS JOIN functions AS f ON f.namespace = j.namespace AND f.name = s.name
+WHERE j.seq = :workflow AND j.parent IS NULL
+    AND f.deployed_at > max(j.created_at, coalesce((SELECT code_changed_at FROM job_histories WHERE job = j.seq), 0));
+
+-- name: stage_continuation
+-- Store what the trigger jobs_continued applies if this attempt ends as suspended.
+INSERT INTO job_histories (job, staged_by, staged_spec, staged_unread, staged_arguments) VALUES (:workflow, :attempt, :spec, :unread, :arguments)
+ON CONFLICT (job) DO UPDATE SET
+    staged_by = excluded.staged_by, staged_spec = excluded.staged_spec, staged_unread = excluded.staged_unread,
+    staged_arguments = excluded.staged_arguments;
+
+-- name: add_labelled_class
+-- Store a copy of a placement class that also requires a label; the id comes back whether it is new or not.
+INSERT INTO placement_classes (
+    namespace, queue, worker_type, isolation, labels, cpus, memory_mb, submitter, is_open, created_at,
+    limits, share, weight, sticky, prefers, resources
+)
+SELECT namespace, queue, worker_type, isolation, json_patch(labels, json_object(:label, 'yes')), cpus, memory_mb, submitter, is_open, :now,
+    limits, share, weight, sticky, prefers, resources
+FROM placement_classes WHERE id = :class_id
+ON CONFLICT DO UPDATE SET created_at = excluded.created_at
+RETURNING id;
+
+-- name: count_running_job
+-- Add :change to the counter of a job's class and state.
+INSERT INTO class_counts (class_id, state, n) SELECT class_id, state, 1 FROM jobs WHERE seq = :workflow
+ON CONFLICT (class_id, state) DO UPDATE SET n = n + :change;
+
+-- name: copy_spec_to_class
+-- Store a job's spec in another class, with the same digest, so that a repeated submission still matches it.
+INSERT INTO specs (namespace, digest, class_id, name, body, created_at)
+SELECT s.namespace, s.digest, :class_id, s.name, s.body, :now FROM jobs AS j CROSS JOIN specs AS s ON s.id = j.spec_id WHERE j.seq = :workflow
+ON CONFLICT (namespace, digest, class_id) DO UPDATE SET created_at = excluded.created_at;
+
+-- name: move_running_job
+-- Give a job that copy of its spec.
+UPDATE jobs SET class_id = :class_id, spec_id = (
+    SELECT copy.id FROM specs AS s CROSS JOIN specs AS copy ON copy.namespace = s.namespace AND copy.digest = s.digest AND copy.class_id = :class_id
+    WHERE s.id = jobs.spec_id
+)
+WHERE seq = :workflow;

@@ -31,6 +31,7 @@ from blixard.errors import BlixardError
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
 from blixard.job import steps
+from blixard.job.advice import get_attached_hint, is_retryable
 from blixard.job.current import current_job
 from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
@@ -362,8 +363,8 @@ def _classify_exception(error: BaseException, memory_mb: int | None, root: str |
     if isinstance(error, JobSuspended):
         return CallOutcome(0, error=AttemptError(type=SUSPENDED, message="waiting for a timer or a signal"))
     kind, message = type(error).__qualname__, safe_str(error)
-    retryable = getattr(type(error), "__blixard_retryable__", True) is not False
-    hint = _get_error_hint(error, root)
+    retryable = is_retryable(error)
+    hint = _get_error_hint(error, root) or get_attached_hint(error)
     if isinstance(error, MemoryError) and memory_mb is not None:
         kind, message = "MemoryLimit", f"the job needs more than its memory limit of {memory_mb} MiB"
         hint = "raise the limit with --memory (in Python: memory_mb)"

@@ -64,14 +64,14 @@ SELECT coalesce(sum(size), 0) FROM blob_sizes WHERE digest IN ({contents});
 -- Bytes that the database holds for the next :limit jobs of a namespace behind :after, and the last id; NULL behind the last one.
 -- local
 SELECT coalesce(sum(
-    octet_length(arguments) + coalesce(octet_length(result), 0) + coalesce(octet_length(headers), 0)
+    octet_length(arguments) + coalesce(octet_length(result), 0) + coalesce(octet_length(headers), 0) + coalesce(octet_length(continued_with), 0)
     + coalesce((SELECT total FROM journal WHERE job = owner ORDER BY position DESC LIMIT 1), 0)
     + coalesce((SELECT sum(octet_length(value)) FROM steps WHERE job = owner), 0)
     + coalesce((SELECT sum(octet_length(error)) FROM step_errors WHERE job = owner), 0)
     + coalesce((SELECT sum(octet_length(value)) FROM job_signals WHERE job = owner), 0)
     + coalesce((SELECT sum(octet_length(value)) FROM stream_values WHERE job = owner), 0)
 ), 0), max(id)
-FROM (SELECT seq AS owner, id, arguments, result, headers FROM jobs WHERE namespace = :namespace AND id > :after ORDER BY id LIMIT :limit);
+FROM (SELECT seq AS owner, id, arguments, result, headers, continued_with FROM jobs WHERE namespace = :namespace AND id > :after ORDER BY id LIMIT :limit);
 
 -- name: note_stored
 -- Replace what was counted before.

@@ -1,0 +1,29 @@
+"""Warnings that are stored with a job, because the log of one attempt among many is easy to miss."""
+
+from __future__ import annotations
+
+import enum
+from typing import Annotated
+
+import msgspec
+
+WARN_CALL = "warn"
+"""Call type that sends a ``JobWarning``."""
+MAX_WARNING_LENGTH = 2_000
+
+
+class WarningTopic(enum.StrEnum):
+    """A job keeps only its latest warning on each topic."""
+
+    NEW_CODE = "new_code"
+    LIMIT = "limit"
+    TYPES = "types"
+    THREADS = "threads"
+    UNUSED = "unused"
+
+
+class JobWarning(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An empty ``text`` withdraws the warning."""
+
+    topic: WarningTopic
+    text: Annotated[str, msgspec.Meta(max_length=MAX_WARNING_LENGTH)]

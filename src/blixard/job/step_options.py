@@ -1,0 +1,95 @@
+"""Steps with retries or a result type. They store the same records as other steps."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, ParamSpec, TypeVar, cast  # Steps return arbitrary values.
+
+from blixard.domain.rules.limits import MAX_ATTEMPTS
+from blixard.domain.values.annotations import AnnotationScope, get_converter
+from blixard.domain.values.converters import Converter, NotCarried
+from blixard.domain.values.typed_calls import read, write
+from blixard.errors import InvalidRequest, JobCancelled
+from blixard.job.advice import is_retryable
+from blixard.job.calls import warn
+from blixard.job.keywords import accept_keywords
+from blixard.job.steps import Steps
+
+P = ParamSpec("P")
+R = TypeVar("R")
+MAX_BACKOFF_SECONDS = 60
+
+
+class StepOptions:
+    """Runs durable steps with the options that were passed to ``current_job().step_options``."""
+
+    def __init__(self, steps: Steps, retries: int, returns: object, *, skips_delays: bool) -> None:
+        if type(retries) is not int or not 0 <= retries < MAX_ATTEMPTS:
+            message = f"retries must be an integer from 0 to {MAX_ATTEMPTS - 1}, got {retries!r}"
+            raise InvalidRequest(message, field="retries")
+        if isinstance(returns, str | int | float | list | dict | tuple):
+            raise InvalidRequest(f"returns must be a type, such as list[int], got {returns!r}", field="returns")
+        self._steps = steps
+        self._retries = retries
+        self._converter = None if returns is None else get_converter(returns, AnnotationScope({}))
+        self._skips_delays = skips_delays
+        steps.reporter.exclude_old_workers()
+
+    @accept_keywords
+    def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run ``function`` as a durable step, like ``current_job().step``. All keywords are passed to it."""
+
+        def run(*_args: object, **_kwargs: object) -> object:
+            failures = 0
+            while True:
+                try:
+                    value = function(*args, **kwargs)
+                except Exception as error:  # noqa: BLE001 -- raised again unless it is retried
+                    failures += 1
+                    time.sleep(self._plan_retry(name, error, failures))
+                else:
+                    return self._convert(name, write, value)
+
+        return cast("R", self._convert(name, read, self._steps.step(name, run, args, kwargs)))
+
+    @accept_keywords
+    async def step_async(
+        self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Like ``step``, but for a coroutine function."""
+
+        async def run(*_args: object, **_kwargs: object) -> object:
+            failures = 0
+            while True:
+                try:
+                    value = await function(*args, **kwargs)
+                except Exception as error:  # noqa: BLE001 -- raised again unless it is retried
+                    failures += 1
+                    await asyncio.sleep(self._plan_retry(name, error, failures))
+                else:
+                    return self._convert(name, write, value)
+
+        return cast("R", self._convert(name, read, await self._steps.step_async(name, run, args, kwargs)))
+
+    def _plan_retry(self, name: str, error: Exception, failures: int) -> float:
+        """Return the seconds until the next try, or raise the error if there is none."""
+        if failures > self._retries or isinstance(error, JobCancelled) or not is_retryable(error):
+            raise error
+        backoff = min(2 ** (failures - 1), MAX_BACKOFF_SECONDS)
+        seconds = float(getattr(error, "__blixard_retry_after__", backoff))
+        warn(f"step {name!r} raised {type(error).__name__}; retry {failures} of {self._retries} in {seconds:g} s")
+        return 0.0 if self._skips_delays else seconds
+
+    def _convert(self, name: str, convert: Callable[[Converter, Any], Any], value: object) -> object:
+        if self._converter is None:
+            return value
+        try:
+            return convert(self._converter, value)
+        except NotCarried as error:
+            raise InvalidRequest(
+                f"the result of step {name!r} does not match returns={self._converter.name}: {error}",
+                field="returns",
+                hint="pass the type that the function returns; to discard a stored result, rename the step",
+            ) from None

@@ -1,0 +1,49 @@
+"""Flushes open files before a workflow exits without unwinding, since its steps may have written to them."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import io
+import os
+import stat
+
+_BUFFERED_FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)))
+"""The classes that ``open`` returns, by identity, because hashing an arbitrary class may fail."""
+
+
+class OpenFiles:
+    """The regular files of an attempt. Flushing a pipe or socket could block.
+
+    Under ``inline``, the attempt does not own the process, and the files that are already open belong to the test.
+    """
+
+    def __init__(self, *, owns_process: bool) -> None:
+        self._owns_process = owns_process
+        self._ignored = set() if owns_process else _list_files() or set()
+
+    def flush(self) -> None:
+        files = _list_files()
+        if files is not None and files <= self._ignored:  # Searching all objects is slow, and rarely needed.
+            return
+        if self._owns_process:
+            gc.unfreeze()  # A warm process has frozen the files that its modules opened.
+        for file in [each for each in gc.get_objects() if id(type(each)) in _BUFFERED_FILES]:
+            with contextlib.suppress(Exception):  # It may be closed, or wrap a stream of any class.
+                if file.writable() and stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+                    file.flush()
+
+
+def _list_files() -> set[tuple[int, int]] | None:
+    """Return the descriptor and inode of each open regular file that has a name, or None if they are unknown."""
+    try:
+        descriptors = [int(name) for name in os.listdir("/dev/fd")]  # noqa: PTH208 -- only the names are needed
+    except OSError:
+        return None
+    files = set()
+    for descriptor in descriptors:
+        with contextlib.suppress(OSError):
+            status = os.fstat(descriptor)
+            if stat.S_ISREG(status.st_mode) and status.st_nlink:
+                files.add((descriptor, status.st_ino))
+    return files

@@ -1,0 +1,61 @@
+"""A continuation adopts the code and image of a later deploy, and nothing else."""
+
+import msgspec
+import pytest
+
+import blixard
+from blixard.domain.image import Image
+from blixard.domain.payload import Encoding
+from blixard.protocol.bulk import NewCodeRequest
+from blixard.protocol.jobs.functions import DeployRequest, FunctionDefinition
+from tests.conformance.services.worker import NAMESPACE
+from tests.conformance.services.workflows.conftest import cluster_in_release
+
+pytestmark = cluster_in_release
+IMAGE = Image(packages=("rich",))
+
+
+def loop():
+    blixard.current_job().wait_for("go")
+    blixard.current_job().continue_as_new("main")
+
+
+async def deploy(rig, code, **changes):
+    spec, _ = rig.prepare(loop, retries=7)
+    bundle = await rig.plane.blobs.put(code)
+    payload = msgspec.structs.replace(spec.payload, bundle=bundle, **changes)
+    function = FunctionDefinition(spec=msgspec.structs.replace(spec, payload=payload, image=IMAGE))
+    rig.clock.advance(1)
+    await rig.plane.functions.deploy(NAMESPACE, "flow", DeployRequest(functions=[function]))
+    rig.clock.advance(1)
+    return bundle
+
+
+async def next_spec(rig, job_id):
+    await rig.signal(job_id, "go")
+    waiting = await rig.finish(job_id)
+    assert waiting.state == "pending", waiting.error
+    return waiting.spec
+
+
+async def test_latest_code_wins(rig):
+    await deploy(rig, b"before the run")
+    job_id = await rig.start(loop)
+    assert (await next_spec(rig, job_id)).payload.bundle is None
+
+    deployed = await deploy(rig, b"during the run")
+    spec = await next_spec(rig, job_id)
+    assert (spec.payload.bundle, spec.image.packages, spec.retry.retries) == (deployed, IMAGE.packages, 0)
+
+    fixed = await rig.plane.blobs.put(b"a fix")
+    await rig.plane.commands.cancel_job(NAMESPACE, job_id)
+    await rig.plane.new_code.retry(NAMESPACE, job_id, NewCodeRequest(code={deployed: fixed}))
+    assert (await next_spec(rig, job_id)).payload.bundle == fixed
+
+
+@pytest.mark.parametrize("change", [{"encoding": Encoding.TYPED}, {"function": "other:flow"}])
+async def test_incompatible_deploy_warns(rig, change):
+    job_id = await rig.start(loop)
+    await deploy(rig, b"code", **change)
+    assert (await next_spec(rig, job_id)).payload.bundle is None
+    assert "keeps its code" in (await rig.detail(job_id)).warnings[0]

@@ -1,0 +1,139 @@
+"""Each step gets its own result, with its type or with a warning."""
+
+import asyncio
+import datetime as dt
+import types
+from decimal import Decimal
+from pathlib import Path
+
+import pydantic
+import pytest
+
+import blixard
+from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
+from tests.conformance.services.workflows.jobs import broken, calls, echo
+
+pytestmark = cluster_in_release
+job = blixard.current_job
+any_job = pytest.mark.parametrize("workflow", [True, False])
+
+
+class Author(pydantic.BaseModel):
+    name: str
+
+
+class Document(pydantic.BaseModel):
+    author: Author
+
+
+class Slotted:
+    __slots__ = ("author",)
+
+    def __init__(self, author):
+        self.author = author
+
+
+async def replay(rig, work, **options):
+    """Run the work, sleep, and return the job after the second attempt."""
+    sleeping = await rig.run(lambda: [work(), job().sleep(1)][0], **options)
+    return await rig.advance(sleeping.id, 2)
+
+
+@pytest.mark.parametrize("make", [Document, Slotted, types.SimpleNamespace])
+async def test_objects_break_ties(rig, make):
+    def work():
+        documents = [make(author=Author(name=name)) for name in ("ab" if job().attempt == 1 else "ba")]
+        return [job().step("read", lambda each: echo(each.author.name), document) for document in documents]
+
+    assert value_of(await replay(rig, work, workflow=False)) == ["b", "a"]
+    assert calls == ["a", "b"]
+
+
+async def test_changing_objects_still_match(rig):
+    def toggle(switch):
+        switch.is_on = not switch.is_on
+        return echo(len(calls))
+
+    def work():
+        switch = types.SimpleNamespace(is_on=False)
+        toggled = [job().step("toggle", toggle, switch) for _ in range(4)]
+        return [*toggled, job().step("other", toggle, types.SimpleNamespace(is_on=job().attempt))]
+
+    assert value_of(await replay(rig, work, workflow=False)) == calls == [0, 1, 2, 3, 4]
+
+
+async def test_shrinking_list_stops(rig):
+    inbox = list("abcd")
+    broken.add("c")
+    failed = await rig.run(
+        lambda: [job().step("load", lambda name: inbox.remove(echo(name)), name) for name in sorted(inbox)],
+        workflow=False,
+    )
+    broken.clear()
+    assert (await rig.retry(failed.id)).error.type == "StepChanged"
+
+
+@any_job
+async def test_returns_keeps_the_type(rig, workflow):
+    def work():
+        stock = job().step_options(returns=dict[int, Decimal]).step("stock", lambda: {7: Decimal("1.5")})
+        author = job().step_options(returns=Author).step("author", Author, name="Ada")
+        return str(stock[7] * 2), author.name
+
+    ended = await replay(rig, work, workflow=workflow)
+    assert value_of(ended) == ["3.0", "Ada"]
+    assert not (await rig.detail(ended.id)).warnings
+
+
+async def test_returns_reads_a_plain_result(rig):
+    def work():
+        steps = job() if job().attempt == 1 else job().step_options(returns=dt.date)
+        calls.append(steps.step("day", dt.date, 2026, 1, 1))
+
+    ended = await replay(rig, work)
+    assert calls == ["2026-01-01", dt.date(2026, 1, 1)]
+    assert "step 'day' returns its date as plain JSON" in (await rig.detail(ended.id)).warnings[0]
+
+
+@any_job
+async def test_retries_count_per_step(rig, workflow):
+    async def ask(number, retries):
+        if calls.count(echo(number)) == 1:
+            raise ConnectionError
+        return retries
+
+    async def body():
+        return [await job().step_options(retries=1).step_async("ask", ask, n, retries=7) for n in range(4)]
+
+    assert await rig.result(body, workflow=workflow) == [7] * 4
+
+
+async def test_stored_error_names_step_options(rig):
+    def body():
+        try:
+            job().step("fetch", int, "x")
+        except ValueError:
+            job().sleep(1)
+            raise
+
+    assert "step_options(retries=" in (await replay(rig, body, workflow=False)).error.hint
+
+
+async def test_lock_outside_a_step(rig):
+    assert "acquire locks in a step" in (await replay(rig, Path("lock").mkdir)).error.hint
+
+
+async def test_replay_fetches_results_in_pages(rig):
+    assert value_of(await replay(rig, lambda: [job().step("a", int, n) for n in range(201)])) == list(range(201))
+    assert (rig.job_calls["step_results"], rig.job_calls["step"]) == (2, 0)
+
+
+async def test_open_file_is_flushed(both):
+    def body():
+        with Path("lines").open("a") as file:
+            for line in "abc":
+                job().step(f"write {line}", file.write, echo.submit(line).result())
+
+    await both.result(body)
+    written = await asyncio.to_thread(Path("lines").read_text)
+    assert written == "abc"

@@ -52,7 +52,10 @@ async def test_a_timeout_interrupts_and_replaces_the_process(tmp_path):
     assert count_records(tmp_path) == 1
 
 
-@pytest.mark.parametrize(("reason", "kind"), [(StopReason.CANCEL, "cancelled"), (StopReason.KILL, "lost")])
+@pytest.mark.parametrize(
+    ("reason", "kind"),
+    [(StopReason.CANCEL, "cancelled"), pytest.param(StopReason.KILL, "lost", marks=pytest.mark.release)],
+)
 async def test_other_stops_are_not_errors(tmp_path, monkeypatch, reason, kind):
     monkeypatch.setattr("blixard.execution.backends.installed.process.UNWIND_SECONDS", PATIENCE)
     async with started(tmp_path) as backend:

@@ -65,7 +65,7 @@ def runs_loop():
 
 @app.job
 async def on_loop():
-    child = await asyncio.create_subprocess_exec("false")
+    child = await asyncio.create_subprocess_exec(sys.executable, "-Sc", "raise SystemExit(1)")
     assert asyncio.get_running_loop() is state["loop"]
     assert threading.current_thread() is not threading.main_thread()
     return await child.wait()
@@ -134,7 +134,7 @@ def noisy():
     print("half", end="")
     print(json.dumps({"severity": "ERROR"}), file=sys.stderr)
     print(" a line")
-    subprocess.run(["echo", "from a subprocess"], check=True)
+    subprocess.run(["bash", "-c", "echo from a subprocess"], check=True)
     sys.stdout.writelines(os.environ["PAY_KEY"])
     raise ValueError(os.environ["DATABASE_URL"])
 

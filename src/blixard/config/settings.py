@@ -588,6 +588,11 @@ class LogSettings(Section):
         default="auto",
         description="Log format; auto uses text in a terminal and JSON otherwise.",
     )
+    job_output: bool = setting(
+        Flag(),
+        default=True,
+        description="Whether the worker of an installed app copies its jobs' output to its own log.",
+    )
     audit_file: Path | None = setting(
         PathType(),
         default=None,

@@ -114,6 +114,7 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "vm.shutdown_timeout": ('"5s"', "5s", 5.0),
     "log.level": ('"debug"', "DEBUG", "debug"),
     "log.format": ('"json"', "json", "json"),
+    "log.job_output": ("false", "false", False),
     "log.audit_file": ('"/t/audit.json"', "/t/audit.json", Path("/t/audit.json")),
 }
 _GROUPS = (

@@ -31,7 +31,7 @@ from blixard.errors import BlixardError
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
 from blixard.job import steps
-from blixard.job.advice import get_attached_hint, is_retryable
+from blixard.job.advice import RetryAfter, get_attached_hint, is_retryable
 from blixard.job.current import current_job
 from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
@@ -439,6 +439,8 @@ def _get_error_hint(error: BaseException, root: str | None) -> str | None:
     """Return a hint for an error that occurs only because the program runs as a job."""
     if isinstance(error, BlixardError):
         return error.hint
+    if isinstance(error, RetryAfter):
+        return "RetryAfter uses one of the job's retries, and there are none by default; set or increase retries="
     if isinstance(error, ModuleNotFoundError) and error.name:
         return _missing_module_hint(error, error.name.partition(".")[0], root)
     if isinstance(error, ImportError) and "relative import with no known parent" in str(error):

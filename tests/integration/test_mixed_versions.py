@@ -243,6 +243,23 @@ def test_an_old_server_refuses_new_features(site):
     assert "cleanup" in site.get(f"jobs/{flow}")["error"]["message"]
 
 
+@pytest.mark.release
+def test_an_old_server_refuses_at_most_once(site):
+    site.serve("old")
+    assert "hint: upgrade" in site.run("new", "blixard", "submit", "--at-most-once", "--", "true", fails=True)
+
+
+@pytest.mark.release
+def test_an_old_worker_leaves_at_most_once(site):
+    site.serve("new")
+    once = site.run("new", "blixard", "submit", "--at-most-once", "--", "true")
+    site.work("old")
+    site.run("new", "blixard", "run", "--", "true")
+    assert "at_most_once" in site.run("new", "blixard", "why", once)
+    site.work("new")
+    site.run("old", "blixard", "wait", once)
+
+
 def test_old_e2b_keys_work_and_doctor_reports_them(site):
     site.old_version = "0.3.0"
 

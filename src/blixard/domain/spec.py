@@ -16,6 +16,7 @@ from blixard.domain.payload import CommandPayload, FunctionPayload, Payload, Run
 from blixard.domain.requirements import Isolation, JobRequirements, check_requirements
 from blixard.domain.retry import RetryPolicy, check_retry_policy
 from blixard.domain.rules.limits import (
+    DEFAULT_MAX_LOST,
     DEFAULT_OUTPUT_BYTES,
     MAX_ENVIRONMENT,
     MAX_GRACE_SECONDS,
@@ -106,6 +107,13 @@ class JobSpec(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknow
     """Whether the job submits children with the SDK, is suspended while it waits for them, and ends after them."""
     cleanup: bool = False
     """Whether this child of a workflow still runs after the workflow is cancelled or fails. It cannot submit jobs."""
+    at_most_once: bool = False
+    """Whether the job fails, instead of running again, if a crash or a worker's shutdown interrupts it."""
+
+    @property
+    def max_lost(self) -> int:
+        """The number of lost attempts after which the job still runs again."""
+        return 0 if self.at_most_once else self.retry.max_lost
 
     @property
     def runtime(self) -> Runtime:
@@ -176,6 +184,8 @@ def check_spec(spec: JobSpec) -> None:
     _check_app_supported(spec)
     check_requirements(spec.requirements, spec.runtime)
     check_retry_policy(spec.retry)
+    if spec.at_most_once and spec.retry.max_lost not in {0, DEFAULT_MAX_LOST}:
+        raise InvalidRequest("at_most_once cannot be combined with max_lost", field="at_most_once", hint="omit one")
     check_grants(spec.grants)
     _check_hosts_supported(spec)
     _check_mounts_supported(spec)

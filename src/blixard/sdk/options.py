@@ -105,6 +105,7 @@ class OptionArguments(TypedDict, total=False):
     max_output_bytes: int
     workflow: bool
     cleanup: bool
+    at_most_once: bool
 
 
 class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,6 +162,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     max_output_bytes: int = DEFAULT_OUTPUT_BYTES
     workflow: bool = False
     cleanup: bool = False
+    at_most_once: bool = False
     app: str | None = None
     """Not an option: the name of the installed app that declared the function."""
     here: str | None = None

@@ -50,6 +50,7 @@ FLAGS = {
     "nice": ("5", ""),
     "warm": ("", ""),
     "workflow": ("", ""),
+    "at-most-once": ("", ""),
     "image": ("science", ""),
     "with": ("rich", ""),
     "requirements": ("list.txt", ""),

@@ -64,6 +64,7 @@ VALUES = {
     "max_output_bytes": 10,
     "workflow": True,
     "cleanup": True,
+    "at_most_once": True,
 }
 UNIQUE = {"unique_key", "unique_scope", "unique_policy"}
 POLICIES = {"missed", "max_missed", "overlap", "jitter"}

@@ -81,6 +81,7 @@ EVERY_OPTION: list[tuple[Options, Options]] = [
     ({"warm": True}, {"warm": True}),
     ({"workflow": True}, {"workflow": True}),
     ({"cleanup": True}, {"cleanup": True}),
+    ({"at_most_once": True}, {"at_most_once": True}),
     ({"warm": "fork"}, {"warm": "fork"}),
     ({"memory_mb": 512}, {"requirements": JobRequirements(memory_mb=512)}),
     (

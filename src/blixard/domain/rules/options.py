@@ -141,6 +141,19 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             takes="exception classes or their names, such as (ValueError,)",
             means="never retry on these errors",
         ),
+        "at_most_once": Option(
+            kind="`bool`",
+            default="`False`",
+            takes="True or False",
+            means="fail with `WorkerLost`, instead of running again, if a crash or a worker's shutdown interrupts the "
+            "job; `retries` still apply to errors and timeouts",
+            flag=OptionFlag(
+                Form.BOOLEAN,
+                "",
+                "Fail the job instead of repeating it if its worker crashes or is stopped.",
+                heading=RETRIES_HEADING,
+            ),
+        ),
         "timeout": Option(
             kind="`float` or `None`",
             default="none",

@@ -133,6 +133,7 @@ def describe_options(spec: JobSpec) -> Iterator[tuple[str, str]]:
     yield "expires", f"{format_duration(spec.expires)} after it is due" if spec.expires else ""
     yield "deadline", f"{format_duration(spec.total_timeout)} after submission" if spec.total_timeout else ""
     yield "heartbeat", f"every {format_duration(spec.heartbeat_timeout)}" if spec.heartbeat_timeout else ""
+    yield "runs", "at most once" if spec.at_most_once else ""
     yield "grace", format_duration(spec.grace) if spec.grace is not None else ""
     fields = msgspec.to_builtins(spec)  # defaults are omitted
     output = fields.pop("max_output_bytes", MAX_OUTPUT_BYTES)  # `blixard run` always requests the maximum

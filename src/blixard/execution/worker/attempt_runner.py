@@ -74,7 +74,7 @@ class AttemptRunner:
         spec = held.resolved.spec
         if bulk is None or claim.arguments_blob is not None or claim.results or claim.problem or spec.stdin:
             return False
-        if PIP in spec.grants.hosts:
+        if PIP in spec.grants.hosts or spec.at_most_once:
             return False
         if spec.image is not None and not self._pin_image_ready(held):
             return False
@@ -131,6 +131,8 @@ class AttemptRunner:
                 ended = await self._run_transfer(held, self._get_images().pin(held))
                 if ended is not None:
                     return ended
+            if held.resolved.spec.at_most_once and held.stop_reason is None:
+                await self._run_transfer(held, held.listener.confirm_start(held))
             return await self._run(held)
         except (BlixardError, OSError) as error:
             return outcomes.fetch_failure_outcome(error)

@@ -107,7 +107,17 @@ def total_timeout_outcome(outcome: Outcome, total_timeout: float) -> Outcome:
     )
 
 
+def shutdown_outcome(outcome: Outcome, *, may_repeat: bool) -> Outcome:
+    """Return the outcome for an attempt interrupted by worker shutdown. Repeating the job does not use a retry."""
+    error = AttemptError(
+        type="WorkerStopped",
+        message="the worker was stopped while the job was running (see server.shutdown_grace)",
+        hint="increase server.shutdown_grace, or run `blixard workers drain` before you stop the worker",
+    )
+    return msgspec.structs.replace(outcome, kind=OutcomeKind.RELEASED if may_repeat else OutcomeKind.LOST, error=error)
+
+
 def released_outcome(outcome: Outcome) -> Outcome:
-    """Return the outcome for an attempt interrupted by worker shutdown. The job is requeued without using a retry."""
-    error = AttemptError(type="WorkerStopped", message="the worker was stopped while the job was running")
+    """Return the outcome for an attempt that an outdated worker cannot start. It is requeued without using a retry."""
+    error = AttemptError(type="WorkerStopped", message="the worker was stopped because Blixard was upgraded")
     return msgspec.structs.replace(outcome, kind=OutcomeKind.RELEASED, error=error)

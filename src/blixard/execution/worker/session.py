@@ -203,6 +203,7 @@ class Session:
             self._pause.cancel()  # a report was sent during the delay, and the server had no more jobs
             self._pause = None
         self._attempts.revoke(reply)
+        self._attempts.gate.confirm(request.started)
         if reply.drain and not self._attempts.is_draining:
             logger.info("drain requested for session %s", self.id)
             self._ending = self._ending or SessionEnd.DRAINED
@@ -322,7 +323,7 @@ class Session:
         since = now - self._held_sent_at
         finished = self._attempts.take_finished()
         holding = None
-        if since >= third / 2:
+        if since >= third / 2 or self._attempts.gate.is_waiting:  # The reply must say if such a start came too late.
             holding = self._attempts.list_held(finished)
             self._held_sent_at = now
             since = 0.0

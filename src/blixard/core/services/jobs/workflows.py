@@ -264,7 +264,9 @@ class WorkflowService:
             for job_id, job in assign_ids(request)[0]:
                 if job_id in known and known[job_id].runs_again:
                     jobs[job_id] = job
-                    options[job_id] = SpecColumns(spec.id, spec.class_id, job.priority, retry.retries, retry.max_lost)
+                    options[job_id] = SpecColumns(
+                        spec.id, spec.class_id, job.priority, retry.retries, request.spec.max_lost
+                    )
         # One statement reopens consecutive jobs that have the same options and do not depend on each other.
         levels: list[tuple[SpecColumns, dict[str, None]]] = []
         for job_id in sort_topologically(jobs):

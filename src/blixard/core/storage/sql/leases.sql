@@ -366,6 +366,10 @@ WITH element AS MATERIALIZED (
     FROM element
 ), decided AS MATERIALIZED (
     SELECT report.*, jobs.seq AS r_seq, CASE
+        -- A job with at_most_once reports its start in advance, so it may still be released unstarted.
+        WHEN r_outcome = 'released' AND (SELECT body ->> '$.at_most_once' FROM specs WHERE specs.id = jobs.spec_id) THEN r_started_at
+        ELSE coalesce(r_started_at, jobs.started_at)
+    END AS r_start, CASE
         WHEN r_outcome IN ('completed', 'cancelled') THEN r_outcome
         WHEN jobs.cancel_requested_at IS NOT NULL THEN 'cancelled'
         WHEN r_outcome = 'released' THEN 'pending'
@@ -388,17 +392,17 @@ UPDATE jobs SET
     lost = lost + (r_outcome = 'lost'),
     -- Only the worker knows that a job never started. What lose_leases releases may have started unreported.
     unstarted_claims = iif(
-        r_outcome = 'released' AND coalesce(r_started_at, started_at) IS NULL AND r_error ->> 'type' IS NOT 'WorkerStopped',
+        r_outcome = 'released' AND r_start IS NULL AND r_error ->> 'type' IS NOT 'WorkerStopped',
         coalesce(unstarted_claims, 0) + 1, unstarted_claims
     ),
-    started_at = coalesce(r_started_at, started_at),
+    started_at = r_start,
     finished_at = iif(r_state = 'pending', NULL, coalesce(r_finished_at, :now)),
     outcome = CASE WHEN r_state = 'cancelled' THEN 'cancelled' WHEN r_state = 'failed' AND r_outcome = 'suspended' THEN 'failed' ELSE r_outcome END,
     exit_code = r_exit_code,
     result = r_result,
     result_blob = r_result_blob,
     error = coalesce(iif(r_state = 'cancelled', error, NULL), nullif(r_error, 'null')),  -- who cancelled it has said why
-    expires_at = iif(r_outcome = 'released' AND coalesce(r_started_at, started_at) IS NULL, expires_at, NULL),
+    expires_at = iif(r_outcome = 'released' AND r_start IS NULL, expires_at, NULL),
     updated_at = :now
 FROM decided
 WHERE jobs.seq = r_seq

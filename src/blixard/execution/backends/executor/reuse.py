@@ -20,7 +20,7 @@ _PER_ATTEMPT = frozenset(
 )
 _PER_CALL = frozenset(
     {
-        *("name", "queue", "tags", "limits", "share", "retry", "expires", "total_timeout"),
+        *("name", "queue", "tags", "limits", "share", "retry", "expires", "total_timeout", "at_most_once"),
         *("timeout", "heartbeat_timeout", "grace", "max_output_bytes", "workflow", "cleanup"),
         *("payload.function", "payload.encoding"),
         *("requirements.labels", "requirements.prefers", "requirements.sticky", "requirements.worker_types"),

@@ -177,7 +177,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
     def _select_pool(self, execution: Execution) -> _Pool:
         if execution.spec.workflow:
             return self._workflows
-        if execution.lost >= min(execution.spec.retry.max_lost, len(LIMITS_AFTER_LOSS)):
+        if execution.lost >= min(execution.spec.max_lost, len(LIMITS_AFTER_LOSS)):
             return self._after_loss[-1]
         return self._after_loss[execution.lost - 1] if execution.lost else self._main
 

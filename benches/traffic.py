@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -17,6 +18,8 @@ from benches.environments import RELEASE
 from benches.harness import TIMEOUT, Bench
 from benches.queues import QUEUES, Queue, Store, run_driver
 from benches.results import Figures, format_table
+from blixard import __version__
+from tests.support.environments import create_once
 
 INSTALLED = replace(QUEUES["Blixard"], module="installed")
 KEYS = 10_000
@@ -28,10 +31,15 @@ STEADY_SECONDS = 4
 
 def fill_store(bench: Bench, kind: str, keys: int, jobs_per_key: int) -> Queue:
     """Return the installed app on a server that always starts with a copy of the same filled store."""
-    original = bench.new_directory()
     venv = INSTALLED.install()
-    with INSTALLED.start_store(bench, venv) as store:
-        run_driver(bench, venv, store, "fill_keys.py", original, kind, keys, jobs_per_key, timeout=5 * TIMEOUT)
+
+    def fill(directory: Path) -> None:
+        with INSTALLED.start_store(bench, venv) as store:
+            run_driver(bench, venv, store, "fill_keys.py", directory / "data", kind, keys, jobs_per_key, timeout=600)
+
+    # Filling takes longer than measuring, so the store is reused for a day.
+    state = f"{__version__} {time.strftime('%F')}"
+    original = create_once(f"bench-store-{kind}-{keys}-{jobs_per_key}", state, fill) / "data"
 
     @contextlib.contextmanager
     def start_copy(bench: Bench, venv: Path) -> Iterator[Store]:

@@ -17,7 +17,7 @@ from blixard.core.services.maintenance.repair.scrubber import RETRY_SECONDS, Scr
 from blixard.core.services.replication import Replication
 from blixard.core.storage.files.logs import LogAppend
 from blixard.core.storage.repositories.all import STATEMENTS
-from blixard.core.storage.repositories.repair import RepairRepository
+from blixard.core.storage.repositories.maintenance.repair import RepairRepository
 from blixard.domain.artifact import Artifact
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.log import LogRecord

@@ -10,7 +10,6 @@ from blixard.core.storage.database import Database
 from blixard.core.storage.repositories.adoption import AdoptionRepository
 from blixard.core.storage.repositories.artifacts import ArtifactRepository
 from blixard.core.storage.repositories.batches import BatchRepository
-from blixard.core.storage.repositories.clock import ClockRepository
 from blixard.core.storage.repositories.dependencies import DependencyRepository
 from blixard.core.storage.repositories.events import EventRepository
 from blixard.core.storage.repositories.history import HistoryRepository
@@ -20,6 +19,7 @@ from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.leases import LeaseRepository
 from blixard.core.storage.repositories.limits import LimitRepository
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
+from blixard.core.storage.repositories.maintenance.clock import ClockRepository
 from blixard.core.storage.repositories.placement import PlacementRepository
 from blixard.core.storage.repositories.sandboxes import SandboxRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository

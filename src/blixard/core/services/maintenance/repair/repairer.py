@@ -10,7 +10,7 @@ from pathlib import Path
 from blixard.core.services.maintenance.repair.copying import copy_blobs, copy_logs
 from blixard.core.services.replication import Replication
 from blixard.core.storage.files.log_frames import has_end_marker
-from blixard.core.storage.repositories.repair import RepairRepository
+from blixard.core.storage.repositories.maintenance.repair import RepairRepository
 from blixard.domain.clock import Clock
 from blixard.errors import Unavailable
 from blixard.filesystem import write_private

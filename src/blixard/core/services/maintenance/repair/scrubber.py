@@ -17,7 +17,7 @@ from blixard.core.storage.files.logs import scan_log
 from blixard.core.storage.replication.blobs import ReplicatedBlobStore
 from blixard.core.storage.replication.peers import PAGE_SIZE, Peer
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
-from blixard.core.storage.repositories.repair import RepairRepository
+from blixard.core.storage.repositories.maintenance.repair import RepairRepository
 from blixard.domain.clock import Clock
 from blixard.errors import Unavailable
 

@@ -29,8 +29,8 @@ class Rewinder:
         now = self._clock.now()
         latest = now + TOLERANCE
         if self._checked_at is None or self._checked_at > latest:
-            await self._repositories.maintenance.clock.clamp_buckets(now, latest)
-            for namespace, name in await self._repositories.maintenance.clock.list_schedules_ahead(latest):
+            await self._repositories.clock.clamp_buckets(now, latest)
+            for namespace, name in await self._repositories.clock.list_schedules_ahead(latest):
                 stored = await self._repositories.schedules.find(namespace, name)
                 if stored is not None:
                     await self._rewind(stored, now)

@@ -266,6 +266,37 @@ def test_a_full_worker_pauses_an_idle_sandbox(fleet):
         Sandbox.create(client=fleet.client, labels={"name": "three"})
 
 
+@pytest.mark.parametrize("command", ["yes", "sleep 1000"])
+def test_a_sandbox_without_processes_is_evicted_first(fleet, command):
+    boxes = [Sandbox.create(client=fleet.client, labels={"name": "one"})]
+    boxes[0].commands.run(f"nohup {command} >/dev/null 2>&1 &")
+    boxes += [Sandbox.create(client=fleet.client, labels={"name": "one"}) for _ in range(2)]
+    states = [box.info().state for box in boxes]
+    boxes[0].kill()
+    assert states == ["running", "paused", "running"]
+
+
+def test_a_higher_minimum_isolation_pauses_running_sandboxes(fleet, box, monkeypatch):
+    fleet.server.stop()
+    monkeypatch.setitem(fleet.server.env, "BLIXARD_SANDBOX__MINIMUM_ISOLATION", "maximum")
+    try:
+        fleet.server.start()
+        until(lambda: "now requires maximum" in box.info().reason)
+    finally:
+        fleet.server.stop()
+        monkeypatch.undo()
+        fleet.server.start()
+    assert box.files.read("file") == "new"
+
+
+def test_the_audit_log_names_snapshots_and_rollbacks(fleet, box):
+    box.snapshot("audited")
+    box.resume(rollback=True)
+    log = blixard(fleet.server.data_dir, "audit", "--json")
+    assert f"{box.id} image=audited" in log
+    assert f"{box.id} rollback" in log
+
+
 def test_the_quota_spans_workers(fleet, box):
     fleet.client.set_quota("default", sandboxes=1)
     try:

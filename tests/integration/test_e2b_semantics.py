@@ -280,3 +280,20 @@ def test_jupyter_kernel(port, box):
     pid = run("import os; os.getpid()")["text"]
     run("os.kill(os.getppid(), 9); import time; time.sleep(600)")
     until(lambda: not text(port.run(box, f"cat /proc/{pid}/cmdline")))
+
+
+def test_a_form_field_without_a_file_name_is_written(port):
+    box = port.create(port.key())
+    form = {"file": (None, "text"), "comment": (None, "ignored")}
+    assert len(port.http.post("/files", params={"path": "a.txt"}, headers=box, files=form).json()) == 1
+    assert port.http.get("/files", params={"path": "a.txt"}, headers=box).text == "text"
+    assert port.http.post("/files", headers=box, files=form).status_code == 400
+
+
+@pytest.mark.parametrize(
+    ("metadata", "message"),
+    [({"title": "語" * 30}, "metadata key 'title'"), (dict.fromkeys(map(str, range(40)), ""), "metadata has 40 keys")],
+)
+def test_oversized_metadata_is_named(port, metadata, message):
+    response = port.http.post("/v2/sandboxes", headers=port.key(), json={"templateID": "base", "metadata": metadata})
+    assert message in response.json()["message"]

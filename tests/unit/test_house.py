@@ -38,6 +38,7 @@ STARTERS = {
 }
 TEST_PROGRAMS = {
     "bash",
+    "cp",
     "make",
     "micromamba",
     "cargo",

@@ -23,7 +23,6 @@ from blixard.domain.payload import FunctionPayload
 from blixard.domain.spec import JobSpec
 from blixard.protocol.jobs import SubmitRequest
 from blixard.sandboxes import records
-from blixard.sandboxes.fleet import rows, worker_calls
 from blixard.sandboxes.fleet.router import SandboxRouter
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, completed
@@ -66,11 +65,10 @@ class Year:
         self.plane = build_control_plane(database, blobs, LocalLogStore(directory / "logs"), config, self.clock)
         aggregator = self.plane.maintenance.find(HistoryAggregator)
         aggregator._config = HistoryAggregatorConfig(hours_retention=LONGEST_RETENTION)
-        # Sandboxes have no injected clock.
+        # A new sandbox's record has no injected clock.
         fake_dt = SimpleNamespace(**vars(dt))
         fake_dt.datetime = SimpleNamespace(now=lambda _: self.now())
-        for module in (records, rows, worker_calls):
-            monkeypatch.setattr(module, "dt", fake_dt, raising=False)
+        monkeypatch.setattr(records, "dt", fake_dt)
 
     def now(self):
         return to_datetime(self.clock.now())

@@ -15,8 +15,18 @@ WEBHOOK_FAILURES = ("webhook_fails", "webhook_hears_nothing")
 TRIGGER_FAILURE = "trigger_fails"
 DISK_LOW = "disk_low"
 DISK_FULL = "disk_full"
+SANDBOX_STRANDED = "sandbox_stranded"
 JOB_WARNING = "job_warns"
-FAILURES = (DISK_LOW, DISK_FULL, "jobs_fail", JOB_WARNING, "schedule_fails", TRIGGER_FAILURE, *WEBHOOK_FAILURES)
+FAILURES = (
+    DISK_LOW,
+    DISK_FULL,
+    "jobs_fail",
+    JOB_WARNING,
+    "schedule_fails",
+    TRIGGER_FAILURE,
+    *WEBHOOK_FAILURES,
+    SANDBOX_STRANDED,
+)
 """Alert codes for failures, as opposed to reasons why a job is waiting."""
 
 

@@ -76,7 +76,8 @@ async def pause(call: SandboxCall[None]) -> protocol.SandboxView:
     discards_memory = record.in_vm and not call.parse_query(protocol.PauseQuery).keep_memory
     run = call.host.last_run(record)
     was_running = run is not None and not run.has_stopped
-    await call.host.pause(record, "on request", immediately=discards_memory)
+    reason = call.request.parameters.get("reason", "on request")
+    await call.host.pause(record, reason, immediately=discards_memory)
     if run is not None and was_running and isinstance(run.save_error, StoreUnavailable):
         raise run.save_error
     return call.host.view(record)

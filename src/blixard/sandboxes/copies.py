@@ -1,6 +1,6 @@
 """A holder's working copies. Each is labeled with its record as of its last run, but the store's row has precedence.
 
-A label tells which epoch the files belong to. It is not synced, because a missing one is restored from the row.
+A label has the epoch and stamp of the files. It is synced only by a pause, because the row can replace a missing one.
 """
 
 from __future__ import annotations
@@ -12,6 +12,9 @@ import logging
 import os
 import re
 import stat
+import tempfile
+import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
@@ -24,11 +27,21 @@ from blixard.errors import (
 )
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
-from blixard.filesystem import translate_os_errors
+from blixard.filesystem import sync_file_system, translate_os_errors
 from blixard.protocol.boxes import (
     CreateSandboxRequest,
 )
-from blixard.sandboxes.records import LINKS, PARTS, PROGRAMS, RECORD, TEMP_SUFFIX, VM, WRITABLE, SandboxRecord
+from blixard.sandboxes.records import (
+    LINKS,
+    MIN_UNSAVED_SECONDS,
+    PARTS,
+    PROGRAMS,
+    RECORD,
+    TEMP_SUFFIX,
+    VM,
+    WRITABLE,
+    SandboxRecord,
+)
 from blixard.sandboxes.request import MAX_KEEP_SECONDS
 
 _RECORD_PREFIX = re.compile(rb'\{"namespace":"([\w.:-]+)"(?:,"asked":\{"id":"\w+"(?:,"name":"([\w.:-]+)")?)?')
@@ -40,9 +53,14 @@ class WorkingCopies:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._known = {path.name: read_label(path) for path in directory.glob("box_*") if path.is_dir()}
+        self.unverified = set(self._known)
+        """The copies that an earlier process left, which a power failure or a restore may have changed since."""
 
     def path(self, sandbox_id: str) -> Path:
         return self._directory / sandbox_id
+
+    def index_path(self, sandbox_id: str) -> Path:
+        return self._directory / f"index_{sandbox_id}"
 
     def has_memory(self, record: SandboxRecord) -> bool:
         """Return whether the sandbox is paused with its programs."""
@@ -97,10 +115,44 @@ class WorkingCopies:
         except OSError as error:
             logger.warning("cannot label the working copy of %s: %s", record.id, error)
 
+    async def sync(self, record: SandboxRecord) -> None:
+        """Make a stopped sandbox's files and label survive a power failure."""
+        self.save(record)
+        with translate_os_errors(self._directory, "the sandboxes"):
+            await asyncio.to_thread(sync_file_system, self.path(record.id))
+
     async def delete(self, sandbox_id: str) -> None:
         with translate_os_errors(self._directory, "the sandboxes"):
+            self.index_path(sandbox_id).unlink(missing_ok=True)
             await asyncio.to_thread(remove_tree, str(self.path(sandbox_id)))
         self._known.pop(sandbox_id, None)
+        self.unverified.discard(sandbox_id)
+
+    def set_aside(self, record: SandboxRecord) -> tuple[Path, dt.datetime]:
+        """Move a stopped sandbox's files to where no run uses them. Return that directory, and when it expires."""
+        until = int(time.time() + max(record.asked.keep, MIN_UNSAVED_SECONDS))
+        target = self._directory / f"kept_{record.id}_{record.stamp}_{until}"
+        with translate_os_errors(self._directory, "the sandboxes"):
+            self.path(record.id).rename(target)
+        return target, dt.datetime.fromtimestamp(until, dt.UTC)
+
+    def delete_expired(self) -> None:
+        """Delete the expired directories of ``set_aside``."""
+        for path in self._directory.glob("kept_box_*"):
+            until = path.name.rpartition("_")[2]
+            if until.isdecimal() and int(until) < time.time():
+                remove_tree(str(path))
+
+
+@contextlib.asynccontextmanager
+async def temporary_directory(scratch: Path) -> AsyncIterator[Path]:
+    """Yield an empty directory for a copy of a sandbox, and delete what remains in it afterwards."""
+    with translate_os_errors(scratch, "the copy of the sandbox"):
+        directory = tempfile.mkdtemp(dir=scratch)
+        try:
+            yield Path(directory)
+        finally:
+            await asyncio.to_thread(remove_tree, directory)
 
 
 def read_label(directory: Path) -> SandboxRecord:
@@ -111,6 +163,7 @@ def read_label(directory: Path) -> SandboxRecord:
     with contextlib.suppress(FileNotFoundError):  # the usual case
         missed = path.with_suffix(TEMP_SUFFIX).stat().st_mtime
         record.used_at = max(record.used_at, dt.datetime.fromtimestamp(missed, dt.UTC))
+        record.stamp = 0
     return record
 
 
@@ -135,32 +188,3 @@ def _decode(content: bytes, path: Path) -> SandboxRecord:
         used_at=now,
         pause=f"{path} is corrupt, so the sandbox has lost its grants, secrets and limits",
     )
-
-
-def disk_usage(directory: Path) -> int:
-    """Return the disk usage of a directory tree in bytes.
-
-    ``os.fwalk`` is unsuitable because it is recursive, and programs can nest directories beyond the recursion limit.
-    """
-    size, name, parent_fd = 0, str(directory), None
-    levels: list[tuple[int, list[str]]] = []
-    try:
-        while True:
-            with contextlib.suppress(OSError):
-                fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
-                levels.append((fd, []))
-                with os.scandir(fd) as entries:
-                    for entry in entries:
-                        with contextlib.suppress(OSError):
-                            size += entry.stat(follow_symlinks=False).st_blocks * 512
-                            if entry.is_dir(follow_symlinks=False):
-                                levels[-1][1].append(entry.name)
-            while levels and not levels[-1][1]:
-                os.close(levels.pop()[0])
-            if not levels:
-                return size
-            parent_fd = levels[-1][0]
-            name = levels[-1][1].pop()
-    finally:
-        for fd, _ in levels:
-            os.close(fd)

@@ -38,11 +38,13 @@ from blixard.errors import (
     Unavailable,
 )
 from blixard.execution.backends.contract import ExecutionBackend
+from blixard.execution.threads import finish_in_thread
 from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
-from blixard.sandboxes.copies import WorkingCopies, disk_usage
+from blixard.sandboxes.copies import WorkingCopies, temporary_directory
 from blixard.sandboxes.fleet.store import HostStore
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.images import SandboxImages
+from blixard.sandboxes.live_files import copy_files, disk_usage
 from blixard.sandboxes.records import (
     KILLED,
     LOCK,
@@ -71,7 +73,7 @@ BUSY_CPU_FRACTION = 0.01
 """Fraction of a CPU below which programs are considered idle."""
 TIMED_OUT = "the sandbox reached its timeout"
 MEASURE_SECONDS = 1.0
-"""How long to sample the CPU usage of background programs before pausing their sandbox to admit another."""
+"""How long to sample the CPU usage of processes before pausing their sandbox to admit another."""
 logger = logging.getLogger(__name__)
 
 
@@ -122,7 +124,8 @@ class SandboxHost:
         self._sizes: dict[str, int] = {}
         """Each sandbox's last measured disk usage in bytes, plus what was uploaded since."""
         self._forks: dict[str, Path] = {}
-        """The copied VM from which each fork will start."""
+        """The directory with the copied files or VM from which each fork will start."""
+        self._file_locks = weakref.WeakValueDictionary[str, asyncio.Lock]()
         self._deadline_changed = asyncio.Event()
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
@@ -156,7 +159,7 @@ class SandboxHost:
         self._check_new(request)
         record = self.records.add(SandboxRecord.new(namespace, request))
         try:
-            is_restored = await self._restore_vm(record)
+            is_restored = await self._adopt_copy(record)
             async with self.use_run(record) as run:
                 if isinstance(request.image, Image) and request.image.files is not None and not is_restored:
                     archive = InputFile(path=f".{record.id}.tar.gz", digest=request.image.files)
@@ -187,11 +190,12 @@ class SandboxHost:
     def _is_creating(self, sandbox_id: str) -> bool:
         return (lock := self._creating.get(sandbox_id)) is not None and lock.locked()
 
-    async def _restore_vm(self, record: SandboxRecord) -> bool:
-        """Give a new sandbox the VM that it is a copy of, and return whether there is one."""
+    async def _adopt_copy(self, record: SandboxRecord) -> bool:
+        """Give a new sandbox the files of a fork or the VM of a snapshot, and return whether there are any."""
         image, directory = record.asked.image, self.records.path(record.id) / VM
         if (copy := self._forks.get(record.id)) is not None:
-            copy.rename(directory)
+            for path in list(copy.iterdir()):
+                path.rename(directory.with_name(path.name))
             return True
         if not isinstance(image, Image) or image.files is None:
             return False
@@ -228,15 +232,22 @@ class SandboxHost:
 
     async def fork(self, record: SandboxRecord, request: CreateSandboxRequest, owner: str) -> SandboxRecord:
         """Create a sandbox with the files of another, and in a VM also with its memory."""
+        await self._check_copy(record)
         async with contextlib.AsyncExitStack() as stack:
             if record.in_vm:
-                await self._check_copy(record)
                 async with self._lock(record):
                     run = self._runs.get(record.id)
                     source = self.records.path(record.id) / VM if run is None or run.has_stopped else run
-                    self._forks[request.id] = await stack.enter_async_context(self.get_machines().copy(source))
-                stack.callback(self._forks.pop, request.id, None)
-            image = await (self._share_image(record) if record.in_vm else self.snapshot(record))
+                    copy = (await stack.enter_async_context(self.get_machines().copy(source))).parent
+            else:
+                copy = await stack.enter_async_context(temporary_directory(self.spools))
+                async with self.use_run(record) as run, run.packing, self._lock_files(record.id):
+                    if record.ended_at is not None:
+                        raise sandbox_ended_error(record)
+                    await finish_in_thread(copy_files, self.records.path(record.id), copy, self._disk)
+            self._forks[request.id] = copy
+            stack.callback(self._forks.pop, request.id, None)
+            image = await self._share_image(record)
             return await self.create(record.namespace, msgspec.structs.replace(request, image=image), owner)
 
     async def snapshot(self, record: SandboxRecord) -> Image:
@@ -270,7 +281,7 @@ class SandboxHost:
     async def extend(self, record: SandboxRecord, request: ExtendSandboxRequest) -> None:
         """Update a sandbox's timeouts and permissions, and restart its timeouts."""
         allowed = await self.job_store.get_allowed(record.namespace) if request.drop_revoked else None
-        has_new_permissions = record.extend(request, allowed)
+        has_new_permissions = record.extend(request, allowed, dt.datetime.now(dt.UTC))
         self.records.save(record)
         if has_new_permissions:
             await self.pause(record, "the sandbox's permissions changed")
@@ -350,7 +361,8 @@ class SandboxHost:
                 run.discard_all()
             self._sizes.pop(record.id, None)
             record.ended_at, record.end = dt.datetime.now(dt.UTC), reason
-            await self.records.delete(record.id)
+            async with self._lock_files(record.id):
+                await self.records.delete(record.id)
         self._locks.pop(record.id, None)
 
     async def stop(self) -> None:
@@ -362,6 +374,10 @@ class SandboxHost:
 
     def _lock(self, record: SandboxRecord) -> asyncio.Lock:
         return self._locks.setdefault(record.id, asyncio.Lock())
+
+    def _lock_files(self, sandbox_id: str) -> asyncio.Lock:
+        """Return the lock for walking a sandbox's files, which changes the modes of unreadable ones meanwhile."""
+        return self._file_locks.setdefault(sandbox_id, asyncio.Lock())
 
     async def _ensure_running(self, record: SandboxRecord, *, may_wake: bool) -> SandboxRun:
         async with self._lock(record):
@@ -475,12 +491,14 @@ class SandboxHost:
         return [run for run in self._runs.values() if not run.has_stopped and namespace in {None, run.record.namespace}]
 
     async def _find_idle(self, active: Sequence[SandboxRun]) -> list[SandboxRun]:
-        """Return the runs with no calls or programs, or failing that, those with only idle background programs."""
-        idle = [run for run in active if not run.calls and not run.running]
-        if not idle:
-            waiting = await asyncio.gather(*map(self._has_only_idle_programs, active))
-            idle = [run for run, waits in zip(active, waiting, strict=True) if waits]
-        return idle
+        """Return the idle runs that lose the least by a pause: those without processes, or else without programs."""
+        unused = [run for run in active if not run.calls and run.running == run.background]
+        for is_idle in (self._is_empty, self._is_quiet):
+            results = await asyncio.gather(*map(is_idle, unused))
+            idle = [run for run in itertools.compress(unused, results) if not run.calls]
+            if idle:
+                return [run for run in idle if not run.running] or idle
+        return []
 
     async def _pause_least_recent(self, idle: Sequence[SandboxRun]) -> None:
         least_recent = min(idle, key=lambda run: run.used)
@@ -488,16 +506,17 @@ class SandboxHost:
             least_recent.record, "the sandbox was evicted to make room for another sandbox", only_idle=True
         )
 
-    async def _has_only_idle_programs(self, run: SandboxRun) -> bool:
-        """Return whether all running programs are idle background programs."""
-        if run.running != run.background:
-            return False
+    async def _is_empty(self, run: SandboxRun) -> bool:
+        with contextlib.suppress(Unavailable, InvalidRequest):  # The sandbox stopped, or its agent misbehaved.
+            return not run.running and not await run.count_processes()
+        return run.has_stopped
+
+    async def _is_quiet(self, run: SandboxRun) -> bool:
         with contextlib.suppress(Unavailable, InvalidRequest):  # The sandbox stopped, or its agent misbehaved.
             before = await run.cpu_seconds()
             await asyncio.sleep(MEASURE_SECONDS)
-            if await run.cpu_seconds() - before > BUSY_CPU_FRACTION * MEASURE_SECONDS:
-                return False
-        return not run.calls
+            return not _is_busy(before, await run.cpu_seconds(), MEASURE_SECONDS)
+        return True
 
     def _evict_old_runs(self) -> None:
         for sandbox_id in list(self._runs)[:-MAX_RETAINED_RUNS]:
@@ -549,7 +568,7 @@ class SandboxHost:
             return
         if before is None:
             run.last_cpu_seconds = cpu_time
-        elif cpu_time - before > BUSY_CPU_FRACTION * idle_timeout / 2:
+        elif _is_busy(before, cpu_time, idle_timeout / 2):
             self._record_use(run)
         else:
             await self.pause(run.record, f"the sandbox was idle for {format_duration(idle_timeout)}", only_idle=True)
@@ -591,6 +610,12 @@ class SandboxHost:
     async def _measure(self, record: SandboxRecord, needed: int = 0) -> int:
         """Return the disk usage, including unfinished uploads. Discard stalled ones if ``needed`` bytes do not fit."""
         directory = self.records.path(record.id)
-        size = sum([await asyncio.to_thread(disk_usage, directory / part) for part in WRITABLE])
+        async with self._lock_files(record.id):
+            size = sum([await finish_in_thread(disk_usage, directory / part) for part in WRITABLE])
         run = self._runs.get(record.id)
         return size if run is None else size + await run.deleted_bytes(self._disk - size - needed)
+
+
+def _is_busy(before: float, after: float, seconds: float) -> bool:
+    """Compare two samples of a sandbox's CPU time. The total falls when a process exits, which is activity too."""
+    return abs(after - before) > BUSY_CPU_FRACTION * seconds

@@ -31,6 +31,10 @@ from blixard.sandboxes.port_relay import PortRelay
 GATHER_SECONDS = 0.005
 """How long to hold back a reply for a program's first output, so that the host receives both together."""
 HIDDEN_VARIABLES = ("BLIXARD_JOB_ID", "BLIXARD_ATTEMPT", OUTPUT_VARIABLE)
+_CPU_TIMES = slice(11, 15)
+_START_TIME = 19
+_MEMORY = 20
+"""Indexes into the result of ``_read_processes``. Zombies and kernel threads have no memory."""
 
 
 def keep(image_python: dict[str, Any] | None = None) -> None:  # The values are decoded JSON.
@@ -98,6 +102,7 @@ class SandboxAgent:
             messages.ResizeTerminal: self._resize,
             messages.SendSignal: self._forward_signal,
             messages.MeasureCpuTime: _measure_cpu_time,
+            messages.CountProcesses: _count_processes,
             messages.MeasureDeleted: uploads.measure_deleted,
             messages.RunCell: self._contexts.run,
             messages.EndContext: self._contexts.end,
@@ -200,13 +205,31 @@ class SandboxAgent:
 def _measure_cpu_time(command: messages.MeasureCpuTime) -> float:
     """Return the CPU time of all other live processes and their reaped children, which is all that /proc reports."""
     del command
-    ticks = 0
-    for name in os.listdir("/proc"):
-        if name.isdecimal() and int(name) != os.getpid():
-            with contextlib.suppress(OSError):
-                fields = Path(f"/proc/{name}/stat").read_bytes().rpartition(b")")[2].split()
-                ticks += sum(map(int, fields[11:15]))
+    processes = _read_processes()
+    processes.pop(os.getpid(), None)
+    ticks = sum(int(field) for fields in processes.values() for field in fields[_CPU_TIMES])
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def _count_processes(command: messages.CountProcesses) -> int:
+    """Count the live processes that are not older than the agent."""
+    del command
+    processes = _read_processes()
+    started = int(processes.pop(os.getpid())[_START_TIME])
+    return sum(
+        int(fields[_START_TIME]) >= started and fields[_MEMORY] != b"0"
+        for pid, fields in processes.items()
+        if pid not in (1, os.getppid())
+    )
+
+
+def _read_processes() -> dict[int, list[bytes]]:
+    """Return the fields that follow the name in each process's ``stat`` file."""
+    processes = {}
+    for name in filter(str.isdecimal, os.listdir("/proc")):
+        with contextlib.suppress(OSError):
+            processes[int(name)] = Path(f"/proc/{name}/stat").read_bytes().rpartition(b")")[2].split()
+    return processes
 
 
 def _invalid_field(error: Exception, command: messages.AgentCommand) -> str | None:

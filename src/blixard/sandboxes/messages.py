@@ -125,6 +125,12 @@ class ListDirectory(msgspec.Struct, frozen=True, tag="list", array_like=True):
     after: str | None = None
 
 
+class CountProcesses(msgspec.Struct, frozen=True, tag="count", array_like=True):
+    """Request the number of processes that the sandbox's user has started, including those that left their program."""
+
+    number: int
+
+
 class MeasureCpuTime(msgspec.Struct, frozen=True, tag="measure", array_like=True):
     """Request the total CPU time of the sandbox's processes, in seconds."""
 
@@ -217,6 +223,7 @@ AgentCommand = (
     | RemovePath
     | ListDirectory
     | MeasureCpuTime
+    | CountProcesses
     | MeasureDeleted
     | RunCell
     | EndContext

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import time
 from collections.abc import Iterable
 
 import msgspec
@@ -20,7 +21,6 @@ from blixard.errors import (
     SandboxEnded,
 )
 from blixard.protocol.boxes import (
-    WARNING_SECONDS,
     CreateSandboxRequest,
     ExtendSandboxRequest,
     SandboxesQuery,
@@ -30,6 +30,8 @@ from blixard.protocol.boxes import (
 
 ENDED_SECONDS = 7 * 24 * 3600.0
 """How long the record of a deleted sandbox is kept."""
+MIN_UNSAVED_SECONDS = 7 * 24 * 3600.0
+"""Files that no checkpoint has are kept for at least this long, whatever the sandbox's ``keep`` is."""
 MAX_ENDED = 1_000
 PAUSE_ONE = "try again later, or pause a sandbox with `blixard sandbox pause`"
 NO_MEMORY = "isolation"
@@ -87,6 +89,8 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The ``SandboxHost.compatibility`` that its saved memory needs."""
     epoch: int = 0
     """Rises with each move between workers. A working copy from an earlier epoch is obsolete."""
+    stamp: int = 0
+    """In a label, the time in microseconds of the copy's latest run or checkpoint, or 0 if it is unknown."""
 
     @classmethod
     def new(cls, namespace: str, request: CreateSandboxRequest) -> SandboxRecord:
@@ -111,18 +115,11 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         since = self.used_at if self.extended_at is None else max(self.used_at, self.extended_at)
         return since + dt.timedelta(seconds=self.asked.keep)
 
-    @property
-    def is_expired(self) -> bool:
-        """Whether the sandbox has been paused for longer than its retention period."""
-        return self.ended_at is None and self.expires_at < dt.datetime.now(dt.UTC)
+    def advance_stamp(self, minimum: int) -> None:
+        """Mark the copy as newer than before and than ``minimum``, which another worker's clock may have produced."""
+        self.stamp = max(self.stamp + 1, minimum + 1, time.time_ns() // 1000)
 
-    @property
-    def needs_warning(self) -> bool:
-        """Whether an expiry warning is due: one day ahead, for sandboxes that are kept for longer than a day."""
-        left = (self.expires_at - dt.datetime.now(dt.UTC)).total_seconds()
-        return self.ended_at is None and not self.is_warned and left < WARNING_SECONDS < self.asked.keep
-
-    def extend(self, request: ExtendSandboxRequest, allowed: SharedGrants | None) -> bool:
+    def extend(self, request: ExtendSandboxRequest, allowed: SharedGrants | None, now: dt.datetime) -> bool:
         """Apply the request, dropping grants beyond ``allowed``. Return whether the permissions changed."""
         from blixard.sandboxes.request import check_durations, check_permissions, drop_revoked  # slow to import
 
@@ -134,7 +131,8 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
             new = drop_revoked(new, allowed)
         check_permissions(new)
         self.asked, self.had_secrets = new, self.had_secrets or bool(old.secrets)
-        self.extended_at, self.is_warned = dt.datetime.now(dt.UTC), False
+        self.extended_at = now
+        self.is_warned = False
         return (new.grants, new.secrets, new.image) != (old.grants, old.secrets, old.image)
 
     def view(self, *, programs: int = 0, reason: str | None = None, seconds_left: float | None = None) -> SandboxView:
@@ -175,7 +173,11 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     @property
     def expiry(self) -> str:
-        return f"kept until {self.expires_at:%Y-%m-%d %H:%M} UTC"
+        return format_expiry(self.expires_at)
+
+
+def format_expiry(at: dt.datetime) -> str:
+    return f"kept until {at:%Y-%m-%d %H:%M} UTC"
 
 
 def filter_sandboxes(views: Iterable[SandboxView], query: SandboxesQuery) -> list[SandboxView]:

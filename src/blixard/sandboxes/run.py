@@ -602,6 +602,9 @@ class SandboxRun:
                 return max(0, await self._request(messages.MeasureDeleted(next(self._numbers), free), int))
         return 0
 
+    async def count_processes(self) -> int:
+        return await self._request(messages.CountProcesses(next(self._numbers)), int, MEASURE_SECONDS)
+
     async def cpu_seconds(self) -> float:
         return await self._request(messages.MeasureCpuTime(next(self._numbers)), float, MEASURE_SECONDS)
 

@@ -2,7 +2,13 @@
 
 import asyncio
 import hashlib
+import mmap
+import os
+import shutil
 import subprocess
+import tempfile
+from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -10,6 +16,7 @@ import pytest
 from blixard.domain.rules.limits import MIB
 from blixard.errors import LimitExceeded, Unavailable
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Chunk, Entry, Manifest, Untrusted, zstd
+from blixard.sandboxes.live_files import copy_files
 from tests.seeds import seeded
 
 PREPARE = r"""
@@ -29,9 +36,9 @@ class Blobs(dict):
     async def read(self, digest):
         return self[digest]
 
-    def open(self, key=None):
+    def open(self, key=None, index=None):
         self.uploaded = 0
-        return Checkpoints(self.put, self.read, key)
+        return Checkpoints(self.put, self.read, key, index)
 
 
 @pytest.fixture
@@ -124,3 +131,73 @@ async def test_an_untrusted_checkpoint_must_fit_the_disk_limit(work, tmp_path, n
     manifest, _ = await checkpoints.save(work.parent)
     with pytest.raises(LimitExceeded, match="disk limit of 1 MiB"):
         await checkpoints.restore(tmp_path / "copy", manifest, Untrusted(name.startswith("vm"), MIB))
+
+
+async def test_a_valid_but_different_chunk_is_refused(work, tmp_path):
+    blobs = Blobs()
+    (work / "file").write_text("real")
+    manifest, chunks = await blobs.open().save(work.parent)
+    (digest,) = set(chunks) - set(manifest)
+    blobs[digest] = zstd.compress(b"fake")
+    with pytest.raises(Unavailable, match="does not match its digest"):
+        await blobs.open().restore(tmp_path / "copy", manifest)
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+async def test_unchanged_files_are_not_read(work, tmp_path, has_moved):
+    random = seeded()
+    for number, size in enumerate([3 * MIB, *[20_000] * 200]):
+        (work / str(number)).write_bytes(random.randbytes(size))
+    checkpoints = Blobs().open(index=tmp_path / "index")
+    manifest, _ = await checkpoints.save(work.parent)
+    if has_moved:
+        shutil.rmtree(work.parent)
+        await checkpoints.restore(work.parent, manifest)
+    (work / "100").write_bytes(random.randbytes(20_001))
+    with mock.patch("os.pread", wraps=os.pread) as read:
+        await checkpoints.save(work.parent, manifest)
+    assert 20_000 < sum(call.args[1] for call in read.call_args_list) < MIB
+
+
+def change_at_random(work, random):
+    path = work / str(random.randrange(8))
+    other = work / str(random.randrange(8, 12))
+    if not path.exists():
+        path.write_bytes(random.randbytes(random.choice([1, 5_000, 120_000, MIB + 5])))
+        return
+    status = path.stat()
+    match random.choice(["same time", "mmap", "rename", "link", "hole"]):
+        case "same time":
+            path.write_bytes(random.randbytes(status.st_size))
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+        case "mmap":
+            with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+                mapped[0] ^= 1
+        case "rename":
+            path.rename(other)
+        case "link":
+            other.unlink(missing_ok=True)
+            other.hardlink_to(path)
+        case "hole":
+            os.truncate(path, status.st_size + MIB)
+
+
+@pytest.mark.parametrize("parent", [None, "/dev/shm"], ids=["disk", "tmpfs"])
+async def test_skipping_files_gives_the_same_checkpoint_as_reading_all(parent):
+    random = seeded()
+    with tempfile.TemporaryDirectory(dir=parent) as directory:
+        work = Path(directory) / "box/work"
+        work.mkdir(parents=True)
+        checkpoints = Blobs().open(index=Path(directory, "index"))
+        manifest = []
+        for _ in range(40):
+            change_at_random(work, random)
+            manifest, chunks = await checkpoints.save(work.parent, manifest)
+            assert (manifest, chunks) == await Blobs().open().save(work.parent)
+
+
+async def test_a_fork_copies_what_a_checkpoint_keeps(work, tmp_path):
+    await asyncio.to_thread(subprocess.run, ["sh", "-ec", PREPARE], cwd=work, check=True)
+    (tmp_path / "copy").mkdir()
+    copy_files(work.parent, tmp_path / "copy", MIB)
+    assert await Blobs().open().save(tmp_path / "copy") == await Blobs().open().save(work.parent)

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -206,3 +207,15 @@ async def test_a_label_that_this_machine_lacks_is_named(tmp_path: Path) -> None:
     host, _ = make(tmp_path)
     with pytest.raises(InvalidRequest, match="lacks the label zone=a"):
         await host.create("default", CreateSandboxRequest(id=new_id("box"), labels={"zone": "a"}), "")
+
+
+async def test_an_untracked_process_that_uses_cpu_is_not_evicted(tmp_path, monkeypatch):
+    monkeypatch.setattr("blixard.sandboxes.host.MEASURE_SECONDS", 0.01)
+    host, record = make(tmp_path)
+    host.capacity = 1
+    async with host.use_run(record) as run:
+        run.count_processes = mock.AsyncMock(return_value=1)
+        run.cpu_seconds = mock.AsyncMock(side_effect=itertools.count(1.0))
+    with pytest.raises(LimitExceeded, match="all of them are busy"):
+        await host.create("default", CreateSandboxRequest(id=new_id("box")), "")
+    await host.stop()

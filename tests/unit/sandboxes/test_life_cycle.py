@@ -4,6 +4,7 @@ import asyncio
 import datetime as dt
 import hashlib
 import shutil
+import time
 from unittest import mock
 
 import msgspec
@@ -32,6 +33,7 @@ from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow
 from blixard.sandboxes.images import SandboxImages
 from blixard.sandboxes.records import CANCELLED, KILLED, SandboxRecord
 from blixard.testing import infrastructure
+from blixard.testing.clock import FakeClock
 from tests.support.keeper import Possessed
 
 
@@ -94,14 +96,15 @@ class Rig:
 
 @pytest.fixture
 async def rig(tmp_path):
-    plane = infrastructure.TestInfrastructureFactory(tmp_path).create_control_plane()
+    clock = FakeClock(now=time.time_ns() // 1000)  # Labels have the host's own time.
+    plane = infrastructure.TestInfrastructureFactory(tmp_path, clock=clock).create_control_plane()
     await plane.open()
     rig = Rig(plane, tmp_path)
     await rig.restart()
     yield rig
     for host in rig.hosts:
         for record in host.records.list_all():
-            await host.end(record, "the test is over")
+            await host.remove(record.id)
         await host.tasks.cancel()
     rig.lock.release()
     await plane.close()

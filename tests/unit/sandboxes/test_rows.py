@@ -2,6 +2,8 @@
 
 import asyncio
 import datetime as dt
+import hashlib
+from unittest import mock
 
 import pytest
 
@@ -16,7 +18,8 @@ from blixard.protocol.events import EventFilter
 from blixard.protocol.images import PutImageRequest
 from blixard.sandboxes.fleet.placement import SandboxOffer
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
-from blixard.sandboxes.fleet.worker_calls import WorkerCalls
+from blixard.sandboxes.fleet.worker_calls import READ_BLOB, WorkerCalls
+from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import SandboxRecord
 from blixard.testing import infrastructure
 
@@ -83,7 +86,7 @@ async def test_a_late_commit_is_rejected(rows, holder):
     epoch = (await holder.begin_run(BOX, 0)).record.epoch
     with pytest.raises(errors.LeaseLost):
         await commit(holder, 1)
-    moved = await rows.update(BOX, lambda row: row.move(""))
+    moved = await rows.update(BOX, lambda row: row.move("", rows.now()))
     with pytest.raises(errors.LeaseLost):
         await commit(holder, 2)
     assert (await holder.compare_copies({BOX: epoch})).obsolete == [BOX]
@@ -138,7 +141,7 @@ async def test_a_shared_worker_trusts_only_checkpoints_of_shared_workers(plane, 
     shared = await register(plane, "shared", ALL_NAMESPACES)
     await holder.commit(BOX, 1, Checkpoint([], dt.datetime.now(dt.UTC), False, is_trusted=True), [])
     assert (await holder.get_row(BOX)).checkpoint.is_trusted
-    row = await rows.update(BOX, lambda row: row.move(shared._holder))
+    row = await rows.update(BOX, lambda row: row.move(shared._holder, rows.now()))
     assert not (await shared.get_row(BOX)).checkpoint.is_trusted
     await shared.begin_run(BOX, row.record.epoch)
     await commit(shared, 2)
@@ -180,8 +183,37 @@ async def test_the_size_of_a_snapshots_blob_is_limited(plane, monkeypatch):
 
 
 @pytest.mark.usefixtures("holder")
-async def test_a_restored_row_repeats_no_epoch(rows):
+async def test_a_restored_row_repeats_no_epoch(plane, rows):
     await rows.update(BOX, lambda row: setattr(row.record, "epoch", 1))
-    restored, moved = await rows.get(BOX), await rows.update(BOX, lambda row: row.move("two"))
-    restored.move("two")
+    restored, moved = await rows.get(BOX), await rows.update(BOX, lambda row: row.move("two", rows.now()))
+    plane.clock.advance(1)
+    restored.move("two", rows.now())
     assert restored.record.epoch != moved.record.epoch
+
+
+async def test_a_worker_reads_only_the_blobs_of_its_namespace(plane):
+    worker = await register(plane, "one", "team")
+    stream = mock.AsyncMock()
+    stream.receive.return_value = encode((READ_BLOB, await plane.blob_access.put("other", b"foreign")))
+    with pytest.raises(errors.BlobNotFound):
+        await worker.serve(mock.AsyncMock(), stream)
+    stream.receive.return_value = encode((READ_BLOB, await plane.blob_access.put("team", b"own")))
+    await worker.serve(mock.AsyncMock(), stream)
+    assert b"".join(call.args[0].reply for call in stream.send.call_args_list) == b"own"
+
+
+@pytest.mark.parametrize("call", [WorkerCalls.begin_run, WorkerCalls.mark_dirty])
+async def test_an_obsolete_copy_is_refused(rows, holder, call):
+    await commit(holder, 1)
+    before = await rows.get(BOX)
+    await rows.update(BOX, lambda row: row.move(row.holder, rows.now()))
+    for epoch in (before.record.epoch, 0):
+        with pytest.raises(errors.LeaseLost, match="obsolete"):
+            await call(holder, BOX, epoch)
+
+
+async def test_a_failed_upload_leaves_no_reference(plane, holder):
+    failure = errors.StoreUnavailable("no quorum")
+    with mock.patch.object(plane.blobs, "put", side_effect=failure), pytest.raises(errors.StoreUnavailable):
+        await holder.put_chunk(BOX, b"lost")
+    assert not await plane.sandbox_rows.has_chunks("default", BOX, [hashlib.sha256(b"lost").hexdigest()])

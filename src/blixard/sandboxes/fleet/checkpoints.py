@@ -29,7 +29,9 @@ from blixard.domain.text.quantities import format_size
 from blixard.domain.values.dependency_files import MAX_DEPENDENCY_BYTES
 from blixard.errors import BlobNotFound, LimitExceeded, StoreUnavailable, Unavailable
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
+from blixard.execution.threads import finish_in_thread
 from blixard.filesystem import sync_file_system, translate_os_errors
+from blixard.sandboxes.fleet.file_index import Signature, get_signature, read_index, write_index
 from blixard.sandboxes.records import LINKS, LOCK, RECORD, SOCKET_DIR, TEMP_SUFFIX, VM, WRITABLE
 
 if sys.version_info >= (3, 14):
@@ -116,22 +118,34 @@ class Untrusted(msgspec.Struct, frozen=True):
 
 
 class Checkpoints:
-    """Saves and restores one sandbox. ``put`` stores a blob and returns its digest. ``key`` encrypts the chunks."""
+    """Saves and restores one sandbox. ``put`` stores a blob and returns its digest. ``key`` encrypts the chunks.
+
+    ``index`` is a file beside the working copy, which lets ``save`` skip the files that have not changed.
+    """
 
     def __init__(
-        self, put: Callable[[bytes], Awaitable[str]], get: Callable[[str], Awaitable[bytes]], key: bytes | None
+        self,
+        put: Callable[[bytes], Awaitable[str]],
+        get: Callable[[str], Awaitable[bytes]],
+        key: bytes | None,
+        index: Path | None = None,
     ) -> None:
+        self._index = index
         self._put = put
         self._get = get
         self._key = key
 
     async def save(self, directory: Path, previous: Sequence[str] = ()) -> tuple[list[str], list[str]]:
         """Upload what the manifest ``previous`` lacks. Return the new manifest's blobs, and all blobs that it needs."""
-        known: dict[bytes, str] = {}
+        before = Manifest()
         with contextlib.suppress(Unavailable):  # If it is corrupt, everything is uploaded again.
-            known = {chunk.content_hash: chunk.digest for chunk in (await self._load(previous)).chunks}
+            before = await self._load(previous)
+        known = {chunk.content_hash: chunk.digest for chunk in before.chunks}
+        signatures = {}
+        if self._index is not None and before.entries:
+            signatures = await asyncio.to_thread(read_index, self._index, previous)
         manifest = Manifest()
-        chunks = _read_tree(os.fsencode(directory), manifest.entries)
+        chunks = _TreeReader(os.fsencode(directory), manifest.entries).read(before, signatures)
 
         async def upload() -> None:
             while (found := await loop.run_in_executor(thread, next, chunks, None)) is not None:
@@ -143,10 +157,12 @@ class Checkpoints:
         loop = asyncio.get_running_loop()
         with translate_os_errors(directory, "the files"), contextlib.closing(chunks), ThreadPoolExecutor(1) as thread:
             await _in_parallel(upload)
+        manifest.chunks.sort(key=lambda chunk: chunk.parts[0])  # Equal files then give equal manifests.
         encoded = msgspec.msgpack.encode(manifest)
         starts = range(0, len(encoded), CHUNK_BYTES)
         _check_count(len(starts), MAX_MANIFEST_CHUNKS)
         own = [await self._upload(encoded[at : at + CHUNK_BYTES]) for at in starts]
+        await self._write_index(directory, own, manifest)
         return own, sorted({*own, *(chunk.digest for chunk in manifest.chunks)})
 
     async def restore(self, directory: Path, digests: Sequence[str], untrusted: Untrusted | None = None) -> None:
@@ -169,9 +185,23 @@ class Checkpoints:
         with translate_os_errors(directory, "the files"), ThreadPoolExecutor(1) as thread:
             await loop.run_in_executor(thread, _create_entries, root, list(entries.values()))
             await _in_parallel(download)
-            await loop.run_in_executor(thread, _finish_entries, root, list(entries.values()))
+            await loop.run_in_executor(thread, finish_entries, root, list(entries.values()))
+            await loop.run_in_executor(thread, sync_file_system, root)
             if untrusted is not None:
                 untrusted.drop_forged_lock(directory / LOCK)
+        if untrusted is None:
+            await self._write_index(directory, digests, manifest)
+
+    async def matches(self, directory: Path, digests: Sequence[str]) -> bool:
+        """Return whether a directory has the manifest's names, sizes, modes and times. It reads no file's content."""
+        manifest = await self._load(digests)
+        with translate_os_errors(directory, "the files"):
+            return await finish_in_thread(_list_entries, os.fsencode(directory)) == manifest.entries
+
+    async def _write_index(self, directory: Path, digests: Sequence[str], manifest: Manifest) -> None:
+        if self._index is not None:
+            names = (entry.path for entry in manifest.entries if entry.size)
+            await finish_in_thread(write_index, self._index, digests, os.fsencode(directory), names)
 
     async def _load(self, digests: Sequence[str]) -> Manifest:
         encoded = b"".join([await self._download(digest) for digest in digests[:MAX_MANIFEST_CHUNKS]])
@@ -240,27 +270,83 @@ def _corrupt_error(digest: str, error: Exception) -> Unavailable:
 # -- saving ------------------------------------------------------------------------------------------------------------
 
 
-def _read_tree(root: bytes, entries: list[Entry]) -> Generator[tuple[Chunk, bytes]]:
-    """Yield the chunks of a directory, and append its entries to ``entries``."""
-    parts: list[tuple[int, int, int]] = []
-    pack = b""
+class _TreeReader:
+    """Divides a directory into chunks, and appends its entries to ``entries``.
+
+    The division depends only on the files, so a fork has the same chunks as its parent.
+    """
+
+    def __init__(self, root: bytes, entries: list[Entry]) -> None:
+        self._root = root
+        self._entries = entries
+        self._hashes: dict[tuple[tuple[bytes, int, int], ...], bytes] = {}
+        """The content hash of each previous chunk, by the path, offset and length of its parts."""
+        self._extents: dict[bytes, list[tuple[int, int]]] = {}
+        """The offset and length of each previous file's parts."""
+
+    def read(self, before: Manifest, signatures: Mapping[bytes, Signature]) -> Generator[tuple[Chunk, bytes]]:
+        """Yield each chunk and its content, which is empty for a chunk of ``before`` whose files are unchanged."""
+        for chunk in before.chunks:
+            layout = tuple((before.entries[index].path, at, length) for index, at, length in chunk.parts)
+            self._hashes[layout] = chunk.content_hash
+            for path, at, length in layout:
+                self._extents.setdefault(path, []).append((at, length))
+        pack: list[_Piece] = []
+        size = 0
+        with contextlib.ExitStack() as modes:
+            for entry, status in _walk(self._root, modes):
+                for piece in self._add(entry, is_unchanged=signatures.get(entry.path) == get_signature(status)):
+                    if piece.length >= SMALL_BYTES:
+                        yield self._join([piece])
+                        continue
+                    pack.append(piece)
+                    size += piece.length
+                    if size > CHUNK_BYTES - SMALL_BYTES or zlib.crc32(entry.path) % FILES_PER_PACK == 0:
+                        yield self._join(pack)
+                        pack = []
+                        size = 0
+            if pack:
+                yield self._join(pack)
+
+    def _add(self, entry: Entry, *, is_unchanged: bool) -> Iterator[_Piece]:
+        index = len(self._entries)
+        self._entries.append(entry)
+        if is_unchanged and entry.kind == "file":
+            for at, length in sorted(self._extents.get(entry.path, ())):
+                yield _Piece(index, entry.path, at, length)
+        else:
+            for at, content in read_pieces(os.path.join(self._root, entry.path), entry.size):
+                yield _Piece(index, entry.path, at, len(content), content)
+
+    def _join(self, pieces: Sequence[_Piece]) -> tuple[Chunk, bytes]:
+        parts = [(piece.index, piece.at, piece.length) for piece in pieces]
+        layout = tuple((piece.path, piece.at, piece.length) for piece in pieces)
+        if layout in self._hashes and not any(piece.content for piece in pieces):
+            return Chunk(parts, self._hashes[layout]), b""
+        content = b"".join(piece.content or self._read_piece(piece) for piece in pieces)
+        return Chunk(parts, hashlib.sha256(content).digest()), content
+
+    def _read_piece(self, piece: _Piece) -> bytes:
+        with open(os.path.join(self._root, piece.path), "rb", buffering=0) as file:
+            return os.pread(file.fileno(), piece.length, piece.at)
+
+
+class _Piece(msgspec.Struct, frozen=True):
+    """A part of a file. ``content`` is empty if the file is unchanged and has not been read."""
+
+    index: int
+    path: bytes
+    at: int
+    length: int
+    content: bytes = b""
+
+
+def _list_entries(root: bytes) -> list[Entry]:
     with contextlib.ExitStack() as modes:
-        for index, entry in enumerate(_walk(root, modes)):
-            entries.append(entry)
-            for at, piece in _read_file(os.path.join(root, entry.path), entry.size) if entry.size else ():
-                if len(piece) >= SMALL_BYTES:
-                    yield Chunk([(index, at, len(piece))], hashlib.sha256(piece).digest()), piece
-                    continue
-                parts.append((index, at, len(piece)))
-                pack += piece
-                if len(pack) > CHUNK_BYTES - SMALL_BYTES or zlib.crc32(entry.path) % FILES_PER_PACK == 0:
-                    yield Chunk(parts, hashlib.sha256(pack).digest()), pack
-                    parts, pack = [], b""
-    if parts:
-        yield Chunk(parts, hashlib.sha256(pack).digest()), pack
+        return [entry for entry, _ in _walk(root, modes)]
 
 
-def _walk(root: bytes, modes: contextlib.ExitStack) -> Iterator[Entry]:
+def _walk(root: bytes, modes: contextlib.ExitStack) -> Iterator[tuple[Entry, os.stat_result]]:
     """Yield all entries but sockets. Unreadable ones are made readable until ``modes`` is closed."""
     names, inodes = sorted(set(os.listdir(root)) - _LOCAL), dict[int, bytes]()
     while names:
@@ -268,12 +354,10 @@ def _walk(root: bytes, modes: contextlib.ExitStack) -> Iterator[Entry]:
         entry = Entry(name, "file", status.st_mode & 0o1777, status.st_mtime_ns)
         is_inside, is_directory = name.startswith(_INSIDE), stat.S_ISDIR(status.st_mode)
         if is_directory or stat.S_ISREG(status.st_mode):
-            if entry.mode & (needed := 0o500 if is_directory else 0o400) != needed:
-                os.chmod(path, entry.mode | needed)
-                modes.callback(os.chmod, path, entry.mode)
-            with _ignore_errno(errno.ENOTSUP):
-                keys = [os.fsencode(key) for key in os.listxattr(path) if key.startswith("user.")]
-                entry.attributes = [(key, os.getxattr(path, key)) for key in keys]
+            if (needed := get_needed_mode(status.st_mode)) != status.st_mode:
+                os.chmod(path, needed)
+                modes.callback(os.chmod, path, status.st_mode)
+            entry.attributes = read_attributes(path)
             if is_directory:
                 entry.kind = "directory"
                 names += (os.path.join(name, child) for child in sorted(os.listdir(path)))
@@ -287,16 +371,37 @@ def _walk(root: bytes, modes: contextlib.ExitStack) -> Iterator[Entry]:
             entry.kind = "fifo"
         else:
             continue
-        yield entry
+        yield entry, status
 
 
-def _read_file(path: bytes, size: int) -> Iterator[tuple[int, bytes]]:
+def get_needed_mode(mode: int) -> int:
+    """Return the mode that a file or directory must have for this process to read it."""
+    if os.geteuid() == 0:
+        return mode
+    return mode | (0o500 if stat.S_ISDIR(mode) else 0o400)
+
+
+def read_attributes(path: bytes) -> list[tuple[bytes, bytes]]:
+    attributes = []
+    with _ignore_errno(errno.ENOTSUP):
+        for key in sorted(os.listxattr(path)):
+            if key.startswith("user."):
+                with _ignore_errno(errno.ENODATA):  # A running program has removed it.
+                    attributes.append((os.fsencode(key), os.getxattr(path, key)))
+    return attributes
+
+
+def read_pieces(path: bytes, size: int) -> Iterator[tuple[int, bytes]]:
     """Yield the offset and content of each aligned piece that is not all zeros."""
+    if not size:
+        return
     at = 0
     with open(path, "rb", buffering=0) as file, _ignore_errno(errno.ENXIO):  # Only a hole is left.
         while at < size:
             at = os.lseek(file.fileno(), at, os.SEEK_DATA) // CHUNK_BYTES * CHUNK_BYTES
-            if not _ZEROS.startswith(piece := os.pread(file.fileno(), min(CHUNK_BYTES, size - at), at)):
+            length = min(CHUNK_BYTES, max(size - at, 0))  # During a fork, the file can grow.
+            piece = os.pread(file.fileno(), length, at)
+            if not _ZEROS.startswith(piece):
                 yield at, piece
             at += CHUNK_BYTES
 
@@ -342,19 +447,23 @@ def _check_manifest(manifest: Manifest) -> None:
 def _create_entries(root: bytes, entries: Sequence[Entry]) -> None:
     os.mkdir(root, 0o700)
     for entry in entries:
-        path = os.path.join(root, entry.path)
-        match entry.kind:
-            case "directory":
-                os.mkdir(path, 0o700)
-            case "symlink":
-                os.symlink(entry.target, path)
-            case "hardlink":
-                os.link(os.path.join(root, entry.target), path)
-            case "fifo":
-                os.mkfifo(path)
-            case "file":
-                with open(path, "xb") as file:
-                    file.truncate(entry.size)
+        create_entry(root, entry)
+
+
+def create_entry(root: bytes, entry: Entry) -> None:
+    path = os.path.join(root, entry.path)
+    match entry.kind:
+        case "directory":
+            os.mkdir(path, 0o700)
+        case "symlink":
+            os.symlink(entry.target, path)
+        case "hardlink":
+            os.link(os.path.join(root, entry.target), path)
+        case "fifo":
+            os.mkfifo(path)
+        case "file":
+            with open(path, "xb") as file:
+                file.truncate(entry.size)
 
 
 def _write_chunk(root: bytes, entries: Mapping[int, Entry], chunk: Chunk, content: bytes) -> int:
@@ -362,18 +471,26 @@ def _write_chunk(root: bytes, entries: Mapping[int, Entry], chunk: Chunk, conten
     start = written = 0
     for index, at, length in chunk.parts:
         piece, start = content[start : start + length], start + length
-        if index not in entries or not 0 <= at <= entries[index].size - length:
-            continue
-        step = BLOCK_BYTES if _ZEROS[:BLOCK_BYTES] in piece else length  # Filled holes could exceed the disk limit.
-        with open(os.path.join(root, entries[index].path), "r+b") as file:
-            for offset in range(0, len(piece), step):
-                if not _ZEROS.startswith(block := piece[offset : offset + step]):
-                    file.seek(at + offset)
-                    written += max(file.write(block), BLOCK_BYTES)
+        if index in entries and 0 <= at <= entries[index].size - length:
+            written += write_piece(root, entries[index], at, piece)
     return written
 
 
-def _finish_entries(root: bytes, entries: Sequence[Entry]) -> None:
+def write_piece(root: bytes, entry: Entry, at: int, piece: bytes) -> int:
+    """Write part of a new file, and return the disk space that it takes."""
+    written = 0
+    step = BLOCK_BYTES if _ZEROS[:BLOCK_BYTES] in piece else CHUNK_BYTES  # Filled holes could exceed the disk limit.
+    with open(os.path.join(root, entry.path), "r+b") as file:
+        for offset in range(0, len(piece), step):
+            block = piece[offset : offset + step]
+            if not _ZEROS.startswith(block):
+                file.seek(at + offset)
+                written += max(file.write(block), BLOCK_BYTES)
+    return written
+
+
+def finish_entries(root: bytes, entries: Sequence[Entry]) -> None:
+    """Set the attributes, modes, times and owners of entries whose content has been written."""
     for entry in reversed(entries):  # Directories come last, since they may be read-only.
         if entry.kind == "hardlink":
             continue
@@ -386,4 +503,3 @@ def _finish_entries(root: bytes, entries: Sequence[Entry]) -> None:
         os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns), follow_symlinks=False)
         if os.geteuid() == 0 and entry.path.startswith(_INSIDE):
             os.lchown(path, UNPRIVILEGED_ID, UNPRIVILEGED_ID)
-    sync_file_system(root)

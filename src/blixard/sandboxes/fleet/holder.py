@@ -10,6 +10,7 @@ import logging
 import socket
 import weakref
 from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 
 import msgspec
 
@@ -21,6 +22,7 @@ from blixard.errors import (
     SandboxNotFound,
     SessionExpired,
     StoreUnavailable,
+    Unavailable,
 )
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.filesystem import sync_path, translate_os_errors
@@ -28,17 +30,18 @@ from blixard.protocol.boxes import DELETE_SANDBOX, PAUSE_SANDBOX, SANDBOX, Creat
 from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
 from blixard.sandboxes.fleet.link import Stream, Tasks, race
-from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow
+from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, from_stamp
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import EVICT, FORGET_ALL, HostCall, HostReply, PortCall, decode_request
 from blixard.sandboxes.messages import encode
-from blixard.sandboxes.records import CANCELLED, NO_MEMORY, PAUSE_ONE, SandboxRecord
+from blixard.sandboxes.records import CANCELLED, NO_MEMORY, PAUSE_ONE, SandboxRecord, format_expiry
 from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import SandboxRun
 
 RECONCILE_SECONDS = 10.0
 LEASE_CHECK_SECONDS = 2.0
+RESTORED = "the server was restored from a backup"
 logger = logging.getLogger(__name__)
 
 
@@ -167,6 +170,7 @@ class Holder(SandboxHost):
     async def _begin_run(self, record: SandboxRecord) -> str | None:
         row = await self.job_store.call(WorkerCalls.begin_run, record.id, record.epoch)
         record.epoch = row.record.epoch
+        record.advance_stamp(row.stamp)
         return row.job
 
     async def watch(self) -> None:
@@ -197,12 +201,33 @@ class Holder(SandboxHost):
     async def pause_all(self, reason: str) -> None:
         """Refuse new runs, and pause every sandbox without uploading it."""
         self.is_draining = True
+        await asyncio.gather(*(self._pause_when_started(record, reason) for record in self.records.list_all()))
 
-        async def pause(record: SandboxRecord) -> None:
-            async with self._gate(record.id):
-                await self.pause(record, reason)
+    async def _pause_when_started(self, record: SandboxRecord, reason: str) -> None:
+        async with self._gate(record.id):
+            await self.pause(record, reason)
 
-        await asyncio.gather(*map(pause, self.records.list_all()))
+    async def hand_over(self, reason: str) -> None:
+        """Refuse new runs, pause every sandbox, and upload them in turn, so that a deadline strands the fewest."""
+        self.is_draining = True
+        records = sorted(self.records.list_all(), key=lambda record: (record.in_vm, self._sizes.get(record.id, 0)))
+        pauses = {self.tasks.start(self._pause_when_started(record, reason)): record.id for record in records}
+        while pauses:
+            # Cancelling this wait does not interrupt the pauses, which would lose a VM's memory.
+            await asyncio.wait(pauses, return_when=asyncio.FIRST_COMPLETED)
+            for pause in [pause for pause in pauses if pause.done()]:
+                await self._try_upload(pauses.pop(pause))
+
+    def report_unsaved(self) -> None:
+        """Log the sandboxes whose latest files are only on this worker."""
+        for record in self.records.list_all():
+            if record.id in self._unsaved:
+                logger.warning(
+                    "sandbox %s was not uploaded, so its latest files are only in %s; keep this disk until the worker "
+                    "has reconnected",
+                    record.asked.name or record.id,
+                    self.records.path(record.id),
+                )
 
     async def upload_all(self, namespace: str | None = None) -> None:
         chosen = self._unsaved - self._starting
@@ -229,7 +254,8 @@ class Holder(SandboxHost):
         row = await self.job_store.call(WorkerCalls.get_row, sandbox_id)
         if not row.run or self._is_creating(sandbox_id):
             raise LeaseLost("the sandbox is still being created")
-        if (copy := await self._find_copy(row)) is None:
+        copy = await self._find_copy(row)
+        if copy is None or not await self._is_intact(copy, row):
             await self._restore(row)
         else:
             copy.asked, copy.had_secrets = row.record.asked, row.record.had_secrets
@@ -238,22 +264,47 @@ class Holder(SandboxHost):
         """Return the current working copy. Raise ``Unavailable`` if it is gone and the checkpoint is older."""
         copy = self.records.find_by_id(row.id)
         if copy is not None and row.is_dirty and not copy.epoch:  # Its label was lost, or is from release 0.3.0.
-            copy = self.records.add(msgspec.structs.replace(row.record, is_awake=row.session is not None))
-        if copy is not None and copy.ended_at is None and copy.epoch == row.record.epoch:
+            copy = self.records.add(msgspec.structs.replace(row.record, is_awake=row.session is not None, stamp=0))
+        if copy is not None and self._is_current(copy, row):
+            copy.epoch = row.record.epoch  # It is later if the store was restored.
             return copy
         if row.is_dirty:
             await self.job_store.call(WorkerCalls.end_run, row.id, row.run, None)
             raise msgspec.structs.replace(row, is_missing=True).stranded_error()
         return None
 
+    def _is_current(self, copy: SandboxRecord, row: SandboxRow) -> bool:
+        predates_checkpoint = 0 < copy.stamp < row.stamp
+        return copy.ended_at is None and copy.epoch >= row.record.epoch and not predates_checkpoint
+
+    async def _is_intact(self, copy: SandboxRecord, row: SandboxRow) -> bool:
+        """Compare a copy with the checkpoint that it should equal, once after the worker has started."""
+        saved = row.checkpoint
+        if row.id in self.records.unverified and saved is not None and not row.is_dirty and copy.stamp <= row.stamp:
+            key = await self.job_store.call(WorkerCalls.get_key, row.id) if saved.is_encrypted else None
+            try:
+                if not await self._open_checkpoints(row.id, key).matches(self.records.path(row.id), saved.manifest):
+                    return False
+            except Unavailable:
+                if not copy.stamp:  # Otherwise the copy was synced, and is better than an unreadable checkpoint.
+                    raise
+        self.records.unverified.discard(row.id)
+        return True
+
     def _open_checkpoints(self, sandbox_id: str, key: bytes | None) -> Checkpoints:
         return Checkpoints(
             lambda content: self.job_store.call(WorkerCalls.put_chunk, sandbox_id, content),
             lambda digest: self.job_store.call(WorkerCalls.get_chunk, sandbox_id, digest),
             key,
+            self.records.index_path(sandbox_id),
         )
 
     async def _restore(self, row: SandboxRow) -> None:
+        copy = self.records.find_by_id(row.id)
+        if copy is not None and copy.epoch != row.record.epoch:
+            await self._keep_if_newer(copy, row.get_disposable(row.holder))
+        elif copy is not None and not copy.stamp:  # Release 0.4 labeled it, so it may be damaged or newer.
+            await self._set_aside(copy)
         await self._discard(row.id)
         if (saved := row.checkpoint) is not None:
             key = await self.job_store.call(WorkerCalls.get_key, row.id) if saved.is_encrypted else None
@@ -266,25 +317,49 @@ class Holder(SandboxHost):
                     await asyncio.to_thread(sync_path, partial.rename(self.records.path(row.id)).parent)
                 finally:
                     await asyncio.to_thread(remove_tree, str(partial))
-        self.records.save(self.records.add(row.record))
+        self.records.save(self.records.add(msgspec.structs.replace(row.record, stamp=row.stamp)))
+
+    async def _keep_if_newer(self, copy: SandboxRecord, disposable: tuple[int, int]) -> None:
+        """Set an obsolete copy aside if it has changes that the store neither saved nor gave up on request."""
+        if copy.stamp and (copy.epoch, copy.stamp) > disposable:
+            await self._set_aside(copy)
+
+    async def _set_aside(self, copy: SandboxRecord) -> None:
+        await self.pause(copy, RESTORED)
+        path, until = self.records.set_aside(copy)
+        _report_kept(copy, path, until)
 
     async def _upload(self, sandbox_id: str) -> None:
         if self._is_running(sandbox_id):
             return
         store = self.job_store
         row = await store.call(WorkerCalls.get_row, sandbox_id)
-        if row.is_dirty:
+        if row.is_dirty or await self._reclaim(row):
             await store.flush_events()
             await store.call(WorkerCalls.end_run, row.id, row.run, await self._find_copy(row))
             await self._commit(row)
         self._unsaved.discard(sandbox_id)
 
+    async def _reclaim(self, row: SandboxRow) -> bool:
+        """Mark a clean sandbox as dirty if its copy is newer than its checkpoint, and return whether it is."""
+        copy = await self._find_copy(row)
+        if copy is None or copy.stamp <= row.stamp:
+            return False
+        await self.job_store.call(WorkerCalls.mark_dirty, row.id, copy.epoch)
+        self._unsaved.add(row.id)
+        await self.pause(copy, RESTORED)  # The store has no job for this run.
+        return True
+
     async def _commit(self, row: SandboxRow) -> None:
+        copy = self.records.find(row.record.namespace, row.id)
+        copy.advance_stamp(row.stamp)
+        await self.records.sync(copy)  # The next run builds on these files, and then replaces the checkpoint.
         key = await self.job_store.call(WorkerCalls.get_key, row.id)
         # An untrusted manifest could pair the hash of a chunk that this worker is about to save with other content.
         previous = row.checkpoint.manifest if row.checkpoint is not None and row.checkpoint.is_trusted else ()
-        manifest, chunks = await self._open_checkpoints(row.id, key).save(self.records.path(row.id), previous)
-        checkpoint = Checkpoint(manifest, dt.datetime.now(dt.UTC), key is not None)
+        async with self._lock_files(row.id):
+            manifest, chunks = await self._open_checkpoints(row.id, key).save(self.records.path(row.id), previous)
+        checkpoint = Checkpoint(manifest, from_stamp(copy.stamp), key is not None)
         await self.job_store.call(WorkerCalls.commit, row.id, row.run, checkpoint, chunks)
 
     async def _try_upload(self, sandbox_id: str) -> None:
@@ -299,6 +374,7 @@ class Holder(SandboxHost):
 
     async def _discard(self, sandbox_id: str) -> None:
         self._unsaved.discard(sandbox_id)
+        self._reported.discard(sandbox_id)
         if (record := self.records.find_by_id(sandbox_id)) is not None:
             await self.end(record, "on request")
         else:
@@ -310,12 +386,51 @@ class Holder(SandboxHost):
         epochs = {sandbox_id: record.epoch for sandbox_id, record in records.items()}
         copies = await self.job_store.call(WorkerCalls.compare_copies, epochs)
         self._unsaved.update(copies.dirty)
-        for sandbox_id in copies.dirty:
-            if not (self._is_running(sandbox_id) or self._gate(sandbox_id).locked()):
+        newer = [key for key, stamp in copies.stamps.items() if key in records and records[key].stamp > stamp]
+        for sandbox_id in newer:
+            await self._try_reclaim(sandbox_id)
+        for sandbox_id in (*copies.dirty, *newer):
+            if not (self.is_draining or self._is_running(sandbox_id) or self._gate(sandbox_id).locked()):
                 self.tasks.start(self._try_upload(sandbox_id))
-        # An unknown copy may belong to another server, so it is kept until it expires.
-        expired = [key for key in copies.unknown if records[key].is_expired and not self._is_running(key)]
+        expired = [key for key in copies.unknown if not self._keeps_unknown(records[key])]
         for sandbox_id in (*copies.obsolete, *expired):
             async with self._gate(sandbox_id):
                 if self.records.find_by_id(sandbox_id) is records.get(sandbox_id) and not self._is_creating(sandbox_id):
+                    if sandbox_id in copies.disposable:
+                        await self._keep_if_newer(records[sandbox_id], copies.disposable[sandbox_id])
                     await self._discard(sandbox_id)
+        await asyncio.to_thread(self.records.delete_expired)
+
+    async def _try_reclaim(self, sandbox_id: str) -> None:
+        if self._gate(sandbox_id).locked():  # A start or an upload is about to update the row.
+            return
+        async with self._gate(sandbox_id):
+            with contextlib.suppress(LeaseLost, SandboxEnded, SandboxNotFound):
+                row = await self.job_store.call(WorkerCalls.get_row, sandbox_id)
+                if not row.is_dirty:
+                    await self._reclaim(row)
+
+    @functools.cached_property
+    def _reported(self) -> set[str]:
+        """The unknown copies that have been logged."""
+        return set()
+
+    def _keeps_unknown(self, copy: SandboxRecord) -> bool:
+        """Return whether to keep a copy that belongs to another server, or that a restored one has not heard of."""
+        if self._is_running(copy.id) or self._is_creating(copy.id) or copy.ended_at is not None:
+            return True
+        if copy.expires_at < dt.datetime.now(dt.UTC):
+            return False
+        if copy.id not in self._reported:
+            self._reported.add(copy.id)
+            _report_kept(copy, self.records.path(copy.id), copy.expires_at)
+        return True
+
+
+def _report_kept(copy: SandboxRecord, path: Path, until: dt.datetime) -> None:
+    logger.warning(
+        "this worker has files of sandbox %s that the server lacks; they are in %s, and are %s",
+        copy.asked.name or copy.id,
+        path,
+        format_expiry(until),
+    )

@@ -167,7 +167,10 @@ class LocalHolder(Holder):
     async def _commit(self, row: SandboxRow) -> None:
         if self.is_draining and not has_path_grants(row.record.asked):
             await super()._commit(row)
-            await self.job_store.calls.rows.update(row.id, lambda row: row.move(""))
+            rows = self.job_store.calls.rows
+            await rows.update(row.id, lambda row: row.move("", rows.now()))
+        else:
+            await self.records.sync(self.records.find(row.record.namespace, row.id))
 
     async def remove(self, sandbox_id: str) -> None:
         self._owners.pop(sandbox_id, None)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from blixard.core.cluster.identity import load_identity
-from blixard.errors import BlixardError, ServerUnreachable
+from blixard.errors import BlixardError, ServerUnreachable, SessionExpired
 from blixard.protocol.transport.connections import make_ssl_context
 from blixard.sandboxes.fleet.dialing import Dialer
 from blixard.sandboxes.fleet.link import HEARTBEAT_SECONDS, Link, Tasks, race
@@ -39,6 +39,10 @@ class NodeLinks:
         link = self._direct.get(session) or self._forwarded.get(session)
         return None if link is None or link.closed.is_set() else link
 
+    async def is_revoked(self, session: str) -> bool:
+        """Return whether a worker's token is no longer valid. Its session outlives the token by up to a lease."""
+        return await self._plane.sandbox_rows.is_revoked(session, self._plane.clock.now())
+
     async def reach(self, worker: FleetWorker) -> Link | None:
         """Return a link to the worker, or None if there is none at the moment."""
         if self.find(worker.session) is None and self._dialer is not None and worker.node != self._url:
@@ -54,12 +58,17 @@ class NodeLinks:
     def accept_worker(self, namespace: str, session: str, check_session: Callable[[], Awaitable[str]]) -> LinkHandler:
         calls = WorkerCalls(self._plane, namespace, session, self._url)
 
+        async def check_worker() -> str:
+            if await self.is_revoked(session):
+                raise SessionExpired("the worker's token is no longer valid", hint="start it with a new token")
+            return await check_session()
+
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             if (previous := self.find(session)) is not None:
                 previous.close()
             link = self._direct[session] = Link(reader, writer, has_dialed=False)
             try:
-                await race(link.run(functools.partial(calls.serve, check_session), self.tasks), watch_session())
+                await race(link.run(functools.partial(calls.serve, check_worker), self.tasks), watch_session())
             finally:
                 if self._direct.get(session) is link:
                     del self._direct[session]
@@ -67,7 +76,7 @@ class NodeLinks:
         async def watch_session() -> None:
             """Return when the session ends, so that a worker whose token was revoked receives no more calls."""
             with contextlib.suppress(BlixardError):
-                while await check_session():  # noqa: ASYNC110 -- expiry may happen on another node
+                while await check_worker():  # noqa: ASYNC110 -- expiry may happen on another node
                     await asyncio.sleep(HEARTBEAT_SECONDS)
 
         return serve

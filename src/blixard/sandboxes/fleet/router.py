@@ -45,6 +45,7 @@ _WORK_ROUTES = frozenset(
 )
 """Frequent routes that need the row only to find the worker, which rejects the call if the sandbox has left it."""
 RECENT_SECONDS = 0.25
+BELOW_MINIMUM = "the sandbox has standard isolation, but this server now requires maximum"
 logger = logging.getLogger(__name__)
 
 
@@ -155,7 +156,7 @@ class SandboxRouter:
     def _check_may_run(self, row: SandboxRow) -> None:
         if self._minimum is Isolation.MAXIMUM and row.record.asked.isolation is not Isolation.MAXIMUM:
             raise Forbidden(
-                "the sandbox has standard isolation, but this server now requires maximum",
+                BELOW_MINIMUM,
                 hint="to use the sandbox or copy its files, lower sandbox.minimum_isolation",
             )
         if not self._settings.sandbox.local and row.is_local:
@@ -212,6 +213,8 @@ class SandboxRouter:
                 await self.fleet.reopen()
             except BlixardError as error:
                 logger.warning("cannot take over the sandboxes of this host: %s", error)
+        if self._minimum is Isolation.MAXIMUM:
+            self.fleet.links.tasks.start(self.fleet.pause_standard(BELOW_MINIMUM))
 
     async def clean_up(self) -> dict[str, int]:
         return {"sandboxes_due": await self.fleet.clean_up()} if await self._is_in_use() else {}

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
-import hashlib
 import os
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
@@ -21,9 +19,18 @@ from blixard.domain.worker import RunEnd, RunStart
 from blixard.errors import Conflict, LimitExceeded, SandboxNotFound, StoreFull, Unavailable
 from blixard.filesystem import translate_os_errors
 from blixard.locks import is_free
-from blixard.protocol.boxes import CreateSandboxRequest, SandboxState, SandboxView
+from blixard.protocol.boxes import WARNING_SECONDS, CreateSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.fleet.placement import LOCAL, FleetWorker, has_path_grants
-from blixard.sandboxes.records import ENDED_SECONDS, KILLED, MAX_ENDED, SandboxRecord, quota_error, sandbox_ended_error
+from blixard.sandboxes.records import (
+    ENDED_SECONDS,
+    KILLED,
+    MAX_ENDED,
+    MIN_UNSAVED_SECONDS,
+    SandboxRecord,
+    format_expiry,
+    quota_error,
+    sandbox_ended_error,
+)
 
 if TYPE_CHECKING:
     from blixard.core.services.control_plane import ControlPlane
@@ -31,11 +38,26 @@ if TYPE_CHECKING:
 KEY_BYTES = 64
 """Half encrypts the chunks, and half derives their nonces."""
 WORKER_LOST = "the sandbox's worker was lost"
+MAX_RETIRED = 16
+"""How many former holders a row remembers. An earlier one keeps its copy until that expires."""
+ANY_STAMP = 2**62
+USE_INTERVAL = dt.timedelta(minutes=1)
+"""How often refused calls are recorded as use."""
+_UNIX_EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
+_MICROSECOND = dt.timedelta(microseconds=1)
+
+
+def to_stamp(at: dt.datetime) -> int:
+    return (at - _UNIX_EPOCH) // _MICROSECOND
+
+
+def from_stamp(stamp: int) -> dt.datetime:
+    return _UNIX_EPOCH + stamp * _MICROSECOND
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
     manifest: list[str]
-    at: dt.datetime
+    at: Annotated[dt.datetime, msgspec.Meta(tz=True)]
     is_encrypted: bool
     is_trusted: bool = False
     """Whether a shared worker wrote it. Only a node sets this."""
@@ -61,6 +83,8 @@ class SandboxRow(msgspec.Struct, kw_only=True):
     checkpoint: Checkpoint | None = None
     source: str | None = None
     """For a fork, the sandbox whose holder creates it."""
+    retired: dict[str, tuple[int, int]] = {}
+    """For each former holder, the epoch and stamp of the newest copy that it may delete."""
 
     @classmethod
     def new(cls, namespace: str, request: CreateSandboxRequest, holder: str = "") -> SandboxRow:
@@ -76,8 +100,37 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         return self.worker is None and self.checkpoint is None
 
     @property
-    def is_due(self) -> bool:
-        return self.record.is_expired or self.record.needs_warning
+    def stamp(self) -> int:
+        """The stamp of a working copy that equals the checkpoint."""
+        return 0 if self.checkpoint is None else to_stamp(self.checkpoint.at)
+
+    @property
+    def keep(self) -> float:
+        """How long the sandbox is kept after its last use. A worker with its only copy gets time to return."""
+        if self.is_dirty and not self.is_local:
+            return max(self.record.asked.keep, MIN_UNSAVED_SECONDS)
+        return self.record.asked.keep
+
+    @property
+    def expires_at(self) -> dt.datetime:
+        return self.record.expires_at + dt.timedelta(seconds=self.keep - self.record.asked.keep)
+
+    def is_expired(self, now: dt.datetime) -> bool:
+        return self.record.ended_at is None and self.expires_at < now
+
+    def needs_warning(self, now: dt.datetime) -> bool:
+        """Return whether an expiry warning is due: one day ahead, for sandboxes that are kept for longer than a day."""
+        left = (self.expires_at - now).total_seconds()
+        return self.record.ended_at is None and not self.record.is_warned and left < WARNING_SECONDS < self.keep
+
+    def is_due(self, now: dt.datetime) -> bool:
+        return self.is_expired(now) or self.needs_warning(now)
+
+    def get_disposable(self, holder: str) -> tuple[int, int]:
+        """Return the epoch and stamp of the newest obsolete copy that ``holder`` may delete."""
+        if not self.retired:  # It was deleted on request, or a node of release 0.4 wrote the row.
+            return ANY_STAMP, ANY_STAMP
+        return self.retired.get(holder, (0, 0))
 
     @property
     def lost_reason(self) -> str:
@@ -101,11 +154,84 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         if self.record.ended_at is not None:
             raise sandbox_ended_error(self.record)
 
-    def move(self, holder: str) -> None:
-        """Make all existing working copies obsolete."""
-        self.holder, self.session, self.is_dirty, self.is_missing = holder, None, False, False
+    # -- transitions -------------------------------------------------------------------------------------------------
+
+    def use(self, now: dt.datetime) -> None:
+        """Restart the period after which the sandbox expires."""
+        self.record.used_at = now
+        self.record.is_warned = False
+
+    def warn(self) -> None:
+        self.record.is_warned = True
+
+    def begin_run(self, worker: str | None, session: str, job: str, now: dt.datetime) -> None:
+        self.worker = worker
+        self.session = session
+        self.job = job
+        self.run += 1
+        self.record.timed_out = False
+        self.record.pause = self.lost_reason  # It stays if the holder never reports the end.
+        self.mark_dirty(now)
+
+    def mark_dirty(self, now: dt.datetime) -> None:
+        """Tie the sandbox to its holder until the next commit."""
+        self.is_dirty = True
+        self.is_missing = False
+        self.use(now)
+
+    def end_run(self, copy: SandboxRecord | None, now: dt.datetime) -> None:
+        """Apply the holder's report. ``copy`` is None if the working copy is gone."""
+        record = self.record
+        if self.session is not None or copy is None:
+            self.use(now)
+        elif self.is_local:  # It may have run while the disk was full.
+            record.used_at = max(record.used_at, copy.used_at)
+        self.session = None
+        self.is_missing = copy is None
+        if copy is not None:
+            record.contexts = copy.contexts
+            record.compatibility = copy.compatibility
+            record.timed_out = copy.timed_out
+            record.pause = self.lost_reason if copy.is_awake else copy.pause
+
+    def lose_run(self, now: dt.datetime) -> None:
+        """Record that the worker's session has ended without a report."""
+        self.session = None
+        self.use(now)
+
+    def commit(self, checkpoint: Checkpoint, now: dt.datetime) -> None:
+        self.checkpoint = checkpoint
+        self.is_dirty = False
+        self.use(now)
+
+    def move(self, holder: str, now: dt.datetime, *, drops_changes: bool = False) -> None:
+        """Make all working copies obsolete. The holder keeps one with unsaved changes, unless ``drops_changes``."""
+        if self.holder and self.run:
+            others = [pair for pair in self.retired.items() if pair[0] != self.holder]
+            self.retired = dict(others[1 - MAX_RETIRED :])
+            self.retired[self.holder] = self.record.epoch, ANY_STAMP if drops_changes else self.stamp
+        self.holder = holder
+        self.session = None
+        self.is_dirty = False
+        self.is_missing = False
         # A counter would repeat after a restore, and make an old copy look current.
-        self.record.epoch = max(self.record.epoch + 1, time.time_ns() // 1000)
+        self.record.epoch = max(self.record.epoch + 1, to_stamp(now))
+
+    def roll_back(self, now: dt.datetime) -> None:
+        self.move("", now, drops_changes=True)
+        self.record.pause = "the sandbox was rolled back to its last checkpoint"
+        self.use(now)
+
+    def end(self, reason: str, now: dt.datetime, *, is_requested: bool) -> None:
+        drops_all = is_requested or self.is_local
+        self.move("", now)
+        if drops_all:
+            self.retired = {}
+        self.checkpoint = None
+        self.record.ended_at = now
+        self.record.end = reason
+
+    # -- views -------------------------------------------------------------------------------------------------------
 
     def find_holder(self, workers: Sequence[FleetWorker]) -> FleetWorker | None:
         return next((worker for worker in workers if worker.holder == self.holder), None)
@@ -124,7 +250,8 @@ class SandboxRow(msgspec.Struct, kw_only=True):
             view = msgspec.structs.replace(view, state=SandboxState.PENDING, reason="pending: waiting for a worker")
         elif self.is_missing or (self.is_pinned and self.find_holder(workers) is None):
             error = self.stranded_error()
-            view = msgspec.structs.replace(view, reason=f"paused: {error.message}; {error.hint}", is_stranded=True)
+            reason = f"paused: {error.message}; {error.hint}"
+            view = msgspec.structs.replace(view, reason=reason, is_stranded=True, expires_at=self.expires_at)
         saved = None if self.checkpoint is None else self.checkpoint.at
         return msgspec.structs.replace(view, worker=self.worker, checkpoint_at=saved)
 
@@ -152,6 +279,9 @@ class SandboxRows:
         self._plane = plane
         self._table = plane.sandbox_rows
         self._directory = directory
+
+    def now(self) -> dt.datetime:
+        return from_stamp(self._plane.clock.now())
 
     async def find(self, namespace: str | None, name: str, *, is_local: bool = False) -> SandboxRow | None:
         """Return the sandbox with this name, or with this id in any namespace. ``is_local`` allows a stale read."""
@@ -187,7 +317,8 @@ class SandboxRows:
         return f"{self._directory}/del{row.id.removeprefix('box')}"
 
     async def list_workers(self, namespace: str) -> list[FleetWorker]:
-        workers = [msgspec.json.decode(body, type=FleetWorker) for body in await self._table.list_workers(namespace)]
+        bodies = await self._table.list_workers(namespace, self._plane.clock.now())
+        workers = [msgspec.json.decode(body, type=FleetWorker) for body in bodies]
         if self._directory is not None:  # The local worker starts on demand, and its lock is its lease.
             session = "" if is_free(self._directory / "host.lock") else LOCAL
             workers.append(FleetWorker(holder=LOCAL, session=session))
@@ -272,9 +403,16 @@ class SandboxRows:
             if await self.save(row):
                 return row
 
-    async def end(self, row: SandboxRow, reason: str, *, keep_job: bool = False) -> bool:
-        row.record.ended_at, row.record.end, row.checkpoint = dt.datetime.now(dt.UTC), reason, None
-        row.move("")
+    async def refuse(self, row: SandboxRow) -> Unavailable:
+        """Return the error for a call to a stranded sandbox, and count the call as use."""
+        if self.now() - row.record.used_at > min(USE_INTERVAL, dt.timedelta(seconds=row.keep / 4)):
+            row.use(self.now())
+            with contextlib.suppress(Unavailable):
+                await self.save(row)
+        return row.stranded_error()
+
+    async def end(self, row: SandboxRow, reason: str, *, keep_job: bool = False, is_requested: bool = True) -> bool:
+        row.end(reason, self.now(), is_requested=is_requested)
         return await self.save(row, chunks=[], then=() if keep_job else self.release_job(row))
 
     async def delete(
@@ -314,8 +452,10 @@ class SandboxRows:
         )
 
     async def put_chunk(self, sandbox_id: str, content: bytes) -> str:
-        await self._table.add_chunk(sandbox_id, hashlib.sha256(content).hexdigest())
-        return await self._plane.blobs.put(content)
+        """Store a chunk before its reference, so that an interruption leaves no reference to a missing blob."""
+        digest = await self._plane.blobs.put(content)
+        await self._table.add_chunk(sandbox_id, digest)
+        return digest
 
     async def get_key(self, row: SandboxRow) -> bytes | None:
         """Return the key for the checkpoints of a sandbox that has had secrets, creating it if necessary."""
@@ -332,7 +472,8 @@ class SandboxRows:
             await self._clean_up(namespace, select)
 
     async def _clean_up(self, namespace: str, select: Callable[[SandboxRow], bool]) -> None:
-        rows, now = await self.list_all(namespace), dt.datetime.now(dt.UTC)
+        rows = await self.list_all(namespace)
+        now = self.now()
         workers = await self.list_workers(namespace)
         for row in rows:
             await self._release_ended(row)
@@ -345,15 +486,14 @@ class SandboxRows:
             if row.is_running(workers):
                 continue
             if row.session is not None:
-                row.session, record.used_at = None, now
+                row.lose_run(now)
                 if await self.save(row):
                     await self.add_event(row, EventType.PAUSED, record.pause)
-            elif record.is_expired:
-                if await self.end(
-                    row, f"the sandbox expired after being paused for {format_duration(record.asked.keep)}"
-                ):
-                    await self.add_event(row, EventType.ENDED, record.end)
-            elif record.needs_warning:
-                record.is_warned = True
+            elif row.is_expired(now):
+                reason = f"the sandbox expired after being paused for {format_duration(row.keep)}"
+                if await self.end(row, reason, is_requested=False):
+                    await self.add_event(row, EventType.ENDED, reason)
+            elif row.needs_warning(now):
+                row.warn()
                 if await self.save(row):
-                    await self.add_event(row, EventType.EXPIRING, record.expiry)
+                    await self.add_event(row, EventType.EXPIRING, format_expiry(row.expires_at))

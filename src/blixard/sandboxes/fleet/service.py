@@ -105,9 +105,29 @@ class Fleet:
         await self.rows.clean_up(lambda row: self.local is None or not row.is_local)
         if self.local is None or self.local.is_up:
             return 0
-        if due := sum(row.is_due for row in await self.rows.list_held(LOCAL)):
+        if due := sum(row.is_due(self.rows.now()) for row in await self.rows.list_held(LOCAL)):
             await self.local.open()
         return due
+
+    async def pause_standard(self, reason: str) -> None:
+        """Pause every sandbox that runs outside a VM, waiting for workers that have not reconnected yet."""
+        backoff = Backoff(self._plane.clock)
+        while True:
+            with contextlib.suppress(BlixardError):  # A cluster may have no leader yet.
+                running: list[SandboxRow] = []
+                for namespace in await self._plane.sandbox_rows.list_namespaces():
+                    workers = await self.rows.list_workers(namespace)
+                    rows = await self.rows.list_all(namespace)
+                    running += [row for row in rows if row.is_running(workers) and not row.record.in_vm]
+                if not running:
+                    return
+                await asyncio.gather(*(self._try_pause(row, reason) for row in running))
+            await backoff.pause()
+
+    async def _try_pause(self, row: SandboxRow, reason: str) -> None:
+        call = self.build_call(boxes.PAUSE_SANDBOX.name, row.record.namespace, {"sandbox": row.id, "reason": reason})
+        with contextlib.suppress(BlixardError, _NoHolder):
+            await self._forward(row, call)
 
     async def close(self) -> None:
         if "links" in vars(self):
@@ -168,6 +188,8 @@ class Fleet:
     async def create(self, call: HostCall, request: CreateSandboxRequest, source: SandboxRow | None) -> SandboxView:
         """Create a sandbox, or a fork of ``source``, leaving nothing behind if that fails. Idempotent."""
         if (row := await self.rows.find_retried(call.namespace, request.id)) is None:
+            if source is None:
+                await self._check_size(call.namespace, request)
             row = SandboxRow.new(call.namespace, request)
             if source is not None:
                 row.source, row.holder = source.id, LOCAL if source.is_local else ""
@@ -188,6 +210,19 @@ class Fleet:
                 await self.rows.abandon(row.id)
             raise
         return await self._view(row.id, reply)
+
+    async def _check_size(self, namespace: str, request: CreateSandboxRequest) -> None:
+        """Refuse a sandbox that explicitly requests more memory than its namespace's whole quota."""
+        if request.memory_mb is None:
+            return
+        quota = await self._plane.limits.get_quota(namespace)
+        if quota is not None and quota.memory_mb and request.memory_mb > quota.memory_mb:
+            raise LimitExceeded(
+                f"the sandbox requests {request.memory_mb} MiB of memory, but namespace {namespace} is limited to "
+                f"{quota.memory_mb} MiB",
+                field="memory_mb",
+                hint=f"request less, or ask an owner: `blixard quota set {namespace} --memory SIZE`",
+            )
 
     async def _check_upgraded(self) -> None:
         """A node of release 0.3 would refuse a client that fails over to it, and skip sandboxes in a key rotation."""
@@ -211,7 +246,7 @@ class Fleet:
             return []
         if isinstance(body, boxes.ExtendSandboxRequest):
             allowed = await self._plane.shared_hosts.get_allowed(call.namespace) if body.drop_revoked else None
-            row = await self.rows.update(row.id, lambda row: row.record.extend(body, allowed))
+            row = await self.rows.update(row.id, lambda row: row.record.extend(body, allowed, self.rows.now()))
         if isinstance(query, boxes.ResumeQuery) and query.rollback:
             await self._roll_back(row.id)
             row = await self.rows.get(row.id)
@@ -241,7 +276,7 @@ class Fleet:
         if call.route in _WHILE_OFFLINE:
             return _WHILE_OFFLINE[call.route]
         if row.is_dirty and call.route != boxes.EXTEND_SANDBOX.name:
-            raise row.stranded_error()
+            raise await self.rows.refuse(row)
         if call.route in _NEVER_WAKE:
             return await self._view(row.id)
         if call.route in _ABOUT_PROGRAMS:
@@ -275,8 +310,7 @@ class Fleet:
         while (row := await self.rows.get(sandbox_id)).is_pinned and time.monotonic() < deadline:
             holder = row.find_holder(await self.rows.list_workers(row.record.namespace))
             if holder is None or row.is_missing:
-                row.move("")
-                row.record.pause = "the sandbox was rolled back to its last checkpoint"
+                row.roll_back(self.rows.now())
                 if await self.rows.save(row):
                     await self.rows.add_event(row, EventType.PAUSED, row.record.pause)
             elif await self._notify(holder, boxes.SANDBOX.name, row.record.namespace, row.id, seconds=VIEW_SECONDS):
@@ -318,9 +352,11 @@ class Fleet:
                 return True
         return await self._plane.sandbox_rows.count_running(namespace) < quota
 
-    def _find_link(self, row: SandboxRow, call: HostCall | PortCall) -> Link | HostLink | None:
+    async def _find_link(self, row: SandboxRow, call: HostCall | PortCall) -> Link | HostLink | None:
         if self.local is None or row.holder != LOCAL:
-            return None if row.session is None else self.links.find(row.session)
+            if row.session is None or await self.links.is_revoked(row.session):
+                return None
+            return self.links.find(row.session)
         needs_run = call.route == boxes.PROGRAMS.name if isinstance(call, HostCall) else not _wakes(row.record, call)
         if needs_run and not self.local.is_up:
             raise _NoHolder
@@ -339,7 +375,10 @@ class Fleet:
         A call whose reply was lost is repeated only within the same session, which recognizes it by its id.
         """
         session, failed, sent_to, sent_run = row.session or "", set[str](), "", 0
-        link, backoff, deadline, key = self._find_link(row, call), Backoff(self._plane.clock), 0.0, object()
+        link = await self._find_link(row, call)
+        backoff = Backoff(self._plane.clock)
+        deadline = 0.0
+        key = object()
         refused = set[str]()
         while True:
             try:
@@ -405,7 +444,7 @@ class Fleet:
             workers, wakes = await self.rows.list_workers(row.record.namespace), _wakes(row.record, call)
             if not wakes or row.is_pinned:
                 if (holder := row.find_holder(workers)) is None:
-                    raise row.stranded_error() if wakes else _NoHolder
+                    raise await self.rows.refuse(row) if wakes else _NoHolder
                 return row, holder
             if (best := self._choose(row, workers, failed)) is None:
                 workers = [worker for worker in workers if worker.holder != LOCAL]
@@ -416,7 +455,7 @@ class Fleet:
             self._placed[key] = best.session, row.id
             if best.holder == row.holder:
                 return row, best
-            row.move(best.holder)
+            row.move(best.holder, self.rows.now())
             if await self.rows.save(row):
                 return row, best
 

@@ -71,10 +71,9 @@ class SandboxWorker:
         session_tasks.start(self._keep_linked(session))
         try:
             await draining.wait()
-            # Shielded, because an interrupted pause would lose a VM's memory.
-            await asyncio.shield(host.tasks.start(host.pause_all("the sandbox's worker stopped")))
-            await host.upload_all()
+            await host.hand_over("the sandbox's worker stopped")
         finally:
+            host.report_unsaved()
             await session_tasks.cancel()
             self._store.set_link(None, is_dialing=False)
             await host.pause_all("the sandbox's worker lost contact with the server")

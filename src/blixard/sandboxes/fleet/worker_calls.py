@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import hashlib
 import hmac
 import typing
@@ -51,6 +50,10 @@ class Copies(msgspec.Struct, frozen=True):
     dirty: list[str]
     obsolete: list[str]
     unknown: list[str]
+    stamps: dict[str, int] = {}
+    """The stamp of each clean sandbox that the worker holds."""
+    disposable: dict[str, tuple[int, int]] = {}
+    """The epoch and stamp up to which each obsolete copy may be deleted."""
 
 
 class WorkerCalls:
@@ -126,11 +129,23 @@ class WorkerCalls:
             if row.id not in held and (row.record.ended_at or 0 < epochs[row.id] < row.record.epoch)
         }
         # A local sandbox is always dirty, but its holder reports only what the row may have missed.
-        current = {row.id for row in rows if row.is_local and row.id in epochs and not (row.session or row.is_due)}
+        now = self.rows.now()
+        current = {row.id for row in rows if row.is_local and row.id in epochs and not (row.session or row.is_due(now))}
         dirty = [
             row.id for row in rows if row.id in held and row.id not in current and row.is_dirty and not row.is_missing
         ]
-        return Copies(dirty, list(obsolete), list(epochs.keys() - held - obsolete))
+        stamps = {row.id: row.stamp for row in rows if row.id in held and not row.is_dirty}
+        disposable = {row.id: row.get_disposable(self._holder) for row in rows if row.id in obsolete}
+        return Copies(dirty, list(obsolete), list(epochs.keys() - held - obsolete), stamps, disposable)
+
+    @remote
+    async def mark_dirty(self, sandbox_id: str, epoch: int) -> None:
+        """Record that the working copy is newer than the checkpoint, as it can be after the store was restored."""
+        while not (row := await self._get_held(sandbox_id)).is_dirty:
+            if epoch != row.record.epoch:
+                raise LeaseLost("the working copy is obsolete")
+            row.mark_dirty(self.rows.now())
+            await self.rows.save(row)
 
     @remote
     async def get_row(self, sandbox_id: str) -> SandboxRow:
@@ -149,11 +164,9 @@ class WorkerCalls:
             if epoch != record.epoch and (epoch or row.checkpoint is not None):
                 raise LeaseLost("the working copy is obsolete")
             ending = self.rows.release_job(row, is_lost=row.session != self._session)
-            row.job, spec = new_job_id(), None if record.is_queued else HIDDEN_SPEC
-            start = RunStart(row.job, self._session, spec, self._plane.clock.now())
-            row.worker, row.session, row.run = self._name, self._session, row.run + 1
-            row.is_dirty, row.is_missing, record.is_warned, record.timed_out = True, False, False, False
-            record.pause, record.used_at = row.lost_reason, dt.datetime.now(dt.UTC)
+            spec = None if record.is_queued else HIDDEN_SPEC
+            start = RunStart(new_job_id(), self._session, spec, self._plane.clock.now())
+            row.begin_run(self._name, self._session, start.job, self.rows.now())
             quota = await self._plane.limits.get_quota(record.namespace)
             if await self.rows.save(row, quota=None if quota is None else quota.sandboxes, then=[*ending, start]):
                 return row
@@ -176,16 +189,9 @@ class WorkerCalls:
         """Record that the run has stopped. ``copy`` is None if the working copy is gone."""
         while True:
             row = await self._get_held(sandbox_id, run)
-            record, was_running = row.record, row.session is not None
+            was_running = row.session is not None
             ending = self.rows.release_job(row, is_lost=row.session != self._session)
-            row.session, row.is_missing = None, copy is None
-            if was_running:
-                record.used_at = dt.datetime.now(dt.UTC)
-            elif row.is_local and copy is not None:  # It may have run while the disk was full.
-                record.used_at = max(record.used_at, copy.used_at)
-            if copy is not None:
-                record.contexts, record.compatibility = copy.contexts, copy.compatibility
-                record.pause, record.timed_out = row.lost_reason if copy.is_awake else copy.pause, copy.timed_out
+            row.end_run(copy, self.rows.now())
             if await self.rows.save(row, then=ending):
                 break
         if was_running and (copy is None or copy.is_awake):
@@ -197,7 +203,7 @@ class WorkerCalls:
         while (row := await self._get_held(sandbox_id, run)).is_dirty:
             if not await self._plane.sandbox_rows.has_chunks(row.record.namespace, sandbox_id, chunks):
                 raise InvalidRequest("the checkpoint refers to chunks that were not uploaded")
-            row.checkpoint, row.is_dirty = msgspec.structs.replace(checkpoint, is_trusted=self._is_shared), False
+            row.commit(msgspec.structs.replace(checkpoint, is_trusted=self._is_shared), self.rows.now())
             if await self.rows.save(row, chunks=chunks):
                 return
 

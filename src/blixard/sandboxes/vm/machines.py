@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -13,13 +11,12 @@ from blixard.domain.rules.limits import MIB
 from blixard.domain.values.vm_snapshot import VmSnapshot
 from blixard.errors import InvalidRequest, NotSupportedHere
 from blixard.execution.backends.contract import BackendSettings
-from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.microvm.persistent import STATE_DISK, copy_sparse, link_or_copy
 from blixard.execution.backends.microvm.plan import vm_memory_mb
 from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.hypervisor.saved import discard_suspended
 from blixard.execution.vm.service import VmService
-from blixard.filesystem import translate_os_errors
+from blixard.sandboxes.copies import temporary_directory
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
 from blixard.sandboxes.fleet.store import HostStore
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
@@ -66,7 +63,7 @@ class SandboxMachines:
         """Yield a temporary copy of a running VM, or of a stopped one's directory. The caller may rename it."""
         assert isinstance(source, VmRun | Path)
         stopped = VmRun.suspended(source) if isinstance(source, VmRun) else contextlib.nullcontext(source)
-        async with self._temporary_directory() as target:
+        async with temporary_directory(self._settings.scratch) as target:
             async with stopped as saved:
                 await finish_in_thread(_copy_files, saved, target / VM)
             yield target / VM
@@ -87,7 +84,7 @@ class SandboxMachines:
         """Create a VM's directory from a snapshot. Without a signature that this worker trusts, use only its disk."""
         is_trusted = await self._job_store.call(WorkerCalls.verify, namespace, snapshot.manifest, snapshot.signature)
         limits = Untrusted(in_vm=True, disk=self._settings.disk_mb * MIB)
-        async with self._temporary_directory() as directory:
+        async with temporary_directory(self._settings.scratch) as directory:
             copy = directory / "copy"
             await self._open_checkpoints(namespace).restore(copy, snapshot.manifest, None if is_trusted else limits)
             if not (copy / VM / STATE_DISK).exists():
@@ -101,15 +98,6 @@ class SandboxMachines:
             lambda digest: self._job_store.call(WorkerCalls.get_snapshot_chunk, namespace, digest),
             None,
         )
-
-    @contextlib.asynccontextmanager
-    async def _temporary_directory(self) -> AsyncIterator[Path]:
-        with translate_os_errors(self._settings.scratch, "the copy of the sandbox"):
-            directory = tempfile.mkdtemp(dir=self._settings.scratch)
-            try:
-                yield Path(directory)
-            finally:
-                await asyncio.to_thread(remove_tree, directory)
 
 
 def _copy_files(source: Path, target: Path) -> None:

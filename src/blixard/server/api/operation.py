@@ -238,7 +238,7 @@ class Endpoint(Generic[Q, R]):
         if not self.route.is_audited:
             return await self._serve(call)
         address = client_address(call.scope, call.context.trusted_proxies)
-        subject = audit_subject(call.parameters, call.body)
+        subject = audit_subject(call.parameters, call.body, call.query)
         extra_namespace = changed_namespace(self.route, call.parameters)
         return await call.context.audit.run_audited(
             self.route, call.access, address, subject, lambda: self._serve(call), extra_namespace

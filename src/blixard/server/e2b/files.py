@@ -399,7 +399,9 @@ async def _write_form(request: E2bRequest, form: FormReader, explicit_path: str 
             for part in form.feed(chunk):
                 if part.is_first:
                     path = explicit_path or part.file_name
-                    current = Upload(request, path) if part.file_name is not None and path else None
+                    if part.is_file and path is None:
+                        raise InvalidRequest("a path or a file name is required", field="path")
+                    current = Upload(request, path) if part.is_file and path else None
                 elif current is not None:
                     await current.add(part.data)
                     if part.is_last:

@@ -20,6 +20,8 @@ class FormPart(msgspec.Struct, frozen=True):
     file_name: str | None = None
     is_first: bool = False
     is_last: bool = False
+    is_file: bool = False
+    """Whether the field has a file name, or is named ``file``."""
 
 
 class FormReader:
@@ -32,6 +34,7 @@ class FormReader:
         self._name, self._value = bytearray(), bytearray()
         self._header_bytes = 0
         self._file_name: str | None = None
+        self._is_file = False
         self._is_complete = False
         try:
             self._parser = MultipartParser(
@@ -70,13 +73,16 @@ class FormReader:
         if self._header_bytes > MAX_HEADER_BYTES:
             raise InvalidRequest("a form field's header is too long", field="body")
         if self._name.lower() == b"content-disposition":
-            name = parse_options_header(bytes(self._value))[1].get(b"filename")
+            options = parse_options_header(bytes(self._value))[1]
+            name = options.get(b"filename")
+            self._is_file = name is not None or options.get(b"name") == b"file"
             self._file_name = None if name is None else _decode_name(name)
         self._name.clear()
         self._value.clear()
 
     def _start_part(self) -> None:
-        self._parts.append(FormPart(file_name=self._file_name, is_first=True))
+        self._parts.append(FormPart(file_name=self._file_name, is_first=True, is_file=self._is_file))
+        self._is_file = False
         self._file_name, self._header_bytes = None, 0
 
     def _end(self) -> None:

@@ -21,8 +21,16 @@ from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, new_id
 from blixard.domain.image import Image
 from blixard.domain.requirements import Isolation
-from blixard.domain.rules.limits import MAX_RUNNING_SANDBOXES, MAX_TIMEOUT_SECONDS, MIB
-from blixard.errors import BlixardError, Conflict, Forbidden, InvalidRequest, NotSupportedHere, SandboxNotFound
+from blixard.domain.rules.limits import MAX_NAME_LENGTH, MAX_RUNNING_SANDBOXES, MAX_TAGS, MAX_TIMEOUT_SECONDS, MIB
+from blixard.errors import (
+    BlixardError,
+    Conflict,
+    Forbidden,
+    InvalidRequest,
+    LimitExceeded,
+    NotSupportedHere,
+    SandboxNotFound,
+)
 from blixard.protocol.boxes import (
     DEFAULT_KEEP_SECONDS,
     EXTEND_SANDBOX,
@@ -128,13 +136,29 @@ def _warn_about_memory(isolation: Isolation) -> None:
 
 
 def build_tags(params: NewSandboxRequest) -> tuple[str, ...]:
-    pairs = (f"{_METADATA}{quote(key, _SAFE)}={quote(value, _SAFE)}" for key, value in (params.metadata or {}).items())
+    pairs = [_to_tag(key, value) for key, value in (params.metadata or {}).items()]
     is_public = (params.network or {}).get("allowPublicTraffic") is not False
     retention = () if params.retention is None else (f"{_RETENTION}{min(params.retention, int(DEFAULT_KEEP_SECONDS))}",)
     mask = (params.network or {}).get("maskRequestHost")
     options = (*[PUBLIC_TAG] * is_public, *[_HOST_MASK + quote(str(mask), "${}:[]")] * bool(mask))
     options += (_REBOOT,) * (params.auto_pause_memory is False)
-    return TAG, *options, _TEMPLATE + quote(params.template, _SAFE), *retention, *pairs
+    own = TAG, *options, _TEMPLATE + quote(params.template, _SAFE), *retention
+    if len(own) + len(pairs) > MAX_TAGS:
+        raise LimitExceeded(f"the metadata has {len(pairs)} keys; the limit is {MAX_TAGS - len(own)}", field="metadata")
+    return *own, *pairs
+
+
+def _to_tag(key: str, value: str) -> str:
+    pair = f"{quote(key, _SAFE)}={quote(value, _SAFE)}"
+    limit = MAX_NAME_LENGTH - len(_METADATA)
+    if len(pair) > limit:
+        raise InvalidRequest(
+            f"the metadata key {key[:50]!r} and its value have {len(pair)} characters when percent-encoded; "
+            f"the limit is {limit}",
+            field="metadata",
+            hint="shorten the value, or store it in a file",
+        )
+    return _METADATA + pair
 
 
 def retention_seconds(tags: tuple[str, ...], default: float) -> float:

@@ -73,7 +73,7 @@ class ApiKeyLink(Link):
             request.route,
             self._access,
             self._address,
-            audit_subject(request.parameters, request.body),
+            audit_subject(request.parameters, request.body, query),
             lambda: find_operation(request.route).serve(call),
         )
         return reply

@@ -124,5 +124,16 @@ class SandboxRepository(Repository):
         params: Params = {"holder": holder, "session": session, "node": node, "offer": offer}
         await self._database.write(self._sql["put_sandbox_worker"], params)
 
-    async def list_workers(self, namespace: str) -> list[str]:
-        return first_column(await self._database.read(self._sql["list_sandbox_workers"], {"namespace": namespace}))
+    async def list_workers(self, namespace: str, now: int) -> list[str]:
+        params: Params = {"namespace": namespace, "now": now}
+        return first_column(await self._database.read(self._sql["list_sandbox_workers"], params))
+
+    async def is_revoked(self, session: str, now: int) -> bool:
+        return bool(await self._database.read(self._sql["find_revoked_session"], {"session": session, "now": now}))
+
+    async def list_stranded(self, namespace: str) -> dict[str, list[str]]:
+        """Return the names of the sandboxes whose latest files are on an offline worker, by that worker's name."""
+        stranded: dict[str, list[str]] = {}
+        for name, worker in await self._database.read(self._sql["list_stranded_sandboxes"], {"namespace": namespace}):
+            stranded.setdefault(as_text(worker), []).append(as_text(name))
+        return stranded

@@ -66,7 +66,7 @@ UPDATE sandboxes SET key = coalesce(key, :key) WHERE id = :id AND is_ended = 0 R
 UPDATE sandboxes SET key = :sealed WHERE id = substr(:purpose, 9) AND key = :before;
 
 -- name: add_sandbox_chunk
--- Protect a chunk from the pruner before it is uploaded.
+-- Protect an uploaded chunk from the pruner.
 -- silent
 INSERT INTO blob_refs (digest, namespace, owner)
 SELECT :digest, namespace, 'sandbox:' || id FROM sandboxes WHERE id = :id AND is_ended = 0
@@ -88,6 +88,28 @@ WHERE namespace = :namespace AND owner = 'sandbox:' || :id AND digest NOT IN (SE
 INSERT INTO sandbox_workers (holder, session, node, offer) VALUES (:holder, :session, :node, :offer)
 ON CONFLICT (holder) DO UPDATE SET session = excluded.session, node = excluded.node, offer = excluded.offer;
 
+-- list: revoked
+-- Whether the token of the session `s`, or the one that it signed in with, was revoked or has expired.
+EXISTS (
+    SELECT 1 FROM tokens AS own CROSS JOIN tokens AS t ON t.id IN (own.id, own.login_of)
+    WHERE own.id = s.token AND (t.revoked_at IS NOT NULL OR t.expires_at <= :now)
+)
+
+-- name: find_revoked_session
+-- A session, if its token is no longer valid.
+-- local
+-- quick
+SELECT 1 FROM sessions AS s WHERE s.id = :session AND {revoked};
+
+-- name: list_stranded_sandboxes
+-- The name and worker of each sandbox whose latest files are on a worker that is offline.
+-- local
+SELECT coalesce(b.name, b.id), coalesce(b.body ->> '$.worker', '') FROM sandboxes AS b
+WHERE b.namespace = :namespace AND b.is_ended = 0 AND b.holder <> '(local)' AND NOT EXISTS (
+    SELECT 1 FROM sandbox_workers AS w CROSS JOIN sessions AS s ON s.id = w.session
+    WHERE w.holder = b.holder AND s.state IN ('online', 'draining')
+) AND b.body ->> '$.is_dirty';
+
 -- name: list_sandbox_workers
 -- The live workers that run sandboxes for a namespace.
 -- quick
@@ -97,7 +119,8 @@ SELECT json_object(
     'running', json((SELECT json_group_array(b.id) FROM sandboxes AS b WHERE b.holder = w.holder AND b.session = w.session))
 )
 FROM sandbox_workers AS w CROSS JOIN sessions AS s ON s.id = w.session
-WHERE s.state IN ('online', 'draining') AND (s.namespace = :namespace OR s.offer ->> '$.labels.blixard-shared' IS NOT NULL);
+WHERE s.state IN ('online', 'draining') AND (s.namespace = :namespace OR s.offer ->> '$.labels.blixard-shared' IS NOT NULL)
+    AND NOT {revoked};
 
 -- name: add_local_session
 -- The session of the sandbox host, which no namespace lists. A rescuer of release 0.3.0 may have expired it.

@@ -15,6 +15,7 @@ import msgspec
 from blixard.domain.audit import AuditRecord
 from blixard.domain.job_io.log import to_single_line
 from blixard.errors import BlixardError, Unavailable
+from blixard.protocol.boxes import ResumeQuery, SnapshotSandboxRequest
 from blixard.protocol.namespaces import SET_NAMESPACE, SET_QUOTA
 from blixard.protocol.route import Route, role_of
 from blixard.protocol.system import PRUNE, REMOVE_JOBS
@@ -115,7 +116,7 @@ def changed_namespace(route: Route[Any, Any], parameters: Mapping[str, str]) -> 
     return parameters["name"] if route is SET_QUOTA or route is SET_NAMESPACE else None
 
 
-def audit_subject(parameters: Mapping[str, str], body: object) -> str:
+def audit_subject(parameters: Mapping[str, str], body: object, query: object = None) -> str:
     """Return the names and ids that identify the subject of a request."""
     parts = list(parameters.values())
     for field in _SUBJECT_FIELDS:
@@ -126,4 +127,8 @@ def audit_subject(parameters: Mapping[str, str], body: object) -> str:
             parts += [str(each) for each in value[:10]]
     if (where := getattr(body, "where", None)) is not None:
         parts += [f"{name}={value}" for name, value in msgspec.structs.asdict(where).items() if value]
+    if isinstance(body, SnapshotSandboxRequest):
+        parts.append(f"image={body.image}")
+    if isinstance(query, ResumeQuery) and query.rollback:
+        parts.append("rollback")
     return " ".join(parts)

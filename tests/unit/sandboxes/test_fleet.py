@@ -1,0 +1,192 @@
+"""Recovery and guards of sandboxes on workers."""
+
+import asyncio
+import time
+from unittest import mock
+
+import pytest
+
+from blixard import errors
+from blixard.domain.quota import Quota
+from blixard.domain.rules.limits import MIB
+from blixard.protocol import boxes
+from blixard.sandboxes.fleet.rows import MAX_RETIRED
+from blixard.sandboxes.fleet.worker_calls import WorkerCalls
+from tests.seeds import seeded
+from tests.support.memory_fleet import NAMESPACE, list_intact, open_fleet
+
+DAY = 24 * 3600
+
+
+@pytest.fixture
+async def fleet(tmp_path):
+    async with open_fleet(tmp_path) as fleet:
+        yield fleet
+
+
+@pytest.fixture
+async def box(fleet):
+    """A paused sandbox with the files "old" and "new". The backups have only the first."""
+    box = await fleet.create(name="report")
+    await fleet.write(box, "old")
+    await fleet.pause(box)
+    fleet.back_up()
+    (await fleet.holder(box)).back_up()
+    await fleet.write(box, "new")
+    await fleet.pause(box)
+    return box
+
+
+@pytest.fixture
+async def holder(fleet, box):
+    return await fleet.holder(box)
+
+
+@pytest.fixture
+def other(fleet, holder):
+    return next(worker for worker in fleet.workers.values() if worker is not holder)
+
+
+async def test_a_pause_survives_a_power_failure_in_the_next_run(fleet, box, holder):
+    await fleet.resume(box)
+    await holder.lose_power()
+    await holder.connect()
+    assert list_intact(await fleet.resume(box)) == {"old", "new"}
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_a_restarted_worker_replaces_only_a_damaged_copy(fleet, box, holder, is_damaged):
+    await holder.kill()
+    if is_damaged:
+        (holder.directory / box / "work/new").write_text("")
+    await holder.connect()
+    with mock.patch.object(holder.host, "_restore", wraps=holder.host._restore) as restore:
+        assert list_intact(await fleet.resume(box)) == {"old", "new"}
+    assert restore.called == is_damaged
+
+
+@pytest.mark.parametrize("was_running", [False, True])
+async def test_a_restored_worker_does_not_bring_older_files(fleet, box, holder, was_running):
+    if was_running:
+        await fleet.resume(box)
+    await holder.restore()
+    await holder.connect()
+    if was_running:
+        with pytest.raises(errors.Unavailable, match="missing from worker"):
+            await fleet.resume(box)
+    assert list_intact(await fleet.resume(box, rollback=was_running)) == {"old", "new"}
+
+
+async def test_a_restored_server_gets_the_newer_files(fleet, box, holder, other):
+    await fleet.restore()
+    await holder.connect()
+    await holder.kill()
+    await other.connect()
+    assert list_intact(await fleet.resume(box)) == {"old", "new"}
+
+
+async def test_a_late_worker_keeps_its_newer_files_for_a_week(fleet, box, holder, other, caplog):
+    await fleet.restore()
+    await other.connect()
+    await fleet.resume(box)
+    await holder.connect()
+    (kept,) = holder.directory.glob(f"*{box}*")
+    assert str(kept) in caplog.text
+    for days, files in ((6, {"old", "new"}), (8, set())):
+        with mock.patch("time.time", return_value=time.time() + days * DAY):
+            holder.host.records.delete_expired()
+        assert list_intact(kept / "work") == files
+
+
+@pytest.mark.parametrize("how", ["move", "rollback", "delete"])
+async def test_a_replaced_copy_is_deleted(fleet, box, holder, how):
+    if how != "move":
+        await fleet.write(box, "unsaved")
+    await holder.kill()
+    if how == "delete":
+        await fleet.call(boxes.DELETE_SANDBOX, box)
+    else:
+        await fleet.resume(box, rollback=how == "rollback")
+    await holder.connect()
+    assert not list(holder.directory.glob(f"*{box}*"))
+
+
+async def test_former_holders_are_limited(fleet, box):
+    row = await fleet.rows.get(box)
+    for number in range(2 * MAX_RETIRED):
+        row.move(str(number), fleet.rows.now())
+    assert len(row.retired) == MAX_RETIRED
+
+
+async def test_a_stranded_sandbox_is_kept_for_a_week_after_each_call(fleet, box, holder):
+    await fleet.write(box, "unsaved")
+    await holder.kill()
+    for _ in range(3):
+        fleet.clock.advance(6 * DAY)
+        await fleet.router.clean_up()
+        with pytest.raises(errors.Unavailable, match="which is offline"):
+            await fleet.resume(box)
+    fleet.clock.advance(6 * DAY)
+    await holder.connect()
+    await fleet.router.clean_up()
+    assert "unsaved" in list_intact(await fleet.resume(box))
+
+
+async def test_a_stopping_worker_names_what_it_could_not_upload(fleet, box, holder, other, caplog):
+    await other.kill()
+    await fleet.resume(box)
+    await fleet.create(name="second")
+    uploads = []
+    is_stalled = asyncio.Event()
+    commit = holder.host._commit
+
+    async def commit_first(row):
+        uploads.append(row.record.asked.name)
+        if len(uploads) > 1:
+            is_stalled.set()
+            await asyncio.Future()
+        await commit(row)
+
+    holder.host._commit = commit_first
+    holder.draining.set()
+    await is_stalled.wait()
+    await holder.kill()
+    saved, stranded = uploads
+    for text in (caplog.text,):
+        assert f"sandbox {stranded} " in text
+        assert f"sandbox {saved} " not in text
+    await holder.connect()
+
+
+async def test_a_revoked_worker_gets_no_call_and_no_sandbox(fleet, box, holder, other):
+    await fleet.resume(box)
+    await fleet.plane.tokens.revoke(NAMESPACE, holder.token)
+    with pytest.raises(errors.Unavailable, match="offline"):
+        await fleet.resume(box)
+    for _ in range(3):
+        assert await fleet.holder(await fleet.create()) is other
+    with pytest.raises((errors.SessionExpired, errors.StoreUnavailable)):  # The link may have been closed already.
+        await holder.host.job_store.call(WorkerCalls.get_row, box)
+
+
+async def test_only_a_new_sandbox_must_fit_the_memory_quota(fleet):
+    existing = await fleet.create(memory_mb=2048)
+    await fleet.pause(existing)
+    await fleet.plane.quotas.set(NAMESPACE, NAMESPACE, Quota(memory_mb=256))
+    with pytest.raises(errors.LimitExceeded, match="limited to 256 MiB"):
+        await fleet.create(memory_mb=257)
+    await fleet.create(memory_mb=256)
+    await fleet.create()
+    await fleet.resume(existing)
+
+
+async def test_a_fork_shares_its_parents_chunks(fleet, box):
+    work = await fleet.resume(box)
+    random = seeded()
+    for number, size in enumerate([2 * MIB, *[20_000] * 100]):
+        (work / str(number)).write_bytes(random.randbytes(size))
+    await fleet.pause(box)
+    fork = await fleet.fork(box)
+    await fleet.pause(fork)
+    parent, child = [(await fleet.rows.get(each)).checkpoint for each in (box, fork)]
+    assert parent.manifest == child.manifest

@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
@@ -408,3 +409,25 @@ def test_a_team_uses_a_shared_worker_beside_local_sandboxes(tmp_path):
         fleet.client.remove_namespace("team")
         assert not worker.copy_of(box).exists()
         assert fleet.server.stop(signal.SIGTERM) == 0
+
+
+USE_PORT = """
+import sys, urllib.request
+from blixard import Sandbox
+
+box = Sandbox.create(files={"file": "served"})
+box.commands.run("python3 -u -m http.server -b 127.0.0.1", background=True).read(wait=60)
+print(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(box.url(8000) + "file").read(), flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("is_host_older", [True, pytest.param(False, marks=pytest.mark.release)])
+def test_clients_of_two_releases_share_a_host(tmp_path, is_host_older):
+    pythons = [previous_release.python("0.4.0"), sys.executable]
+    env = os.environ | {"BLIXARD_STORAGE__DATA_DIR": str(tmp_path / "data")}
+    options = {"env": env, "cwd": tmp_path, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with contextlib.ExitStack() as stack:
+        for python in pythons if is_host_older else reversed(pythons):
+            client = stack.enter_context(subprocess.Popen([python, "-I", "-c", USE_PORT], **options))
+            assert client.stdout.readline() == "b'served'\n"

@@ -120,7 +120,7 @@ class Invocation:
         return asyncio.run(work)
 
     def call_blocking(self, use: Callable[[AsyncClient], Coroutine[object, object, T]]) -> T:
-        """Run ``use`` with an open blocking client, which needs neither threads nor a worker.
+        """Run ``use`` with an open blocking client, which needs no worker.
 
         ``use`` must make one call at a time and must not wait for jobs.
         """

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -119,10 +118,6 @@ class DirectoryLink(Link):
     def max_poll_timeout(self) -> float:
         return self._current.max_poll_timeout
 
-    def direct(self, *, waits: bool) -> Link | None:
-        # Only the client's own thread may fall back to the store after the server has exited.
-        return None if self._link is None or self._link is self._server else self._link.direct(waits=waits)
-
     async def open(self) -> None:
         """Open the link. Raises ``StoreUnavailable`` if the directory is unusable."""
         if self._link is not None:
@@ -228,8 +223,7 @@ class DirectoryLink(Link):
         has_worker = has_preforked()  # preforked for this process's only job
         return self._injected_factory or ProductionInfrastructureFactory(
             self._settings,
-            blocks=self._mode is ClientMode.BLOCKING,
-            is_brief=has_worker,
+            is_brief=has_worker or self._mode is ClientMode.BLOCKING,
             # The child worker opens the store too, so no process may lock it exclusively.
             reads_full_disk=self._mode is not ClientMode.LONG_LIVED and not has_worker,
         )
@@ -294,15 +288,7 @@ class DirectoryLink(Link):
             submitter=submitter.acquire,
             supervisor=supervisor,
             missing_for_vms=factory.missing_for_vms,
-            make_blocking=partial(self._make_blocking_plane, plane) if self._injected_factory is None else None,
         )
-
-    def _make_blocking_plane(self, shared_plane: ControlPlane) -> ControlPlane:
-        from blixard.infrastructure import ProductionInfrastructureFactory
-
-        plane = ProductionInfrastructureFactory(self._settings, blocks=True).create_control_plane()
-        plane.shared_plane = shared_plane
-        return plane
 
     async def _stop(
         self, child: ChildWorker, plane: ControlPlane, submitter: Submitter, supervisor: EmbeddedJobSupervisor

@@ -18,7 +18,7 @@ from blixard.errors import Unavailable
 from blixard.greenlets import unpatched
 from blixard.launch import module_command
 from blixard.protocol.transport.problems import Problem, error_from_problem
-from blixard.sandboxes.host_calls import ALREADY_RUNNING, GOODBYE, LOG, READY, Attach, connect
+from blixard.sandboxes.host_calls import ALREADY_RUNNING, GOODBYE, HAS_LINKS, LOG, READY, Attach, connect
 from blixard.sandboxes.messages import encode_frame
 from blixard.upgrade_guard import get_restart_hint
 
@@ -28,13 +28,14 @@ RETRY_SECONDS = 0.05
 
 
 class HostConnection:
-    """A client's or server's keep-alive connection to the sandbox host, shared by its threads.
+    """A client's or server's keep-alive connection to the sandbox host.
 
     ``settings`` returns the configuration as JSON, and is called if a host has to be started.
     """
 
     def __init__(self, directory: Path, settings: Callable[[], bytes]) -> None:
         self.id = new_id("user")
+        self.has_links = True
         self._directory = directory
         self._settings = settings
         self._socket: socket.socket | None = None
@@ -99,10 +100,12 @@ class HostConnection:
                 connected = undo.enter_context(connect(self._directory))
                 connected.settimeout(START_SECONDS)
                 connected.sendall(encode_frame(Attach(self.id, is_server, has_rows=True)))
-                if not connected.recv(64):
-                    return None
+                reply = connected.recv(64)
             except OSError:
                 return None
+            if not reply:
+                return None
+            self.has_links = HAS_LINKS in reply
             connected.setblocking(False)
             undo.pop_all()
             return connected

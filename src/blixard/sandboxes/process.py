@@ -32,9 +32,10 @@ from blixard.protocol.transport.problems import problem_from_error
 from blixard.sandboxes import host_calls
 from blixard.sandboxes.assembly import open_host
 from blixard.sandboxes.copies import WorkingCopies
-from blixard.sandboxes.fleet.link import Tasks
+from blixard.sandboxes.fleet.link import Link, Stream, Tasks
 from blixard.sandboxes.fleet.local_holder import LocalHolder, LocalStore
 from blixard.sandboxes.host import CHECK_SECONDS
+from blixard.sandboxes.previous_protocol import send_socket
 from blixard.telemetry import configure_plain_logging
 from blixard.upgrade_guard import RESTART
 
@@ -83,28 +84,37 @@ class HostServer:
                     case host_calls.Attach() as client:
                         await self._serve_attached(client, reader, writer)
                         return
-                    case host_calls.HostCall() as call:
+                    case host_calls.OpenLink():
+                        link = Link(reader, writer, has_dialed=False, is_local=True)
+                        await link.run(self._serve_stream, self._host.tasks)
+                        return
+                    case host_calls.HostCall() as call:  # Only earlier releases call without a link.
                         await host_calls.send(writer, await self._handle_call(call))
                     case host_calls.PortCall() as port_call:
                         await self._serve_port(port_call, reader, writer)
                         break
         writer.close()
 
+    async def _serve_stream(self, stream: Stream) -> None:
+        call = host_calls.decode_request(await stream.receive())
+        self._record_use(call)
+        await self._host.serve_call(call, stream)
+
     async def _handle_call(self, call: host_calls.HostCall) -> host_calls.HostReply:
         try:
             if call.owner in self._outdated:
                 return host_calls.HostReply(problem=problem_from_error(Unavailable(RESTART)))
-            if call.route not in _PASSIVE:
-                self._add_user(call.owner)
+            self._record_use(call)
             return host_calls.HostReply(reply=await self._host.dispatch(call))
         except Exception as error:  # Catch everything, so that a failed call does not crash the host.
             if not isinstance(error, BlixardError):
                 logger.exception("call to %s failed", call.route)
             return host_calls.HostReply(problem=problem_from_error(error))
 
-    def _add_user(self, owner: str) -> None:
-        self._users.add(owner)
-        self._host.is_unused = False
+    def _record_use(self, call: host_calls.HostCall | host_calls.PortCall) -> None:
+        if isinstance(call, host_calls.PortCall) or call.route not in _PASSIVE:
+            self._users.add(call.owner)
+            self._host.is_unused = False
 
     async def _serve_port(
         self, port_call: host_calls.PortCall, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -112,9 +122,8 @@ class HostServer:
         """Pass a port connection to the client. The sandbox counts as in use until this connection closes."""
         try:
             async with self._host.connect_port(port_call) as connected:
-                self._add_user(port_call.owner)
-                host_calls.send_with_socket(writer, connected)
-                connected.close()  # Drop our copy, so that the connection ends when the client closes it.
+                self._record_use(port_call)
+                send_socket(writer, connected)
                 await reader.read()
         except BlixardError as error:
             await host_calls.send(writer, host_calls.HostReply(problem=problem_from_error(error)))
@@ -135,7 +144,7 @@ class HostServer:
         self._changed.set()
         received = b""
         with contextlib.suppress(ConnectionError):
-            await host_calls.send(writer, host_calls.HostReply())
+            await host_calls.send(writer, host_calls.HostReply(host_calls.HAS_LINKS))
             received = await reader.read()
         self._outdated.discard(caller)
         if was_active := client.owner in self._users:

@@ -52,14 +52,14 @@ def migrations(tmp_path: Path) -> Path:
     return directory
 
 
-@pytest.fixture(params=["memory", "file", "blocking", pytest.param("cluster", marks=pytest.mark.cluster)])
+@pytest.fixture(params=["memory", "file", pytest.param("cluster", marks=pytest.mark.cluster)])
 async def database(request: pytest.FixtureRequest, tmp_path: Path, migrations: Path) -> AsyncIterator[Database]:
     made: Database
     if request.param == "cluster":
         made = make_single_database(tmp_path / "node", migrations=migrations)
     else:
         path = MEMORY if request.param == "memory" else tmp_path / "data" / "blixard.db"
-        made = SqliteDatabase(path, migrations=migrations, is_blocking=request.param == "blocking")
+        made = SqliteDatabase(path, migrations=migrations)
     await made.open()
     yield made
     await made.close()

@@ -114,8 +114,8 @@ class NoLink(Link):
 
     max_poll_timeout = 0.0
 
-    def direct(self, *, waits: bool) -> None:
-        del waits
+    def direct(self) -> None:
+        pass
 
     async def send(self, request: Request[R]) -> R:
         raise AssertionError(f"{request.route.name} is tested on real stores")

@@ -155,9 +155,7 @@ def test_ctrl_c_before_the_response_discards_the_connection(monkeypatch):
     assert server.connections == 2
 
 
-def test_submissions_to_a_directory_are_a_commit_each_and_no_change_of_thread(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_submissions_to_a_directory_are_a_commit_each(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commits: list[Operation] = []
     commit = Committer.commit_batch
 
@@ -169,7 +167,6 @@ def test_submissions_to_a_directory_are_a_commit_each_and_no_change_of_thread(
     with Client(lambda: EmbeddedClient(settings)) as client:
         ids = [client.submit(SPEC)]  # which stores the spec, too
         with monkeypatch.context() as patch:
-            patch.setattr(asyncio, "run_coroutine_threadsafe", None)
             patch.setattr(Committer, "commit_batch", count)
             ids += [client.submit(SPEC) for _ in range(5)]
         assert [each.name for each in commits] == ["add_job"] * 5
@@ -238,6 +235,7 @@ def test_ctrl_c_ends_the_wait_for_a_store_that_another_process_holds(tmp_path: P
         with pytest.raises(KeyboardInterrupt):
             client.submit(SPEC)
         assert time.monotonic() - began < 5
+        assert len(client.jobs().jobs) == 2  # The client's thread has now seen the interrupt.
         other.execute("ROLLBACK")
         other.close()
         client.submit(SPEC)
@@ -313,7 +311,7 @@ def test_a_client_without_direct_calls_starts_no_thread_to_close():
 
 
 def test_a_client_that_is_closed_just_before_a_call_begins_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    calls = DirectCalls(lambda _: HttpLink(ServerAddress(url="http://127.0.0.1:9")))
+    calls = DirectCalls(lambda: HttpLink(ServerAddress(url="http://127.0.0.1:9")))
     begin = calls._open
 
     def end_meanwhile() -> asyncio.AbstractEventLoop:
@@ -325,7 +323,7 @@ def test_a_client_that_is_closed_just_before_a_call_begins_ends_it(monkeypatch: 
         await asyncio.wait_for(asyncio.Event().wait(), 5)
 
     monkeypatch.setattr(calls, "_open", end_meanwhile)
-    assert calls.acquire(waits=False)
+    assert calls.acquire()
     with pytest.raises(InvalidRequest, match="closed during this call"):
         calls.run(wait)
 

@@ -30,9 +30,6 @@ class JobLink(Link):
     def __init__(self, ask: Callable[[WorkflowCall, object], bytes]) -> None:
         self._ask = ask
 
-    def direct(self, *, waits: bool) -> None:
-        del waits
-
     async def open(self) -> None:
         """Do nothing: the job's channel is always open."""
 

@@ -61,7 +61,6 @@ class LocalLink(Link):
     - ``submitter`` returns the id of the submitter whose worker runs new jobs; empty means any worker.
     - ``supervisor`` runs the jobs during every call that has to wait. If it is None, other workers run them.
     - ``missing_for_vms`` returns why this host cannot run virtual machines.
-    - ``make_blocking`` creates a control plane on the same store whose calls block the event loop.
     """
 
     max_poll_timeout = MAX_WAIT_SECONDS
@@ -74,25 +73,12 @@ class LocalLink(Link):
         submitter: Callable[[], str] = lambda: "",
         supervisor: JobSupervisor | None = None,
         missing_for_vms: Callable[[], str] = lambda: "",
-        make_blocking: Callable[[], ControlPlane] | None = None,
     ) -> None:
         self.submitter = submitter
         self._plane = plane
         self._namespace = namespace
         self._supervisor = supervisor
         self._missing_for_vms = missing_for_vms
-        self._make_blocking = make_blocking
-        self._direct: Link | None = None
-
-    def direct(self, *, waits: bool) -> Link | None:
-        if waits:  # Waiting must happen on the client's own event loop.
-            return None
-        if self._direct is None and self._make_blocking is not None:
-            plane = self._make_blocking()
-            self._direct = _OwningLink(
-                plane, self._namespace, submitter=self.submitter, missing_for_vms=self._missing_for_vms
-            )
-        return self._direct
 
     async def open(self) -> None:
         """Do nothing: the owner opens the control plane."""
@@ -181,16 +167,6 @@ class LocalLink(Link):
             if (job_id := await self._plane.queries.find_first(self._namespace, ids)) is not None:
                 _check_runnable(await self._plane.queries.why(self._namespace, job_id))
             step *= 2  # On a busy host, the worker may not have reported its capabilities yet.
-
-
-class _OwningLink(LocalLink):
-    """A link that opens and closes its own control plane, for calls that do not wait."""
-
-    async def open(self) -> None:
-        await self._plane.open()
-
-    async def close(self) -> None:
-        await self._plane.close()
 
 
 def _get_submissions(body: msgspec.Struct) -> Sequence[SubmitRequest]:

@@ -24,9 +24,6 @@ R = TypeVar("R")
 class SandboxService(Protocol):
     """What the control plane and its callers need from the persistent sandboxes of a data directory."""
 
-    def for_blocking_thread(self, plane: Any) -> SandboxService:  # Importing ControlPlane would be circular.
-        """Return a service for the control plane of a thread that blocks on each reply. Close it before this one."""
-
     async def call(
         self,
         route: Route[Any, R],  # The body is type-checked at the call site.
@@ -81,9 +78,6 @@ class NoSandboxes:
 
     def accept_peer(self, *_: object, **__: object) -> NoReturn:
         _raise_unsupported()
-
-    def for_blocking_thread(self, *_: object, **__: object) -> NoSandboxes:
-        return self
 
     async def call(self, *_: object, **__: object) -> NoReturn:
         _raise_unsupported()

@@ -74,6 +74,9 @@ class Holder(SandboxHost):
         call = decode_request(await stream.receive())
         if not self.is_leased():
             raise LeaseLost("its lease has expired")
+        await self.serve_call(call, stream)
+
+    async def serve_call(self, call: HostCall | PortCall, stream: Stream) -> None:
         if isinstance(call, PortCall):
             async with self.connect_port(call) as connected:
                 await stream.send(HostReply())

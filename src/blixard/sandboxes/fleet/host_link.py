@@ -14,13 +14,15 @@ import msgspec
 
 from blixard.errors import Conflict, StoreFull, Unavailable
 from blixard.locks import FileLock, is_free
-from blixard.protocol.transport.opening import enter_loop
+from blixard.sandboxes.fleet.link import Link, Tasks, UnreadError
 from blixard.sandboxes.fleet.placement import LOCAL
 from blixard.sandboxes.fleet.rows import SandboxRow, SandboxRows
-from blixard.sandboxes.host_calls import LOCK, HostCall, HostCallPool, PortCall, request_port, was_unread
+from blixard.sandboxes.host_calls import LOCK, HostCall, OpenLink, PortCall, connect
 from blixard.sandboxes.host_connection import RETRY_SECONDS, HostConnection
+from blixard.sandboxes.messages import encode_frame
+from blixard.sandboxes.previous_protocol import PreviousHost
 from blixard.sandboxes.records import RECORD
-from blixard.upgrade_guard import RESTART
+from blixard.upgrade_guard import RESTART, get_restart_hint
 
 IMPORT_SECONDS = 10.0
 """How long an import waits for an earlier host to exit."""
@@ -31,14 +33,13 @@ T = TypeVar("T")
 
 
 class HostLink:
-    """``blocks`` is for a thread that runs nothing else. All threads of a process share ``connection``."""
-
-    def __init__(self, directory: Path, connection: HostConnection, *, blocks: bool) -> None:
+    def __init__(self, directory: Path, connection: HostConnection) -> None:
         self.directory = directory
         self.connection = connection
         self.is_server = False
-        self._calls = HostCallPool(directory, blocks=blocks)
-        self._blocks = blocks
+        self._link: Link | None = None
+        self._dialing = asyncio.Lock()
+        self._tasks = Tasks()
 
     @property
     def is_up(self) -> bool:
@@ -49,33 +50,43 @@ class HostLink:
         return "" if self.is_server else self.connection.id
 
     async def open(self) -> None:
-        if self._blocks:
-            self.connection.open(is_server=self.is_server)
-        elif not self.connection.is_open:
+        if not self.connection.is_open:
+            self._link = None
             await asyncio.to_thread(self.connection.open, is_server=self.is_server)
 
     async def call(self, call: HostCall) -> bytes:
-        return await self._send(lambda: self._calls.call(call))
+        return await self._send(lambda link: link.call(call))
 
     async def connect_port(self, call: PortCall, stack: contextlib.AsyncExitStack) -> socket.socket:
-        return await self._send(lambda: stack.enter_async_context(request_port(self.directory, call)))
+        return await self._send(lambda link: link.connect_port(call, stack))
 
-    async def _send(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _send(self, request: Callable[[Link | PreviousHost], Awaitable[T]]) -> T:
         deadline = time.monotonic() + RESEND_SECONDS
         while True:
             await self.open()
             try:
-                return await request()
-            except Unavailable as error:
-                if not was_unread(error) or time.monotonic() > deadline:
-                    raise
-            await enter_loop()
+                return await request(await self._dial())
+            except (OSError, EOFError) as error:
+                was_unread = isinstance(error, UnreadError | ConnectionRefusedError | FileNotFoundError)
+                if not was_unread or time.monotonic() > deadline:
+                    hint = get_restart_hint("try again")
+                    raise Unavailable("the sandbox host process exited; sandbox files are kept", hint=hint) from error
             await asyncio.sleep(RETRY_SECONDS)
 
+    async def _dial(self) -> Link | PreviousHost:
+        if not self.connection.has_links:
+            return PreviousHost(self.directory)
+        async with self._dialing:
+            if self._link is None or self._link.is_broken:
+                reader, writer = await asyncio.open_unix_connection(sock=connect(self.directory))
+                writer.write(encode_frame(OpenLink()))
+                self._link = Link(reader, writer, has_dialed=True, is_local=True)
+                self._tasks.start(self._link.run(None, self._tasks))
+            return self._link
+
     async def close(self) -> None:
-        self._calls.close()
-        if not self._blocks:
-            await self.connection.close()
+        await self._tasks.cancel()
+        await self.connection.close()
 
     async def import_copies(self, rows: SandboxRows) -> None:
         """Add a row for each labeled copy that lacks one: from release 0.3.0, or beside a restored store."""

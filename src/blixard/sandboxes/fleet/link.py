@@ -29,8 +29,8 @@ from blixard.execution.vm.guest.protocol import (
 )
 from blixard.execution.vm.window import Window
 from blixard.protocol.transport.port_streams import ClientStream, relay
-from blixard.protocol.transport.problems import error_from_problem, problem_from_error
-from blixard.sandboxes.host_calls import HostCall, HostReply, PortCall, decode_reply
+from blixard.protocol.transport.problems import problem_from_error
+from blixard.sandboxes.host_calls import HostCall, HostReply, PortCall, unwrap_reply
 
 FRAME_BYTES = 64 * KIB
 MAX_MESSAGE_BYTES = 32 * MIB
@@ -42,6 +42,10 @@ MAX_SILENT_HEARTBEATS = 5
 FLUSH_SECONDS = 2.0
 """How long a port connection may still deliver data after its user has closed it."""
 logger = logging.getLogger(__name__)
+
+
+class UnreadError(ConnectionResetError):
+    """The peer exited before it had read the stream's last message, so sending it again is safe."""
 
 
 class Stream(ClientStream):
@@ -77,7 +81,8 @@ class Stream(ClientStream):
             await self._wait(lambda: self._received or self._at_eof or self._is_closed)
         if not self._received:
             if not self._at_eof:
-                raise ConnectionResetError("the link was closed")
+                kind = UnreadError if self._link.unread_stream == self._number else ConnectionResetError
+                raise kind("the link was closed")
             self._was_eof_read = True
             self._changed.set()
         data = bytes(self._received[:size])
@@ -121,10 +126,7 @@ class Stream(ClientStream):
 
     async def receive_reply(self) -> bytes:
         """Return the content of a ``HostReply``, or raise its error."""
-        reply = decode_reply(await self.receive())
-        if reply.problem is not None:
-            raise error_from_problem(reply.problem)
-        return reply.reply
+        return unwrap_reply(await self.receive())
 
     async def relay(self, port: socket.socket) -> None:
         """Relay between this stream and a socket until either is closed."""
@@ -181,17 +183,31 @@ class Tasks:
 
 
 class Link:
-    """One end of a link. The side that dialed numbers its streams with odd numbers."""
+    """One end of a link. The side that dialed numbers its streams with odd numbers.
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, has_dialed: bool) -> None:
+    A link with ``is_local`` is a Unix socket to the peer itself. It has no heartbeats, because the kernel reports the
+    peer's exit, and because a stopped client must keep its calls.
+    """
+
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, has_dialed: bool, is_local: bool = False
+    ) -> None:
         self.streams: dict[int, Stream | _Splice] = {}
         self.closed = asyncio.Event()
+        self.unread_stream: int | None = None
+        self._last_sender: int | None = None
+        self._is_local = is_local
         self._reader = reader
         self._writer = writer
         self._numbers = itertools.count(1 if has_dialed else 2, 2)
         self._unsent: list[bytes] = []
         self._silent_heartbeats = 0
         self._tasks = Tasks()
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the connection has ended, even if ``run`` has not noticed yet."""
+        return self._writer.is_closing() or self._reader.at_eof()
 
     def open(self) -> Stream:
         """Open a stream, which the caller must close."""
@@ -232,6 +248,7 @@ class Link:
         if not self._unsent:  # One write for all frames of a call wakes the peer only once.
             asyncio.get_running_loop().call_soon(self._flush)
         self._unsent.append(encode_frame(kind, number, body))
+        self._last_sender = number if kind == FrameKind.DATA else None
 
     def _flush(self) -> None:
         if self._unsent and not self._writer.is_closing():
@@ -259,11 +276,15 @@ class Link:
         """
         self._tasks = tasks
         try:
-            await race(self._read(serve, tasks), self._send_heartbeats())
+            reading = self._read(serve, tasks)
+            await (reading if self._is_local else race(reading, self._send_heartbeats()))
         except Malformed as error:
             logger.warning("closing a link after an invalid frame: %s", error)
         except OSError as error:
-            logger.info("lost a link: %s", error)
+            if not self._is_local:
+                logger.info("lost a link: %s", error)
+            elif isinstance(error, ConnectionError):  # A peer that has read everything causes EOF instead.
+                self.unread_stream = self._last_sender
         finally:
             self.close()
 

@@ -50,10 +50,9 @@ logger = logging.getLogger(__name__)
 
 
 class SandboxRouter:
-    def __init__(self, plane: ControlPlane, settings: Settings, shared: SandboxRouter | None = None) -> None:
+    def __init__(self, plane: ControlPlane, settings: Settings) -> None:
         self._plane = plane
         self._settings = settings
-        self._shared = shared
         self._minimum = Isolation(settings.sandbox.minimum_isolation)
         self._directory = settings.storage.data_dir / "boxes" if plane.replication is None else None
         self._is_server = self._has_imported = False
@@ -69,17 +68,11 @@ class SandboxRouter:
         from blixard.sandboxes.host_connection import HostConnection
 
         local, settings = None, self._settings
-        if self._shared is not None and (other := self._shared.fleet.local) is not None:
-            local = HostLink(other.directory, other.connection, blocks=True)
-        elif self._directory is not None:
+        if self._directory is not None:
             connection = HostConnection(self._directory, lambda: settings.model_dump_json(exclude_none=True).encode())
-            local = HostLink(self._directory, connection, blocks=False)
+            local = HostLink(self._directory, connection)
             local.is_server = self._is_server
-        # Another thread may create one concurrently. Keep the first.
-        return cast("Fleet", vars(self).setdefault("fleet", Fleet(self._plane, settings, local)))
-
-    def for_blocking_thread(self, plane: ControlPlane) -> SandboxRouter:
-        return SandboxRouter(plane, self._settings, self)
+        return Fleet(self._plane, settings, local)
 
     async def _import(self) -> None:
         if not self._has_imported and self._directory is not None and self._directory.exists():

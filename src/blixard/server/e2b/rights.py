@@ -50,9 +50,6 @@ class ApiKeyLink(Link):
         self._address = address
         self._host_filter = host_filter
 
-    def direct(self, *, waits: bool) -> None:
-        """Return None: calls are handled on the server's event loop."""
-
     async def open(self) -> None:
         """Do nothing: the server has opened the control plane."""
 

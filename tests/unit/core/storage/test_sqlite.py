@@ -193,6 +193,7 @@ async def test_a_lock_that_another_process_keeps_is_told_to_all_who_wait(
     tmp_path: Path, migrations: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sqlite_module, "BUSY_SECONDS", 0.2)
+    monkeypatch.setattr("blixard.core.storage.sqlite.commits.BUSY_SECONDS", 0.2)
     path = tmp_path / "x.db"
     database = SqliteDatabase(path, migrations=migrations)
     await database.open()

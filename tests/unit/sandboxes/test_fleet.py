@@ -152,10 +152,12 @@ async def test_a_stopping_worker_names_what_it_could_not_upload(fleet, box, hold
     await is_stalled.wait()
     await holder.kill()
     saved, stranded = uploads
-    for text in (caplog.text,):
+    (alert,) = await fleet.plane.alerts.find(NAMESPACE)
+    for text in (alert.text, caplog.text):
         assert f"sandbox {stranded} " in text
         assert f"sandbox {saved} " not in text
     await holder.connect()
+    assert await fleet.plane.alerts.find(NAMESPACE) == []
 
 
 async def test_a_revoked_worker_gets_no_call_and_no_sandbox(fleet, box, holder, other):

@@ -21,7 +21,7 @@ from blixard.domain.state_machine import JobState
 from blixard.protocol.history import HistoryRange
 from blixard.protocol.jobs import Reason
 from blixard.protocol.schedules import MAX_RECENT_RUNS
-from blixard.protocol.troubles import DISK_FULL, DISK_LOW, JOB_WARNING, TRIGGER_FAILURE, Trouble
+from blixard.protocol.troubles import DISK_FULL, DISK_LOW, JOB_WARNING, SANDBOX_STRANDED, TRIGGER_FAILURE, Trouble
 from blixard.protocol.webhooks import WebhookState
 
 BLOCKING_CODES = {
@@ -77,6 +77,7 @@ class AlertService:
         return [
             *await self._find_low_space(),
             *await self._find_blocked_jobs(namespace),
+            *await self._find_stranded_sandboxes(namespace),
             *await self._find_failing_jobs(namespace),
             *await self._find_failing_schedules(namespace),
             *await self._find_failing_triggers(namespace),
@@ -110,6 +111,21 @@ class AlertService:
             )
             for why, group in groups.values()
         ]
+
+    async def _find_stranded_sandboxes(self, namespace: str) -> list[Trouble]:
+        found = []
+        for worker, names in (await self._repositories.sandboxes.list_stranded(namespace)).items():
+            noun = "sandbox" if len(names) == 1 else "sandboxes"
+            shown = ", ".join(names[:MAX_NAMES_SHOWN])
+            if len(names) > MAX_NAMES_SHOWN:
+                shown += f" and {len(names) - MAX_NAMES_SHOWN} more"
+            text = f"the latest files of {noun} {shown} are only on worker {worker}, which is offline"
+            remedy = (
+                "start that worker with its data directory, or accept the loss with "
+                "`blixard sandbox resume NAME --rollback`"
+            )
+            found.append(Trouble(code=SANDBOX_STRANDED, text=text, unblock=remedy))
+        return found
 
     async def _find_failing_jobs(self, namespace: str) -> list[Trouble]:
         """Return an alert if many jobs are failing. Jobs that were retried and ignored problems do not count."""

@@ -413,13 +413,23 @@ def test_a_team_uses_a_shared_worker_beside_local_sandboxes(tmp_path):
 
 USE_PORT = """
 import sys, urllib.request
-from blixard import Sandbox
+from blixard import Client, Sandbox, open_client
 
-box = Sandbox.create(files={"file": "served"})
+client = Client(open_client)
+for call in (client.call, client.ask):  # Release 0.4 opens the store once for each.
+    call(lambda opened: opened.stats())
+print("open", flush=True)
+input()
+box = Sandbox.create(files={"file": "served"}, client=client)
 box.commands.run("python3 -u -m http.server -b 127.0.0.1", background=True).read(wait=60)
 print(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(box.url(8000) + "file").read(), flush=True)
 sys.stdin.read()
 """
+
+
+def use_port(client):
+    print(file=client.stdin, flush=True)
+    assert client.stdout.readline() == "b'served'\n"
 
 
 @pytest.mark.parametrize("is_host_older", [True, pytest.param(False, marks=pytest.mark.release)])
@@ -428,6 +438,12 @@ def test_clients_of_two_releases_share_a_host(tmp_path, is_host_older):
     env = os.environ | {"BLIXARD_STORAGE__DATA_DIR": str(tmp_path / "data")}
     options = {"env": env, "cwd": tmp_path, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with contextlib.ExitStack() as stack:
-        for python in pythons if is_host_older else reversed(pythons):
-            client = stack.enter_context(subprocess.Popen([python, "-I", "-c", USE_PORT], **options))
-            assert client.stdout.readline() == "b'served'\n"
+        clients = []
+        for python in pythons:  # The older release must open the store before the newer one migrates it.
+            clients.append(stack.enter_context(subprocess.Popen([python, "-I", "-c", USE_PORT], **options)))
+            assert clients[-1].stdout.readline() == "open\n"
+            if is_host_older:
+                use_port(clients[-1])
+        if not is_host_older:
+            for client in reversed(clients):
+                use_port(client)

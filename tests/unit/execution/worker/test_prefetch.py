@@ -19,7 +19,7 @@ from blixard.execution.worker.held import HeldAttempt, ResolvedSpec
 from blixard.execution.worker.prefetch import PrefetchTarget
 from blixard.testing.fake_backend import FakeBackend, complete
 from tests.passing_time import let_time_pass
-from tests.unit.execution.worker.fakes import FakeGateway, command_spec, running
+from tests.unit.execution.worker.fakes import BulkFakeBackend, FakeGateway, command_spec, running
 
 SLOTS = 2
 
@@ -223,3 +223,13 @@ async def test_jobs_with_a_tag_each_are_prefetched(tmp_path):
             gateway.submit(f"short{number}", spec=msgspec.structs.replace(kind("short"), tags=(f"t{number}",)))
         await gateway.until_ended(*gateway.jobs)
         assert len(gateway.requests) < 60
+
+
+async def test_jobs_with_a_tag_each_can_be_batched(tmp_path):
+    gateway = Queue()
+    async with running(tmp_path, gateway, BulkFakeBackend(slots=SLOTS)) as rig:
+        for tag in "ab":
+            gateway.submit(tag, spec=msgspec.structs.replace(kind("short"), tags=(tag,)))
+        await gateway.until_ended("a", "b")
+        first, second = rig.backend.executed
+        assert first.spec is second.spec

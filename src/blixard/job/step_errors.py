@@ -101,12 +101,17 @@ class _ErrorPickler(pickle.Pickler):
             if isinstance(value, type | FunctionType | _Omitted):
                 pickle.dumps(value)
                 return NotImplemented
-            if self._longest > SHORT_VALUE and not _has_finalizer(value) and "<locals>" not in type(value).__qualname__:
+            if self._longest > SHORT_VALUE and not _has_finalizer(value) and not _is_local(type(value)):
                 self.objects.append(value)
                 return _reduce_object(value)
         if isinstance(value, type) and issubclass(value, BaseException):
             return _find_class, (value.__module__, value.__qualname__, value.__bases__)
         return copy.copy, (_Omitted(value),)
+
+
+def _is_local(cls: type) -> bool:
+    """Return whether a class cannot be imported. Django's lazy strings are pickled without their local classes."""
+    return "<locals>" in cls.__qualname__ and not cls.__module__.startswith("django.utils.")
 
 
 def _has_finalizer(value: Any) -> bool:

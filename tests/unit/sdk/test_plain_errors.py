@@ -139,6 +139,11 @@ def test_plain_values(value):
     assert repr(loaded) == repr(value)
 
 
+@pytest.mark.parametrize("value", [{"a": 1}, [1], {1}])
+def test_containers_that_are_pickled_as_calls(value):
+    assert load_error(dump_error(ValueError(Forged(type(value), (value,))))).args == (value,)
+
+
 def test_other_objects_keep_attributes_and_text():
     error = load_error(dump_error(ValueError(Order())))
     (order,) = error.args

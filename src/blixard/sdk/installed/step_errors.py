@@ -87,6 +87,13 @@ class _Builder:
                 function.name == "django.utils.translation:gettext"
             ):
                 return sys.modules["django.utils.translation"].gettext(text)
+            case "django.utils.translation:_lazy_number_unpickle", (
+                _,
+                _,
+                str(number),
+                {"singular": str(singular), "plural": str(plural)},
+            ):
+                return sys.modules["django.utils.translation"].ngettext_lazy(singular, plural, number)
             case "tempfile:_TemporaryFileCloser", ():  # Part of urllib's HTTPError. It must not delete a file.
                 return find_class(call.name)(self.build(call.state["file"]), "", delete=False)
         return self._build_object(call, call.name, self.build(call.args))
@@ -212,8 +219,10 @@ def _allocate(cls: Any, args: tuple[Any, ...]) -> object:
     if not issubclass(cls, CONTAINERS):
         return base.__new__(cls)
     instance = base.__new__(cls, *args[:1])
-    if isinstance(instance, set):
+    if isinstance(instance, set | dict):
         instance.update(*args[:1])
+    elif isinstance(instance, list) and args:
+        instance.extend(args[0])
     return instance
 
 

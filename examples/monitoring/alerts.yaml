@@ -30,6 +30,13 @@ groups:
         annotations:
           summary: "Jobs, schedules or webhooks need a look ({{ $labels.code }})"
           description: "`blixard status` says which, and what to do."
+      - alert: BlixardOutboxStalled
+        expr: sum(blixard_troubles{code="outbox_stalled"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "An application's jobs are not leaving its outbox"
+          description: "`blixard status` names the app and the cause."
       - alert: BlixardWorkersDie
         expr: sum(rate(blixard_leases_rescued_total[10m])) > 0
         for: 10m

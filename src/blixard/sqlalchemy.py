@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import contextvars
 import datetime as dt
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +17,8 @@ from sqlalchemy.dialects.mysql import LONGTEXT
 from blixard.errors import InvalidRequest
 from blixard.sdk.app import App
 from blixard.sdk.installed import outbox
+from blixard.sdk.installed.outbox_handle import CommittedRow, register_outbox
+from blixard.sdk.installed.relay_monitoring import Backlog
 from blixard.sdk.workflow import PlannedCall
 
 if TYPE_CHECKING:
@@ -56,7 +60,10 @@ class Outbox:
         orm.registry().map_imperatively(self._model, self.table)
         sa.event.listen(self._model, "after_insert", self._count_row)
         self._app, self._rows, self._backlog = app, _Rows(self.table, engine), outbox.BacklogWarning()
+        self._base = base
+        self._engine = engine if isinstance(engine, sa.Engine) else engine.sync_engine
         app.installation.services.append(self._relay)
+        register_outbox(app, self._rows.find)
 
     def add(self, session: _Session, call: PlannedCall[Any]) -> str:
         """Add ``function.call(...)`` to a ``Session`` or ``AsyncSession`` without any I/O, and return the job's id.
@@ -64,6 +71,7 @@ class Outbox:
         The job is submitted shortly after the session commits, and never if it rolls back. Raises ``InvalidRequest``.
         """
         job_id, request = outbox.make_call_row(self._app, call)
+        self._bind(session)
         session.add(self._model(id=job_id, request=request, created_at=dt.datetime.now(dt.UTC)))
         return job_id
 
@@ -74,6 +82,23 @@ class Outbox:
     async def flush_async(self) -> None:
         """Asynchronous version of ``flush``."""
         await outbox.flush(self._app, self._rows)
+
+    def _bind(self, session: object) -> None:
+        """If the session binds each model separately, bind the outbox like the models in its database."""
+        session = session() if callable(session) else session  # a scoped session
+        session = getattr(session, "sync_session", session)
+        if not isinstance(session, orm.Session) or type(session).get_bind is not orm.Session.get_bind:
+            return
+        current = _find_bind(session, self._model)
+        if current is not None and _get_address(current) == _get_address(self._engine):
+            return
+        mappers = getattr(getattr(self._base, "registry", self._base), "mappers", ())
+        binds = list({bind for mapper in mappers if (bind := _find_bind(session, mapper)) is not None})
+        matching = [bind for bind in binds if _get_address(bind) == _get_address(self._engine)]
+        if matching:
+            session.bind_mapper(self._model, matching[0])
+        elif current is None:  # The relay may reach the same database at another address, bypassing a pooler.
+            session.bind_mapper(self._model, binds[0] if len(binds) == 1 else self._engine)
 
     def _count_row(self, _mapper: object, connection: sa.Connection, _row: object) -> None:
         ids = self.table.c.id
@@ -88,7 +113,25 @@ class _Rows:
 
     def __init__(self, table: sa.Table, engine: sa.Engine | AsyncEngine) -> None:
         self._table, self._engine = table, engine
+        self.name = str(table.name)  # SQLAlchemy's subclass cannot be encoded.
         self._thread = ThreadPoolExecutor(1, "blixard outbox")  # Jobs may occupy the loop's default executor.
+
+    def find(self, job_id: str) -> CommittedRow | None:
+        """Return a committed row. The calling thread must have no event loop."""
+        query = self._table.select().where(self._table.c.id == job_id)
+        if isinstance(self._engine, sa.Engine):
+            with self._engine.connect() as connection:
+                row = connection.execute(query).first()
+        else:
+            row = asyncio.run(_fetch_in_new_pool(self._engine, query))
+        return None if row is None else CommittedRow(row.request, row.error, _to_aware(row.created_at))
+
+    async def measure(self) -> Backlog:
+        columns = self._table.c
+        waiting_since = sa.case((columns.error.is_(None), columns.created_at))
+        query = sa.select(sa.func.count(waiting_since), sa.func.count(columns.error), sa.func.min(waiting_since))
+        waiting, rejected, oldest_at = await self._run(lambda connection: connection.execute(query).one())
+        return Backlog(waiting, rejected, oldest_at and _to_aware(oldest_at))
 
     async def read(self, limit: int) -> Sequence[outbox.Row]:
         columns = self._table.c
@@ -105,11 +148,49 @@ class _Rows:
 
     async def _run(self, work: Callable[[sa.Connection], R]) -> R:
         if isinstance(self._engine, sa.Engine):
-            return await asyncio.wrap_future(self._thread.submit(_run_in_transaction, self._engine, work))
+            context = contextvars.copy_context()  # It turns tracing off.
+            return await asyncio.wrap_future(self._thread.submit(context.run, _run_in_transaction, self._engine, work))
         async with self._engine.begin() as connection:
-            return await connection.run_sync(work)
+            return await connection.run_sync(_run_or_disconnect, work)
 
 
 def _run_in_transaction(engine: sa.Engine, work: Callable[[sa.Connection], R]) -> R:
     with engine.begin() as connection:
+        return _run_or_disconnect(connection, work)
+
+
+def _run_or_disconnect(connection: sa.Connection, work: Callable[[sa.Connection], R]) -> R:
+    """Discard the connection after an error. After a failover, it may be alive but read-only."""
+    try:
         return work(connection)
+    except sa.exc.DBAPIError:
+        if not isinstance(connection.engine.pool, sa.StaticPool):  # That connection may hold a database in memory.
+            connection.invalidate()
+        raise
+
+
+async def _fetch_in_new_pool(engine: AsyncEngine, query: sa.Executable) -> Any:
+    """Return a query's first row without using the engine's connections, which belong to another event loop."""
+    pool = engine.pool.recreate()
+    copy = type(engine)(sa.Engine(pool, engine.dialect, engine.url, execution_options=engine.get_execution_options()))
+    try:
+        async with copy.connect() as connection:
+            return (await connection.execute(query)).first()
+    finally:
+        await copy.dispose()
+
+
+def _find_bind(session: orm.Session, model: Any) -> sa.Engine | sa.Connection | None:
+    with contextlib.suppress(sa.exc.UnboundExecutionError):
+        return session.get_bind(model)
+    return None
+
+
+def _get_address(bind: sa.Engine | sa.Connection) -> tuple[object, ...]:
+    url = bind.engine.url
+    return url.host, url.port, url.database
+
+
+def _to_aware(moment: dt.datetime) -> dt.datetime:
+    """Restore the time zone, which SQLite and MySQL do not store."""
+    return moment if moment.tzinfo else moment.replace(tzinfo=dt.UTC)

@@ -6,6 +6,7 @@ import json
 import random
 import shutil
 import signal
+import subprocess
 import threading
 import uuid
 import zipfile
@@ -134,6 +135,26 @@ class BackendCases:
         finally:
             site.eval(rename.format("hidden", "blixard_outbox"))
 
+    def test_read_only_connection_is_replaced(self, site):
+        (site.project / "fail-over").touch()
+        for _ in range(2):
+            site.call("tasks.echo.enqueue()")
+            site.drain()
+        assert not (site.project / "fail-over").exists()
+
+    def test_classes_of_the_backport(self, site):
+        job_id = site.eval("tasks.matches_backport.enqueue().id")
+        assert site.wait(job_id)["value"] is True
+        with pytest.raises(ProjectError, match=r"django_tasks\.exceptions\.InvalidTask"):
+            site.eval("tasks.echo.using(priority=1000)")
+        with pytest.raises(ProjectError, match=r"django_tasks\.exceptions\.TaskResultMismatch"):
+            site.eval(f"tasks.echo.get_result({job_id!r})")
+
+    def test_step_errors_keep_lazy_messages(self, site):
+        original, replayed = site.eval("replay_validation_error()")
+        assert len(original) == 2
+        assert replayed == original
+
     def test_backlog_warning(self, site):
         assert "more than 2 rows" in site.eval("fill_outbox()")
 
@@ -191,6 +212,44 @@ class TestBackport(BackendCases):
         assert schedule.name == "shop.tasks.describe_process"
         job_id = site.eval(f"tasks.app.function({schedule.name!r}).submit().id")
         assert site.wait(job_id)["status"] == "SUCCESSFUL"
+
+    def test_deploy_prunes_the_last_schedule(self, site):
+        def deploy(tasks):
+            # Without the app shop, no function is declared with @app.job.
+            (site.project / "bare.py").write_text(
+                "from mysite.settings import *\nINSTALLED_APPS.remove('shop')\nROOT_URLCONF = 'mysite.urls'\n"
+                f"TASKS['default']['OPTIONS']['tasks'] = {tasks}"
+            )
+            site.run(site.python, "manage.py", "blixard", "deploy", "--prune", "--settings", "bare")
+            return [view.overlap for view in site.client.schedules.list().schedules if view.source == "mysite"]
+
+        (site.project / "periodic.py").write_text("from django_tasks import task\n@task\ndef tick(): ...")
+        assert deploy({"periodic.tick": {"schedule": "0 3 29 2 *", "overlap": "skip"}}) == ["skip"]
+        assert deploy({}) == []
+
+    def test_inline_setting(self, site):
+        (site.project / "testing.py").write_text("from mysite.settings import *\nBLIXARD_INLINE = True")
+        before = len(site.jobs())
+        site.run(site.python, "manage.py", "test", "shop.inline_cases", "--settings", "testing", "--parallel", "2")
+        assert len(site.jobs()) == before
+
+    def test_sqlite_check(self, site):
+        warns = "lambda: 'blixard.W002' in str(checks.run_checks())"
+        assert site.eval(f"({warns})()")
+        immediate = "mock.patch.dict(settings.DATABASES['default']['OPTIONS'], transaction_mode='IMMEDIATE')"
+        assert not site.eval(f"{immediate}({warns})()")
+
+    def test_outbox_is_visible(self, site, capfd):
+        job_id = site.eval("tasks.blixard.django.enqueue(tasks.count_orders.options(limits=['none']).call(1))")
+        until(lambda: site.client.apps()[0].outboxes[0].rejected == 1)
+        assert site.eval(f"tasks.app.handle({job_id!r}).state()") == "failed"
+        site.run(site.python, "-m", "blixard", "status")
+        assert "app shop: 1 worker" in capfd.readouterr().out
+        with pytest.raises(subprocess.CalledProcessError):
+            site.run(site.python, "-m", "blixard", "why", job_id)
+        assert "in the outbox of shop" in capfd.readouterr().err
+        assert "0 waiting, 1 rejected" in httpx.get(f"{site.url}/ui/", timeout=PATIENCE).text
+        site.eval("manage('blixard', 'outbox', 'delete', '--failed')")
 
 
 class TestWagtail(BackendCases):

@@ -222,3 +222,8 @@ async def cluster_registry(year):
         node = NewNode(id=1, raft="127.0.0.1:1", api="127.0.0.1:2", http="127.0.0.1:3", key="key", version=__version__)
         await registry.add_first(node, now)
     assert await registry.add_token(StoredJoinToken(id=year.word(), expires_at=now + 1, uses_left=1), year.word(), now)
+
+
+@daily
+async def outbox_reports(year):
+    await year.plane.apps.report(NAMESPACE, routes.OutboxReport(app=year.word(), name="default"))

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from blixard.protocol.cluster import ClusterView, CreateJoinTokenReply, CreateJoinTokenRequest
     from blixard.protocol.job_problems import JobProblem, JobProblemPage
     from blixard.protocol.jobs import StatsView
+    from blixard.protocol.jobs.apps import AppView, OutboxReport
     from blixard.protocol.namespaces import NamespaceRemoval, NamespaceView, QuotaView
     from blixard.protocol.people import MemberView, PersonView
     from blixard.protocol.route import AccessRole
@@ -40,6 +41,14 @@ class OperatorCalls(Calls):
     async def troubles(self) -> list[Trouble]:
         """Return active alerts: jobs that cannot run, and jobs, schedules and webhooks that keep failing."""
         return await self._link.call(routes.TROUBLES)
+
+    async def apps(self) -> list[AppView]:
+        """Return the installed apps, with their workers and the state of their outboxes."""
+        return await self._link.call(routes.APPS)
+
+    async def report_outbox(self, report: OutboxReport) -> None:
+        """Store the state of an outbox. Its relay calls this."""
+        await self._link.call(routes.REPORT_OUTBOX, report)
 
     async def problems(
         self, search: str = "", *, ignored: bool = False, limit: int = 100, cursor: str | None = None
@@ -252,6 +261,8 @@ class BlockingOperators(BlockingCalls):
 
     stats = blocking(OperatorCalls.stats)
     troubles = blocking(OperatorCalls.troubles)
+    apps = blocking(OperatorCalls.apps)
+    report_outbox = blocking(OperatorCalls.report_outbox)
     problems = blocking(OperatorCalls.problems)
     ignore_problem = blocking(OperatorCalls.ignore_problem)
     history = blocking(OperatorCalls.history)

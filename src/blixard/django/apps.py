@@ -3,7 +3,8 @@
 from django.apps import AppConfig
 from django.core import checks
 
-from blixard.django.checks import check_settings
+from blixard.django.checks import check_settings, check_sqlite, check_tests
+from blixard.django.testing import apply_setting
 
 
 class BlixardConfig(AppConfig):
@@ -12,3 +13,6 @@ class BlixardConfig(AppConfig):
 
     def ready(self) -> None:
         checks.register(check_settings, "blixard")
+        checks.register(check_sqlite, checks.Tags.compatibility)
+        checks.register(check_tests, "blixard")
+        apply_setting()

@@ -12,7 +12,7 @@ from typing import Any  # Tasks have any signature.
 from asgiref.sync import sync_to_async
 from django.utils import timezone
 
-from blixard.django.framework import Task, base, make_result, normalize_json, send_signal, set_fields
+from blixard.django.framework import CONTEXT_CLASS, Task, base, make_result, normalize_json, send_signal, set_fields
 from blixard.domain.values.signatures import get_signature
 from blixard.job.current import current_job
 from blixard.job.interruptions import JobInterrupted, get_interruption
@@ -25,7 +25,7 @@ class _Attempt:
         self._result = make_result(task, job.id, args, kwargs, started_at=now, last_attempted_at=now)
         # Django counts attempts by their workers. A job does not know the earlier ones.
         self._result.worker_ids.extend([""] * (job.attempt - 1) + [socket.gethostname()])
-        self.context = [base.TaskContext(task_result=self._result)] if task.takes_context else []
+        self.context = [CONTEXT_CLASS(task_result=self._result)] if task.takes_context else []
 
     def start(self) -> None:
         set_fields(self._result, status=base.TaskResultStatus.RUNNING)

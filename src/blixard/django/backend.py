@@ -19,6 +19,7 @@ from blixard.django.database import NOT_INSTALLED, add_row, get_rows
 from blixard.django.framework import Task, TaskResult, base, make_result, set_fields
 from blixard.django.options import load_options, parse_options
 from blixard.django.project import find_task, get_app
+from blixard.django.testing import relay_in_test
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.outcome import AttemptError, OutcomeKind
 from blixard.domain.payload import FunctionPayload
@@ -54,13 +55,21 @@ def enqueue(call: PlannedCall[Any], *, using: str | None = None) -> str:
     databases = [backend.database for backend in load_options()]
     if using is not None and using not in databases:
         raise InvalidRequest(f"no backend in TASKS has the database {using!r}, so it has no relay", field="using")
-    return add_row(using or databases[0], *outbox.make_call_row(get_app(), call)).id
+    database = using or databases[0]
+    row = add_row(database, *outbox.make_call_row(get_app(), call))
+    relay_in_test(get_app(), database, row.id)
+    return row.id
 
 
 class Backend(framework.BaseTaskBackend):
     """Enqueues tasks in the current transaction, without contacting Blixard."""
 
     is_blixard = supports_defer = supports_async_task = supports_get_result = supports_priority = True
+    task_class = framework.TASK_CLASS
+
+    def validate_task(self, task: Task) -> None:
+        with framework.raise_for_both(framework.InvalidTask):
+            super().validate_task(task)
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         self.validate_task(task)
@@ -74,6 +83,7 @@ class Backend(framework.BaseTaskBackend):
         row = add_row(backend.database, job_id, request)
         set_fields(result, id=job_id, enqueued_at=row.created_at)
         framework.send_signal("task_enqueued", result)
+        relay_in_test(get_app(), backend.database, job_id)
         return result
 
     def get_result(self, result_id: str) -> TaskResult:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django.conf import settings
-from django.core import checks
-from django.db import router
+from django.core import checks, mail
+from django.db import DEFAULT_DB_ALIAS, router
 
 from blixard.django.options import BackendOptions, find_backends, parse_options
 from blixard.django.project import import_task
+from blixard.django.testing import SETTING, is_inline
 from blixard.errors import InvalidRequest
 from blixard.sdk.installed.outbox import check_options
 
@@ -38,6 +39,31 @@ def check_settings(app_configs: object, **_: object) -> list[checks.CheckMessage
             text, hint = "After a database restart, the pool gives jobs broken connections.", "Set CONN_HEALTH_CHECKS."
             messages.append(checks.Warning(text, hint, f"DATABASES[{alias!r}]", "blixard.W001"))
     return messages
+
+
+def check_sqlite(app_configs: object, **_: object) -> list[checks.CheckMessage]:
+    """The relay is a second writer, and SQLite does not wait when a transaction upgrades its read lock."""
+    del app_configs
+    outboxes = [options.get("database", DEFAULT_DB_ALIAS) for options in find_backends().values()]
+    text = "Transactions can fail with 'database is locked' while a worker relays the outbox."
+    hint = 'Add "transaction_mode": "IMMEDIATE" to the OPTIONS of the database.'
+    messages: list[checks.CheckMessage] = []
+    for alias, database in settings.DATABASES.items():
+        is_sqlite = database.get("ENGINE", "").endswith(("sqlite3", "spatialite"))
+        mode = database.get("OPTIONS", {}).get("transaction_mode") or "DEFERRED"
+        if alias in outboxes and is_sqlite and mode.upper() == "DEFERRED":
+            messages.append(checks.Warning(text, hint, f"DATABASES[{alias!r}]", "blixard.W002"))
+    return messages
+
+
+def check_tests(app_configs: object, **_: object) -> list[checks.CheckMessage]:
+    """Warn if tests replace the task backend, but the jobs of the SDK would still reach the real queue."""
+    del app_configs
+    is_testing = hasattr(mail, "outbox")  # Django's test runner creates it before it runs the checks.
+    if not is_testing or find_backends() or is_inline():
+        return []
+    text = "Jobs that these tests submit with submit() or map() enter the real queue."
+    return [checks.Warning(text, f"Set {SETTING} = True in tests.", "TASKS", "blixard.W003")]
 
 
 def _check_backend(backend: BackendOptions, where: str) -> Iterator[checks.CheckMessage]:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import datetime as dt
+import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django import db
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
+from django.db.models import Count, Min, Q
+from django.utils import timezone
 
 from blixard.sdk.app import App
 from blixard.sdk.installed import outbox
+from blixard.sdk.installed.outbox_handle import CommittedRow
+from blixard.sdk.installed.relay_monitoring import Backlog
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -22,6 +28,9 @@ if TYPE_CHECKING:
     from blixard.django.models import OutboxRow
 
 NOT_INSTALLED = 'Add "blixard.django" to INSTALLED_APPS, and run `manage.py migrate`.'
+RECONNECT_SECONDS = 60.0
+"""The age at which the relay replaces its connection if ``CONN_MAX_AGE`` is 0, since a poll is not a request."""
+R = TypeVar("R")
 _backlogs = defaultdict[str, outbox.BacklogWarning](outbox.BacklogWarning)
 _coroutines: set[object] = set()
 
@@ -42,31 +51,74 @@ def add_row(database: str, job_id: str, request: str) -> OutboxRow:
     return row
 
 
+def find_row(database: str, job_id: str) -> CommittedRow | None:
+    """Return a row, and close the connection of the calling thread, which is about to exit."""
+    try:
+        row = get_rows(database).filter(id=job_id).first()
+    finally:
+        db.connections.close_all()
+    return None if row is None else CommittedRow(row.request, row.error, _to_aware(row.created_at))
+
+
+def _to_aware(moment: dt.datetime) -> dt.datetime:
+    return moment if moment.tzinfo else moment.replace(tzinfo=timezone.get_default_timezone())
+
+
 class Outbox:
     """Implements ``OutboxTable``."""
 
     def __init__(self, app: App, database: str) -> None:
         self._app, self._rows = app, get_rows(database)
+        self.name = database
+        self._connected_at = time.monotonic()
 
     async def relay(self) -> None:
         # This gives the relay its own thread and connection, which no job can block.
         async with ThreadSensitiveContext():
             await outbox.relay(self._app, self)
 
+    async def measure(self) -> Backlog:
+        is_waiting = Q(error=None)
+        totals = await self._run(
+            lambda: self._rows.aggregate(
+                waiting=Count("id", filter=is_waiting),
+                rejected=Count("error"),
+                oldest=Min("created_at", filter=is_waiting),
+            )
+        )
+        return Backlog(totals["waiting"], totals["rejected"], totals["oldest"] and _to_aware(totals["oldest"]))
+
     async def read(self, limit: int) -> Sequence[outbox.Row]:
+        return await self._run(lambda: list(self._rows.filter(error=None).values_list("id", "request")[:limit]))
+
+    async def delete(self, ids: Sequence[str]) -> None:
+        await self._run(self._rows.filter(id__in=ids).delete)
+
+    async def set_error(self, job_id: str, error: str) -> None:
+        await self._run(lambda: self._rows.filter(id=job_id).update(error=error))
+
+    async def _run(self, query: Callable[[], R]) -> R:
+        return await sync_to_async(lambda: self._run_or_disconnect(query))()
+
+    def _run_or_disconnect(self, query: Callable[[], R]) -> R:
+        """Replace an old connection, and one that has failed. After a failover, it may be alive but read-only."""
+        connection = db.connections[self.name]
+        max_age = connection.settings_dict["CONN_MAX_AGE"]
+        if max_age is not None and time.monotonic() - self._connected_at >= (max_age or RECONNECT_SECONDS):
+            self._disconnect()
         try:
-            return [row async for row in self._rows.filter(error=None).values_list("id", "request")[:limit]]
+            return query()
         except db.Error as error:
             if outbox.TABLE in str(error):
                 error.add_note("hint: run `manage.py migrate`")
-            await sync_to_async(db.connections.close_all)()
+            if connection.connection is not None and getattr(connection, "pool", None):
+                connection.connection.close()  # Otherwise the pool would hand it out again.
+            self._disconnect()
             raise
 
-    async def delete(self, ids: Sequence[str]) -> None:
-        await self._rows.filter(id__in=ids).adelete()
-
-    async def set_error(self, job_id: str, error: str) -> None:
-        await self._rows.filter(id=job_id).aupdate(error=error)
+    def _disconnect(self) -> None:
+        db.connections[self.name].close()
+        self._connected_at = time.monotonic()
 
 
 @contextmanager

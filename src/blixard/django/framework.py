@@ -9,6 +9,8 @@ from __future__ import annotations
 import functools
 import logging
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard  # Tasks have any signature.
@@ -42,6 +44,44 @@ def _combine_exceptions(*names: str) -> type[Exception]:
 
 InvalidTask = _combine_exceptions("InvalidTask", "InvalidTaskError")
 TaskResultDoesNotExist = _combine_exceptions("TaskResultDoesNotExist")
+TaskResultMismatch = _combine_exceptions("TaskResultMismatch")
+
+
+@contextmanager
+def raise_for_both(combined: type[Exception]) -> Iterator[None]:
+    """Replace an exception of one package with the combined class, which the other package catches too."""
+    try:
+        yield
+    except Exception as error:
+        if type(error) in combined.__bases__:
+            raise combined(*error.args) from None
+        raise
+
+
+class CombinedTask(base.Task):  # type: ignore[type-arg]  # Django's own class is not generic.
+    __slots__ = ()
+
+    def get_result(self, result_id: str) -> TaskResult:
+        with raise_for_both(TaskResultMismatch):
+            return super().get_result(result_id)
+
+    async def aget_result(self, result_id: str) -> TaskResult:
+        with raise_for_both(TaskResultMismatch):
+            return await super().aget_result(result_id)
+
+
+class CombinedContext(base.TaskContext):
+    """An instance of both packages' ``TaskContext``. Their slots conflict, so it cannot inherit from both."""
+
+    __slots__ = ()
+
+    @property  # type: ignore[misc]  # It is read-only, as in Django's lazy objects.
+    def __class__(self) -> Any:
+        return import_module("django_tasks.base").TaskContext
+
+
+TASK_CLASS = CombinedTask if len(_PACKAGES) > 1 else base.Task
+CONTEXT_CLASS = CombinedContext if len(_PACKAGES) > 1 else base.TaskContext
 
 
 def is_task(value: object) -> TypeGuard[Task]:

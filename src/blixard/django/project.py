@@ -8,6 +8,7 @@ import inspect
 import os
 import sys
 from collections.abc import Iterator
+from functools import partial
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any  # Return types vary.
@@ -19,13 +20,15 @@ from django.utils import timezone, translation
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from blixard.django.attempts import wrap_task
-from blixard.django.database import Outbox, healthy_connections
+from blixard.django.database import Outbox, find_row, healthy_connections
 from blixard.django.framework import Task, is_task
 from blixard.django.options import load_options
+from blixard.django.testing import SETTING, apply_setting, is_inline
 from blixard.errors import InvalidRequest
 from blixard.job.context import JobContext
 from blixard.sdk.app import App
 from blixard.sdk.function import JobFunction
+from blixard.sdk.installed.outbox_handle import register_outbox
 
 PATH_VARIABLE = "DJANGO_BLIXARD_PATH"
 """Passes on the ``sys.path`` of manage.py. With ``PYTHONPATH``, sandboxed jobs could read the project."""
@@ -41,12 +44,19 @@ def get_app() -> App:
         app.installation.setup = _set_up
         app.installation.resolvers.append(_resolve)
         app.middleware(_reset_state)
+        app.connection.find_task = _resolve
+        for database in {backend.database for backend in load_options()}:
+            register_outbox(app, partial(find_row, database))
         _apps.append(app)
+        apply_setting()
     return _apps[0]
 
 
 def _set_up() -> None:
     """Load the project, declare its jobs and register the relays."""
+    if is_inline():
+        message = f"{SETTING} is set, so the project's jobs would never reach the server"
+        raise InvalidRequest(message, field="app", hint="set it only in tests")
     django.setup()
     autodiscover_modules("tasks")
     if urls := getattr(settings, "ROOT_URLCONF", None):

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from blixard.protocol.images import *
     from blixard.protocol.job_problems import *
     from blixard.protocol.jobs import *
+    from blixard.protocol.jobs.apps import *
     from blixard.protocol.jobs.functions import *
     from blixard.protocol.jobs.routes import *
     from blixard.protocol.limits import *
@@ -67,6 +68,7 @@ _MODULES = (
     "ports",
     "images",
     "jobs.functions",
+    "jobs.apps",
 )
 """The modules that define routes, with the most frequently used first."""
 

@@ -13,6 +13,8 @@ from blixard.protocol.route import NOTHING, READ_SCOPE, Route
 
 WEBHOOK_FAILURES = ("webhook_fails", "webhook_hears_nothing")
 TRIGGER_FAILURE = "trigger_fails"
+OUTBOX_STALLED = "outbox_stalled"
+OUTBOX_REJECTED = "outbox_rejected"
 DISK_LOW = "disk_low"
 DISK_FULL = "disk_full"
 SANDBOX_STRANDED = "sandbox_stranded"
@@ -24,6 +26,8 @@ FAILURES = (
     JOB_WARNING,
     "schedule_fails",
     TRIGGER_FAILURE,
+    OUTBOX_STALLED,
+    OUTBOX_REJECTED,
     *WEBHOOK_FAILURES,
     SANDBOX_STRANDED,
 )

@@ -322,7 +322,8 @@ class App:
         """
         if isinstance(job_id, JobHandle):
             raise InvalidRequest(f"{job_id!r} is already a handle", field="job_id", hint="use the handle directly")
-        return JobHandle(self.client, job_id, JobOptions().changed({"encoding": encoding}).encoding)
+        make_handle = self.connection.handle_factory or JobHandle
+        return make_handle(self.client, job_id, JobOptions().changed({"encoding": encoding}).encoding)
 
     @property
     def client(self) -> Client:

@@ -6,11 +6,12 @@ import functools
 import logging
 import os
 import threading
+import weakref
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar  # Handles and jobs have any result type.
 
 from blixard.client.opening import make_client_factory
 from blixard.domain.image import Image
@@ -34,6 +35,9 @@ R = TypeVar("R")
 logger = logging.getLogger(__name__)
 _shared: list[Client] = []
 _shared_lock = threading.Lock()
+_connections: weakref.WeakSet[AppConnection] = weakref.WeakSet()
+_test_clients: list[tuple[Client, ExitStack]] = []
+"""The clients that tests have given to all apps, innermost last, each with the stack that restores the apps."""
 
 
 class CallTemplate(Protocol):
@@ -134,6 +138,13 @@ class AppConnection:
         self.default_patience: float | None = None
         self.is_in_process = False
         """Whether jobs share this process's modules, as in ``blixard.testing``."""
+        self.handle_factory: Callable[..., Any] | None = None
+        """Replaces the constructor of ``JobHandle`` if the app has an outbox."""
+        self.find_task: Callable[[str], Callable[..., Any] | None] | None = None
+        """Returns the job function of a framework's task, which ``blixard.testing`` cannot simply import."""
+        _connections.add(self)
+        for test_client, stack in _test_clients:
+            stack.enter_context(self.using(test_client, is_in_process=True))
 
     @property
     def names_store(self) -> bool:
@@ -255,8 +266,25 @@ class AppConnection:
     def close(self) -> None:
         """Close the client if it is open. Idempotent."""
         with self._lock:
-            if self._client is not None:
+            is_shared = any(self._client is client for client, _ in _test_clients)
+            if self._client is not None and not is_shared:
                 self._client.close()
+
+
+def list_connections() -> list[AppConnection]:
+    """Return the connections of all apps in this process."""
+    return list(_connections)
+
+
+@contextmanager
+def use_in_all_apps(client: Client) -> Iterator[None]:
+    """Temporarily give a test's in-process client to all apps, including those that are created in the block."""
+    with ExitStack() as stack:
+        for connection in list_connections():
+            stack.enter_context(connection.using(client, is_in_process=True))
+        _test_clients.append((client, stack))
+        stack.callback(_test_clients.remove, (client, stack))
+        yield
 
 
 def shared_client() -> Client:

@@ -28,6 +28,8 @@ from blixard.execution.backends.executor.calls import CallOutcome, FunctionCalle
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.worker.job_calls import encode_problem
 from blixard.job.context import JobInfo, continue_attempt
+from blixard.job.naming import undecorate
+from blixard.sdk.connection import list_connections
 from blixard.testing.inline_worker import InlineCall, InlineResult, InlineWorker
 from blixard.testing.inline_workflows import WorkflowThread
 from blixard.testing.job_double import FakeJob, use_job
@@ -197,7 +199,16 @@ def _run(call: InlineCall, payload: FunctionPayload, job: InlineJob) -> CallOutc
     )
     caller = FunctionCaller(task)
     with use_job(job):
-        return caller.load() or caller.call(call.arguments)
+        function = _find_task(call.spec.requirements.app, payload.function)
+        return caller.load(function) or caller.call(call.arguments)
+
+
+def _find_task(app: str | None, name: str) -> Callable[..., object] | None:
+    for connection in list_connections():
+        if connection.name == app and connection.find_task is not None:
+            declared = connection.find_task(name)
+            return None if declared is None else undecorate(declared)
+    return None
 
 
 @contextlib.contextmanager

@@ -8,11 +8,14 @@ import traceback
 import unittest
 from unittest import mock
 
-from django import db
+from django import db, forms
 from django.conf import settings
 from django.core import checks, management
 from django.test import TestCase, override_settings
 from django_tasks import default_task_backend
+
+from blixard.job.step_errors import dump_error
+from blixard.sdk.installed.step_errors import load_plain_error
 
 from . import tasks, urls
 
@@ -53,6 +56,14 @@ def fill_outbox():
             tasks.echo.enqueue()
         db.transaction.set_rollback(True)
     return logs.output[0]
+
+
+def replay_validation_error():
+    try:
+        forms.EmailField(max_length=2).clean("wrong")
+    except forms.ValidationError as error:
+        loaded, _ = load_plain_error(dump_error(error))
+        return error.messages, loaded.messages
 
 
 def manage(*arguments):

@@ -5,6 +5,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 import django
+import django_tasks
 from asgiref.sync import sync_to_async
 from django import db
 from django.core.files.base import ContentFile
@@ -40,6 +41,21 @@ def kill_relay(**_):
     if Path("kill-relay").exists():
         Path("kill-relay").unlink()
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+@receiver(pre_delete, sender=OutboxRow)
+def fail_over(**_):
+    """Make the relay's connection read-only on request."""
+    if Path("fail-over").exists():
+        Path("fail-over").unlink()
+        is_sqlite = db.connection.vendor == "sqlite"
+        statement = "PRAGMA query_only = 1" if is_sqlite else "SET default_transaction_read_only = on"
+        db.connection.cursor().execute(statement)
+
+
+@task(takes_context=True)
+def matches_backport(context):
+    return isinstance(context, django_tasks.TaskContext)
 
 
 @task

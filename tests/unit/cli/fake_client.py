@@ -450,6 +450,9 @@ class FakeClient(AsyncClient):
             counts[job.state] = counts.get(job.state, 0) + 1
         return StatsView(jobs=counts, queues={"default": counts}, workers={"online": len(self.store.workers)})
 
+    async def apps(self):
+        return []
+
     async def troubles(self) -> list[Trouble]:
         raise NotFound("there is nothing at /troubles")  # as a server of the first release
 

@@ -2,17 +2,19 @@
 
 import asyncio
 import contextlib
+import json
 import random
 from types import SimpleNamespace
 
 import pytest
 import sqlalchemy as sa
+from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session, declarative_base
+from sqlalchemy.orm import Session, declarative_base, scoped_session, sessionmaker
 
 import blixard
 from blixard.protocol.tokens import CreateTokenRequest, Scope
-from blixard.sdk.installed import outbox
+from blixard.sdk.installed import outbox, relay_monitoring
 from blixard.sqlalchemy import Outbox
 from blixard.testing import inline, submitted
 from tests.integration.serve_rig import running
@@ -253,3 +255,86 @@ def test_refusals(shop):
             commit(shop, call)
     with pytest.raises(blixard.InvalidRequest, match="installed app"):
         Outbox(uploaded, declarative_base(), shop.engine)
+
+
+@pytest.mark.parametrize("has_default", [False, True])
+def test_session_with_binds(shop, has_default):
+    base = declarative_base()
+
+    class Order(base):
+        __tablename__ = "orders"
+        id = sa.Column(sa.Integer, primary_key=True)
+
+    box = Outbox(shop.app, base, shop.engine)
+    default = sa.create_engine("sqlite://") if has_default else None
+    session = scoped_session(sessionmaker(default, binds={base: shop.engine}))
+    job_id = box.add(session, shop.echo.call(1))
+    assert session.get_bind(Order) is shop.engine
+    session.commit()
+    assert list(rows(shop)) == [job_id]
+
+
+@pytest.mark.parametrize("driver", ["sqlite", "sqlite+aiosqlite"])
+async def test_handle_of_a_row(shop, driver):
+    app = blixard.App("shop", installed=True, client=shop.app.client)
+    engine = shop.engine if driver == "sqlite" else create_async_engine(shop.engine.url.set(drivername=driver))
+    Outbox(app, declarative_base(), engine)
+    waiting, rejected = commit(shop, shop.echo.options(queue="mail").call(1), shop.echo.call(2))
+    update(shop, rejected, error="no such limit")
+    detail = dict(app.handle(waiting).detail())
+    assert (detail["state"], detail["queue"]) == ("pending", "mail")
+    assert app.handle(rejected).state() == "failed"
+    with pytest.raises(blixard.JobNotFound):
+        app.handle("unknown").detail()
+    with pytest.raises(blixard.JobNotFound) as caught:
+        app.handle(rejected).cancel()
+    assert "no such limit" in caught.value.hint
+
+
+async def test_result_waits_for_the_relay(shop):
+    with inline(shop.app), shop.app.using(shop.app.client):
+        (job_id,) = commit(shop, shop.echo.call(7))
+        handle = shop.echo.handle(job_id)
+        with pytest.raises(blixard.WaitTimedOut, match="still in the outbox"):
+            handle.result(0.01)
+        result = asyncio.create_task(handle.result_async())
+        async with relaying(shop.app):
+            assert await result == 7
+
+
+async def test_relay_reports_and_logs(shop, capsys, monkeypatch):
+    monkeypatch.setattr(relay_monitoring, "MEASURE_SECONDS", 0)
+    shop.app.client.set_quota("default", waiting=1)
+    commit(shop, shop.echo.options(limits=["api"]).call(0), *map(shop.echo.call, range(3)))
+    async with relaying(shop.app):
+        (app,) = await until_async(shop.app.client.apps)
+        (report,) = app.outboxes
+        assert (report.name, report.waiting, report.rejected) == ("blixard_outbox", 2, 1)
+        assert "QuotaExceeded" in report.error
+        assert report.oldest_at is not None
+        shop.app.client.set_quota("default", waiting=5)
+        await until_async(lambda: shop.app.client.apps()[0].outboxes[0].oldest_at is None)
+    events = [json.loads(line) for line in capsys.readouterr().err.splitlines() if '"logger": "outbox"' in line]
+    assert [event["level"] for event in events] == ["error", "warning", "warning"]
+
+
+async def test_polls_are_not_traced(shop):
+    tracer = TracerProvider(shutdown_on_exit=False).get_tracer("database")
+    recorded = []
+    sa.event.listen(
+        shop.engine, "after_cursor_execute", lambda *_: recorded.append(tracer.start_span("q").is_recording())
+    )
+    async with relaying(shop.app):
+        await until_async(lambda: recorded)
+    rows(shop)
+    assert recorded.count(True) == 1
+
+
+async def test_relay_replaces_a_read_only_connection(shop):
+    commit(shop, shop.echo.call(1))
+    with shop.engine.connect() as connection:
+        connection.exec_driver_sql("PRAGMA query_only = 1")
+    with pytest.raises(sa.exc.OperationalError, match="readonly"):
+        await shop.box.flush_async()
+    await shop.box.flush_async()
+    assert rows(shop) == {}

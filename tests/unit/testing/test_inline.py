@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import blixard
 from blixard import Executor, JobCancelled, JobFailed, JobState, RetryPolicy, Share, as_completed, current_job, gather
 from blixard.domain.rules.limits import MAX_INLINE_ARGUMENTS_BYTES, MAX_INLINE_RESULT_BYTES
 from blixard.errors import InvalidRequest, ServerUnreachable
@@ -352,3 +353,18 @@ def test_more_time_is_a_number_of_seconds(seconds: float) -> None:
     with fake_job(), pytest.raises(InvalidRequest) as refused:
         current_job().extend(seconds)
     assert refused.value.field == "seconds"
+
+
+def test_inline_without_an_app_covers_all(tmp_path):
+    before = blixard.App("before", data_dir=tmp_path / "data")
+    with inline() as submissions:
+        during = blixard.App("during", data_dir=tmp_path / "data")
+        for each in (before, during):
+            assert each.job(os.getpid).submit().result() == os.getpid()
+            each.close()
+        with blixard.Executor() as executor:
+            assert executor.submit(os.getpid).result(30) == os.getpid()
+    assert len(submissions) == 3
+    assert not (tmp_path / "data").exists()
+    assert not before.connection.is_in_process
+    assert not during.connection.is_in_process

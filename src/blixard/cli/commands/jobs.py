@@ -356,12 +356,14 @@ def why(ctx: Context, job_id: Id, as_json: Json = False) -> int:
     async def run_with_client(client: AsyncClient) -> int:
         try:
             view = await client.why(await resolve_id(client, job_id))
-        except JobNotFound:
+        except JobNotFound as error:
             from blixard.cli.commands.sandbox import print_sandbox_state
+            from blixard.cli.views.apps import fetch_apps, suggest_outboxes
 
             with contextlib.suppress(BlixardError):  # If no sandbox has this id either, report the missing job.
                 sandbox = await client.sandboxes.get(job_id)
                 return print_sandbox_state(sandbox, as_json=as_json)
+            error.hint = suggest_outboxes(await fetch_apps(client)) or error.hint
             raise
         if as_json:
             print_json(view)

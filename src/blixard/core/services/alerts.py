@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from blixard.core.services.apps import AppService
 from blixard.core.services.automation.schedules import ScheduleService
 from blixard.core.services.disk_space import REMEDY, DiskSpaceService, describe_low_space
 from blixard.core.services.history import HistoryService
@@ -71,6 +72,7 @@ class AlertService:
         self._schedules = schedules
         self._disk = disk
         self._clock = clock
+        self._apps = AppService(repositories, clock)
 
     async def find(self, namespace: str) -> list[Trouble]:
         """Return the alerts, starting with those that block jobs. Raises ``Unavailable`` if there is no leader."""
@@ -78,6 +80,7 @@ class AlertService:
             *await self._find_low_space(),
             *await self._find_blocked_jobs(namespace),
             *await self._find_stranded_sandboxes(namespace),
+            *await self._apps.find_alerts(namespace),
             *await self._find_failing_jobs(namespace),
             *await self._find_failing_schedules(namespace),
             *await self._find_failing_triggers(namespace),

@@ -22,8 +22,10 @@ from blixard.domain.identifiers.ids import new_job_id
 from blixard.domain.text.terminal_text import escape_controls
 from blixard.errors import Conflict, InvalidRequest, QuotaExceeded
 from blixard.protocol.jobs import GraphRequest, SubmitRequest
+from blixard.protocol.jobs.apps import MAX_ERROR_LENGTH
 from blixard.protocol.route import NAMESPACE_HEADER
 from blixard.sdk.app import App
+from blixard.sdk.installed.relay_monitoring import WORKER_LOG, Backlog, Reporter, untraced
 from blixard.sdk.options import JobOptions
 from blixard.sdk.submitting.arguments import BoundCall
 from blixard.sdk.template import JobTemplate
@@ -34,7 +36,6 @@ BATCH_ROWS = 100
 POLL_SECONDS = 0.2
 MAX_BACKOFF_SECONDS = 5.0
 LOG_INTERVAL_SECONDS = 60.0
-MAX_ERROR_LENGTH = 2_000
 BACKLOG_ROWS = 10_000
 ROWS_PER_CHECK = 1_000
 _INVALID_ROW = (InvalidRequest, Conflict)
@@ -45,6 +46,10 @@ Row = tuple[str, str]
 
 class OutboxTable(Protocol):
     """An outbox in some database. Each call is its own transaction."""
+
+    name: str
+
+    async def measure(self) -> Backlog: ...
 
     async def read(self, limit: int) -> Sequence[Row]:
         """Return the first rows that have no error, ordered by id."""
@@ -112,32 +117,50 @@ def decode_request(text: str) -> SubmitRequest:
 
 async def relay(app: App, table: OutboxTable) -> None:
     """Submit the table's rows as they appear, until cancelled."""
+    _get_logger().addHandler(WORKER_LOG)
+    with untraced():
+        await _poll(app, table, Reporter(app, table.name, table.measure))
+
+
+async def _poll(app: App, table: OutboxTable, reporter: Reporter) -> None:
     delay, log_at = POLL_SECONDS, 0.0
     while True:
         try:
-            await flush(app, table)
+            has_more = await _deliver_batch(app, table)
         except Exception as error:  # noqa: BLE001 -- each database driver has its own errors
             delay = min(delay * 2, MAX_BACKOFF_SECONDS)
             if time.monotonic() >= log_at:
                 log_at = time.monotonic() + LOG_INTERVAL_SECONDS
                 _get_logger().warning("cannot relay the outbox, so its jobs wait: %s", _describe(error))
+            await reporter.report_if_due(_describe(error))
         else:
             if log_at:
                 _get_logger().warning("the outbox relay has recovered")
             delay, log_at = POLL_SECONDS, 0.0
+            await reporter.report_if_due()
+            if has_more:
+                continue
         await asyncio.sleep(delay)
 
 
 async def flush(app: App, table: OutboxTable) -> None:
     """Submit and delete all waiting rows. An invalid row stays, with its error."""
-    while rows := await table.read(BATCH_ROWS):
+    while await _deliver_batch(app, table):
+        pass
+
+
+async def _deliver_batch(app: App, table: OutboxTable) -> bool:
+    """Deliver the first waiting rows, and return whether there were any."""
+    rows = await table.read(BATCH_ROWS)
+    if rows:
         await _deliver(app, table, rows)
+    return bool(rows)
 
 
 async def _deliver(app: App, table: OutboxTable, rows: Sequence[Row]) -> None:
     """Submit the rows together. If that is refused, bisect to find the invalid rows, or those that fit the quota."""
     try:
-        await app.client.call_async(partial(_submit, rows))
+        await app.client.call_async(partial(submit_rows, rows))
     except (*_INVALID_ROW, QuotaExceeded) as error:
         if getattr(error, "field", None) == NAMESPACE_HEADER:  # The client's settings are at fault.
             raise
@@ -153,7 +176,7 @@ async def _deliver(app: App, table: OutboxTable, rows: Sequence[Row]) -> None:
         await table.delete([job_id for job_id, _ in rows])
 
 
-async def _submit(rows: Sequence[Row], client: AsyncClient) -> None:
+async def submit_rows(rows: Sequence[Row], client: AsyncClient) -> None:
     requests = []
     for job_id, text in rows:
         request = decode_request(text)

@@ -12,12 +12,33 @@ from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.state_machine import LEASED, JobState, count_jobs
 from blixard.domain.vm import VmState
 from blixard.protocol.jobs import StatsView
+from blixard.protocol.jobs.apps import AppView
 from blixard.protocol.troubles import FAILURES, Trouble
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 LATENCIES = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0)
 MAX_QUEUES = 100
 """Only this many of the largest queues get a series, since an application may create one queue per customer."""
+
+
+def render_apps(apps: Iterable[AppView], now: dt.datetime) -> bytes:
+    """Render the gauges of installed apps and their outboxes in the Prometheus text format."""
+    registry = CollectorRegistry()
+    labels = ["app", "outbox"]
+    workers = Gauge("blixard_app_workers", "Connected workers of each installed app", ["app"], registry=registry)
+    rows = Gauge(
+        "blixard_outbox_rows", "Waiting and rejected rows of each outbox", [*labels, "state"], registry=registry
+    )
+    oldest = Gauge(
+        "blixard_outbox_oldest_seconds", "Wait time in seconds of each outbox's oldest row", labels, registry=registry
+    )
+    for app in apps:
+        workers.labels(app.name).set(len(app.workers))
+        for outbox in app.outboxes:
+            rows.labels(app.name, outbox.name, "waiting").set(outbox.waiting)
+            rows.labels(app.name, outbox.name, "rejected").set(outbox.rejected)
+            oldest.labels(app.name, outbox.name).set(outbox.get_wait(now))
+    return generate_latest(registry)
 
 
 class ApiMetrics:

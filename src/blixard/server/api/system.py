@@ -19,7 +19,7 @@ from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, Identi
 from blixard.protocol.troubles import TRIGGER_FAILURE, WEBHOOK_FAILURES, Trouble
 from blixard.server.api.auth.access import has_required_scopes
 from blixard.server.api.http.response import Response
-from blixard.server.api.metrics import CONTENT_TYPE, ApiMetrics
+from blixard.server.api.metrics import CONTENT_TYPE, ApiMetrics, render_apps
 from blixard.server.api.operation import Endpoint, HttpCall
 
 
@@ -50,11 +50,14 @@ async def metrics(call: HttpCall[None]) -> Response:
     with contextlib.suppress(Unavailable):  # In a cluster, alerts require a leader.
         alerts = await call.plane.alerts.find(call.namespace)
     now = dt.datetime.now(dt.UTC)
+    apps = render_apps(await call.plane.apps.apps(call.namespace), now)
     if not is_default(call.namespace):  # the process's counters cover all namespaces
-        return Response(200, ApiMetrics().render(numbers, demand, alerts, {}, {}, now), content_type=CONTENT_TYPE)
+        return Response(
+            200, ApiMetrics().render(numbers, demand, alerts, {}, {}, now) + apps, content_type=CONTENT_TYPE
+        )
     machines = await count_machines(call.context.vm_directory) if call.context.vm_directory else {}
     text = call.context.metrics.render(numbers, demand, alerts, call.plane.maintenance.counts, machines, now)
-    return Response(200, text, content_type=CONTENT_TYPE)
+    return Response(200, text + apps, content_type=CONTENT_TYPE)
 
 
 async def troubles(call: HttpCall[None]) -> list[Trouble]:

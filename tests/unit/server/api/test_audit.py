@@ -20,6 +20,7 @@ ALL = {NAMESPACE_HEADER: "*"}
 NOT_NOTED = {
     *("submit", "submit_graph", "rerun", "open_batch", "input", "put_blob", "wait"),  # jobs say who submitted them
     "submit_function",
+    "report_outbox",
     *("register", "goodbye", "sync", "worker_logs", "worker_call", "worker_artifacts"),
     "join_cluster",  # its token was noted
     *("begin_sign_in", "sign_in_state"),  # who confirms it is

@@ -65,6 +65,7 @@ async def _fill(api: Api) -> dict[str, str]:
         await post("/workers", json={"name": SECRET, "offer": OFFER, "session": "worker-a"}),
         await put("/images/image-a", json={"packages": [SECRET]}),
         await put("/apps/app-a", json={"functions": [function]}),
+        await put("/outboxes", json={"app": SECRET, "name": SECRET}),
     ]
     for answer in made:
         assert answer.status_code in {200, 201, 204}, answer.text
@@ -114,7 +115,7 @@ async def _serve_boxes(api: Api, directory: Path, monkeypatch: pytest.MonkeyPatc
 async def _read_all(api: Api) -> dict[str, str]:
     """Return all that the listings of `default` say."""
     paths = ("jobs", "schedules", "triggers", "limits", "queues", "secrets", "webhooks", "tokens", "workers", "images")
-    listed = {path: (await api.trusted.get(f"/{path}")).text for path in (*paths, "functions")}
+    listed = {path: (await api.trusted.get(f"/{path}")).text for path in (*paths, "apps", "functions")}
     return {path: re.sub(r'"(last_used_at|seen_at)":"[^"]*"', "", text) for path, text in listed.items()}
 
 

@@ -95,3 +95,13 @@ async def test_metrics_tell_how_queues_stand_and_how_long_answers_take(api: Api)
     waits = re.search(r'^blixard_oldest_waiting_seconds\{queue="default"\} (\S+)$', text, re.MULTILINE)
     assert waits is not None
     assert 0 <= float(waits[1]) < 600
+
+
+async def test_outbox_metrics(api):
+    report = {"app": "shop", "name": "default", "waiting": 3, "rejected": 1, "oldest_at": "2020-01-01T00:00:00Z"}
+    await api.trusted.put("/outboxes", json=report)
+    text = (await api.client.get("/metrics")).text
+    assert 'blixard_outbox_rows{app="shop",outbox="default",state="waiting"} 3.0' in text
+    assert 'blixard_app_workers{app="shop"} 0.0' in text
+    assert 'blixard_troubles{code="outbox_rejected"} 1.0' in text
+    assert re.search(r"blixard_outbox_oldest_seconds\{.*\} [1-9]", text)

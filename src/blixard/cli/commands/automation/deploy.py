@@ -43,11 +43,18 @@ def deploy(
     return _show(deployments, as_json=as_json)
 
 
-@app.command(help="Remove an app's deployed functions. Jobs and schedules are kept.", epilog=examples("undeploy shop"))
+@app.command(
+    help="Remove an app's deployed functions and outbox reports. Jobs and schedules are kept.",
+    epilog=examples("undeploy shop"),
+)
 def undeploy(
     ctx: Context, name: Annotated[str, argument(metavar="APP", help="Name of the app.")], as_json: Json = False
 ) -> int:
-    if all(view.app != name for view in ctx.obj.call(lambda client: client.functions.list())):
+    from blixard.cli.views.apps import fetch_apps
+
+    known = {view.app for view in ctx.obj.call(lambda client: client.functions.list())}
+    known |= {view.name for view in ctx.obj.call(fetch_apps) if view.outboxes}
+    if name not in known:
         raise NotFound(f"there is no deployed app {name!r}", hint="list the apps with `blixard functions`")
     return _show([ctx.obj.call(lambda client: client.functions.deploy(name, []))], as_json=as_json)
 

@@ -14,6 +14,7 @@ from blixard.cli.local_vms import step_reporter
 from blixard.cli.output import format_time, note, print_json, print_line, print_text
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.cli.parsing.quantities import parse_seconds
+from blixard.cli.views.apps import fetch_apps, print_apps
 from blixard.cli.views.cluster_view import print_cluster, print_queues
 from blixard.cli.views.overview import describe_alert
 from blixard.client.async_client import AsyncClient
@@ -343,9 +344,12 @@ def show_status(ctx: Context, as_json: Json = False) -> int:
     is_leaderless = view.is_cluster and view.leader is None
     stats = None if is_leaderless else invocation.call(lambda client: client.stats())
     troubles = [] if is_leaderless else invocation.call(_fetch_alerts)
+    apps = [] if is_leaderless else invocation.call(fetch_apps)
     expiring = [] if is_leaderless else invocation.call(_find_expiring)
     if as_json:
-        print_json({"cluster": view, "stats": stats, "expiring_sandboxes": expiring, "troubles": troubles})
+        print_json(
+            {"cluster": view, "stats": stats, "expiring_sandboxes": expiring, "troubles": troubles, "apps": apps}
+        )
     else:
         print_cluster(view)
         for alert in troubles:
@@ -357,6 +361,7 @@ def show_status(ctx: Context, as_json: Json = False) -> int:
         if stats is not None:
             print_line("")
             print_queues(stats)
+        print_apps(apps)
     return 1 if view.is_degraded else 0
 
 

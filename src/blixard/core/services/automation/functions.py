@@ -29,6 +29,7 @@ _encode_sorted = msgspec.json.Encoder(order="sorted").encode
 
 class FunctionService:
     def __init__(self, core: Core, submissions: SubmissionService) -> None:
+        self._outboxes = core.repositories.outboxes
         self._functions = core.repositories.functions
         self._jobs = core.repositories.jobs
         self._submissions = submissions
@@ -54,6 +55,8 @@ class FunctionService:
                     hint = "choose another name, or deploy that app without the function first"
                     raise Conflict(f"{other.name} belongs to the app {other.app}", hint=hint) from None
             raise _limit_error() from None
+        if not checked:  # The app is being removed. A relay that still runs will report again.
+            await self._outboxes.remove(namespace, app)
         return Deployment(
             app=app,
             functions=[view for view in await self.functions(namespace) if view.app == app],

@@ -40,7 +40,8 @@ from blixard.core.storage.repositories.workflows import WorkflowRepository
 from blixard.core.storage.statements import load_statements
 
 if TYPE_CHECKING:
-    from blixard.core.storage.repositories.functions import FunctionRepository
+    from blixard.core.storage.repositories.apps.functions import FunctionRepository
+    from blixard.core.storage.repositories.apps.outboxes import OutboxRepository
 
 STATEMENTS = load_statements(Path(__file__).parents[1] / "sql")
 
@@ -84,6 +85,12 @@ class Repositories:
     @cached_property
     def functions(self) -> FunctionRepository:
         # Imported lazily: defining its structs would slow down every command in embedded mode.
-        from blixard.core.storage.repositories.functions import FunctionRepository
+        from blixard.core.storage.repositories.apps.functions import FunctionRepository
 
         return FunctionRepository(self._database, STATEMENTS)
+
+    @cached_property
+    def outboxes(self) -> OutboxRepository:
+        from blixard.core.storage.repositories.apps.outboxes import OutboxRepository
+
+        return OutboxRepository(self._database, STATEMENTS)

@@ -104,10 +104,10 @@ class FunctionCaller:
         self._version = ""
         self.is_loaded = False
 
-    def load(self) -> CallOutcome | None:
-        """Import the function. Return the job's ending if the import fails, otherwise None."""
+    def load(self, function: Callable[..., Any] | None = None) -> CallOutcome | None:
+        """Import the function unless it is passed. Return the job's ending if the import fails, otherwise None."""
         try:
-            self._function = find_function(str(self._task.function))
+            self._function = function or find_function(str(self._task.function))
             self._hooks = find_hooks(self._function)
             self.is_loaded = True
         except BaseException as error:  # noqa: BLE001 -- any import-time exception fails the job

@@ -19,6 +19,7 @@ ROWS = 6
 async def show(request: PageRequest) -> Response:
     stats = await request.call(routes.STATS)
     workers = await request.call(routes.WORKERS)
+    apps = await request.call(routes.APPS)
     cluster = await request.call(routes.CLUSTER)
     problems = await _recent_failures(request)
     failed = [job for job, _ in problems]
@@ -44,6 +45,7 @@ async def show(request: PageRequest) -> Response:
         waiting=waiting,
         reasons=await explain_waiting(request, waiting),
         workers=workers,
+        apps=apps,
         nodes=cluster.nodes if cluster.is_cluster else (),
         may_retry=request.can(routes.RETRY),
         ranges=RANGES,

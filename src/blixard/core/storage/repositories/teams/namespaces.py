@@ -15,6 +15,7 @@ _REMOVALS = (
     "delete_secrets_of_namespace",
     "delete_images_of_namespace",
     "delete_functions_of_namespace",
+    "delete_outboxes_of_namespace",
     "delete_webhooks_of_namespace",
     "delete_limits_of_namespace",
     "delete_queues_of_namespace",

@@ -1,0 +1,1 @@
+"""What the store knows about apps: their deployed functions and their outboxes."""

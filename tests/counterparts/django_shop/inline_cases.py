@@ -1,0 +1,79 @@
+"""The project's own tests. ``test_django.py`` runs them with ``manage.py test``."""
+
+import contextlib
+
+from django.conf import settings
+from django.core import checks
+from django.db import transaction
+from django.test import TestCase, TransactionTestCase, override_settings
+
+import blixard
+from blixard.django import app, enqueue
+from blixard.testing import submitted
+
+from . import tasks
+from .models import Order
+
+sandboxed = blixard.App("uploads")
+
+
+@app.job
+def create_order(key):
+    Order.objects.create(key=key)
+
+
+@app.job(workflow=True)
+def enqueue_in_step():
+    blixard.current_job().step("enqueue", lambda: enqueue(create_order.call("step")))
+
+
+@sandboxed.job
+def parse():
+    return "parsed"
+
+
+class Cases:
+    def test_every_kind_of_submission(self):
+        create_order.submit("submit")
+        enqueue(create_order.call("enqueue"))
+        list(create_order.map(["map"]))
+        enqueue_in_step.submit().result()
+        assert {order.key for order in Order.objects.all()} == {"submit", "enqueue", "map", "step"}
+        assert parse.submit().result() == "parsed"
+
+    def test_task_runs_after_the_commit(self):
+        with transaction.atomic():
+            with transaction.atomic():
+                result = tasks.find_order.enqueue("late")
+            Order.objects.create(key="late")
+        result.refresh()
+        assert result.return_value is True
+
+    def test_retry_and_context(self):
+        result = tasks.fail_once.enqueue()
+        result.refresh()
+        assert (result.return_value, result.attempts) == (1, 2)
+
+    def test_rollback(self):
+        with submitted(app) as jobs:
+            with contextlib.suppress(KeyError), transaction.atomic():
+                enqueue(create_order.call("rolled back"))
+                raise KeyError
+            enqueue(create_order.call("kept"))
+        assert [tuple(job.args) for job in jobs] == [("kept",)]
+
+    def test_immediate_backend(self):
+        with override_settings(TASKS={"default": settings.TASKS["immediate"]}):
+            create_order.submit("immediate")
+            assert Order.objects.count() == 1
+            assert checks.run_checks(tags=["blixard"]) == []
+            with override_settings(BLIXARD_INLINE=False):
+                assert [message.id for message in checks.run_checks(tags=["blixard"])] == ["blixard.W003"]
+
+
+class InTransaction(Cases, TestCase):
+    pass
+
+
+class WithCommits(Cases, TransactionTestCase):
+    pass

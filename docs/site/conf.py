@@ -24,7 +24,8 @@ NAVIGATION = {
     "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms"),
     "Operations": how_to("dashboard workers tokens-and-tls teams sign-in service containers cluster backup upgrade"),
     "Integrations": how_to(
-        "web installed-apps middleware named-jobs executor from-celery triggers webhooks events object-store"
+        "django fastapi-and-flask installed-apps "
+        "middleware named-jobs executor from-celery triggers webhooks events object-store"
     ),
     "Reference": ["docs/reference/*", "CONFIGURATION"],
     "Project": ["PROMISES", "CHANGELOG", "SECURITY", "CONTRIBUTING", "docs/architecture", "tests/**"],

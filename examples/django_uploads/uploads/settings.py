@@ -8,7 +8,18 @@ DEBUG = True
 SECRET_KEY = secrets.token_urlsafe()
 ROOT_URLCONF = "uploads.urls"
 MEDIA_ROOT = BASE_DIR / "media"
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db.sqlite3"}}
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": BASE_DIR / "db.sqlite3",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE"},
+    }
+}
 
 INSTALLED_APPS = ["uploads", "blixard.django"]
-TASKS = {"default": {"BACKEND": "blixard.django.Backend", "OPTIONS": {"retries": 3}}}
+TASKS = {
+    "default": {
+        "BACKEND": "blixard.django.Backend",
+        "OPTIONS": {"main_thread": True, "strict_replay": True, "retries": 3},
+    }
+}

@@ -55,6 +55,7 @@ class Journal:
         self._last_command = -1
         self._ended_by: list[str] = []
         self._has_new_code = False
+        self._has_reopen_request = False
         self._carried: set[str] = set()
         """The observations that a retry kept although it waived the commands around them."""
         self.steps: dict[int, StepRecord] = {}
@@ -103,7 +104,7 @@ class Journal:
             case EntryKind.UPGRADE:
                 self.is_upgraded = True
             case EntryKind.END:
-                self._ended_by.append(entry.key)
+                self._apply_end(entry)
             case EntryKind.NEW_CODE:
                 self._has_new_code = True
             case EntryKind.RETRY:
@@ -137,6 +138,12 @@ class Journal:
         if seen.data.startswith(b"child_"):
             self.child_ids[key] = seen.data.decode()
 
+    def _apply_end(self, entry: JournalEntry) -> None:
+        self._ended_by.append(entry.key)
+        self._has_reopen_request |= bytes(entry.value) == b"true"
+        if entry.key.startswith(_REFUSED) and self.skipped:
+            self._last_command = self.length  # The failures that the code handled before this call stay handled.
+
     def _skip_commands(self, end: int, cause: EntryKind) -> None:
         commands = {key: command for key, (at, command) in self._commands.items() if at < end}
         self.skipped = commands | self.skipped
@@ -145,7 +152,8 @@ class Journal:
     def _retry(self) -> None:
         """Forget the failure that ended the run and what no command followed. Waive the commands after that failure."""
         reopened = self._find_reopened()
-        cut = min(reopened.values(), default=self.length)
+        # No command of the present path has followed an observation that is still carried.
+        cut = min((at for key, at in reopened.items() if key not in self._carried), default=self.length)
         self._observations = {
             key: (at, seen)
             for key, (at, seen) in self._observations.items()
@@ -153,11 +161,14 @@ class Journal:
         }
         self.waived |= {key: command for key, (at, command) in self._commands.items() if at > cut}
         if self._has_new_code:
-            self._skip_commands(cut, EntryKind.NEW_CODE)
+            # What followed a collected failure is ordinary work, whereas what followed a raised one only reported it.
+            self._skip_commands(self.length if self._has_reopen_request else cut, EntryKind.NEW_CODE)
             self.accepted = {key.removeprefix(_REFUSED) for key in self._ended_by if key.startswith(_REFUSED)}
             cut = -1
         self._commands = {key: item for key, item in self._commands.items() if item[0] < cut}
         self._carried |= {key for key, (at, _) in self._observations.items() if at > cut}
+        self._carried.intersection_update(self._observations)
+        self._has_reopen_request = False
         self.deadlines, self._ended_by, self._has_new_code = {}, [], False
 
     def _find_reopened(self) -> dict[str, int]:

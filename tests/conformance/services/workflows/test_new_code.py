@@ -1,5 +1,7 @@
 """New code and retries never repeat completed work silently."""
 
+import contextlib
+
 import pytest
 
 import blixard
@@ -160,3 +162,48 @@ async def test_reopen_collected_failures(both, collect):
     await both.plane.new_code.retry(NAMESPACE, job_id, NewCodeRequest(reopen=command.split(" --reopen ")[1:]))
     assert value_of(await both.finish(job_id)) == "loaded"
     assert calls == ["a", "b", "c", "alert", "a", "b"]
+
+
+def charge_all(currency="EUR"):
+    job().step("quote", int)
+    for month in MONTHS:
+        with contextlib.suppress(blixard.JobFailed):
+            charge.submit(month, currency).result()
+
+
+async def reopen_with(rig, job_id, month, body):
+    child = (await rig.named("charge"))[month - 1]
+    await rig.plane.database.transaction(
+        [rig.plane._core.repositories.workflows.announce_reopened(NAMESPACE, job_id, child.id)]
+    )
+    return await retry_with(rig, job_id, body)
+
+
+async def test_reopen_after_a_stop(rig):
+    broken.add("2 EUR")
+    job_id = await fail_after(rig, charge_all)
+    assert (await retry_with(rig, job_id, lambda: charge_all("USD"))).error.type == "StepChanged"
+    value_of(await reopen_with(rig, job_id, 2, charge_all))
+    assert calls == [*CHARGED, "2 EUR"]
+
+
+async def test_reopen_guards_later_calls(rig):
+    broken.add("1 EUR")
+    job_id = await fail_after(rig, charge_all)
+    assert (await reopen_with(rig, job_id, 1, lambda: charge_all("USD"))).error.type == "StepChanged"
+    assert calls == [*CHARGED, "1 USD"]
+
+
+async def test_stop_keeps_a_handled_failure(rig):
+    def pay(currency="EUR"):
+        try:
+            echo.submit("card").result()
+        except blixard.JobFailed:
+            charge.submit("invoice", currency).result()
+
+    broken.add("card")
+    job_id = await fail_after(rig, pay)
+    broken.clear()
+    assert (await retry_with(rig, job_id, lambda: pay("USD"))).error.type == "StepChanged"
+    value_of(await retry_with(rig, job_id, pay))
+    assert calls == ["card", "invoice EUR"]

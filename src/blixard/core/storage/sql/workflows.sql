@@ -187,9 +187,9 @@ WHERE p.namespace = :namespace AND p.id = :id
 LIMIT 1;
 
 -- name: append_end
--- Make an ended workflow's next retry treat a child's failure as one that ended the run.
+-- Make an ended workflow's next retry treat a child's failure as one that ended the run. The value marks it as a request.
 INSERT INTO journal (job, position, kind, key, total, value)
-SELECT job, position + 1, 'end', :child, total + 32 + length(:child), 'null' FROM journal
+SELECT job, position + 1, 'end', :child, total + 32 + length(:child), 'true' FROM journal
 WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id AND finished_at IS NOT NULL)
 ORDER BY position DESC LIMIT 1;
 

@@ -8,6 +8,7 @@ _Value: TypeAlias = str | int | float | bytes | None
 _Outcome: TypeAlias = list[tuple[_Value, ...]] | list[int] | Failure
 
 ENGINE_VERSION: str
+REVISION: int
 FORMAT_VERSION: int
 FAILURE_PARAMETER: int
 FAILURE_FORBIDDEN: int

@@ -13,7 +13,9 @@ import msgspec
 import pytest
 
 from blixard.core.storage.database import Statement
+from blixard.core.storage.free_pages import release_pages
 from blixard.core.storage.hiqlite.database import HiqliteDatabase
+from blixard.core.storage.hiqlite.disk import measure_disk
 from tests.cluster.addresses import make_single
 from tests.cluster.nodes import Cluster, NodeProcess
 from tests.waiting import PATIENCE, until_async
@@ -25,7 +27,7 @@ LIST = "SELECT name, size FROM items ORDER BY name"
 TABLES = "SELECT name FROM sqlite_schema ORDER BY name"
 CREATE = Statement("create", "CREATE TABLE ballast (content BLOB NOT NULL) STRICT")
 FILL = Statement("fill", "INSERT INTO ballast (content) VALUES (:content)")
-TOUCH = Statement("touch", "INSERT INTO ballast (content) VALUES (x'00')")
+ALLOCATE = Statement("allocate", "INSERT INTO ballast (content) VALUES (zeroblob(:size))")
 ENTRIES = 50
 """Of the log, from one snapshot to the next."""
 LONG_LOG = 2_100
@@ -172,6 +174,54 @@ async def test_taking_a_snapshot_keeps_the_one_that_is_being_received(tmp_path: 
         await cluster.stop()
 
 
+async def test_a_node_shrinks_its_database_and_deletes_stale_snapshots(tmp_path):
+    settings = make_single(tmp_path / "node")
+    snapshots = settings.data_dir / "state_machine" / "snapshots"
+    snapshots.mkdir(parents=True)
+    (snapshots / "temp").touch()
+    (snapshots / f"{uuid.UUID(int=1)}.tmp").touch()
+    database = HiqliteDatabase(settings)
+    await database.open()
+    try:
+        assert list(snapshots.iterdir()) == []
+        await database.write(CREATE)
+        await database.write(ALLOCATE, {"size": 20 << 20})
+        await database.write(Statement("empty", "DELETE FROM ballast"))
+        assert measure_disk(settings.data_dir).database > 20 << 20
+        await release_pages(database)
+        assert measure_disk(settings.data_dir).database < 2 << 20
+    finally:
+        await database.abandon()
+
+
+async def test_a_grown_database_gets_a_longer_log_between_snapshots(tmp_path):
+    settings = msgspec.structs.replace(make_single(tmp_path / "node"), entries_until_snapshot=100)
+    database = HiqliteDatabase(settings)
+
+    async def write_and_get_snapshot(size=1):
+        await database.write(FILL, {"content": bytes(size)})
+        return (await database.status())["snapshot"]
+
+    await database.open()
+    try:
+        await database.write(CREATE)
+        first = await until_async(write_and_get_snapshot)
+        await database.write(ALLOCATE, {"size": 130 << 20})
+        grown_at = (await database.status())["last_log"]
+        for _ in range(1_000):
+            latest = await write_and_get_snapshot()
+        assert first <= latest <= grown_at
+        assert not measure_disk(settings.data_dir).transient
+
+        async def has_new_snapshot():
+            return await write_and_get_snapshot() > grown_at
+
+        await write_and_get_snapshot(17 << 20)
+        await until_async(has_new_snapshot)
+    finally:
+        await database.abandon()
+
+
 @pytest.mark.timeout(240)
 async def test_writes_go_on_while_a_snapshot_is_taken(tmp_path: Path) -> None:
     settings = msgspec.structs.replace(make_single(tmp_path / "node"), entries_until_snapshot=200)
@@ -185,7 +235,7 @@ async def test_writes_go_on_while_a_snapshot_is_taken(tmp_path: Path) -> None:
         async with asyncio.timeout(PATIENCE):
             while True:
                 begun = set(snapshots.glob("*.tmp"))
-                await database.write(TOUCH)
+                await database.write(FILL, {"content": bytes(100_000)})
                 if begun & set(snapshots.glob("*.tmp")):
                     return  # it was being written before and after
     finally:

@@ -5,11 +5,12 @@ use crate::codec::{Answer, Outcome, ReadRequest, WriteRequest};
 use crate::failures::Trouble;
 use crate::links::Links;
 use crate::shared::{self, Shared};
+use crate::snapshots::{self, Policy};
 use crate::values::{PyOperation, from_outcomes};
-use blixard_raft::{Client, Node, NodeConfig, RaftConfig, ServerTlsConfig, ServerTlsConfigCerts, Status};
+use blixard_raft::{Client, Node, NodeConfig, RaftConfig, ServerTlsConfig, ServerTlsConfigCerts, SnapshotPolicy, Status};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -17,6 +18,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 const THREADS: usize = 2;
 const READERS: usize = 4;
+/// Entries that stay in the log after a snapshot, so that a follower which lags a little does not need the whole database.
+const KEPT_ENTRIES: u64 = 64;
+/// Effectively no limit: the patched engine times each chunk of a snapshot itself.
+const SNAPSHOT_CHUNK_MS: u64 = 24 * 3600 * 1000;
+/// More than the files of an empty database, and less than one chunk of a snapshot.
+const MIN_PROGRESS_BYTES: u64 = 1 << 20;
+/// The lowest rate at which a node is expected to check a snapshot. The leader assumes the same.
+const CHECKED_BYTES_PER_SECOND: u64 = 4 << 20;
 const APPLY: &str = "SELECT blixard_apply($1) AS answer";
 const READ: &str = "SELECT blixard_read($1) AS answer";
 
@@ -103,6 +112,10 @@ impl Settings {
                 max_payload_entries: 8,
                 election_timeout_min: self.election_ms.0,
                 election_timeout_max: self.election_ms.1,
+                // `snapshots.rs` decides instead.
+                snapshot_policy: SnapshotPolicy::Never,
+                max_in_snapshot_log_to_keep: (self.logs_until_snapshot / 8).clamp(1, KEPT_ENTRIES),
+                install_snapshot_timeout: SNAPSHOT_CHUNK_MS,
                 ..blixard_raft::default_raft_config(self.logs_until_snapshot)
             },
             tls_raft: tls.clone(),
@@ -123,21 +136,25 @@ fn take_tls((certificate, key, authority): (String, String, String)) -> Result<S
 
 /// Start a member of a cluster; the awaitable is its `Node`.
 ///
-/// It is ready once the node belongs to a cluster, which may need the others to be started. After `start_seconds` the start is given up.
+/// It is ready once the node belongs to a cluster, which may need the others to be started. It fails after `start_seconds` without progress.
 #[pyfunction]
 pub fn start<'py>(py: Python<'py>, settings: Settings) -> PyResult<Bound<'py, PyAny>> {
     let runtime = build_runtime().map_err(|error| Trouble::StartFailed(format!("no threads for the node: {error}")))?;
     let handle = runtime.handle().clone();
     spawn(py, &handle.clone(), async move {
         let (own_id, secret, tls) = (settings.node_id, settings.secret_api.clone(), settings.tls.as_ref().map(|_| true));
-        let patience = Duration::from_secs_f64(settings.start_seconds);
-        let late = Trouble::StartFailed(format!("it did not become a member of the cluster within {patience:?}"));
-        let started = timeout(patience, start_client(settings)).await.unwrap_or(Err(late));
+        let policy = Policy {
+            data_dir: PathBuf::from(&settings.data_dir),
+            min_entries: settings.logs_until_snapshot,
+            log_file_bytes: settings.log_file_bytes.into(),
+        };
+        let started = start_in_time(settings).await;
         let delivery: Delivery = Box::new(move |py| {
             let built = match started {
                 Ok((client, shared)) => {
                     let links = Links::new(client.clone(), own_id, secret, tls);
                     handle.spawn(Arc::clone(&links).watch());
+                    handle.spawn(policy.run(client.clone(), Arc::clone(&shared)));
                     PyNode { ways: Mutex::new(Some(Ways { client, links })), shared, handle, runtime: Mutex::new(Some(runtime)) }
                 }
                 Err(trouble) => {
@@ -153,6 +170,24 @@ pub fn start<'py>(py: Python<'py>, settings: Settings) -> PyResult<Bound<'py, Py
 
 fn build_runtime() -> std::io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(THREADS).thread_name("blixard-hiqlite").enable_all().build()
+}
+
+/// Start the engine. The timeout begins again while a snapshot arrives or is restored, since that time depends on its size.
+async fn start_in_time(settings: Settings) -> Result<(Client, Arc<Shared>), Trouble> {
+    let patience = Duration::from_secs_f64(settings.start_seconds);
+    let data_dir = PathBuf::from(&settings.data_dir);
+    let mut starting = Box::pin(start_client(settings));
+    loop {
+        let before = snapshots::state_bytes(&data_dir);
+        // No file grows while a received snapshot is synced and checked.
+        let checking = Duration::from_secs(before / CHECKED_BYTES_PER_SECOND);
+        if let Ok(started) = timeout(patience + checking, &mut starting).await {
+            return started;
+        }
+        if snapshots::state_bytes(&data_dir).abs_diff(before) < MIN_PROGRESS_BYTES {
+            return Err(Trouble::StartFailed(format!("it did not become a member of the cluster within {patience:?}")));
+        }
+    }
 }
 
 async fn start_client(settings: Settings) -> Result<(Client, Arc<Shared>), Trouble> {
@@ -343,9 +378,7 @@ async fn read_at_leader(links: &Links, request: ReadRequest, patience: Duration)
     let sent = links.wait(&door, patience, blixard_raft::read_at_leader(&door.client, READ, request.encode()));
     match decode(&sent.await.ok_or_else(|| Trouble::NoLeader("no answer in time".into()))??)? {
         // Whoever leads now was started a moment ago, or leads for a moment more: the next try finds out.
-        Answer::Behind { commit } => {
-            Err(Trouble::Behind(format!("the leader has commit {commit} and not yet {}", request.least_commit)))
-        }
+        Answer::Behind { commit } => Err(Trouble::Behind(format!("the leader has commit {commit} and not yet {}", request.least_commit))),
         answer => Ok(answer),
     }
 }

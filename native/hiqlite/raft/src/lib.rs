@@ -2,7 +2,7 @@
 
 pub use hiqlite::rusqlite;
 pub use hiqlite::tls::{ServerTlsConfig, ServerTlsConfigCerts};
-pub use hiqlite::{Client, Error, Node, NodeConfig, RaftConfig};
+pub use hiqlite::{Client, Error, Node, NodeConfig, RaftConfig, SnapshotPolicy, available_space};
 use hiqlite::{Param, Row};
 use std::future::Future;
 use std::pin::Pin;
@@ -58,6 +58,11 @@ pub fn leadership(client: &Client) -> Boxed<'_, (u64, Option<(u64, String)>)> {
 /// Whether writes through this client are carried out here, without any connection.
 pub fn writes_here(client: &Client) -> Boxed<'_, bool> {
     Box::pin(async move { Ok(client.is_leader_db().await) })
+}
+
+/// Start a snapshot of this node in the background, unless one is being taken.
+pub fn request_snapshot(client: &Client) -> Boxed<'_, ()> {
+    Box::pin(client.request_snapshot_db())
 }
 
 pub fn shutdown(client: &Client) -> Boxed<'_, ()> {

@@ -22,6 +22,8 @@ DISK_FRACTION = 4
 """On a small disk, the reserve and the early warning each cover at most its size divided by this."""
 RECHECK_SECONDS = 1.0
 """How long a measurement is reused if it found more than ``MIN_FREE_BYTES`` for new jobs."""
+SETTLE_SECONDS = 2.0
+"""How long a node waits before it starts to refuse jobs, because a deleted snapshot frees its space late."""
 BALLAST_NAME = "ballast"
 MAX_BALLAST_BYTES = 32 << 20
 FREE_PAGES_FRACTION = 4
@@ -44,10 +46,15 @@ class DiskSpaceService:
         self._data_dir = data_dir
         self._reserve = reserve
         self._ample_until = -math.inf
+        self._is_refusing = False
 
     async def check(self, size: int = 0) -> None:
         """Raise ``StoreFull`` if the disk has no space above the reserve for new jobs of ``size`` bytes."""
         available = await self.measure_if_low()
+        if available == 0 and not self._is_refusing and self._database.staleness() is not None:
+            await asyncio.sleep(SETTLE_SECONDS)
+            available = await self.measure_if_low()
+        self._is_refusing = available == 0
         if available is not None and available <= size:
             raise StoreFull(
                 "the disk is full, except for a reserve for running jobs (storage.reserve), so new jobs are refused",

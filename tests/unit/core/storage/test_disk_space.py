@@ -1,6 +1,7 @@
 """The reserve, the alerts and the ways to shrink a store. ``cluster/test_full_disk.py`` uses disks that really fill."""
 
 import json
+import os
 import shutil
 import uuid
 from contextlib import closing
@@ -172,3 +173,6 @@ def test_a_second_snapshot_does_not_count_against_a_node(tmp_path, disk, other):
     delete_stale_snapshots(tmp_path)
     assert list(current.parent.iterdir()) == [current]
     assert measure_disk(tmp_path).is_low
+    assert measure_disk(tmp_path).is_settling
+    os.utime(current.parent, (0, 0))
+    assert not measure_disk(tmp_path).is_settling

@@ -9,6 +9,8 @@ data.
 from __future__ import annotations
 
 import asyncio
+import shutil
+import time
 from pathlib import Path
 
 import apsw
@@ -23,14 +25,17 @@ from blixard.core.storage.hiqlite.database import (
     HiqliteDatabase,
     to_engine_settings,
 )
+from blixard.core.storage.hiqlite.disk import DATABASE, LOG_BYTES, measure_disk
 from blixard.core.storage.hiqlite.settings import NodeSettings
 from blixard.core.storage.sqlite.commits import drain_intake, omit_local_sandboxes
-from blixard.errors import ConfigError, StoreUnavailable
+from blixard.domain.text.quantities import format_sizes
+from blixard.errors import ConfigError, StoreFull, StoreUnavailable
 from blixard.filesystem import sync_tree
 
 ENTRIES_UNTIL_SNAPSHOT = 8
-MAX_ENTRIES = 1_000
-"""Maximum number of entries written to force a snapshot."""
+POLL_SECONDS = 0.05
+STALL_SECONDS = 60.0
+"""How long an import waits for a snapshot that does not grow."""
 _NO_OP = Statement("settle", "SELECT 1")
 
 
@@ -38,7 +43,8 @@ async def bootstrap_from(source: Path, settings: NodeSettings) -> None:
     """Import the SQLite file ``source``, which must have no writers, into the empty data directory of node 1.
 
     Raises ``ConfigError`` if the directory is not empty, the source is missing or the node is not node 1. If the import
-    is killed, the directory must be deleted. The source is never modified.
+    is killed, the directory must be deleted. The source is never modified. Raises ``StoreFull`` if the
+    database and its snapshot do not fit.
     """
     _check(source, settings)
     single_node = msgspec.structs.replace(
@@ -47,6 +53,7 @@ async def bootstrap_from(source: Path, settings: NodeSettings) -> None:
         entries_until_snapshot=ENTRIES_UNTIL_SNAPSHOT,
     )
     await _start_once(single_node)
+    _check_space(source, settings.data_dir)
     await asyncio.to_thread(_replace_database, source, settings.data_dir)
     await _force_snapshot(single_node)
 
@@ -60,6 +67,17 @@ def _check(source: Path, settings: NodeSettings) -> None:
         raise ConfigError(f"{settings.data_dir} is not empty", hint="use a dedicated directory for the cluster")
 
 
+def _check_space(source: Path, data_dir: Path) -> None:
+    free = shutil.disk_usage(data_dir).free
+    needed = 2 * source.stat().st_size + LOG_BYTES
+    if free < needed:
+        available, required = format_sizes(free, needed)
+        raise StoreFull(
+            f"the database and its snapshot do not fit in {data_dir}: {available} available, {required} required",
+            hint="use a larger disk; a node needs about four times the size of its database",
+        )
+
+
 async def _start_once(settings: NodeSettings) -> None:
     settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
@@ -71,7 +89,7 @@ async def _start_once(settings: NodeSettings) -> None:
 
 
 def _replace_database(source: Path, data_dir: Path) -> None:
-    target = data_dir / "state_machine" / "db" / "hiqlite.db"
+    target = data_dir / DATABASE
     fresh = target.with_name("imported.db")
     _copy(source, fresh)
     with apsw.Connection(str(target), flags=apsw.SQLITE_OPEN_READWRITE) as old:
@@ -101,14 +119,24 @@ def _copy(source: Path, fresh: Path) -> None:
 
 
 async def _force_snapshot(settings: NodeSettings) -> None:
+    """Run the node until a snapshot has replaced the start of its log, however long the copy takes."""
     database = HiqliteDatabase(settings)
     await database.open()
     try:
-        first = (await database.status())["last_log"] or 0
-        for _ in range(MAX_ENTRIES):
+        for _ in range(ENTRIES_UNTIL_SNAPSHOT):
             await database.write(_NO_OP)
-            if ((await database.status())["purged"] or 0) >= first:
-                return
-        raise StoreUnavailable("the node did not take a snapshot of the imported database")
+        written = 0
+        grown_at = time.monotonic()
+        while (await database.status())["purged"] is None:
+            disk = await asyncio.to_thread(measure_disk, settings.data_dir)
+            if disk.transient != written:
+                written = disk.transient
+                grown_at = time.monotonic()
+            if time.monotonic() - grown_at > STALL_SECONDS:
+                raise StoreUnavailable(
+                    "the node did not take a snapshot of the imported database",
+                    hint="check the disk and its free space",
+                )
+            await asyncio.sleep(POLL_SECONDS)  # The engine does not signal the end of a snapshot.
     finally:
         await database.close()

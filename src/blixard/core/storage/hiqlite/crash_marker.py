@@ -6,7 +6,7 @@ file that a clean shutdown removes. That test is wrong in both directions:
 - After a power loss shortly after a clean shutdown, the lock file may be gone although the database is incomplete. This
   module's marker is therefore removed only after the database has been synced.
 - If only the process was killed, the kernel still has all its writes, and rebuilding a million jobs would waste half a
-  minute. The engine instead replays its log from the last snapshot; requests already applied have no effect.
+  minute. The engine instead replays the end of its log; requests already applied have no effect.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from pathlib import Path
 
 import apsw
 
+from blixard.core.storage.hiqlite.disk import DATABASE, find_snapshot
 from blixard.errors import StoreUnavailable
 from blixard.filesystem import sync_path, sync_tree
 from blixard.locks import boot_id, is_free
@@ -27,8 +28,6 @@ UNLOCK_TIMEOUT = 5.0
 """How long startup waits for the threads of a previous run in this process to release their files."""
 _PROCESS = secrets.token_hex(8)
 """Identifies this process. A restart within it rebuilds the database, which old threads may still have open."""
-_SNAPSHOTS = "?" * 36
-"""Glob for snapshots, which are named by increasing UUIDs. Other files there are partial snapshots."""
 
 
 class CrashMarker:
@@ -38,7 +37,7 @@ class CrashMarker:
         self._data_dir = data_dir
         self._mark = data_dir / "running"
         self._state = data_dir / _STATE
-        self._database = self._state / "db" / "hiqlite.db"
+        self._database = data_dir / DATABASE
 
     def set(self) -> None:
         """Prepare for startup: wait until the directory is unlocked, and force a rebuild if data may have been lost.
@@ -46,7 +45,7 @@ class CrashMarker:
         Raises ``StoreUnavailable`` if another node is using the directory.
         """
         self._data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._wait_until_unlocked()
+        self.wait_until_unlocked()
         if self._mark.exists() and self._state.exists():
             if self._is_same_database_file():
                 (self._state / "lock").unlink(missing_ok=True)
@@ -80,7 +79,7 @@ class CrashMarker:
 
     def _has_newest_snapshot(self) -> bool:
         """Return whether the database is as recent as the latest snapshot, which may have arrived just before exit."""
-        newest = max((self._state / "snapshots").glob(_SNAPSHOTS), default=None)
+        newest = find_snapshot(self._data_dir)
         if newest is None:
             return True
         try:
@@ -92,7 +91,8 @@ class CrashMarker:
             return False
         return commit > snapshot_commit or position == snapshot_position
 
-    def _wait_until_unlocked(self) -> None:
+    def wait_until_unlocked(self) -> None:
+        """Raise ``StoreUnavailable`` if a node still uses the directory after ``UNLOCK_TIMEOUT``."""
         deadline = time.monotonic() + UNLOCK_TIMEOUT
         while held := next((name for name in _LOCKS if not is_free(self._data_dir / name)), None):
             if time.monotonic() > deadline:

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import shutil
 import time
 import weakref
 from collections.abc import Sequence
 from importlib.resources import files
 from importlib.resources.abc import Traversable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import blixard_hiqlite
@@ -22,6 +20,7 @@ from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.hiqlite.batching import RequestBatcher
 from blixard.core.storage.hiqlite.contact import POLL_SECONDS, LeaderMonitor
 from blixard.core.storage.hiqlite.crash_marker import CrashMarker
+from blixard.core.storage.hiqlite.disk import LOG_BYTES, DiskSpace, delete_stale_snapshots, measure_disk
 from blixard.core.storage.hiqlite.log import ReplicatedLog
 from blixard.core.storage.hiqlite.membership import find_members, remove_member, set_voters
 from blixard.core.storage.hiqlite.operations import (
@@ -43,11 +42,13 @@ if TYPE_CHECKING:
     from blixard_hiqlite import Settings, Status
 
 START_SECONDS = 60.0
-"""How long a starting node waits to be admitted to the cluster."""
+"""How long a starting node waits to be admitted to the cluster. Receiving a snapshot extends this time."""
 START_RETRY_SECONDS = 1.0
 CLOSE_SECONDS = 25.0
 """Timeout for a graceful shutdown, which takes the engine up to 20 s."""
 END_SECONDS = 5.0
+BINDING_REVISION = 2
+"""The revision of ``native/hiqlite``. An earlier binding works, but is slower and cannot handle a large store."""
 _LOGS = "logs"
 MEMBER_MARKER = "member"
 """Name of the file that records that the node has joined its cluster with this data directory."""
@@ -90,6 +91,8 @@ class HiqliteDatabase:
         async with self._lifecycle_lock:
             if self._monitor_task is None:
                 check_settings(self._settings)
+                if getattr(blixard_hiqlite, "REVISION", 1) < BINDING_REVISION:
+                    _log.warning("the cluster store is outdated; run `blixard cluster setup`, then restart this node")
                 self._running = await self._open()
                 self._monitor_task = asyncio.create_task(self._monitor(), name="blixard-cluster-keeper")
 
@@ -215,7 +218,7 @@ class HiqliteDatabase:
             reason = _find_failure(self._running, disk)
             if reason is not None:
                 await self._leave(reason)
-        elif disk.is_sufficient:
+        elif disk.free + disk.transient >= disk.needed_to_rejoin:
             await self._rejoin()
 
     async def _leave(self, reason: StoreUnavailable) -> None:
@@ -245,9 +248,11 @@ class HiqliteDatabase:
     async def _open(self) -> _RunningNode:
         make_private_directory(self._settings.data_dir)
         check_local(self._settings.data_dir)
+        await asyncio.to_thread(self._mark.wait_until_unlocked)
+        await asyncio.to_thread(delete_stale_snapshots, self._settings.data_dir)
         disk = await asyncio.to_thread(measure_disk, self._settings.data_dir)
         if disk.is_low:
-            raise _disk_full_error(disk)
+            raise _disk_full_error(disk, LOG_BYTES)
         running = _RunningNode(await self._start(), self._settings)
         try:
             await asyncio.to_thread(self._mark.mark_reusable)
@@ -397,8 +402,8 @@ async def _wait_for_leader(running: _RunningNode) -> None:
 
 def _find_failure(running: _RunningNode, disk: DiskSpace) -> StoreUnavailable | None:
     """Return the reason why this node cannot continue, or None."""
-    if disk.is_low:
-        return _disk_full_error(disk)
+    if disk.is_low and not disk.is_settling:
+        return _disk_full_error(disk, disk.needed_to_rejoin)
     if engine_error := running.node.trouble():
         return translate_engine_error(engine_error)
     if failure := running.contact.failure:
@@ -406,9 +411,10 @@ def _find_failure(running: _RunningNode, disk: DiskSpace) -> StoreUnavailable | 
     return None
 
 
-def _disk_full_error(disk: DiskSpace) -> StoreFull:
+def _disk_full_error(disk: DiskSpace, needed: int) -> StoreFull:
+    free, required = format_sizes(disk.free, needed)
     return StoreFull(
-        f"this node's disk is nearly full: {disk}",
+        f"this node's disk is nearly full: {free} available, {required} required",
         hint=(
             "free up disk space; the node will rejoin automatically. The other nodes keep running, and no "
             "acknowledged write is lost"
@@ -441,41 +447,6 @@ def to_engine_settings(settings: NodeSettings) -> Settings:
         "is_learner": settings.is_learner,
         "start_seconds": START_SECONDS,
     }
-
-
-LOG_FILES = 2
-"""Number of log files that must fit on disk. They are memory-mapped, so a full disk would kill the process."""
-REJOIN_FACTOR = 1.25
-"""A node that left for lack of disk space rejoins once this multiple of the required space is free."""
-_DATABASE = Path("state_machine/db/hiqlite.db")
-
-
-class DiskSpace(msgspec.Struct, frozen=True):
-    """Free and required bytes. A node needs space for the log and for a snapshot, which is a copy of the database."""
-
-    free: int
-    needed: int
-
-    @property
-    def is_low(self) -> bool:
-        return self.free < self.needed
-
-    @property
-    def is_sufficient(self) -> bool:
-        return self.free >= self.needed * REJOIN_FACTOR
-
-    def __str__(self) -> str:
-        free, needed = format_sizes(self.free, self.needed)
-        return f"{free} available, {needed} required"
-
-
-def measure_disk(data_dir: Path) -> DiskSpace:
-    """Return the free and required space for a node's data directory. Does blocking I/O."""
-    try:
-        database = (data_dir / _DATABASE).stat().st_size
-    except FileNotFoundError:
-        database = 0
-    return DiskSpace(shutil.disk_usage(data_dir).free, LOG_FILES * LOG_FILE_BYTES + database)
 
 
 class WatchRegistry:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import time
 from pathlib import Path
 
 import msgspec
@@ -14,6 +15,8 @@ LOG_BYTES = 2 * LOG_FILE_BYTES
 """Free space that a running node needs for its log."""
 REJOIN_BYTES = LOG_BYTES + LOG_FILE_BYTES // 2
 """More than ``LOG_BYTES``, so that a node which rejoins does not leave again immediately."""
+SETTLE_SECONDS = 5.0
+"""How long a deleted snapshot may take to free its space."""
 DATABASE = Path("state_machine/db/hiqlite.db")
 _SNAPSHOTS = Path("state_machine/snapshots")
 _COMPLETE = "?" * 36
@@ -26,9 +29,12 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
     free: int
     database: int
     wal: int
+    log_files: int
     snapshot: int
     transient: int
     """Snapshots that are being written, received or deleted. This space becomes free again."""
+    is_settling: bool
+    """Whether a snapshot has just been created or deleted, so that ``free`` may be too low."""
 
     @property
     def is_low(self) -> bool:
@@ -37,8 +43,8 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def needed_to_rejoin(self) -> int:
-        """A node that rejoins restores its snapshot, which passes through the WAL."""
-        return REJOIN_BYTES + self.snapshot
+        """A node that rejoins replaces its database with its snapshot, which passes through the WAL."""
+        return max(REJOIN_BYTES, 2 * self.snapshot - self.database - self.wal + LOG_FILE_BYTES)
 
     def get_reserved_bytes(self, reserve: int) -> int:
         """Return how much of the free space new jobs must leave for the log, snapshots and ``reserve``.
@@ -46,9 +52,9 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
         The space for snapshots also serves as the reserve, because a snapshot can wait.
         """
         snapshot_growth = max(self.database - self.snapshot, 0)
-        # The WAL keeps growing to about this size and starting over, which must not switch refusals on and off.
-        usual_wal = min(self.wal, LOG_FILE_BYTES)
-        return LOG_BYTES + max(reserve, self.database + snapshot_growth) - self.transient - usual_wal
+        # The WAL and a second log file come and go. They are what ``LOG_BYTES`` is kept for.
+        log_in_use = min(self.wal, LOG_FILE_BYTES) + (LOG_FILE_BYTES if self.log_files > 1 else 0)
+        return LOG_BYTES + max(reserve, self.database + snapshot_growth - log_in_use) - self.transient
 
 
 def measure_disk(data_dir: Path) -> DiskSpace:
@@ -58,8 +64,10 @@ def measure_disk(data_dir: Path) -> DiskSpace:
         free=shutil.disk_usage(data_dir).free,
         database=_get_size(data_dir / DATABASE),
         wal=_get_size(data_dir / f"{DATABASE}-wal"),
+        log_files=len(list(data_dir.glob("logs/*.wal"))),
         snapshot=0 if current is None else _get_size(current),
         transient=sum(map(_get_size, _list_others(data_dir, current))),
+        is_settling=_has_just_changed(data_dir / _SNAPSHOTS),
     )
 
 
@@ -78,6 +86,12 @@ def _list_others(data_dir: Path, current: Path | None) -> list[Path]:
     """Return the files that are neither the current snapshot nor its journal."""
     files = (data_dir / _SNAPSHOTS).glob("*")
     return [path for path in files if current is None or not path.name.startswith(current.name)]
+
+
+def _has_just_changed(directory: Path) -> bool:
+    with contextlib.suppress(FileNotFoundError):
+        return abs(time.time() - directory.stat().st_mtime) < SETTLE_SECONDS
+    return False
 
 
 def _get_size(path: Path) -> int:

@@ -51,6 +51,7 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     election_seconds: tuple[float, float] = (0.7, 0.9)
     """A follower starts an election after the longer time plus a random time in this range without a heartbeat."""
     entries_until_snapshot: int = 5_000
+    """Log entries between the snapshots of a small database. See ``native/hiqlite/src/snapshots.rs``."""
     tls: TlsFiles | None = None
     is_learner: bool = False
     """Join without a vote, until promoted by ``set_voters``. An existing member keeps its vote."""

@@ -48,6 +48,7 @@ TEST_PROGRAMS = {
     "ip",
     "mktemp",
     "mount",
+    "umount",
     "ps",
     "rm",
     "sh",

@@ -207,7 +207,8 @@ MAX_TOKENS = 10_000
 MAX_CLASSES = 100_000
 """Placement classes per namespace: distinct combinations of requirements and limit, fair-share and sticky keys.
 
-Only classes with unfinished jobs count, and only new classes are refused.
+Only classes with unfinished jobs count, and only new classes are refused. Child jobs are exempt, since parents that
+wait for room would hold the slots that are needed to make room.
 """
 MAX_CONCURRENCY = 1_000_000
 MAX_RATE_COUNT = 1_000_000

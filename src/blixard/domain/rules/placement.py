@@ -136,7 +136,13 @@ class FreeCapacity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def class_key(
-    namespace: str, spec: JobSpec, submitter: str, *, wants_own: bool = False, has_headers: bool = False
+    namespace: str,
+    spec: JobSpec,
+    submitter: str,
+    *,
+    wants_own: bool = False,
+    has_headers: bool = False,
+    is_long_run: bool = False,
 ) -> dict[str, str | int | float]:
     """Return the columns that identify a spec's placement class, with structured values as canonical JSON.
 
@@ -145,6 +151,8 @@ def class_key(
     requirements = spec.requirements
     worker_type = select_worker_type(spec.runtime, requirements.isolation, requirements.vm_mode)
     labels = requirements.labels | _required_features(spec) | ({WANTS_OWN: "yes"} if wants_own else {})
+    if is_long_run:
+        labels[LONG_RUNS_LABEL] = "yes"
     if has_headers:
         labels[_HEADERS] = "yes"
     if spec.grants.network and worker_type is WorkerType.MICROVM:

@@ -9,6 +9,9 @@ import pytest
 
 import blixard
 from blixard.core.storage.database import Statement
+from blixard.core.storage.repositories.all import STATEMENTS
+from blixard.core.storage.repositories.maintenance.repair import RepairRepository
+from blixard.domain.job_io.standard_input import INPUT_LOG
 from blixard.domain.lease import FinishedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_ATTEMPTS
@@ -168,6 +171,8 @@ async def test_attempts_and_logs_are_bounded(rig, monkeypatch):
     assert (await rig.detail(job_id)).attempts[0].attempt == MAX_ATTEMPTS
     await rig.plane.maintenance.prune_now(unused=False)
     assert deleted == list(range(1, MAX_ATTEMPTS + 2 - 100))
+    logs = [(NAMESPACE, job_id, attempt) for attempt in (1, deleted[-1], deleted[-1] + 1, INPUT_LOG)]
+    assert await RepairRepository(rig.plane.database, STATEMENTS).find_known_logs(logs) == logs[2:]
     deleted.clear()
     rig.clock.advance(400 * 86_400)
     await rig.plane.maintenance.prune_now(unused=False)
@@ -235,6 +240,32 @@ async def test_only_new_features_exclude_old_workers(rig, monkeypatch):
     assert await needs_label(lambda: len(echo.submit("x" * 10**6).result()))
     assert await needs_label(lambda: job().step_options(retries=1).step("a", int))
     assert not await needs_label(lambda: [job().step("a", int), job().step("b", int), echo.submit(1).result()])
+
+
+LONG_RUNS = "jobs WHERE class_id IN (SELECT id FROM long_run_classes)"
+
+
+@cluster_in_release
+async def test_adoption_keeps_the_label(rig, monkeypatch):
+    job_id = await rig.start(account)
+    await deposit(rig, job_id, range(2))
+    await rig.drain()
+    monkeypatch.setattr("blixard.core.services.dispatch.adoption._can_claim", lambda *_: False)
+    with monkeypatch.context() as old_release:
+        old_release.setattr("blixard.core.services.dispatch.adoption.LONG_RUNS_LABEL", "unknown")
+        assert await rig.plane.adoption.adopt(NAMESPACE, [job_id], "old") == 0
+    assert await rig.plane.adoption.adopt(NAMESPACE, [job_id], "new") == 1
+    assert await rig.count(LONG_RUNS) == await rig.count("class_counts WHERE n <> 0") == 1
+
+
+@cluster_in_release
+async def test_reopened_child_keeps_the_label(rig):
+    bodies["child"] = lambda *again: echo.submit("a").result() if again else job().continue_as_new("child", 1)
+    broken.add("a")
+    failed = await rig.run(lambda: flow.submit("child").result())
+    broken.clear()
+    assert value_of(await rig.retry(failed.id)) == "a"
+    assert await rig.count(LONG_RUNS) == 1
 
 
 LIMITS = {

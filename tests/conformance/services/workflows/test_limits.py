@@ -154,3 +154,9 @@ async def test_durable_state_counts_as_storage_until_it_is_pruned(rig, table):
     for _ in range(2):
         await rig.plane.maintenance.prune_now(unused=False)
     assert not await core.database.read(Statement("rows", f"SELECT 1 FROM {table}"))
+
+
+@cluster_in_release
+async def test_class_cap_exempts_children(rig):
+    rig.plane._core.placement._max_classes = 1
+    assert await rig.result(lambda: echo.submit(1).result()) == 1

@@ -28,6 +28,7 @@ from blixard.core.storage.sqlite.migrator import is_up_to_date, load_migrations,
 from blixard.domain.dependency import Dependency
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.log import LogRecord
+from blixard.domain.job_limits import Share
 from blixard.domain.payload import CommandPayload, FunctionPayload
 from blixard.domain.spec import JobSpec
 from blixard.errors import ConfigError, Conflict, StoreDamaged, StoreFull, StoreUnavailable
@@ -311,3 +312,15 @@ def test_each_state_of_the_schema_is_known_by_its_tables() -> None:
             assert is_up_to_date(connection, files("blixard.core.storage") / "migrations") == (count == len(migrations))
         connection.execute("CREATE TABLE newer (id INTEGER)")
         assert not restore_migrations(connection)
+
+
+async def test_lost_queues_and_shares_are_restored(tmp_path):
+    data = tmp_path / "data"
+    spec = JobSpec(name="j", payload=CommandPayload(argv=("true",)), queue="mail", share=Share("a"))
+    async with EmbeddedClient(Settings(storage=StorageSettings(data_dir=data))) as client:
+        await client.submit_many(SubmitRequest(spec=spec, jobs=[NewJob()]))
+    for table in ("queues", "shares"):
+        spoil_table(data / "blixard.db", table)
+    await bring_out(data, tmp_path / "new")
+    with closing(apsw.Connection(str(tmp_path / "new" / "blixard.db"))) as connection:
+        assert connection.execute("SELECT queue, key FROM share_turns").fetchall() == [("mail", "a")]

@@ -13,7 +13,7 @@ from blixard.core.services.dispatch.placement import PlacementService
 from blixard.core.storage.repositories.adoption import AdoptionRepository, UnclaimedJob
 from blixard.core.storage.repositories.sessions import SessionRepository
 from blixard.domain.rules.batch import is_batch_id
-from blixard.domain.rules.placement import PlacementClass, list_mismatches
+from blixard.domain.rules.placement import LONG_RUNS_LABEL, PlacementClass, list_mismatches
 from blixard.domain.worker import SessionState, WorkerSession
 
 BATCH_SIZE = 1_000
@@ -87,8 +87,12 @@ class AdoptionService:
         count = 0
         for (spec_id, class_id), seqs in groups.items():
             spec = specs[spec_id]
-            stored = self._placement.cached_spec(namespace, spec, submitter)
-            stored = stored or await self._placement.store(namespace, spec, submitter)
+            old_class = await self._placement.find_class(class_id)
+            is_long_run = old_class is not None and LONG_RUNS_LABEL in old_class.labels
+            stored = None if is_long_run else await self._placement.cached_spec(namespace, spec, submitter)
+            stored = stored or await self._placement.store(
+                namespace, spec, submitter, is_long_run=is_long_run, is_capped=False
+            )
             count += await self._adoption.adopt(seqs, class_id, stored)
         return count
 

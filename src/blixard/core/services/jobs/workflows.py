@@ -256,14 +256,19 @@ class WorkflowService:
         if stopping or not marked:
             return stopping
         stored, jobs, options = workflow.stored, {}, {}
+        variants = {known[job_id].is_long_run for job_id in marked}
         for request in requests:
-            spec, retry = (
-                await self._submissions.store_spec(stored.namespace, request, stored.submitter),
-                request.spec.retry,
-            )
+            retry = request.spec.retry
+            specs = {
+                is_long_run: await self._submissions.store_spec(
+                    stored.namespace, request, stored.submitter, is_long_run=is_long_run
+                )
+                for is_long_run in variants
+            }
             for job_id, job in assign_ids(request)[0]:
                 if job_id in known and known[job_id].runs_again:
                     jobs[job_id] = job
+                    spec = specs[known[job_id].is_long_run]
                     options[job_id] = SpecColumns(
                         spec.id, spec.class_id, job.priority, retry.retries, request.spec.max_lost
                     )

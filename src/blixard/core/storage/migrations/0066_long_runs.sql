@@ -119,3 +119,14 @@ CREATE TRIGGER jobs_continued AFTER UPDATE OF continuations ON job_histories BEG
         SELECT seq FROM job_signals WHERE job = NEW.job AND name = '' ORDER BY seq DESC LIMIT 1 OFFSET 10000
     );
 END;
+
+CREATE VIEW long_run_classes AS SELECT id FROM placement_classes WHERE labels ->> '$."blixard-long-runs"' IS NOT NULL;
+
+-- Release 0.4 drops the label when it adopts or reopens a job, and would then run it with its original arguments. Skip such a job.
+-- Adoption has already moved it between the counters, so move it back.
+CREATE TRIGGER long_run_kept BEFORE UPDATE OF class_id ON jobs
+WHEN EXISTS (SELECT 1 FROM long_run_classes WHERE id = OLD.class_id) AND NOT EXISTS (SELECT 1 FROM long_run_classes WHERE id = NEW.class_id) BEGIN
+    UPDATE class_counts SET n = n + iif(class_id = OLD.class_id, 1, -1)
+    WHERE class_id IN (OLD.class_id, NEW.class_id) AND state = OLD.state AND OLD.state IN ('pending', 'blocked');
+    SELECT RAISE(IGNORE);
+END;

@@ -41,6 +41,13 @@ INSERT INTO batch_counts (namespace, batch, state, n)
 SELECT namespace, batch, state, count(*) FROM jobs WHERE batch IS NOT NULL GROUP BY 1, 2, 3;
 """
 _RESET_LANES = """
+INSERT INTO queues (namespace, name, created_at)
+SELECT namespace, queue, min(created_at) FROM placement_classes
+WHERE id IN (SELECT class_id FROM specs) GROUP BY namespace, queue
+ON CONFLICT DO NOTHING;
+INSERT INTO shares (namespace, queue, key, served)
+SELECT namespace, queue, share, 0 FROM placement_classes WHERE share <> ''
+ON CONFLICT DO NOTHING;
 DELETE FROM keyed_counts;
 UPDATE limit_keys SET leased = 0;
 DELETE FROM due_classes;

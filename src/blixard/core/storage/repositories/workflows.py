@@ -38,6 +38,8 @@ class ChildMark(msgspec.Struct, frozen=True):
 
     runs_again: bool
     is_stopping: bool
+    is_long_run: bool
+    """Whether the child's class has ``LONG_RUNS_LABEL``."""
 
 
 class WorkflowRepository(Repository):
@@ -67,7 +69,7 @@ class WorkflowRepository(Repository):
     async def find_children(self, workflow: StoredWorkflow, ids: Sequence[str]) -> dict[str, ChildMark]:
         """Return those of the jobs that are children of the workflow."""
         rows = await self._database.read(self._sql["find_workflow_children"], _params(workflow, ids))
-        return {as_text(row[0]): ChildMark(bool(row[1]), bool(row[2])) for row in rows}
+        return {as_text(row[0]): ChildMark(bool(row[1]), bool(row[2]), bool(row[3])) for row in rows}
 
     def require_lease(self, workflow: StoredWorkflow, lease: ParentLease) -> tuple[Statement, Params]:
         """Return a write that raises ``ConstraintFailed`` if the attempt is over or was cancelled."""

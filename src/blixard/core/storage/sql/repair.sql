@@ -34,5 +34,6 @@ WITH changed AS MATERIALIZED (
 SELECT DISTINCT r.digest FROM owners CROSS JOIN blob_refs AS r ON r.namespace = owners.namespace AND r.owner = owners.owner;
 
 -- name: find_known_logs
--- The positions of the logs whose jobs exist; :keys is [[namespace, job id, attempt], …]. The leader answers, since the other logs are deleted.
-SELECT wanted.key FROM json_each(:keys) AS wanted CROSS JOIN jobs AS j ON j.namespace = wanted.value ->> 0 AND j.id = wanted.value ->> 1;
+-- The positions of the unpruned logs whose jobs exist; :keys is [[namespace, job id, attempt], …]. The leader answers, since the other logs are deleted.
+SELECT wanted.key FROM json_each(:keys) AS wanted CROSS JOIN jobs AS j ON j.namespace = wanted.value ->> 0 AND j.id = wanted.value ->> 1
+WHERE wanted.value ->> 2 NOT BETWEEN 1 AND j.pruned_logs;

@@ -32,8 +32,9 @@ WHERE c.parent = :workflow
 GROUP BY 1 ORDER BY min(c.child) LIMIT :limit OFFSET :offset;
 
 -- name: find_workflow_children
--- Those of the given jobs that are children of the workflow: id, whether it runs again, and whether it is being cancelled.
-SELECT j.id, c.runs_again, j.finished_at IS NULL AND j.cancel_requested_at IS NOT NULL
+-- Those of the given jobs that are children of the workflow: id, whether it runs again, whether it is being cancelled, and whether it is a long run.
+SELECT j.id, c.runs_again, j.finished_at IS NULL AND j.cancel_requested_at IS NOT NULL,
+    EXISTS (SELECT 1 FROM long_run_classes WHERE id = j.class_id)
 FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
 CROSS JOIN children AS c ON c.parent = :workflow AND c.child = j.seq;
 

@@ -28,7 +28,7 @@ class RepairRepository(Repository):
         return first_column(rows)
 
     async def find_known_logs(self, keys: Sequence[LogKey]) -> list[LogKey]:
-        """Return those of the logs whose jobs exist."""
+        """Return those of the logs whose jobs exist, except the pruned logs of continued workflows."""
         if not keys:
             return []
         rows = await self._database.read(self._sql["find_known_logs"], {"keys": encode(keys)})

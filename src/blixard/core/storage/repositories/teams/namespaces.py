@@ -18,6 +18,7 @@ _REMOVALS = (
     "delete_outboxes_of_namespace",
     "delete_webhooks_of_namespace",
     "delete_limits_of_namespace",
+    "reset_shares_of_namespace",
     "delete_queues_of_namespace",
     "delete_batches_of_namespace",
     "delete_specs_of_namespace",

@@ -83,6 +83,10 @@ DELETE FROM webhooks WHERE namespace = :name;
 -- Its limits.
 DELETE FROM limits WHERE namespace = :name;
 
+-- name: reset_shares_of_namespace
+-- Its shares stay as long as their classes, and a new queue's virtual time starts at zero.
+UPDATE shares SET served = 0 WHERE namespace = :name AND served > 0;
+
 -- name: delete_queues_of_namespace
 -- Its queues.
 DELETE FROM queues WHERE namespace = :name;

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import heapq
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any  # Replies are arbitrary JSON.
@@ -29,6 +30,8 @@ from blixard.job.step_errors import dump_error, load_error
 
 Ask = Callable[[str, object], Awaitable[Any]]
 ORDER_HINT = "every attempt must run the same steps; compute changing values inside a step, and use sorted() on sets"
+_CONCURRENT = "+"
+"""Replaces the first character of an object digest once several tasks or threads have made the call."""
 _STORED_ERROR_HINT = (
     "a step raises its stored error again until the job is retried; to retry the step itself, use "
     "current_job().step_options(retries=3).step(...)"
@@ -55,6 +58,9 @@ class StepRecords:
         """By name, the highest position that a call has matched by its arguments."""
         self._lent: set[Hashable] = set()
         """The exact keys of the records that calls with other objects have used."""
+        self._first_callers: dict[Hashable, object] = {}
+        self._concurrent: set[Hashable] = set()
+        """The keys of the calls that several tasks or threads have made within one attempt."""
         self._used: set[int] = set()
         self._next = 0
         """The lowest position that this attempt has not used."""
@@ -66,6 +72,8 @@ class StepRecords:
             self._enqueue(_call_key(record), record)
             if record.object_digest is not None:
                 self._enqueue(_exact_key(record), record)
+                if record.object_digest.startswith(_CONCURRENT):
+                    self._concurrent.add(_call_key(record))
 
     def _read_records(self) -> list[StepRecord]:
         records: list[StepRecord] = []
@@ -93,6 +101,10 @@ class StepRecords:
         digest, object_digest = self._digest(arguments)
         with self._lock:
             call = StepRecord(self._next, kind, name, digest, object_digest=object_digest, names=names)
+            if object_digest is not None:
+                self._record_caller(call)
+                if _call_key(call) in self._concurrent:
+                    object_digest = _CONCURRENT + object_digest[1:]
             record = self._match_equal(call) or self._match_changed(call)
             check_step(record.position, name)
             self._used.add(record.position)
@@ -108,15 +120,24 @@ class StepRecords:
             return fingerprint.digest, None
         return fingerprint.digest, self._objects.digest(fingerprint.objects)
 
+    def _record_caller(self, call: StepRecord) -> None:
+        caller = _get_caller()
+        if self._first_callers.setdefault(_call_key(call), caller) is not caller:
+            self._concurrent.add(_call_key(call))
+
     def _match_equal(self, call: StepRecord) -> StepRecord | None:
-        """Return the oldest record with equal plain arguments, preferring one whose objects are equal too."""
-        record = self._find(_exact_key(call))
-        if record is None:
-            if _exact_key(call) in self._lent:
+        """Return the oldest record with equal plain arguments. Concurrent calls prefer one with equal objects.
+
+        Sequential calls do not: their order is reliable, whereas a replay may load an object that a step has changed.
+        """
+        record = None
+        if _call_key(call) in self._concurrent:
+            record = self._find(_exact_key(call))
+            if record is None and _exact_key(call) in self._lent:
                 raise _mixed_up_error(call)
-            record = self._find(_call_key(call))
-            if record is not None and record.object_digest is not None and record.state != "retried":
-                self._lent.add(_exact_key(record))
+        record = record or self._find(_call_key(call))
+        if record and record.object_digest and record.state != "retried" and _exact_key(record) != _exact_key(call):
+            self._lent.add(_exact_key(record))
         if record is not None and call.digest is not None and not self._is_journaled:
             self._reached[call.name] = max(record.position, self._reached.get(call.name, 0))
         return record
@@ -220,7 +241,15 @@ def _call_key(record: StepRecord) -> Hashable:
 
 
 def _exact_key(record: StepRecord) -> Hashable:
-    return record.kind, record.name, record.digest, record.object_digest
+    return record.kind, record.name, record.digest, (record.object_digest or "")[1:]
+
+
+def _get_caller() -> object:
+    """Return the current task, or else the current thread."""
+    if asyncio := sys.modules.get("asyncio"):  # Importing it would slow down synchronous jobs.
+        with contextlib.suppress(RuntimeError):  # No event loop is running.
+            return asyncio.current_task()
+    return threading.current_thread()
 
 
 def _mixed_up_error(call: StepRecord) -> StepChanged:

@@ -41,12 +41,43 @@ async def replay(rig, work, **options):
 
 @pytest.mark.parametrize("make", [Document, Slotted, types.SimpleNamespace])
 async def test_objects_break_ties(rig, make):
-    def work():
-        documents = [make(author=Author(name=name)) for name in ("ab" if job().attempt == 1 else "ba")]
-        return [job().step("read", lambda each: echo(each.author.name), document) for document in documents]
+    async def read(document):
+        return echo(document.author.name)
 
-    assert value_of(await replay(rig, work, workflow=False)) == ["b", "a"]
+    async def body():
+        documents = [make(author=Author(name=name)) for name in ("ab" if job().attempt == 1 else "ba")]
+        names = await asyncio.gather(*(job().step_async("read", read, document) for document in documents))
+        job().sleep(1)
+        return names
+
+    sleeping = await rig.run(body, workflow=False)
+    assert value_of(await rig.advance(sleeping.id, 2)) == ["b", "a"]
     assert calls == ["a", "b"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_sequential_steps_keep_their_order(rig, is_async):
+    def load_order():
+        return types.SimpleNamespace(status="paid" if calls else "new")
+
+    def advance(order):
+        return echo(order.status)
+
+    async def advance_async(order):
+        return advance(order)
+
+    def body():
+        statuses = [job().step("advance", advance, load_order()) for _ in range(2)]
+        job().sleep(1)
+        return statuses
+
+    async def body_async():
+        statuses = [await job().step_async("advance", advance_async, load_order()) for _ in range(2)]
+        job().sleep(1)
+        return statuses
+
+    sleeping = await rig.run(body_async if is_async else body, workflow=False)
+    assert value_of(await rig.advance(sleeping.id, 2)) == calls == ["new", "paid"]
 
 
 async def test_changing_objects_still_match(rig):

@@ -1,5 +1,6 @@
 """Commands, scripts and functions get the whole packages of their local projects."""
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -125,3 +126,24 @@ def test_data_files_are_reported_once(monkeypatch):
 def test_declared_include(value, expected):
     source = f"FILES = ['sql']\n@app.job(include={value})\ndef run(): ..."
     assert read_included(pack({"flow.py": source.encode()}), Path("/code"), "flow:run") == expected
+
+
+@pytest.mark.parametrize("options", [[], ["--separate-git-dir=.git/nested"]], ids=["directory", "file"])
+def test_ignored_files_of_a_nested_repository(options):
+    subprocess.run(["git", "init"], check=True)
+    subprocess.run(["git", "init", *options, "src/own_shop/sql"], check=True)
+    write("src/own_shop/sql/.gitignore", "key.json")
+    write("src/own_shop/sql/key.json")
+    assert list_uploaded() == PACKAGE
+
+
+@pytest.mark.parametrize("rules", [".gitignore", "src/own_shop/sql/.gitignore"])
+@pytest.mark.parametrize("has_git", [True, False])
+def test_git_cannot_answer(rules, has_git, monkeypatch):
+    write(".git", "damaged")
+    write(rules, "a.sql")
+    if not has_git:
+        monkeypatch.setenv("PATH", "missing")
+    assert list_uploaded() == {"own_shop/__init__.py"}
+    assert f"{rules} ignores; make `git status` work" in notices.describe_upload(bundle_job().project)
+    assert set(get_bundler().bundle_command().files) == PACKAGE

@@ -68,13 +68,15 @@ def list_roots(project: Path) -> list[Path]:
     return [root for root in roots if root.is_dir()]
 
 
-def _list_package_files(found: Collection, modules: Iterable[Found], watched: set[Path]) -> Iterator[Found]:
+def _list_package_files(
+    found: Collection, modules: Iterable[Found], watched: set[Path], strict: bool
+) -> Iterator[Found]:
     for directory in sorted(found.projects):
         manifest = found.read_toml(directory / MANIFEST)
         if _get_strings(manifest, "project.name") != ["blixard"]:
             project = _Project(directory.resolve(), manifest, is_installed=directory in found.stubs)
             for root in reversed(project.roots):
-                yield from project.list_files(root, modules, watched)
+                yield from project.list_files(root, modules, watched, strict=strict)
 
 
 class _Project:
@@ -94,7 +96,7 @@ class _Project:
             self._names.add(re.sub(r"[-.]", "_", name))
             self._names.add(re.split(r"[-_.]", name)[0])  # acme-tools may be in the namespace package acme.
 
-    def list_files(self, root: Path, modules: Iterable[Found], watched: set[Path]) -> Iterator[Found]:
+    def list_files(self, root: Path, modules: Iterable[Found], watched: set[Path], *, strict: bool) -> Iterator[Found]:
         """Yield the files of the packages in an import root. ``watched`` collects the paths that affect the result."""
         imported_from: dict[str, set[Path]] = {}
         for path, base in modules:
@@ -109,7 +111,7 @@ class _Project:
             return True
 
         watched.add(self._directory / ".gitignore")
-        for path in list_sources(root, select):
+        for path in list_sources(root, select, strict=strict):
             bases = imported_from.get(path.relative_to(root).parts[0], set())
             if self._is_installed or root in bases:
                 yield path, root

@@ -16,7 +16,8 @@ _EXCLUDE = "list files that jobs do not need in pyproject.toml, as exclude = [..
 def describe_upload(project: ProjectFiles) -> str | None:
     """Return a notice if the packages were left out, or have data files that this user was not told about before."""
     if project.problem is not None:
-        return f"the project's packages are not uploaded, except for imported modules: {project.problem}; {_EXCLUDE}"
+        hint = project.hint or _EXCLUDE
+        return f"the project's packages are not uploaded, except for imported modules: {project.problem}; {hint}"
     new = _record_files(project.data) if project.data else []
     if not new:
         return None

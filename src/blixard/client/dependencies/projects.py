@@ -15,6 +15,7 @@ from urllib.parse import quote
 from blixard.client.dependencies.collection import Collection, file_error, join_path, to_local_path
 from blixard.domain.image import PASSWORD_HINT
 from blixard.domain.values.dependency_files import CONFIG_FILES, PROJECT, PackageIndex, Table, list_indexes
+from blixard.execution.bundling.archive import UncheckedFilesError
 from blixard.greenlets import unpatched
 
 MANIFEST = "pyproject.toml"
@@ -148,28 +149,39 @@ def _add_sources(found: Collection, directory: Path, manifest: Table) -> None:
     found.files.notes.append(note)
 
 
-def _run_git(directory: Path, *arguments: str) -> str:
-    """Return Git's output, or an empty string if it fails."""
+def _run_git(directory: Path, *arguments: str) -> str | None:
+    """Return Git's output, or None if it fails."""
     with contextlib.suppress(OSError, subprocess.SubprocessError):
         command = ["git", *arguments]
         done = unpatched(subprocess.run)(command, cwd=directory, capture_output=True, timeout=60, check=False)
-        return "" if done.returncode else os.fsdecode(done.stdout)
-    return ""
+        return None if done.returncode else os.fsdecode(done.stdout)
+    return None
 
 
 def _find_tag(directory: Path) -> str:
     """Return the latest release's tag. Counting the commits since then would rebuild the image for each."""
-    return _run_git(directory, "describe", "--tags", "--abbrev=0", "--match=[0-9]*", "--match=v[0-9]*").strip()
+    tag = _run_git(directory, "describe", "--tags", "--abbrev=0", "--match=[0-9]*", "--match=v[0-9]*")
+    return (tag or "").strip()
 
 
-def list_sources(directory: Path, select: Callable[[Path], bool] = lambda _: True) -> Iterator[Path]:
+def list_sources(
+    directory: Path, select: Callable[[Path], bool] = lambda _: True, *, strict: bool = False
+) -> Iterator[Path]:
     """Yield a project's files, except for hidden files, environments, and what Git ignores.
 
-    ``select`` can reject further files and directories.
+    ``select`` can reject further files and directories. If Git cannot apply a .gitignore to a file, the file is
+    yielded, or with ``strict``, ``UncheckedFilesError`` is raised.
     """
-    output = _run_git(directory, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
-    ignored = {directory / name for name in output.split("\0") if not name.endswith("version.py")}
+    ignored: set[Path] = set()
+    is_checked: dict[Path, bool] = {}
     for parent, directories, names in os.walk(directory):
+        here = Path(parent)
+        if here == directory or ".git" in (*directories, *names):  # Git does not look into nested repositories.
+            output = _run_git(here, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
+            ignored.update(here / name for name in (output or "").split("\0") if not name.endswith("version.py"))
+            is_checked[here] = output not in {None, "./\0"}  # Nor does it look into an ignored directory.
+        else:
+            is_checked[here] = is_checked[here.parent]
         for entries in (directories, names):
             entries[:] = [
                 name
@@ -178,8 +190,20 @@ def list_sources(directory: Path, select: Callable[[Path], bool] = lambda _: Tru
                 and select(Path(parent, name))
                 and not Path(parent, name, "pyvenv.cfg").exists()
             ]
+        if strict and names and not is_checked[here] and (rules := _find_gitignore(here)):
+            raise UncheckedFilesError(f"Git cannot tell which files {rules} ignores")
         paths = (Path(parent, name) for name in names)
         yield from (path for path in paths if path.is_file() and path.resolve().is_relative_to(directory.resolve()))
+
+
+def _find_gitignore(directory: Path) -> Path | None:
+    """Return the nearest .gitignore in or above a directory, without leaving its repository."""
+    for each in (directory, *directory.parents):
+        if (each / ".gitignore").is_file():
+            return each / ".gitignore"
+        if (each / ".git").exists():
+            break
+    return None
 
 
 def _find_version(found: Collection, directory: Path, manifest: Table) -> str:

@@ -24,6 +24,10 @@ MAX_ARCHIVE_BYTES = MAX_BUNDLE_BYTES + MAX_BUNDLE_FILES * 2_048 + MIB
 MAX_LISTED_FILES = 5
 
 
+class UncheckedFilesError(Exception):
+    """A project has ignore rules that Git cannot apply, so its files may include private ones."""
+
+
 class ProjectFiles(msgspec.Struct, frozen=True, kw_only=True):
     """What the packages of local projects add to the files that a job imports or includes."""
 
@@ -35,6 +39,8 @@ class ProjectFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The local paths of those that are not Python code."""
     problem: str | None = None
     """Why the packages could not be added."""
+    hint: str | None = None
+    """How to solve the problem, unless that is by excluding files."""
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):

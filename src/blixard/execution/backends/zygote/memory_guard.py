@@ -61,7 +61,7 @@ class MemoryGuard:
         if self._rule is None or time.monotonic() < self._next_at:
             return
         cpu_time = time.process_time()
-        usage = {pid: found for pid in self._list_processes() if (found := _read_usage(f"/proc/{pid}/status"))}
+        usage = {pid: found for pid in self._list_processes() if (found := _read_process(pid, "status"))}
         # A Python job starts with the zygote's memory, as this process did.
         allowed = self._rule.limit_mb * MIB + _count_private(_read_usage("/proc/self/status")) + SLACK_BYTES
         above = [pid for pid in usage if _count_private(usage[pid]) > allowed]
@@ -102,7 +102,7 @@ class MemoryGuard:
         private = shared = 0
         for pid in usage:
             # A process that hides its mappings counts in full.
-            found = _read_usage(f"/proc/{pid}/smaps_rollup") or _read_usage(f"/proc/{pid}/status")
+            found = _read_process(pid, "smaps_rollup") or _read_process(pid, "status")
             private += found.get(b"Pss_Anon", 0) + found.get(b"SwapPss", 0) + _count_private(found)
             shared += found.get(b"Pss_Shmem", 0) + found.get(b"RssShmem", 0)
         return private + max(shared, files)  # A mapped file is part of both.
@@ -134,6 +134,17 @@ class MemoryGuard:
 
 def _count_private(usage: Usage) -> int:
     return usage.get(b"RssAnon", 0) + usage.get(b"VmSwap", 0)
+
+
+def _read_process(pid: int, name: str) -> Usage:
+    """Return the sizes in a process's file of /proc. Once its main thread has exited, only other threads have them."""
+    if usage := _read_usage(f"/proc/{pid}/{name}"):
+        return usage
+    with contextlib.suppress(OSError):  # The process has exited.
+        for task in os.listdir(f"/proc/{pid}/task"):
+            if usage := _read_usage(f"/proc/{pid}/task/{task}/{name}"):
+                return usage
+    return {}
 
 
 def _read_usage(path: str) -> Usage:

@@ -203,3 +203,16 @@ def test_damaged_forgeries_run_nothing():
             load_error(bytes(data))
     gc.collect()
     assert calls == []
+
+
+@pytest.mark.parametrize("is_old", [True, False])
+def test_unknown_bases_name_the_import(is_old, tmp_path, monkeypatch, capsys):
+    (tmp_path / "lazy_bank.py").write_text("class Declined(OSError): ...")
+    monkeypatch.syspath_prepend(tmp_path)
+    if is_old:  # Without a loader, errors are stored as in release 0.4.
+        monkeypatch.setattr(step_errors, "_loaders", [])
+    data = dump_error(__import__("lazy_bank").Declined())
+    del sys.modules["lazy_bank"]
+    load_plain_error(data)
+    assert "lazy_bank" not in sys.modules
+    assert ("add 'import lazy_bank'" in capsys.readouterr().err) == is_old

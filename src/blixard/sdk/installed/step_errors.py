@@ -15,6 +15,7 @@ import zoneinfo
 from types import FunctionType, MemberDescriptorType
 from typing import Any  # A pickle holds arbitrary values.
 
+from blixard.job.calls import warn
 from blixard.job.step_errors import _create, _create_validation_error, _Omitted
 from blixard.sdk.installed.inert_pickle import Call, parse
 from blixard.sdk.installed.plain_classes import (
@@ -150,6 +151,12 @@ class _Builder:
         names = self._descriptions[error][2] if error in self._descriptions else []
         error_bases = tuple(filter(is_error_class, map(find_class, names)))
         module, _, name = stored.name.partition(":")
+        if not error_bases and module not in sys.modules:
+            statement = f"import {module}"
+            warn(
+                f"a step's stored {name!r} is replayed as a plain Exception, so handlers for its base classes do not "
+                f"catch it; add {statement!r} at the top of the job's module"
+            )
         return _make_error_class(module, name, error_bases or (Exception,), self._get_text(error))
 
     def _get_text(self, call: Call | None) -> str | None:

@@ -86,3 +86,10 @@ async def test_odd_lines_stay_one_printable_line(caplog, line):
     (record,) = caplog.records
     assert _EventFormatter(as_json=False, has_colors=False).format(record).isprintable()
     assert "event" in json.loads(_EventFormatter(as_json=True, has_colors=False).format(record))
+
+
+@pytest.mark.parametrize("name", ["DB_PASS", "MYSQL_PWD", "STRIPE_APIKEY", "API_TOKEN_PROD", "PGPASSWORD", "SSH_KEY"])
+async def test_secret_names(caplog, name):
+    others = dict.fromkeys(["PWD", "OLDPWD", "API_TOKEN_FILE", "PROXY_BYPASS", "MAX_TOKENS"], "/srv/shop")
+    write(AppLog({name: "made-up", **others}), b"made-up /srv/shop\n")
+    assert caplog.messages == ["*** /srv/shop"]

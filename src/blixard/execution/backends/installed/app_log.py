@@ -33,7 +33,8 @@ SLICE_SECONDS = 0.005
 """Time for which logging may occupy the event loop, which also renews the leases."""
 FLUSH_SECONDS = 2.0
 MAX_TOKENS = 8
-_SECRET_NAME = re.compile(r"(TOKEN|SECRET|PASSWORD|_KEY)$", re.IGNORECASE)
+_SECRET_NAME = re.compile(r"(TOKEN|SECRET|PASSWORD|PASSWD|API_?KEY|_PASS|_PWD)(_|$)|_KEY$", re.IGNORECASE)
+_PATH_NAME = re.compile(r"_(FILE|PATH|DIR)$", re.IGNORECASE)
 _URL_PASSWORD = re.compile(r"://[^/:\s]*:([^/\s]+)@")
 _FAILURES = frozenset({OutcomeKind.FAILED, OutcomeKind.TIMED_OUT, OutcomeKind.LOST})
 _PROCESS_LOGGER = f"{__name__}.process"
@@ -166,7 +167,7 @@ class AppLog:
 def _find_secrets(environment: Mapping[str, str]) -> Iterator[str]:
     for name, raw in environment.items():
         value = re.sub("[\udc80-\udcff]", "\n", raw)  # The parts between undecodable bytes are masked separately.
-        if _SECRET_NAME.search(name):
+        if _SECRET_NAME.search(name) and not _PATH_NAME.search(name):
             yield value
         for password in _URL_PASSWORD.findall(value):
             yield password

@@ -54,9 +54,12 @@ def test_entry_point_and_data_files(shop):
     expected = shop.run("uv run --isolated job.py").stdout
     shop.run("git init")
     shop.write({".gitignore": "private.sql", "src/shop/sql/private.sql": "ignored"})
+    shop.run("git init --separate-git-dir=.git/nested src/shop/nested")  # as in a submodule
+    shop.write({"src/shop/nested/.gitignore": "key.json", "src/shop/nested/key.json": "ignored"})
     done = shop.run(f"blixard run {PROJECT} job.py")
     assert done.stdout == expected == "['first', 'second']\n"
     assert "src/shop/sql/a.sql, src/shop/sql/b.sql;" in done.stderr
+    assert "key.json" not in done.stderr
 
 
 def test_map_of_0_4_resumes(shop):

@@ -1,6 +1,5 @@
 """Commands, scripts and functions get the whole packages of their local projects."""
 
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -126,15 +125,6 @@ def test_data_files_are_reported_once(monkeypatch):
 def test_declared_include(value, expected):
     source = f"FILES = ['sql']\n@app.job(include={value})\ndef run(): ..."
     assert read_included(pack({"flow.py": source.encode()}), Path("/code"), "flow:run") == expected
-
-
-@pytest.mark.parametrize("options", [[], ["--separate-git-dir=.git/nested"]], ids=["directory", "file"])
-def test_ignored_files_of_a_nested_repository(options):
-    subprocess.run(["git", "init"], check=True)
-    subprocess.run(["git", "init", *options, "src/own_shop/sql"], check=True)
-    write("src/own_shop/sql/.gitignore", "key.json")
-    write("src/own_shop/sql/key.json")
-    assert list_uploaded() == PACKAGE
 
 
 @pytest.mark.parametrize("rules", [".gitignore", "src/own_shop/sql/.gitignore"])

@@ -177,6 +177,7 @@ ORDER BY position DESC LIMIT 1;
 INSERT INTO job_histories (job, code_changed_at)
 SELECT j.seq, :now FROM jobs AS j CROSS JOIN specs AS s ON s.id = j.spec_id
 WHERE j.namespace = :namespace AND j.id = :id AND j.finished_at IS NOT NULL AND s.body ->> '$.workflow'
+ORDER BY j.seq
 ON CONFLICT (job) DO UPDATE SET code_changed_at = excluded.code_changed_at;
 
 -- name: has_failed_child
@@ -229,6 +230,7 @@ ON CONFLICT (class_id, state) DO UPDATE SET n = n + :change;
 -- Store a job's spec in another class, with the same digest, so that a repeated submission still matches it.
 INSERT INTO specs (namespace, digest, class_id, name, body, created_at)
 SELECT s.namespace, s.digest, :class_id, s.name, s.body, :now FROM jobs AS j CROSS JOIN specs AS s ON s.id = j.spec_id WHERE j.seq = :workflow
+ORDER BY j.seq
 ON CONFLICT (namespace, digest, class_id) DO UPDATE SET created_at = excluded.created_at;
 
 -- name: move_running_job

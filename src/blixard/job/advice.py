@@ -8,6 +8,12 @@ import math
 from blixard.domain.step import is_history_limit
 from blixard.errors import InvalidRequest
 
+STORED_ERROR_NOTE = "\nThe step raised this error in an earlier attempt:\n"
+_STORED_ERROR_HINT = (
+    "a step raises its stored error again until the job is retried; to retry the step itself, use "
+    "current_job().step_options(retries=3).step(...)"
+)
+
 
 class NonRetryable(Exception):
     """Raise this exception, or a subclass, to fail the job without further retries."""
@@ -44,4 +50,9 @@ def attach_hint(error: BaseException, hint: str) -> None:
 
 
 def get_attached_hint(error: BaseException) -> str | None:
-    return vars(error).get("__blixard_hint__")
+    # A step's error is recognized by its note, because a replay must see the attributes that the first attempt saw.
+    notes = vars(error).get("__notes__")
+    texts = [note for note in notes if isinstance(note, str)] if isinstance(notes, list) else []
+    default = _STORED_ERROR_HINT if any(text.startswith(STORED_ERROR_NOTE) for text in texts) else None
+    hint: str | None = vars(error).get("__blixard_hint__", default)
+    return hint

@@ -17,6 +17,7 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any, NoReturn, cast  # Pickle's hooks take and return arbitrary objects.
 
 from blixard.errors import LimitExceeded, StepChanged
+from blixard.job.advice import STORED_ERROR_NOTE
 from blixard.job.calls import warn
 
 MAX_TRACEBACK_LENGTH = 8_000
@@ -46,7 +47,7 @@ def dump_error(error: Exception) -> bytes:
 
 def load_error(data: bytes) -> Exception:
     error, trace = _loaders[-1](data) if _loaders else _ErrorUnpickler(io.BytesIO(data)).load()
-    vars(error).setdefault("__notes__", []).append(f"\nThe step raised this error in an earlier attempt:\n{trace}")
+    vars(error).setdefault("__notes__", []).append(f"{STORED_ERROR_NOTE}{trace}")
     return cast("Exception", error)
 
 

@@ -23,7 +23,6 @@ from blixard.domain.step import (
     check_step,
 )
 from blixard.errors import InvalidRequest, JobCancelled, StepChanged
-from blixard.job.advice import attach_hint
 from blixard.job.calls import JobCallSender, warn
 from blixard.job.fingerprints import Fingerprint, ObjectDigests
 from blixard.job.step_errors import dump_error, load_error
@@ -32,10 +31,6 @@ Ask = Callable[[str, object], Awaitable[Any]]
 ORDER_HINT = "every attempt must run the same steps; compute changing values inside a step, and use sorted() on sets"
 _CONCURRENT = "+"
 """Replaces the first character of an object digest once several tasks or threads have made the call."""
-_STORED_ERROR_HINT = (
-    "a step raises its stored error again until the job is retried; to retry the step itself, use "
-    "current_job().step_options(retries=3).step(...)"
-)
 
 
 class StepRecords:
@@ -191,12 +186,9 @@ class StepRecords:
         """Return a step's stored JSON or error, or None if it must run."""
         if record.state == "failed" and (stored := await ask("step_error", record.position)):
             try:
-                loaded = load_error(base64.b64decode(stored))
+                return load_error(base64.b64decode(stored))
             except Exception as error:  # noqa: BLE001 -- the class may have changed in any way
                 warn(f"step {record.name!r} runs again, because its error cannot be loaded: {error}")
-            else:
-                attach_hint(loaded, _STORED_ERROR_HINT)
-                return loaded
         if (short := self.find_short_result(record)) is not None:
             return bytes(short.value)
         if record.state == "stored" or self._is_positional:

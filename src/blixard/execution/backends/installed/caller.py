@@ -16,7 +16,7 @@ import msgspec
 from blixard.domain.payload import Encoding
 from blixard.execution.backends.executor.calls import CallOutcome, FunctionCaller, outcome_from_exception
 from blixard.execution.backends.executor.messages import CallSpec
-from blixard.execution.backends.installed.job import CURRENT
+from blixard.execution.backends.installed.job import CURRENT, IS_LOGGING_FAILURE
 from blixard.execution.backends.installed.messages import USE_MAIN_THREAD
 from blixard.job.hooks import find_hooks
 from blixard.job.interruptions import FAILURE_LOGGER, claim_for_logging, is_reportable
@@ -62,8 +62,10 @@ def log_failure(error: BaseException) -> None:
     assert job is not None
     logger = logging.getLogger(FAILURE_LOGGER)  # Created late, because ``dictConfig`` disables existing loggers.
     if logger.hasHandlers() and claim_for_logging(error):
+        token = IS_LOGGING_FAILURE.set(True)
         with contextlib.suppress(Exception):  # A broken handler must not hide the job's own error.
             logger.error("job %s (%s) failed", job.call.job_id, job.task.name, exc_info=error)
+        IS_LOGGING_FAILURE.reset(token)
 
 
 def drop_upload_hint(error: BaseException, outcome: CallOutcome) -> CallOutcome:

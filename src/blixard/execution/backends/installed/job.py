@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 CURRENT = cast("ContextVar[AppJob | None]", RUNNING)
+IS_LOGGING_FAILURE = ContextVar("blixard is logging a failure", default=False)
+"""Keeps the failure record out of the job's output, which holds only what the job wrote."""
 MAX_STACK_CHARACTERS = 8000
 _STOP_MESSAGES = {OutcomeKind.TIMED_OUT: "the job timed out", OutcomeKind.CANCELLED: "the job was cancelled"}
 
@@ -167,7 +169,7 @@ class _OutputRouter(io.FileIO):
         job, content = CURRENT.get(), bytes(data)
         for start in range(0, len(content), MAX_OUTPUT_CHUNK):
             chunk = content[start : start + MAX_OUTPUT_CHUNK]
-            if job is not None and not job.is_over:
+            if job is not None and not job.is_over and not IS_LOGGING_FAILURE.get():
                 job.send_tagged(STDOUT_TAG if self.fileno() == 1 else STDERR_TAG, chunk)
                 continue
             with contextlib.suppress(OSError):  # A worker keeps running when its output is closed.

@@ -96,7 +96,7 @@ OWN = frozenset(
             "image",
             "doctor",
         ),
-        *("backup", "restore", "verify", "uninstall", "version", "login", "logout"),
+        *("backup", "restore", "verify", "compact", "uninstall", "version", "login", "logout"),
     }
 )
 """Commands that send only what the caller has, or work on the caller's machine."""

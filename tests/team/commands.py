@@ -76,6 +76,7 @@ NOT_TRIED: Mapping[str, frozenset[str]] = {
     "is `secret set` with the Docker login of whoever runs the tests": frozenset({"secret import-docker"}),
     "looks only at the machine where it is typed": frozenset(
         {"vms", "config show", "image list", "image prune", "doctor", "uninstall", "version", "token generate"}
+        | {"compact"}
         | {f"{group}{act}" for group in ("", "cluster ") for act in ("backup", "restore", "verify")}
     ),
 }

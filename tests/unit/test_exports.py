@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 import blixard.client
+import blixard.job.step_options
 import blixard.protocol
 import blixard.sdk
 

@@ -76,8 +76,8 @@ async def test_the_store_itself_refuses_a_child_of_a_lease_that_ends_between_loo
     ref = await begin(plane, worker)
     prepare = plane.submissions._prepare
 
-    async def lose_meanwhile(*args: object) -> object:
-        part = await prepare(*args)  # type: ignore[arg-type]  # its own arguments
+    async def lose_meanwhile(*args: object, **kwargs: object) -> object:
+        part = await prepare(*args, **kwargs)  # type: ignore[arg-type]  # its own arguments
         await worker.finish(ref, failed())
         return part
 
@@ -103,8 +103,8 @@ async def test_a_child_submitted_while_its_parent_is_being_cancelled_is_refused_
     ref = await begin(plane, worker)
     prepare = plane.submissions._prepare
 
-    async def cancel_meanwhile(*args: object) -> object:
-        part = await prepare(*args)  # type: ignore[arg-type]  # its own arguments
+    async def cancel_meanwhile(*args: object, **kwargs: object) -> object:
+        part = await prepare(*args, **kwargs)  # type: ignore[arg-type]  # its own arguments
         await plane.commands.cancel_job(NAMESPACE, ref.job_id)
         return part
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 import sqlalchemy as sa
-from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, declarative_base, scoped_session, sessionmaker
 
@@ -319,6 +318,8 @@ async def test_relay_reports_and_logs(shop, capsys, monkeypatch):
 
 
 async def test_polls_are_not_traced(shop):
+    from opentelemetry.sdk.trace import TracerProvider  # The environments of scripts/test-versions lack it.
+
     tracer = TracerProvider(shutdown_on_exit=False).get_tracer("database")
     recorded = []
     sa.event.listen(

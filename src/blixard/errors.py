@@ -125,6 +125,8 @@ class NotFound(CallerError):
 
 
 class JobNotFound(NotFound):
+    """No job has this id. A finished job is deleted after its retention period."""
+
     code = "job_not_found"
 
     def __init__(self, job_id: str) -> None:
@@ -133,6 +135,8 @@ class JobNotFound(NotFound):
 
 
 class WorkerNotFound(NotFound):
+    """No worker has this name or session id."""
+
     code = "worker_not_found"
 
     def __init__(self, worker: str) -> None:
@@ -141,6 +145,8 @@ class WorkerNotFound(NotFound):
 
 
 class BatchNotFound(NotFound):
+    """No map or batch has this id."""
+
     code = "batch_not_found"
 
     def __init__(self, batch_id: str) -> None:
@@ -165,6 +171,8 @@ class BlobNotFound(NotFound):
 
 
 class NamespaceNotFound(NotFound):
+    """No namespace has this name."""
+
     code = "namespace_not_found"
 
     def __init__(self, namespace: str) -> None:
@@ -175,6 +183,8 @@ class NamespaceNotFound(NotFound):
 
 
 class TokenNotFound(NotFound):
+    """No token has this id."""
+
     code = "token_not_found"
 
     def __init__(self, token_id: str) -> None:
@@ -206,6 +216,8 @@ class VmNotFound(NotFound):
 
 
 class ScheduleNotFound(NotFound):
+    """No schedule has this name."""
+
     code = "schedule_not_found"
 
     def __init__(self, schedule: str) -> None:
@@ -214,6 +226,8 @@ class ScheduleNotFound(NotFound):
 
 
 class WebhookNotFound(NotFound):
+    """No webhook has this name."""
+
     code = "webhook_not_found"
 
     def __init__(self, webhook: str) -> None:
@@ -222,6 +236,8 @@ class WebhookNotFound(NotFound):
 
 
 class TriggerNotFound(NotFound):
+    """No trigger has this name."""
+
     code = "trigger_not_found"
 
     def __init__(self, trigger: str) -> None:
@@ -230,6 +246,8 @@ class TriggerNotFound(NotFound):
 
 
 class SecretNotFound(NotFound):
+    """No secret has this name."""
+
     code = "secret_not_found"
 
     def __init__(self, secret: str) -> None:
@@ -238,6 +256,8 @@ class SecretNotFound(NotFound):
 
 
 class SandboxNotFound(NotFound):
+    """No persistent sandbox has this name or id."""
+
     code = "sandbox_not_found"
 
     def __init__(self, sandbox: str) -> None:
@@ -246,6 +266,8 @@ class SandboxNotFound(NotFound):
 
 
 class LimitNotFound(NotFound):
+    """No concurrency or rate limit has this name."""
+
     code = "limit_not_found"
 
     def __init__(self, limit: str) -> None:
@@ -293,6 +315,8 @@ class SandboxEnded(Conflict):
 
 
 class InvalidTransition(Conflict):
+    """The job's state does not allow this operation. For example, a completed job cannot be retried."""
+
     code = "invalid_transition"
 
     def __init__(self, job_id: str, state: str, wanted: str, *, hint: str | None = None) -> None:
@@ -310,6 +334,8 @@ class StepChanged(Conflict):
 
 
 class IdTaken(Conflict):
+    """A different job already has the submitted id."""
+
     code = "id_taken"
 
     def __init__(self, job_id: str) -> None:
@@ -347,6 +373,8 @@ class QuotaExceeded(CallerError):
 
 
 class Unauthenticated(CallerError):
+    """The request has no token, or its token is unknown, expired or revoked."""
+
     code = "unauthenticated"
 
 
@@ -357,6 +385,8 @@ class LoginFailed(Unauthenticated):
 
 
 class Forbidden(CallerError):
+    """The token lacks a scope, or the namespace or parent job lacks a permission."""
+
     code = "forbidden"
 
 
@@ -412,6 +442,8 @@ class JobError(BlixardError):
 
 
 class JobFailed(JobError):
+    """The job's code raised an exception or exited with an error, and will not be retried."""
+
     code = "job_failed"
 
 
@@ -422,6 +454,8 @@ class ChildFailed(JobFailed):
 
 
 class JobTimedOut(JobError):
+    """The last attempt timed out or missed its heartbeat, or ``total_timeout`` elapsed."""
+
     code = "job_timed_out"
 
 
@@ -432,6 +466,8 @@ class JobExpired(JobError):
 
 
 class JobCancelled(JobError):
+    """The job was cancelled."""
+
     code = "job_cancelled"
 
 
@@ -446,11 +482,13 @@ class CommandFailed(BlixardError):
 
 
 class WorkerError(BlixardError):
+    """A worker is gone, or may no longer run its jobs."""
+
     code = "worker_error"
 
 
 class WorkerLost(WorkerError):
-    """More workers than ``max_lost`` died while running the job."""
+    """More workers than ``max_lost`` died while running the job, or a job with ``at_most_once`` was interrupted."""
 
     code = "worker_lost"
 
@@ -474,6 +512,8 @@ class MachineLost(WorkerError):
 
 
 class Unavailable(BlixardError):
+    """The request cannot be served now. Try again later."""
+
     code = "unavailable"
 
 
@@ -509,6 +549,8 @@ class StoreGone(StoreUnavailable):
 
 
 class ServerFull(Unavailable):
+    """The server has too many connections, and has not read the request."""
+
     code = "server_full"
 
 
@@ -536,6 +578,8 @@ class NotEnoughMemory(Unavailable):
 
 
 class ServerUnreachable(Unavailable):
+    """The server did not respond."""
+
     code = "server_unreachable"
 
 

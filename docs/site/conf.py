@@ -18,11 +18,11 @@ def how_to(names: str) -> list[str]:
 NAVIGATION = {
     "Getting started": ["docs/tutorial", *how_to("choose install ubuntu troubleshooting"), "docs/comparison"],
     "Concepts": ["docs/concepts/*"],
-    "Jobs": how_to(
-        "retries dead-letters schedules workflows unique limits inside-a-job steps streams artifacts testing"
-    ),
+    "Jobs": how_to("retries dead-letters schedules unique limits inside-a-job steps workflows long-runs testing"),
     "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms"),
-    "Operations": how_to("dashboard workers tokens-and-tls teams sign-in service containers cluster backup upgrade"),
+    "Operations": how_to(
+        "production dashboard workers tokens-and-tls teams sign-in service containers proxies cluster backup upgrade"
+    ),
     "Integrations": how_to(
         "django fastapi-and-flask installed-apps "
         "middleware named-jobs executor from-celery triggers webhooks events object-store"

@@ -14,7 +14,7 @@ from tests.integration.serve_rig import running
 
 __all__ = ["browser"]
 PATIENCE = 30_000
-GUIDE = Path(__file__).parents[2] / "docs/how-to/service.md"
+GUIDE = Path(__file__).parents[2] / "docs/how-to/proxies.md"
 
 
 def copy_configuration(url: str) -> str:

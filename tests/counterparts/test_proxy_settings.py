@@ -22,7 +22,7 @@ from tests.support.processes import answers
 from tests.support.sandboxes import start_page
 from tests.waiting import until
 
-GUIDE = (Path(__file__).parents[2] / "docs/how-to/service.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/how-to/proxies.md").read_text()
 SECONDS = 30.0
 KEY = "dGhlIHNhbXBsZSBub25jZQ=="
 """That of the example in RFC 6455, which the program in the sandbox accepts."""
@@ -32,10 +32,7 @@ MODULES = "mpm_event authz_core headers proxy proxy_http rewrite socache_shmcb s
 
 def copy_block(after: str) -> str:
     return (
-        GUIDE.partition("## Behind a reverse proxy")[2]
-        .partition(after)[2]
-        .partition("```text\n")[2]
-        .partition("```")[0]
+        GUIDE.partition("## Configure the proxy")[2].partition(after)[2].partition("```text\n")[2].partition("```")[0]
     )
 
 

@@ -27,10 +27,12 @@ import pytest
 
 import blixard
 from blixard.config import AppConfig
+from blixard.core.services.alerts import BLOCKING_CODES
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import Encoding
 from blixard.domain.rules import limits
 from blixard.domain.state_machine import JobState
+from blixard.protocol.troubles import FAILURES
 from blixard.sdk.options import OptionArguments
 from tests.integration.data_dirs import make_data_dir
 from tests.support.manual import Example, blocks, examples, matches
@@ -194,7 +196,7 @@ def test_systemd_understands_every_unit(tmp_path: Path) -> None:
     whole = [body for body in bodies if "[Unit]" in body]
     server = next(body for body in whole if "blixard serve" in body)
     units = [*whole, *(_change(server, body) for body in bodies if body not in whole)]
-    assert len(units) == 4
+    assert len(units) > len(whole) >= 3, "expected the server's, worker's and user's units, and changes to them"
     for number, unit in enumerate(units):
         path = tmp_path / f"unit-{number}.service"
         path.write_text(re.sub(r"^ExecStart=\S+", "ExecStart=/bin/true", unit, flags=re.MULTILINE))
@@ -230,6 +232,11 @@ def test_every_limit_is_documented_with_its_value() -> None:
 def test_every_state_and_outcome_is_explained() -> None:
     page = (ROOT / "docs/concepts/states.md").read_text()
     assert [name for name in (*JobState, *OutcomeKind) if f"`{name}`" not in page] == []
+
+
+def test_every_alert_is_explained() -> None:
+    page = (ROOT / "docs/reference/metrics.md").read_text()
+    assert [code for code in (*FAILURES, *BLOCKING_CODES) if f"`{code}`" not in page] == []
 
 
 def test_every_check_of_a_promise_exists() -> None:

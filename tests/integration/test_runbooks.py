@@ -128,7 +128,7 @@ async def test_renew_certificate_and_revoke_token(site, server, port):
 
 @pytest.mark.release
 async def test_free_disk_space(site, server):
-    await server.follow(*Section("service.md", "Free disk space").blocks)
+    await server.follow(*Section("production.md", "Free disk space").blocks)
     await site.restart_and_check()
     assert "large" not in await server.run("blixard jobs")
 

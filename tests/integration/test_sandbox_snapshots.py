@@ -52,6 +52,16 @@ def test_a_fork_has_the_same_options_and_its_own_files(client):
         assert box.files.read("file") == "one"
 
 
+def test_a_fork_reports_an_image(client):
+    with Sandbox.create(client=client) as box, box.fork() as first, first.fork() as fork:
+        fork.pause()
+        image = fork.info().image
+        assert image.files
+        assert fork.run_code("import pytest").error is None  # still the host's packages
+        with pytest.raises(errors.InvalidRequest, match="does not contain its files"):
+            Sandbox.create(image=image, client=client)
+
+
 def test_snapshots_of_the_same_files_have_different_digests(client):
     with Sandbox.create(client=client) as box:
         assert box.snapshot("first").digest != box.snapshot("second").digest

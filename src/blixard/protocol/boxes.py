@@ -22,6 +22,8 @@ from blixard.protocol.route import NOTHING, READ_SCOPE, SUBMIT_SCOPE, Position, 
 
 DEFAULT_IDLE_SECONDS = 600.0
 DEFAULT_KEEP_SECONDS = 7 * 24 * 3600.0
+FORKED_FILES = "0" * 64
+"""The ``files`` of a fork's image. No blob has this digest, because a fork's files are copied directly."""
 WARNING_SECONDS = 24 * 3600.0
 """How long before a paused sandbox's files are deleted a warning event is emitted."""
 

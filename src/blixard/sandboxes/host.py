@@ -39,7 +39,7 @@ from blixard.errors import (
 )
 from blixard.execution.backends.contract import ExecutionBackend
 from blixard.execution.threads import finish_in_thread
-from blixard.protocol.boxes import CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
+from blixard.protocol.boxes import FORKED_FILES, CreateSandboxRequest, ExtendSandboxRequest, SandboxState, SandboxView
 from blixard.sandboxes.copies import WorkingCopies, temporary_directory
 from blixard.sandboxes.fleet.store import HostStore
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
@@ -239,15 +239,16 @@ class SandboxHost:
                     run = self._runs.get(record.id)
                     source = self.records.path(record.id) / VM if run is None or run.has_stopped else run
                     copy = (await stack.enter_async_context(self.get_machines().copy(source))).parent
+                image = await self._share_image(record)
             else:
                 copy = await stack.enter_async_context(temporary_directory(self.spools))
                 async with self.use_run(record) as run, run.packing, self._lock_files(record.id):
                     if record.ended_at is not None:
                         raise sandbox_ended_error(record)
                     await finish_in_thread(copy_files, self.records.path(record.id), copy, self._disk)
+                image = await self._derive_image(run, FORKED_FILES)
             self._forks[request.id] = copy
             stack.callback(self._forks.pop, request.id, None)
-            image = await self._share_image(record)
             return await self.create(record.namespace, msgspec.structs.replace(request, image=image), owner)
 
     async def snapshot(self, record: SandboxRecord) -> Image:
@@ -258,7 +259,11 @@ class SandboxHost:
                 files = await self.get_machines().pack(run)
             else:
                 files = await self.job_store.put_blob(record.namespace, run.pack(self._disk))
-        image = None if run.image is None else await self._share_image(record)
+        return await self._derive_image(run, files)
+
+    async def _derive_image(self, run: SandboxRun, files: str) -> Image:
+        """Return the image of a copy, which uses the host's packages exactly if this run does."""
+        image = None if run.image is None else await self._share_image(run.record)
         return msgspec.structs.replace(image or Image(), files=files, if_missing=False)
 
     async def _check_copy(self, record: SandboxRecord) -> None:

@@ -12,7 +12,9 @@ from blixard.domain.grants import Grants
 from blixard.domain.image import Image, check_image
 from blixard.domain.requirements import Isolation, check_image_name
 from blixard.domain.rules.namespaces import is_default
+from blixard.errors import InvalidRequest
 from blixard.protocol.boxes import (
+    FORKED_FILES,
     SANDBOX,
     SANDBOX_ROUTES,
     CreateSandboxRequest,
@@ -57,6 +59,9 @@ async def _resolve_image(call: Call[Any], image: Image | str | None) -> Image | 
         return await call.plane.images.get(call.namespace, check_image_name(image, field="image"))
     if image is not None:
         check_image(image)
+        if image.files == FORKED_FILES:
+            hint = "fork the sandbox again, or store its files with `blixard sandbox snapshot`"
+            raise InvalidRequest("a fork's image does not contain its files", field="image", hint=hint)
         await call.plane.blob_access.check(call.namespace, image.blobs())
     return image
 

@@ -3,11 +3,9 @@
 import asyncio
 import contextlib
 import functools
-import os
 import shutil
 import socket
 import time
-from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -187,8 +185,12 @@ class MemoryFleet:
             await self.plane.workers.close(NAMESPACE, session, token=token)
 
     def sync(self, path):
-        name = Path(os.fsdecode(path)).relative_to(self.directory).parts[0]
+        name = path.relative_to(self.directory).parts[0]
         self.workers[name].unsynced.clear()
+
+    def sync_path(self, path):
+        for worker in self.workers.values():
+            worker.unsynced.discard(path.stat().st_ino)
 
 
 def list_intact(work):
@@ -201,8 +203,8 @@ async def open_fleet(directory):
     fleet = MemoryFleet(directory)
     async with contextlib.AsyncExitStack() as stack:
         for name, value in (
-            ("copies.sync_file_system", fleet.sync),
-            ("fleet.checkpoints.sync_file_system", fleet.sync),
+            ("syncing.sync_file_system", fleet.sync),
+            ("syncing.sync_path", fleet.sync_path),
             ("fleet.service.MARGIN_SECONDS", 0),
             ("fleet.worker.RECONCILE_SECONDS", KEEP),
         ):

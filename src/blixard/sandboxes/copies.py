@@ -27,7 +27,7 @@ from blixard.errors import (
 )
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
-from blixard.filesystem import sync_file_system, translate_os_errors
+from blixard.filesystem import translate_os_errors
 from blixard.protocol.boxes import (
     CreateSandboxRequest,
 )
@@ -43,6 +43,7 @@ from blixard.sandboxes.records import (
     SandboxRecord,
 )
 from blixard.sandboxes.request import MAX_KEEP_SECONDS
+from blixard.sandboxes.syncing import sync_tree
 
 _RECORD_PREFIX = re.compile(rb'\{"namespace":"([\w.:-]+)"(?:,"asked":\{"id":"\w+"(?:,"name":"([\w.:-]+)")?)?')
 """Matches the start of a record, which survives if the file is truncated."""
@@ -55,6 +56,8 @@ class WorkingCopies:
         self._known = {path.name: read_label(path) for path in directory.glob("box_*") if path.is_dir()}
         self.unverified = set(self._known)
         """The copies that an earlier process left, which a power failure or a restore may have changed since."""
+        self._synced: dict[str, tuple[float, float]] = {}
+        """The system time and the monotonic time at which this process last synced each copy."""
 
     def path(self, sandbox_id: str) -> Path:
         return self._directory / sandbox_id
@@ -118,14 +121,19 @@ class WorkingCopies:
     async def sync(self, record: SandboxRecord) -> None:
         """Make a stopped sandbox's files and label survive a power failure."""
         self.save(record)
+        synced_at, monotonic = self._synced.get(record.id, (0.0, 0.0))
+        elapsed = time.monotonic() - monotonic
+        since = min(synced_at, time.time() - elapsed)  # The system clock may have been set back.
         with translate_os_errors(self._directory, "the sandboxes"):
-            await asyncio.to_thread(sync_file_system, self.path(record.id))
+            await asyncio.to_thread(sync_tree, self.path(record.id), since)
+        self._synced[record.id] = time.time(), time.monotonic()
 
     async def delete(self, sandbox_id: str) -> None:
         with translate_os_errors(self._directory, "the sandboxes"):
             self.index_path(sandbox_id).unlink(missing_ok=True)
             await asyncio.to_thread(remove_tree, str(self.path(sandbox_id)))
         self._known.pop(sandbox_id, None)
+        self._synced.pop(sandbox_id, None)
         self.unverified.discard(sandbox_id)
 
     def set_aside(self, record: SandboxRecord) -> tuple[Path, dt.datetime]:

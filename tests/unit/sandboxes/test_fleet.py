@@ -1,6 +1,7 @@
 """Recovery and guards of sandboxes on workers."""
 
 import asyncio
+import os
 import time
 from unittest import mock
 
@@ -54,11 +55,15 @@ async def test_a_pause_survives_a_power_failure_in_the_next_run(fleet, box, hold
     assert list_intact(await fleet.resume(box)) == {"old", "new"}
 
 
-@pytest.mark.parametrize("is_damaged", [False, True])
-async def test_a_restarted_worker_replaces_only_a_damaged_copy(fleet, box, holder, is_damaged):
+@pytest.mark.parametrize("damage", [None, "", "\0\0\0"], ids=["intact", "truncated", "zeroed"])
+async def test_a_restarted_worker_replaces_only_a_damaged_copy(fleet, box, holder, damage):
     await holder.kill()
+    is_damaged = damage is not None
     if is_damaged:
-        (holder.directory / box / "work/new").write_text("")
+        path = holder.directory / box / "work/new"
+        status = path.stat()
+        path.write_text(damage)
+        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
     await holder.connect()
     with mock.patch.object(holder.host, "_restore", wraps=holder.host._restore) as restore:
         assert list_intact(await fleet.resume(box)) == {"old", "new"}

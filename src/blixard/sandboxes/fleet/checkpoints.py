@@ -30,9 +30,10 @@ from blixard.domain.values.dependency_files import MAX_DEPENDENCY_BYTES
 from blixard.errors import BlobNotFound, LimitExceeded, StoreUnavailable, Unavailable
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
 from blixard.execution.threads import finish_in_thread
-from blixard.filesystem import sync_file_system, translate_os_errors
+from blixard.filesystem import translate_os_errors
 from blixard.sandboxes.fleet.file_index import Signature, get_signature, read_index, write_index
 from blixard.sandboxes.records import LINKS, LOCK, RECORD, SOCKET_DIR, TEMP_SUFFIX, VM, WRITABLE
+from blixard.sandboxes.syncing import sync_tree
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -141,9 +142,7 @@ class Checkpoints:
         with contextlib.suppress(Unavailable):  # If it is corrupt, everything is uploaded again.
             before = await self._load(previous)
         known = {chunk.content_hash: chunk.digest for chunk in before.chunks}
-        signatures = {}
-        if self._index is not None and before.entries:
-            signatures = await asyncio.to_thread(read_index, self._index, previous)
+        signatures = await self._read_index(previous) if before.entries else {}
         manifest = Manifest()
         chunks = _TreeReader(os.fsencode(directory), manifest.entries).read(before, signatures)
 
@@ -186,17 +185,21 @@ class Checkpoints:
             await loop.run_in_executor(thread, _create_entries, root, list(entries.values()))
             await _in_parallel(download)
             await loop.run_in_executor(thread, finish_entries, root, list(entries.values()))
-            await loop.run_in_executor(thread, sync_file_system, root)
+            await loop.run_in_executor(thread, sync_tree, directory)
             if untrusted is not None:
                 untrusted.drop_forged_lock(directory / LOCK)
         if untrusted is None:
             await self._write_index(directory, digests, manifest)
 
     async def matches(self, directory: Path, digests: Sequence[str]) -> bool:
-        """Return whether a directory has the manifest's names, sizes, modes and times. It reads no file's content."""
+        """Return whether a directory equals the checkpoint. Only files that may have changed are read."""
         manifest = await self._load(digests)
+        signatures = await self._read_index(digests)
         with translate_os_errors(directory, "the files"):
-            return await finish_in_thread(_list_entries, os.fsencode(directory)) == manifest.entries
+            return await finish_in_thread(_matches, os.fsencode(directory), manifest, signatures)
+
+    async def _read_index(self, digests: Sequence[str]) -> dict[bytes, Signature]:
+        return {} if self._index is None else await asyncio.to_thread(read_index, self._index, digests)
 
     async def _write_index(self, directory: Path, digests: Sequence[str], manifest: Manifest) -> None:
         if self._index is not None:
@@ -341,9 +344,12 @@ class _Piece(msgspec.Struct, frozen=True):
     content: bytes = b""
 
 
-def _list_entries(root: bytes) -> list[Entry]:
-    with contextlib.ExitStack() as modes:
-        return [entry for entry, _ in _walk(root, modes)]
+def _matches(root: bytes, manifest: Manifest, signatures: Mapping[bytes, Signature]) -> bool:
+    entries: list[Entry] = []
+    chunks = _TreeReader(root, entries).read(manifest, signatures)
+    found = sorted((chunk.parts, chunk.content_hash) for chunk, _ in chunks)
+    expected = sorted((chunk.parts, chunk.content_hash) for chunk in manifest.chunks)
+    return entries == manifest.entries and found == expected
 
 
 def _walk(root: bytes, modes: contextlib.ExitStack) -> Iterator[tuple[Entry, os.stat_result]]:

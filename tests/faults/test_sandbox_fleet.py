@@ -378,6 +378,34 @@ def test_local_sandboxes_join_a_restored_store_only_with_their_files(tmp_path):
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_restored_server_gets_a_workers_newer_files(tmp_path, is_pinned):
+    with served_fleet(tmp_path, lease="10s") as fleet:
+        data_dir = fleet.server.data_dir
+        holder = fleet.add_worker("one")
+        box = Sandbox.create(client=fleet.client, files={"file": "old"})
+        box.pause()
+        holder.stop(signal.SIGTERM)
+        fleet.add_worker("two")
+        blixard(data_dir, "backup", tmp_path / "backup")
+        holder.start()
+        box.files.write("file", "new")
+        box.pause()
+        if is_pinned:
+            holder.stop()
+        fleet.server.stop()
+        shutil.rmtree(data_dir)
+        options = ["--pin-sandboxes"] if is_pinned else []
+        blixard(data_dir, "restore", tmp_path / "backup", *options)
+        fleet.server.start()
+        if is_pinned:
+            with pytest.raises(errors.Unavailable, match="on worker one, which is offline"):
+                box.resume()
+            holder.start()
+        assert box.files.read("file") == "new"
+
+
+@pytest.mark.release
 def test_a_backup_has_the_checkpoints(fleet, box, tmp_path):
     box.pause()
     blixard(fleet.server.data_dir, "backup", tmp_path / "backup")

@@ -12,6 +12,7 @@ from unittest import mock
 import msgspec
 
 from blixard.config.settings import Settings
+from blixard.core.storage.recovery.backup import pin_sandboxes
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.rules.limits import MIB
@@ -176,11 +177,13 @@ class MemoryFleet:
     def back_up(self):
         self._backup = self.plane.database._connections[0].serialize("main")
 
-    async def restore(self):
+    async def restore(self, *, pins=False):
         """Restore the store, which leaves all workers disconnected."""
         for worker in self.workers.values():
             await worker.disconnect()
         self.plane.database._connections[0].deserialize("main", self._backup)
+        if pins:
+            pin_sandboxes(self.plane.database._connections[0])
         for session, token in self.sessions:
             await self.plane.workers.close(NAMESPACE, session, token=token)
 

@@ -18,6 +18,7 @@ OUTBOX_REJECTED = "outbox_rejected"
 DISK_LOW = "disk_low"
 DISK_FULL = "disk_full"
 SANDBOX_STRANDED = "sandbox_stranded"
+SANDBOX_OUTDATED = "sandbox_outdated"
 JOB_WARNING = "job_warns"
 FAILURES = (
     DISK_LOW,
@@ -30,6 +31,7 @@ FAILURES = (
     OUTBOX_REJECTED,
     *WEBHOOK_FAILURES,
     SANDBOX_STRANDED,
+    SANDBOX_OUTDATED,
 )
 """Alert codes for failures, as opposed to reasons why a job is waiting."""
 

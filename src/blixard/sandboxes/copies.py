@@ -33,7 +33,6 @@ from blixard.protocol.boxes import (
 )
 from blixard.sandboxes.records import (
     LINKS,
-    MIN_UNSAVED_SECONDS,
     PARTS,
     PROGRAMS,
     RECORD,
@@ -138,11 +137,11 @@ class WorkingCopies:
 
     def set_aside(self, record: SandboxRecord) -> tuple[Path, dt.datetime]:
         """Move a stopped sandbox's files to where no run uses them. Return that directory, and when it expires."""
-        until = int(time.time() + max(record.asked.keep, MIN_UNSAVED_SECONDS))
-        target = self._directory / f"kept_{record.id}_{record.stamp}_{until}"
+        until = record.get_unsaved_expiry(dt.datetime.now(dt.UTC))
+        target = self._directory / f"kept_{record.id}_{record.stamp}_{int(until.timestamp())}"
         with translate_os_errors(self._directory, "the sandboxes"):
             self.path(record.id).rename(target)
-        return target, dt.datetime.fromtimestamp(until, dt.UTC)
+        return target, until
 
     def delete_expired(self) -> None:
         """Delete the expired directories of ``set_aside``."""

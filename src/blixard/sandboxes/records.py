@@ -115,6 +115,10 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         since = self.used_at if self.extended_at is None else max(self.used_at, self.extended_at)
         return since + dt.timedelta(seconds=self.asked.keep)
 
+    def get_unsaved_expiry(self, since: dt.datetime) -> dt.datetime:
+        """Return when files that no checkpoint has expire, counting from ``since``."""
+        return since + dt.timedelta(seconds=max(self.asked.keep, MIN_UNSAVED_SECONDS))
+
     def advance_stamp(self, minimum: int) -> None:
         """Mark the copy as newer than before and than ``minimum``, which another worker's clock may have produced."""
         self.stamp = max(self.stamp + 1, minimum + 1, time.time_ns() // 1000)

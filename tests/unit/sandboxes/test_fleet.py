@@ -1,6 +1,7 @@
 """Recovery and guards of sandboxes on workers."""
 
 import asyncio
+import datetime as dt
 import os
 import time
 from unittest import mock
@@ -12,6 +13,7 @@ from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
 from blixard.protocol import boxes
 from blixard.sandboxes.fleet.rows import MAX_RETIRED
+from blixard.sandboxes.fleet.service import RECONNECT_SECONDS
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from tests.seeds import seeded
 from tests.support.memory_fleet import NAMESPACE, list_intact, open_fleet
@@ -90,6 +92,69 @@ async def test_a_restored_server_gets_the_newer_files(fleet, box, holder, other)
     assert list_intact(await fleet.resume(box)) == {"old", "new"}
 
 
+@pytest.mark.parametrize("returns", [False, True])
+async def test_a_starting_server_waits_for_the_holder(fleet, box, holder, other, returns):
+    await fleet.restore()
+    fleet.clock.advance(600)
+    fleet.router.fleet.started_at = fleet.clock.now()
+    await other.connect()
+
+    async def wait():
+        if returns:
+            await holder.connect()
+        fleet.clock.advance(RECONNECT_SECONDS)
+
+    with mock.patch("blixard.sandboxes.fleet.service.Backoff", return_value=mock.Mock(pause=wait)):
+        files = list_intact(await fleet.resume(box))
+    assert files == ({"old", "new"} if returns else {"old"})
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_a_pinned_sandbox_needs_its_worker_or_a_rollback(fleet, box, holder, other, returns):
+    await fleet.restore(pins=True)
+    await other.connect()
+    with pytest.raises(errors.Unavailable, match="which is offline"):
+        await fleet.resume(box)
+    if returns:
+        await holder.connect()
+    files = list_intact(await fleet.resume(box, rollback=not returns))
+    assert files == ({"old", "new"} if returns else {"old"})
+
+
+@pytest.mark.parametrize("ending", ["rollback", "expiry"])
+async def test_a_late_workers_newer_files_are_reported(fleet, box, holder, other, ending):
+    await fleet.restore()
+    await other.connect()
+    await fleet.resume(box)
+    await holder.connect()
+    await fleet.router.clean_up()
+    (alert,) = await fleet.plane.alerts.find(NAMESPACE)
+    assert f"worker {holder.name} has files of sandbox report" in alert.text
+    assert "may be newer" in (await fleet.call(boxes.SANDBOX, box)).reason
+    if ending == "rollback":
+        await fleet.resume(box, rollback=True)
+    else:
+        fleet.clock.advance(8 * DAY)
+        await fleet.router.clean_up()
+    assert await fleet.plane.alerts.find(NAMESPACE) == []
+
+
+async def test_files_that_moved_after_the_backup_outlast_a_short_keep(fleet, box, holder, other):
+    await holder.kill()
+    await fleet.resume(box)
+    await fleet.restore()
+    other.host.records.find_by_id(box).used_at -= dt.timedelta(days=6)
+    await other.connect()
+    assert list_intact(other.directory / box / "work") == {"old", "new"}
+    (alert,) = await fleet.plane.alerts.find(NAMESPACE)
+    assert alert.code == "sandbox_outdated"
+
+
+async def test_a_worker_reports_files_only_in_its_namespace(fleet, box):
+    with pytest.raises(errors.SandboxNotFound):
+        await WorkerCalls(fleet.plane, "team", "session").report_kept(box, 0)
+
+
 async def test_a_late_worker_keeps_its_newer_files_for_a_week(fleet, box, holder, other, caplog):
     await fleet.restore()
     await other.connect()
@@ -114,6 +179,7 @@ async def test_a_replaced_copy_is_deleted(fleet, box, holder, how):
         await fleet.resume(box, rollback=how == "rollback")
     await holder.connect()
     assert not list(holder.directory.glob(f"*{box}*"))
+    assert await fleet.plane.alerts.find(NAMESPACE) == []
 
 
 async def test_former_holders_are_limited(fleet, box):

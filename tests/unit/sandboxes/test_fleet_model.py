@@ -196,10 +196,10 @@ class FleetMachine(RuleBasedStateMachine):
         target = self.fleet if is_server else await self.fleet.holder(box)
         target.back_up()
 
-    @action(first=st.sampled_from(["one", "two"]))
-    async def restore_server(self, box, first):
+    @action(first=st.sampled_from(["one", "two"]), pins=st.booleans())
+    async def restore_server(self, box, first, pins):
         """A sandbox returns to the backup, unless the worker that the backup names brings newer files in time."""
-        await self.fleet.restore()
+        await self.fleet.restore(pins=pins)
         await self.accept_damage()
         for each in list(self.paused):
             row = await self.fleet.rows.find(None, each)
@@ -211,7 +211,9 @@ class FleetMachine(RuleBasedStateMachine):
                 self.paused[each] &= await self.list_saved(each)
         await self.fleet.workers[first].connect()
         if box in self.paused:
+            row = await self.fleet.rows.get(box)
             await self.fleet.resume(box)
+            assert not (pins and row.holder and row.checkpoint) or row.worker == first, "resumed without its worker"
 
     @invariant()
     def holds(self):

@@ -22,7 +22,15 @@ from blixard.domain.state_machine import JobState
 from blixard.protocol.history import HistoryRange
 from blixard.protocol.jobs import Reason
 from blixard.protocol.schedules import MAX_RECENT_RUNS
-from blixard.protocol.troubles import DISK_FULL, DISK_LOW, JOB_WARNING, SANDBOX_STRANDED, TRIGGER_FAILURE, Trouble
+from blixard.protocol.troubles import (
+    DISK_FULL,
+    DISK_LOW,
+    JOB_WARNING,
+    SANDBOX_OUTDATED,
+    SANDBOX_STRANDED,
+    TRIGGER_FAILURE,
+    Trouble,
+)
 from blixard.protocol.webhooks import WebhookState
 
 BLOCKING_CODES = {
@@ -80,6 +88,7 @@ class AlertService:
             *await self._find_low_space(),
             *await self._find_blocked_jobs(namespace),
             *await self._find_stranded_sandboxes(namespace),
+            *await self._find_outdated_sandboxes(namespace),
             *await self._apps.find_alerts(namespace),
             *await self._find_failing_jobs(namespace),
             *await self._find_failing_schedules(namespace),
@@ -118,16 +127,23 @@ class AlertService:
     async def _find_stranded_sandboxes(self, namespace: str) -> list[Trouble]:
         found = []
         for worker, names in (await self._repositories.sandboxes.list_stranded(namespace)).items():
-            noun = "sandbox" if len(names) == 1 else "sandboxes"
-            shown = ", ".join(names[:MAX_NAMES_SHOWN])
-            if len(names) > MAX_NAMES_SHOWN:
-                shown += f" and {len(names) - MAX_NAMES_SHOWN} more"
-            text = f"the latest files of {noun} {shown} are only on worker {worker}, which is offline"
+            text = f"the latest files of {_name_sandboxes(names)} are only on worker {worker}, which is offline"
             remedy = (
                 "start that worker with its data directory, or accept the loss with "
                 "`blixard sandbox resume NAME --rollback`"
             )
             found.append(Trouble(code=SANDBOX_STRANDED, text=text, unblock=remedy))
+        return found
+
+    async def _find_outdated_sandboxes(self, namespace: str) -> list[Trouble]:
+        found = []
+        for worker, names in (await self._repositories.sandboxes.list_outdated(namespace)).items():
+            text = f"worker {worker} has files of {_name_sandboxes(names)} that may be newer than the server's"
+            remedy = (
+                "copy what you need from the directory that its log names, and then dismiss this with "
+                "`blixard sandbox resume NAME --rollback`"
+            )
+            found.append(Trouble(code=SANDBOX_OUTDATED, text=text, unblock=remedy))
         return found
 
     async def _find_failing_jobs(self, namespace: str) -> list[Trouble]:
@@ -268,3 +284,11 @@ def _describe_jobs(group: Sequence[BacklogView], known: int) -> str:
     if pending == 1:
         return f"The job {name}"
     return f"{'At least ' if len(group) > 1 and known == MAX_BACKLOGS else ''}{pending:,} jobs like {name}"
+
+
+def _name_sandboxes(names: list[str]) -> str:
+    noun = "sandbox" if len(names) == 1 else "sandboxes"
+    shown = ", ".join(names[:MAX_NAMES_SHOWN])
+    if len(names) > MAX_NAMES_SHOWN:
+        shown += f" and {len(names) - MAX_NAMES_SHOWN} more"
+    return f"{noun} {shown}"

@@ -18,6 +18,7 @@ from blixard.errors import (
     BlixardError,
     LeaseLost,
     LimitExceeded,
+    NotFound,
     SandboxEnded,
     SandboxNotFound,
     SessionExpired,
@@ -30,7 +31,7 @@ from blixard.protocol.boxes import DELETE_SANDBOX, PAUSE_SANDBOX, SANDBOX, Creat
 from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
 from blixard.sandboxes.fleet.link import Stream, Tasks, race
-from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, from_stamp
+from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, from_stamp, to_stamp
 from blixard.sandboxes.fleet.worker_calls import WorkerCalls
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import EVICT, FORGET_ALL, HostCall, HostReply, PortCall, decode_request
@@ -325,12 +326,21 @@ class Holder(SandboxHost):
     async def _keep_if_newer(self, copy: SandboxRecord, disposable: tuple[int, int]) -> None:
         """Set an obsolete copy aside if it has changes that the store neither saved nor gave up on request."""
         if copy.stamp and (copy.epoch, copy.stamp) > disposable:
+            await self._report_kept(copy, copy.get_unsaved_expiry(dt.datetime.now(dt.UTC)))
             await self._set_aside(copy)
 
     async def _set_aside(self, copy: SandboxRecord) -> None:
         await self.pause(copy, RESTORED)
         path, until = self.records.set_aside(copy)
-        _report_kept(copy, path, until)
+        _log_kept(copy, path, until)
+
+    async def _report_kept(self, copy: SandboxRecord, until: dt.datetime) -> bool:
+        """Notify the sandbox's users of files that the store lacks. Return whether the server has recorded that."""
+        try:
+            await self.job_store.call(WorkerCalls.report_kept, copy.id, to_stamp(until))
+        except (NotFound, SandboxEnded):  # A node of release 0.4 does not know the call.
+            return False
+        return True
 
     async def _upload(self, sandbox_id: str) -> None:
         if self._is_running(sandbox_id):
@@ -377,7 +387,7 @@ class Holder(SandboxHost):
 
     async def _discard(self, sandbox_id: str) -> None:
         self._unsaved.discard(sandbox_id)
-        self._reported.discard(sandbox_id)
+        self._unknown.pop(sandbox_id, None)
         if (record := self.records.find_by_id(sandbox_id)) is not None:
             await self.end(record, "on request")
         else:
@@ -395,7 +405,7 @@ class Holder(SandboxHost):
         for sandbox_id in (*copies.dirty, *newer):
             if not (self.is_draining or self._is_running(sandbox_id) or self._gate(sandbox_id).locked()):
                 self.tasks.start(self._try_upload(sandbox_id))
-        expired = [key for key in copies.unknown if not self._keeps_unknown(records[key])]
+        expired = [key for key in copies.unknown if not await self._keeps_unknown(records[key])]
         for sandbox_id in (*copies.obsolete, *expired):
             async with self._gate(sandbox_id):
                 if self.records.find_by_id(sandbox_id) is records.get(sandbox_id) and not self._is_creating(sandbox_id):
@@ -414,23 +424,26 @@ class Holder(SandboxHost):
                     await self._reclaim(row)
 
     @functools.cached_property
-    def _reported(self) -> set[str]:
-        """The unknown copies that have been logged."""
-        return set()
+    def _unknown(self) -> dict[str, dt.datetime]:
+        """When each unknown copy that has been reported expires."""
+        return {}
 
-    def _keeps_unknown(self, copy: SandboxRecord) -> bool:
+    async def _keeps_unknown(self, copy: SandboxRecord) -> bool:
         """Return whether to keep a copy that belongs to another server, or that a restored one has not heard of."""
         if self._is_running(copy.id) or self._is_creating(copy.id) or copy.ended_at is not None:
             return True
-        if copy.expires_at < dt.datetime.now(dt.UTC):
-            return False
-        if copy.id not in self._reported:
-            self._reported.add(copy.id)
-            _report_kept(copy, self.records.path(copy.id), copy.expires_at)
-        return True
+        now = dt.datetime.now(dt.UTC)
+        if copy.id not in self._unknown:
+            until = copy.get_unsaved_expiry(copy.used_at)
+            if until < now or not await self._report_kept(copy, until):
+                until = copy.expires_at
+            self._unknown[copy.id] = until
+            if now < until:
+                _log_kept(copy, self.records.path(copy.id), until)
+        return now < max(self._unknown[copy.id], copy.expires_at)
 
 
-def _report_kept(copy: SandboxRecord, path: Path, until: dt.datetime) -> None:
+def _log_kept(copy: SandboxRecord, path: Path, until: dt.datetime) -> None:
     logger.warning(
         "this worker has files of sandbox %s that the server lacks; they are in %s, and are %s",
         copy.asked.name or copy.id,

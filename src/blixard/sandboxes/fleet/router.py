@@ -56,6 +56,7 @@ class SandboxRouter:
         self._minimum = Isolation(settings.sandbox.minimum_isolation)
         self._directory = settings.storage.data_dir / "boxes" if plane.replication is None else None
         self._is_server = self._has_imported = False
+        self._started_at = 0
         self._recent: dict[tuple[str, str], SandboxRow] = {}
         """Rows of running sandboxes, by namespace and id."""
         self._recent_until = 0.0
@@ -72,7 +73,9 @@ class SandboxRouter:
             connection = HostConnection(self._directory, lambda: settings.model_dump_json(exclude_none=True).encode())
             local = HostLink(self._directory, connection)
             local.is_server = self._is_server
-        return Fleet(self._plane, settings, local)
+        fleet = Fleet(self._plane, settings, local)
+        fleet.started_at = self._started_at
+        return fleet
 
     async def _import(self) -> None:
         if not self._has_imported and self._directory is not None and self._directory.exists():
@@ -200,6 +203,7 @@ class SandboxRouter:
 
     async def reopen(self) -> None:
         self._is_server = True
+        self._started_at = self._plane.clock.now()
         if self._directory is not None and self._directory.exists():
             try:
                 await self._import()

@@ -63,6 +63,13 @@ class Checkpoint(msgspec.Struct, frozen=True):
     """Whether a shared worker wrote it. Only a node sets this."""
 
 
+class KeptCopy(msgspec.Struct, frozen=True):
+    """Files that a worker has and the store lacks. ``until`` is when they expire, in microseconds."""
+
+    worker: str
+    until: int
+
+
 class SandboxRow(msgspec.Struct, kw_only=True):
     """A sandbox's record, and where its latest files are."""
 
@@ -85,6 +92,7 @@ class SandboxRow(msgspec.Struct, kw_only=True):
     """For a fork, the sandbox whose holder creates it."""
     retired: dict[str, tuple[int, int]] = {}
     """For each former holder, the epoch and stamp of the newest copy that it may delete."""
+    kept: KeptCopy | None = None
 
     @classmethod
     def new(cls, namespace: str, request: CreateSandboxRequest, holder: str = "") -> SandboxRow:
@@ -217,6 +225,12 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         # A counter would repeat after a restore, and make an old copy look current.
         self.record.epoch = max(self.record.epoch + 1, to_stamp(now))
 
+    def record_kept(self, kept: KeptCopy) -> None:
+        self.kept = kept
+
+    def dismiss_kept(self) -> None:
+        self.kept = None
+
     def roll_back(self, now: dt.datetime) -> None:
         self.move("", now, drops_changes=True)
         self.record.pause = "the sandbox was rolled back to its last checkpoint"
@@ -228,6 +242,7 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         if drops_all:
             self.retired = {}
         self.checkpoint = None
+        self.kept = None
         self.record.ended_at = now
         self.record.end = reason
 
@@ -252,6 +267,9 @@ class SandboxRow(msgspec.Struct, kw_only=True):
             error = self.stranded_error()
             reason = f"paused: {error.message}; {error.hint}"
             view = msgspec.structs.replace(view, reason=reason, is_stranded=True, expires_at=self.expires_at)
+        if self.kept is not None:
+            reason = f"{view.reason}; worker {self.kept.worker} has files that may be newer, and its log says where"
+            view = msgspec.structs.replace(view, reason=reason)
         saved = None if self.checkpoint is None else self.checkpoint.at
         return msgspec.structs.replace(view, worker=self.worker, checkpoint_at=saved)
 
@@ -483,6 +501,10 @@ class SandboxRows:
                 await self.abandon(sandbox_id)
         for row in filter(select, rows):
             record = row.record
+            if row.kept is not None and row.kept.until < to_stamp(now):
+                row.dismiss_kept()
+                if not await self.save(row):
+                    continue
             if row.is_running(workers):
                 continue
             if row.session is not None:

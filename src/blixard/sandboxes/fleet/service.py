@@ -57,6 +57,8 @@ VIEW_SECONDS = 3.0
 NOTIFY_SECONDS = 20.0
 MARGIN_SECONDS = 10.0
 """A call waits this much longer than a lease for its worker to return or be declared lost."""
+RECONNECT_SECONDS = 5.0
+"""How long after a server's start its workers have to report files that are newer than a restored store's."""
 _ABOUT_PROGRAMS = frozenset(
     route.name
     for route in (
@@ -77,6 +79,8 @@ class Fleet:
     def __init__(self, plane: ControlPlane, settings: Settings, local: HostLink | None) -> None:
         self.rows = SandboxRows(plane, None if local is None else local.directory)
         self.local = local
+        self.started_at = 0
+        """When this process began to act as a server, in microseconds."""
         self._plane = plane
         self._settings = settings
         self._lease_seconds = settings.leases.duration
@@ -250,6 +254,8 @@ class Fleet:
         if isinstance(query, boxes.ResumeQuery) and query.rollback:
             await self._roll_back(row.id)
             row = await self.rows.get(row.id)
+            if row.kept is not None:
+                row = await self.rows.update(row.id, SandboxRow.dismiss_kept)
         if (
             isinstance(query, boxes.PauseQuery)
             and not query.keep_memory
@@ -455,9 +461,17 @@ class Fleet:
             self._placed[key] = best.session, row.id
             if best.holder == row.holder:
                 return row, best
+            if self._awaits_holder(row):
+                await backoff.pause()
+                continue
             row.move(best.holder, self.rows.now())
             if await self.rows.save(row):
                 return row, best
+
+    def _awaits_holder(self, row: SandboxRow) -> bool:
+        """Return whether the checkpoint could be from a backup, and its holder has had no time to replace it."""
+        uptime = (self._plane.clock.now() - self.started_at) / 1e6
+        return bool(row.holder) and 0 < row.stamp < self.started_at and 0 <= uptime < RECONNECT_SECONDS
 
 
 def _wakes(record: SandboxRecord, call: HostCall | PortCall) -> bool:

@@ -21,7 +21,7 @@ from blixard.domain.worker import RunStart
 from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, LeaseLost, NotFound, SandboxNotFound
 from blixard.sandboxes.fleet.link import Stream
 from blixard.sandboxes.fleet.placement import LOCAL, SandboxOffer
-from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, SandboxRows
+from blixard.sandboxes.fleet.rows import Checkpoint, KeptCopy, SandboxRow, SandboxRows
 from blixard.sandboxes.fleet.run_jobs import HIDDEN_SPEC, lease_queued_job
 from blixard.sandboxes.host_calls import HostReply
 from blixard.sandboxes.messages import encode
@@ -146,6 +146,15 @@ class WorkerCalls:
                 raise LeaseLost("the working copy is obsolete")
             row.mark_dirty(self.rows.now())
             await self.rows.save(row)
+
+    @remote
+    async def report_kept(self, sandbox_id: str, until: int) -> None:
+        """Record that this worker has files that the store lacks. It need not be the holder, so this only alerts."""
+        row = await self.rows.get(sandbox_id)
+        if not self._serves(row.record.namespace) or row.is_local:
+            raise SandboxNotFound(sandbox_id)
+        kept = KeptCopy(self._name or "", until)
+        await self.rows.update(sandbox_id, lambda row: row.record_kept(kept))
 
     @remote
     async def get_row(self, sandbox_id: str) -> SandboxRow:

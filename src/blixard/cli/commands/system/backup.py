@@ -112,6 +112,10 @@ def find_sandboxes(data_dir: Path) -> list[SandboxRecord]:
 def restore(
     ctx: Context,
     source: Annotated[Path, argument(metavar="BACKUP", help="Directory created by `blixard backup`.")],
+    pins_sandboxes: Annotated[
+        bool,
+        option("--pin-sandboxes", help="Make each sandbox wait for its worker, which may have newer files."),
+    ] = False,
     as_json: Json = False,
 ) -> int:
     invocation = ctx.obj
@@ -119,7 +123,7 @@ def restore(
 
     settings = _local_settings(invocation)
     data_dir = settings.storage.data_dir.expanduser().absolute()
-    result = invocation.run(restore_backup(source, data_dir))
+    result = invocation.run(restore_backup(source, data_dir, pins_sandboxes=pins_sandboxes))
     if not (settings.secrets.key or settings.secrets.key_file):
         _warn_missing_key(data_dir, count_encrypted(data_dir / DATABASE))
     if as_json:

@@ -13,7 +13,7 @@ import hashlib
 import os
 import shutil
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import apsw
@@ -423,7 +423,7 @@ def count_encrypted(path: Path) -> dict[str, int]:
     return {table: count for table, count in counts.items() if count}
 
 
-async def restore_backup(backup: Path, data_dir: Path) -> BackupManifest:
+async def restore_backup(backup: Path, data_dir: Path, *, pins_sandboxes: bool = False) -> BackupManifest:
     """Verify a backup, restore it as a single-host data directory, and return its manifest.
 
     Raises ``Conflict`` if the directory is not empty and ``ConfigError`` if the backup is corrupt; neither changes
@@ -438,7 +438,7 @@ async def restore_backup(backup: Path, data_dir: Path) -> BackupManifest:
     await asyncio.to_thread(_create_partial, partial)
     digests = [record.digest for record in manifest.blobs]
     with staging_directory(partial):
-        await asyncio.to_thread(_restore_database, backup, partial)
+        await asyncio.to_thread(_restore_database, backup, partial, pins_sandboxes=pins_sandboxes)
         await copy_blobs(digests, LocalBlobStore(backup / BLOBS), LocalBlobStore(partial / BLOBS))
         inputs = [(record.namespace, record.job) for record in manifest.inputs]
         await asyncio.to_thread(_copy_inputs, inputs, backup / LOGS, partial / LOGS)
@@ -467,9 +467,21 @@ def _choose_staging_directory(data_dir: Path) -> Path:
     return partial
 
 
-def _restore_database(backup: Path, partial: Path) -> None:
+def pin_sandboxes(connection: apsw.Connection) -> None:
+    """Mark each sandbox's working copy as newer than its checkpoint, so that it needs its worker or a rollback."""
+    if connection.table_exists("main", "sandboxes"):
+        connection.execute(
+            "UPDATE sandboxes SET body = json_set(body, '$.is_dirty', json('true')) "
+            "WHERE holder <> '' AND body ->> '$.checkpoint' IS NOT NULL"
+        )
+
+
+def _restore_database(backup: Path, partial: Path, *, pins_sandboxes: bool) -> None:
     shutil.copyfile(backup / DATABASE, partial / DATABASE)
     (partial / DATABASE).chmod(0o600)
+    if pins_sandboxes:
+        with closing(apsw.Connection(str(partial / DATABASE))) as connection:
+            pin_sandboxes(connection)
     with (partial / DATABASE).open("rb") as file:
         os.fsync(file.fileno())
 

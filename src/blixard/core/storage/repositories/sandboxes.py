@@ -133,7 +133,14 @@ class SandboxRepository(Repository):
 
     async def list_stranded(self, namespace: str) -> dict[str, list[str]]:
         """Return the names of the sandboxes whose latest files are on an offline worker, by that worker's name."""
-        stranded: dict[str, list[str]] = {}
-        for name, worker in await self._database.read(self._sql["list_stranded_sandboxes"], {"namespace": namespace}):
-            stranded.setdefault(as_text(worker), []).append(as_text(name))
-        return stranded
+        return await self._list_by_worker(self._sql["list_stranded_sandboxes"], namespace)
+
+    async def list_outdated(self, namespace: str) -> dict[str, list[str]]:
+        """Return the names of the sandboxes of which a worker has files that the store lacks, by that worker's name."""
+        return await self._list_by_worker(self._sql["list_outdated_sandboxes"], namespace)
+
+    async def _list_by_worker(self, statement: Statement, namespace: str) -> dict[str, list[str]]:
+        names: dict[str, list[str]] = {}
+        for name, worker in await self._database.read(statement, {"namespace": namespace}):
+            names.setdefault(as_text(worker), []).append(as_text(name))
+        return names

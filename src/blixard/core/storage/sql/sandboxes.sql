@@ -110,6 +110,12 @@ WHERE b.namespace = :namespace AND b.is_ended = 0 AND b.holder <> '(local)' AND 
     WHERE w.holder = b.holder AND s.state IN ('online', 'draining')
 ) AND b.body ->> '$.is_dirty';
 
+-- name: list_outdated_sandboxes
+-- The name of each sandbox of which a worker has files that the store lacks, and that worker.
+-- local
+SELECT coalesce(name, id), body ->> '$.kept.worker' FROM sandboxes
+WHERE namespace = :namespace AND is_ended = 0 AND body ->> '$.kept' IS NOT NULL;
+
 -- name: list_sandbox_workers
 -- The live workers that run sandboxes for a namespace.
 -- quick

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from blixard.protocol.events import EventFilter
     from blixard.protocol.history import HistoryRange
     from blixard.protocol.jobs import GraphRequest, InputPart, JobFilter, OpenBatchRequest, SignalRequest, SubmitRequest
+    from blixard.protocol.jobs.apps import OutboxReport
     from blixard.protocol.jobs.functions import FunctionCall, FunctionDefinition, FunctionParameter
     from blixard.protocol.route import AccessRole, Scope
     from blixard.protocol.schedules import BackfillRequest
@@ -144,6 +145,7 @@ __all__ = [
     "NonRetryable",
     "On",
     "OpenBatchRequest",
+    "OutboxReport",
     "OutcomeKind",
     "OverlapPolicy",
     "ResultArgument",
@@ -236,6 +238,7 @@ HOMES = {
     "On": "blixard.domain.dependency",
     "OpenBatchRequest": "blixard.protocol.jobs",
     "OutcomeKind": "blixard.domain.outcome",
+    "OutboxReport": "blixard.protocol.jobs.apps",
     "OverlapPolicy": "blixard.domain.schedule",
     "ResultArgument": "blixard.domain.dependency",
     "JobInterrupted": "blixard.job.interruptions",

@@ -281,3 +281,10 @@ def test_a_run_continues_from_a_backup(tmp_path):
 @pytest.mark.parametrize(("jobs", "files"), [(2, 150), pytest.param(10, 1_000, marks=release)])
 def test_a_job_takes_many_files(site, jobs, files):
     assert outcome(site.start("merges_parts", jobs, files)) == files * sum(range(jobs))
+
+
+@release
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("site", ["standard"], indirect=True)
+def test_a_job_takes_the_files_of_a_large_batch(site):
+    assert site.start("merges_parts", 10_000, 1).result() == sum(range(10_000))

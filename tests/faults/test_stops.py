@@ -125,6 +125,48 @@ def test_a_second_signal_stops_at_once(tmp_path: Path) -> None:
         check_goes_on(site, marks, job)
 
 
+def test_server_waits_only_for_stopping_workers(tmp_path):
+    settings = {"worker__types": "process", "server__shutdown_grace": f"{LONG_GRACE:g}s", "leases__duration": "120s"}
+    with plant(tmp_path, **settings) as site:
+        marks = Marks(tmp_path / "marks")
+        server = site.serve("--no-worker")
+        worker = site.work("remote")
+        client = site.client()
+        job = client.submit(shell('until [ -e "$MARKS.go" ]; do sleep 0.1; done', marks))
+        until(lambda: client.job(job).state is JobState.IN_PROGRESS)
+        assert site.stop(server) == 0
+        until(lambda: "failed; retrying" in site.said())
+
+        server = site.serve("--no-worker")
+        until(lambda: "succeeded after" in site.said())
+        server.terminate()
+        worker.terminate()
+        until(lambda: "stopping workers" in site.said() or server.poll() is not None)
+        assert site.answers()
+        (tmp_path / "marks.go").touch()
+        assert (worker.wait(PATIENCE), server.wait(PATIENCE)) == (0, 0)
+        assert History(site.data_dir).jobs[job].state == "completed"
+        site.check_no_traceback()
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("reason", ["grace period", "second signal", "dead worker"])
+def test_wait_for_a_stopping_worker_ends(tmp_path, reason):
+    with plant(tmp_path, worker__types="process", server__shutdown_grace=f"{LONG_GRACE:g}s") as site:
+        settings = {"server__shutdown_grace": "2s"} if reason == "grace period" else {}
+        server = site.serve("--no-worker", **settings)
+        worker = site.work("remote")
+        begin_endless(site, Marks(tmp_path / "marks"))
+        worker.terminate()
+        server.terminate()
+        until(lambda: "stopping workers" in site.said())
+        if reason == "second signal":
+            server.send_signal(signal.SIGINT)
+        elif reason == "dead worker":
+            worker.kill()
+        assert server.wait(PATIENCE) == (130 if reason == "second signal" else 0)
+
+
 def check_goes_on(site: Plant, marks: Marks, job: str) -> None:
     server = site.serve()
     assert site.client().result(job, timeout=PATIENCE).state is JobState.COMPLETED

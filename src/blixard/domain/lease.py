@@ -104,7 +104,7 @@ class SyncRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     At most ``want`` jobs are claimed, within ``free_cpus`` and ``free_memory_mb``. If there is nothing to return, the
     call long-polls for up to ``wait`` seconds, capped at a third of the lease duration. ``heeds_recalls`` means that
-    the worker holds jobs and honors ``SyncReply.recalled``.
+    the worker holds jobs and honors ``SyncReply.recalled``. ``stopping`` means that it exits after its current work.
     """
 
     session: str
@@ -121,6 +121,7 @@ class SyncRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     wait: float = 0.0
     again: bool = False
     heeds_recalls: bool = False
+    stopping: bool = False
 
 
 class GrantedKey(msgspec.Struct, frozen=True, kw_only=True):

@@ -125,6 +125,7 @@ class Session:
         self._report_timer: asyncio.TimerHandle | None = None
         self._sync_scheduled = False
         self._stopping = False
+        self._has_lapsed = False
         self._ending: SessionEnd | None = None
         self._over = asyncio.Event()
         self._draining = asyncio.Event()
@@ -173,6 +174,9 @@ class Session:
         self._ending = self._ending or SessionEnd.CLOSED
         self._attempts.drain()
         self._call_later(self._options.grace_seconds, self.kill)
+        if self._attempts:
+            self._force_sync()  # The server may be stopping too, and waits only for workers that have notified it.
+        self._give_up_if_lapsed()
         self._check_finished()
 
     def kill(self) -> None:
@@ -247,6 +251,11 @@ class Session:
         if not self._sync_scheduled:
             self._sync_scheduled = True
             asyncio.get_running_loop().call_soon(self._maybe_sync)
+
+    def _force_sync(self) -> None:
+        """Replace the long poll with a new sync, even if there is nothing to report."""
+        self._progress_is_due = True
+        self._schedule_sync()
 
     def _schedule_progress(self) -> None:
         """Schedule a progress report, at most one every ``PROGRESS_SECONDS``."""
@@ -345,6 +354,7 @@ class Session:
                 free_resources=resources,
                 wait=min(wait, third - since),
                 heeds_recalls=bool(self._attempts.active),
+                stopping=self._stopping,
             )
         )
 
@@ -357,10 +367,14 @@ class Session:
         if not self._attempts and not self._reporting and (self._companion is None or self._companion.done()):
             self._over.set()
 
+    def _give_up_if_lapsed(self) -> None:
+        """End a stopping session whose leases have expired. The rest of its grace period could save no running job."""
+        if self._stopping and self._has_lapsed:
+            self._call_later(CLOSE_TIMEOUT, self._over.set)
+
     def _reserve_memory(self, memory_mb: int) -> bool:
         if is_reserved := self._attempts.reserve_memory(memory_mb):
-            self._progress_is_due = True  # A report ends the long poll, which still offers the previous amount.
-            self._schedule_sync()
+            self._force_sync()  # The long poll still offers the previous amount.
         return is_reserved
 
     def _cancel_companion(self) -> None:
@@ -382,6 +396,8 @@ class Session:
         self._cancel_companion()
         self._attempts.is_draining = True
         self._attempts.stop_all(StopReason.KILL)
+        self._has_lapsed = True
+        self._give_up_if_lapsed()
         self._check_finished()
 
     async def _close_session(self) -> None:

@@ -17,7 +17,7 @@ from blixard.protocol import routes
 from blixard.protocol.workers import JobCallReply, JobCallRequest, LeftArtifacts, LogBatch, RegisterReply
 from blixard.server.api.http.response import Response
 from blixard.server.api.links import LinkResponse
-from blixard.server.api.operation import Endpoint, HttpCall
+from blixard.server.api.operation import Endpoint, HttpCall, get_exchange
 
 
 def _session_namespace(call: HttpCall[Any]) -> str:  # The body type is irrelevant.
@@ -35,10 +35,11 @@ async def sync(call: HttpCall[SyncRequest]) -> SyncReply:
     request = call.body
     if request.session != call.parameters["session"]:
         raise InvalidRequest("the session in the body does not match the one in the path", field="session")
+    is_remote = not get_exchange(call.scope).trusted
 
     def run(seconds: float) -> Awaitable[SyncReply]:
         adjusted = request if seconds == request.wait else msgspec.structs.replace(request, wait=seconds)
-        return call.plane.workers.sync(_session_namespace(call), adjusted, token=call.token)
+        return call.plane.workers.sync(_session_namespace(call), adjusted, token=call.token, is_remote=is_remote)
 
     reply = await call.wait(run, request.wait)
     call.context.metrics.count_sync(claimed=len(reply.claimed), finished=len(request.finished))

@@ -154,6 +154,24 @@ async def test_a_lease_that_lapses_by_boot_time_ends_the_jobs_and_opens_a_new_se
         await gateway.until(lambda: gateway.jobs["b"].session == gateway.registrations[1].session)
 
 
+@pytest.mark.parametrize("stops_first", [True, False])
+async def test_stopping_worker_gives_up_with_its_lease(tmp_path, monkeypatch, stops_first):
+    monkeypatch.setattr(session, "CLOSE_TIMEOUT", 0.01)
+    gateway = FakeGateway(lease_seconds=1.0)
+    clock = FakeClock()
+    async with running(tmp_path, gateway, FakeBackend(held=True), clock=clock, grace=10 * PATIENCE) as rig:
+        gateway.submit("a")
+        await gateway.until(lambda: ref("a") in rig.backend.attempts)
+        if stops_first:
+            rig.worker.stop()
+            await gateway.until(lambda: gateway.requests[-1].stopping)
+        gateway.down = True
+        clock.advance(1.01)
+        await gateway.until(lambda: (ref("a"), StopReason.KILL) in rig.backend.interrupts)
+        rig.worker.stop()
+        await rig.finish()
+
+
 async def test_jobs_go_on_while_nobody_can_renew_or_take_their_leases(tmp_path: Path) -> None:
     gateway = FakeGateway(lease_seconds=1.0)
     clock = FakeClock()

@@ -84,6 +84,18 @@ def test_exclude(pattern):
     assert list_uploaded() == PACKAGE - {"own_shop/sql/a.sql"}
 
 
+@pytest.mark.parametrize("pattern", [".data", "src/own_shop/.d*"])
+def test_include_hidden(pattern):
+    write("src/own_shop/.data/table")
+    write("src/own_shop/.data/.env")
+    assert list_uploaded() == PACKAGE
+    assert "not uploaded: src/own_shop/.data;" in notices.describe_upload(bundle_job().project)
+    assert notices.describe_upload(bundle_job().project) is None
+    write("pyproject.toml", f'{INSTALLED}[tool.blixard]\ninclude-hidden = ["{pattern}"]')
+    assert list_uploaded() == PACKAGE | {"own_shop/.data/table"}
+    assert "its code: src/own_shop/.data/table;" in notices.describe_upload(bundle_job().project)
+
+
 def test_invalid_exclude():
     write("pyproject.toml", f'{INSTALLED}[tool.blixard]\nexclude = "*.sql"')
     with pytest.raises(InvalidRequest, match="list of strings"):

@@ -35,6 +35,7 @@ _MODULE_SETTINGS = (
     "tool.flit.module.name",
 )
 _HATCH_PACKAGES = "tool.hatch.build.targets.wheel.packages"
+_NOT_PACKAGE_DATA = (".git*", ".env*", ".venv", ".keep", ".DS_Store", ".*_cache", ".ipynb_checkpoints", ".*.sw?")
 
 
 def find_import_roots(image: Image) -> tuple[Path, ...]:
@@ -69,7 +70,7 @@ def list_roots(project: Path) -> list[Path]:
 
 
 def _list_package_files(
-    found: Collection, modules: Iterable[Found], watched: set[Path], strict: bool
+    found: Collection, modules: Iterable[Found], watched: set[Path], hidden: set[Path], strict: bool
 ) -> Iterator[Found]:
     for directory in sorted(found.projects):
         manifest = found.read_toml(directory / MANIFEST)
@@ -77,6 +78,7 @@ def _list_package_files(
             project = _Project(directory.resolve(), manifest, is_installed=directory in found.stubs)
             for root in reversed(project.roots):
                 yield from project.list_files(root, modules, watched, strict=strict)
+            hidden.update(project.hidden)
 
 
 class _Project:
@@ -85,7 +87,10 @@ class _Project:
     def __init__(self, directory: Path, manifest: Table, *, is_installed: bool) -> None:
         self._directory = directory
         self._is_installed = is_installed
-        self._excluded = _read_excluded(directory, manifest)
+        self._excluded = _read_patterns(directory, manifest, "exclude")
+        self._included = _read_patterns(directory, manifest, "include-hidden")
+        self.hidden: set[Path] = set()
+        """The hidden files and directories that ``list_files`` has left out, and that the packages might need."""
         packages = [join_path(directory, path) for path in _get_strings(manifest, _HATCH_PACKAGES)]
         declared = [join_path(directory, path) for path in _get_strings(manifest, *_ROOT_SETTINGS)]
         roots = dict.fromkeys([*list_roots(directory), *declared, *(package.parent for package in packages)])
@@ -107,6 +112,10 @@ class _Project:
             is_needed = self._is_installed or path.name in imported_from
             if (path.parent == root and not (is_needed and self._is_package(path))) or self._is_excluded(path):
                 return False
+            if path.name.startswith(".") and not self._is_included(path):
+                if path.parent != root and not _matches(Path(path.name), _NOT_PACKAGE_DATA):
+                    self.hidden.add(path)
+                return False
             watched.update((path, path.with_name(".gitignore")))
             return True
 
@@ -123,22 +132,27 @@ class _Project:
             return True
         return path.name not in {"test", "tests"} and os.path.exists(path / "__init__.py")  # noqa: PTH110 -- never raises
 
+    def _is_included(self, path: Path) -> bool:
+        """Return whether a hidden path is listed. ``*`` does not match ``/``, so that it reaches no nested secrets."""
+        relative = path.relative_to(self._directory)
+        return any(relative.match(pattern) for pattern in self._included if Path(pattern).parts)
+
     def _is_excluded(self, path: Path) -> bool:
         relative = path.relative_to(self._directory)
-        return any(
-            fnmatchcase(each.as_posix(), pattern) or fnmatchcase(each.name, pattern)
-            for pattern in self._excluded
-            for each in (relative, *relative.parents[:-1])
-        )
+        return any(_matches(each, self._excluded) for each in (relative, *relative.parents[:-1]))
 
 
-def _read_excluded(directory: Path, manifest: Table) -> list[str]:
-    """Return the patterns of ``tool.blixard.exclude`` for ``fnmatch``. Raises ``InvalidRequest``."""
+def _matches(path: Path, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(path.as_posix(), pattern) or fnmatchcase(path.name, pattern) for pattern in patterns)
+
+
+def _read_patterns(directory: Path, manifest: Table, key: str) -> list[str]:
+    """Return the patterns of a key in ``tool.blixard`` for ``fnmatch``. Raises ``InvalidRequest``."""
     try:
-        patterns = msgspec.convert(_get_value(manifest, "tool.blixard.exclude") or [], list[str])
+        patterns = msgspec.convert(_get_value(manifest, f"tool.blixard.{key}") or [], list[str])
     except msgspec.ValidationError:
-        reason = "tool.blixard.exclude must be a list of strings"
-        raise file_error(directory / MANIFEST, reason, 'for example: exclude = ["*.csv"]') from None
+        reason = f"tool.blixard.{key} must be a list of strings"
+        raise file_error(directory / MANIFEST, reason, f'for example: {key} = ["*.csv"]') from None
     patterns = [pattern.removeprefix("./").strip("/") for pattern in patterns]
     # `**/` also matches no directory at all.
     return [*patterns, *(pattern.replace("**/", "") for pattern in patterns if "**/" in pattern)]

@@ -11,27 +11,36 @@ from blixard.execution.bundling.archive import MAX_LISTED_FILES, ProjectFiles
 
 MAX_REMEMBERED_FILES = 20_000
 _EXCLUDE = "list files that jobs do not need in pyproject.toml, as exclude = [...] under [tool.blixard]"
+_INCLUDE = "list those that jobs need in pyproject.toml, as include-hidden = [...] under [tool.blixard]"
 
 
 def describe_upload(project: ProjectFiles) -> str | None:
-    """Return a notice if the packages were left out, or have data files that this user was not told about before."""
+    """Return a notice if the packages were left out, or have data or hidden files that are new to this user."""
     if project.problem is not None:
         hint = project.hint or _EXCLUDE
         return f"the project's packages are not uploaded, except for imported modules: {project.problem}; {hint}"
-    new = _record_files(project.data) if project.data else []
-    if not new:
-        return None
+    notices = []
+    if new := _record_files(project.data):
+        notices.append(f"the project's data files are uploaded with its code: {_format_paths(new)}; {_EXCLUDE}")
+    if new := _record_files(project.hidden, prefix=b"hidden:"):  # If one is included later, that is reported too.
+        notices.append(f"the project's hidden files are not uploaded: {_format_paths(new)}; {_INCLUDE}")
+    return "; also, ".join(notices) or None
+
+
+def _format_paths(paths: list[Path]) -> str:
     here = Path.cwd()
-    shown = [path.relative_to(here) if path.is_relative_to(here) else path for path in new[:MAX_LISTED_FILES]]
+    shown = [path.relative_to(here) if path.is_relative_to(here) else path for path in paths[:MAX_LISTED_FILES]]
     listed = ", ".join(map(str, shown))
-    if len(new) > len(shown):
-        listed += f" and {len(new) - len(shown):,} more"
-    return f"the project's data files are uploaded with its code: {listed}; {_EXCLUDE}"
+    if len(paths) > len(shown):
+        listed += f" and {len(paths) - len(shown):,} more"
+    return listed
 
 
-def _record_files(files: tuple[Path, ...]) -> list[Path]:
+def _record_files(files: tuple[Path, ...], prefix: bytes = b"") -> list[Path]:
     """Record files in the user's cache, and return those that are new to it. Without a usable cache, all are."""
-    new = {hashlib.sha256(os.fsencode(path)).hexdigest()[:16]: path for path in files}
+    if not files:
+        return []
+    new = {hashlib.sha256(prefix + os.fsencode(path)).hexdigest()[:16]: path for path in files}
     with contextlib.suppress(OSError, RuntimeError):  # RuntimeError: the user has no home directory.
         record = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "blixard", "reported-uploads")
         known = record.read_text("ascii", "ignore").split() if record.exists() else []

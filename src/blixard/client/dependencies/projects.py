@@ -164,13 +164,17 @@ def _find_tag(directory: Path) -> str:
     return (tag or "").strip()
 
 
-def list_sources(
-    directory: Path, select: Callable[[Path], bool] = lambda _: True, *, strict: bool = False
-) -> Iterator[Path]:
-    """Yield a project's files, except for hidden files, environments, and what Git ignores.
+def _is_visible(path: Path) -> bool:
+    return not path.name.startswith(".")
 
-    ``select`` can reject further files and directories. If Git cannot apply a .gitignore to a file, the file is
-    yielded, or with ``strict``, ``UncheckedFilesError`` is raised.
+
+def list_sources(
+    directory: Path, select: Callable[[Path], bool] = _is_visible, *, strict: bool = False
+) -> Iterator[Path]:
+    """Yield a project's files, except for environments and what Git ignores.
+
+    ``select`` can reject further files and directories, by default the hidden ones. If Git cannot apply a .gitignore
+    to a file, the file is yielded, or with ``strict``, ``UncheckedFilesError`` is raised.
     """
     ignored: set[Path] = set()
     is_checked: dict[Path, bool] = {}
@@ -186,7 +190,7 @@ def list_sources(
             entries[:] = [
                 name
                 for name in entries
-                if not (name.startswith(".") or name in _NOT_SOURCES or Path(parent, name) in ignored)
+                if not (name == ".git" or name in _NOT_SOURCES or Path(parent, name) in ignored)
                 and select(Path(parent, name))
                 and not Path(parent, name, "pyvenv.cfg").exists()
             ]

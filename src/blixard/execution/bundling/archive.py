@@ -37,6 +37,8 @@ class ProjectFiles(msgspec.Struct, frozen=True, kw_only=True):
     """Their paths in the bundle."""
     data: tuple[Path, ...] = ()
     """The local paths of those that are not Python code."""
+    hidden: tuple[Path, ...] = ()
+    """The local paths that were left out only because they are hidden."""
     problem: str | None = None
     """Why the packages could not be added."""
     hint: str | None = None

@@ -219,4 +219,4 @@ def test_data_of_a_module_from_elsewhere_is_not_asked_for_by_a_name_that_only_bu
 def test_hint_for_a_hidden_data_file(tmp_path):
     with pytest.raises(FileNotFoundError) as caught:
         (tmp_path / "package/.words").read_text()
-    assert "never uploaded" in outcome_from_exception(caught.value, None, str(tmp_path)).error.hint
+    assert "include-hidden" in outcome_from_exception(caught.value, None, str(tmp_path)).error.hint

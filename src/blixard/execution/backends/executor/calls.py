@@ -462,7 +462,10 @@ def _get_error_hint(error: BaseException, root: str | None) -> str | None:
         if root is not None and os.path.realpath(name).startswith(os.path.realpath(root) + os.sep):
             relative = os.path.relpath(os.path.realpath(name), os.path.realpath(root))
             if "/." in f"/{relative}":
-                return "hidden files are never uploaded with the code; rename the file, or install its package's wheel"
+                return (
+                    "hidden files are not uploaded with the code; rename the file, or if it is in a project's "
+                    "package, list it in pyproject.toml as include-hidden = [...] under [tool.blixard]"
+                )
             if relative.startswith(ELSEWHERE + os.sep):
                 return (
                     "modules from other directories are uploaded without their data files; install the package in "

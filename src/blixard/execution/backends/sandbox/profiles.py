@@ -85,7 +85,7 @@ def apparmor_profile() -> str:
     programs = (Path(sys.executable).resolve(), Path(sys.executable).with_name("blixard").resolve())
     paths = ",".join(re.sub(r'[][\\"*?{},^@]', r"\\\g<0>", str(path)[1:]) for path in programs)
     return (
-        "# Lets every program that this Python runs create user namespaces. See docs/how-to/ubuntu.md.\n"
+        "# Lets every program that this Python runs create user namespaces. See docs/how-to/install.md.\n"
         f'abi <abi/4.0>,\n\nprofile blixard "/{{{paths}}}" flags=(unconfined) {{\n  userns,\n}}'
     )
 
@@ -117,5 +117,9 @@ def describe_container_fix(engine: Engine | None, *, has_apparmor: bool) -> str:
         )
         start = f"start the container with `{engine or 'docker'} run{options}`"
     if has_apparmor:
-        steps.append("load `blixard doctor --profile apparmor` there with `apparmor_parser --replace`")
+        # On the host, the same command prints another profile.
+        steps.append(
+            "save this container's `blixard doctor --profile apparmor` there as /etc/apparmor.d/blixard-worker"
+        )
+        steps.append("load that file with `apparmor_parser --replace`")
     return f"{'' if engine else 'if this is a container, '}{', '.join(steps)}, and {start}"

@@ -67,3 +67,4 @@ def test_fix_fits_the_engine(engine, option, label, monkeypatch):
     monkeypatch.setattr(probe, "_is_set", lambda *_: False)
     fix = probe.suggest_fix("sethostname: Operation not permitted")
     assert (option in fix, "--profile seccomp" in fix, "blixard-worker" in fix) == (True, True, bool(label))
+    assert ("/etc/apparmor.d/blixard-worker" in fix) == bool(label)

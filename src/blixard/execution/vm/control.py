@@ -1,4 +1,4 @@
-"""The VM manager's control socket, for other local processes of the same user (mode 0600).
+"""The VM service's control socket, for other local processes of the same user (mode 0600).
 
 Each connection carries one request and one response (``ControlReply`` or ``ControlProblem``), each a line of JSON.
 After ``RunProgram``, the client continues with ``ProgramInput`` lines and the server with ``ProgramPiece`` lines.
@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from blixard import errors
-from blixard.domain.vm import VmView
+from blixard.domain.vm import VmState, VmView
 from blixard.errors import BlixardError, InternalError, ServerUnreachable
 from blixard.execution.backends.packets import short_path
 from blixard.execution.vm.agent_link import AgentLink, GuestProgram, ProgramOrder
@@ -117,18 +117,16 @@ _decode_input = msgspec.json.Decoder(ProgramInput).decode
 _decode_output = msgspec.json.Decoder(ProgramPiece).decode
 
 
-class ControllableManager(Protocol):
-    """The part of ``VmManager`` that the control socket exposes."""
+class ControllableService(Protocol):
+    """The part of ``VmService`` that the control socket exposes."""
 
-    def list_vms(self) -> list[VmView]: ...
+    def list_all_vms(self) -> list[VmView]: ...
 
-    def events(self) -> list[VmEvent]: ...
+    def list_events(self) -> list[VmEvent]: ...
 
     async def stop_vm(self, vm_id: str) -> None: ...
 
-    async def pause_vm(self, vm_id: str) -> None: ...
-
-    async def resume_vm(self, vm_id: str) -> None: ...
+    async def update_vm_state(self, vm_id: str, state: VmState) -> None: ...
 
     async def snapshot_vm(self, vm_id: str) -> str: ...
 
@@ -140,8 +138,8 @@ class ControllableManager(Protocol):
 class ControlServer:
     """Serves one control socket. ``stop`` cancels its handlers, which kills the programs they started."""
 
-    def __init__(self, manager: ControllableManager, path: Path) -> None:
-        self._manager = manager
+    def __init__(self, service: ControllableService, path: Path) -> None:
+        self._service = service
         self._path = path
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -202,22 +200,22 @@ class ControlServer:
         await _write_line(writer, response)
 
     async def _dispatch(self, request: AnyRequest) -> object:
-        manager = self._manager
+        service = self._service
         match request:
             case ListVms():
-                return manager.list_vms()
+                return service.list_all_vms()
             case ListEvents():
-                return manager.events()
+                return service.list_events()
             case StopOne(vm=vm):
-                await manager.stop_vm(vm)
+                await service.stop_vm(vm)
             case PauseOne(vm=vm):
-                await manager.pause_vm(vm)
+                await service.update_vm_state(vm, VmState.PAUSED)
             case ResumeOne(vm=vm):
-                await manager.resume_vm(vm)
+                await service.update_vm_state(vm, VmState.READY)
             case SnapshotOne(vm=vm):
-                return await manager.snapshot_vm(vm)
+                return await service.snapshot_vm(vm)
             case ForkOne(vm=vm):
-                return await manager.fork_vm(vm)
+                return await service.fork_vm(vm)
             case _:
                 raise InternalError(f"unsupported request: {request!r}")
         return None
@@ -225,7 +223,7 @@ class ControlServer:
     async def _run_program(
         self, request: RunProgram, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        link = await self._manager.get_agent_link(request.vm)
+        link = await self._service.get_agent_link(request.vm)
         program_request = ProgramOrder(
             argv=request.argv,
             terminal=request.terminal,

@@ -16,7 +16,6 @@ from blixard.domain.vm import VmHealth, VmState, VmStats, VmView
 from blixard.errors import Conflict, InternalError, NotSupportedHere, WrongPhase
 from blixard.execution.vm.agent_link import connect as connect_agent
 from blixard.execution.vm.checkpoints import LocalCheckpoints
-from blixard.execution.vm.control import ControlServer
 from blixard.execution.vm.coordinator import Component, CoordinatorPhase, VmCoordinator, VmEvent
 from blixard.execution.vm.health import HealthChecker
 from blixard.execution.vm.hypervisor.contract import Hypervisor, HypervisorInfo, Machine, Template
@@ -36,7 +35,7 @@ from blixard.execution.vm.messages import (
     SuspendVm,
 )
 from blixard.execution.vm.monitor import ResourceMonitor
-from blixard.execution.vm.owner import CONTROL, OwnerDirectory, clean_up_dead_owners
+from blixard.execution.vm.owner import OwnerDirectory, clean_up_dead_owners
 from blixard.execution.vm.policy import VmManagerConfig, select_shape
 from blixard.execution.vm.pool import Lease, VmPool, WarmUp
 from blixard.execution.vm.router import VmRouter
@@ -75,7 +74,6 @@ class VmManager:
         self._images = images
         self._connect = connect
         self._owner: OwnerDirectory | None = None
-        self._control: ControlServer | None = None
         self._pool: VmPool | None = None
         self._starting: asyncio.Lock = asyncio.Lock()
         self._is_shut_down = False
@@ -101,7 +99,7 @@ class VmManager:
     # Lifecycle
 
     async def start(self) -> None:
-        """Clean up after dead managers, then set up the runtime directory, tasks and control socket.
+        """Clean up after dead managers, then set up the runtime directory and the tasks.
 
         Idempotent; no VM is booted. Raises ``WrongPhase`` after ``shutdown``, or ``OSError`` if the directory is not
         writable.
@@ -114,8 +112,6 @@ class VmManager:
             await self.recover_vms()
             self._owner = await asyncio.to_thread(OwnerDirectory.create, self._run, f"process {os.getpid()}")
             self.start_background_tasks()
-            self._control = ControlServer(self, self._owner.path / CONTROL)
-            await self._control.start()
 
     def start_background_tasks(self) -> None:
         """Start the coordinator's tasks. Called by ``start``; raises ``WrongPhase`` if called earlier or again."""
@@ -130,8 +126,6 @@ class VmManager:
         """
         self._is_shut_down = True
         async with self._starting:
-            if self._control is not None:
-                await self._control.stop()
             await self._coordinator.shutdown(self.config.shutdown_timeout)
             self._hypervisor.close()
             if self._owner is not None:

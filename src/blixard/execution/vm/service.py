@@ -16,6 +16,9 @@ from blixard.errors import ServerUnreachable, VmNotFound, VmUnavailable
 if TYPE_CHECKING:
     from blixard.domain.outcome import Outcome
     from blixard.execution.backends.contract import Execution, ExecutionBackend, ExecutionObserver
+    from blixard.execution.vm.agent_link import AgentLink
+    from blixard.execution.vm.control import ControlServer
+    from blixard.execution.vm.coordinator import VmEvent
     from blixard.execution.vm.lease import VmLease, VmLeaser, VmRequirements
     from blixard.execution.vm.manager import VmManager
 
@@ -25,6 +28,8 @@ MakeBackend = Callable[["VmLeaser"], "ExecutionBackend"]
 
 class VmService:
     """Wraps a ``VmManager``. Without one, methods raise ``VmUnavailable``, except queries with an empty result.
+
+    A started service also serves the ``blixard vm`` commands of other processes, on its control socket.
 
     ``make_backend`` creates the backend that runs jobs on a leaser's VMs; this service starts and stops it.
     ``is_borrowed`` means that the caller stops the manager.
@@ -41,6 +46,8 @@ class VmService:
         self._manager = vm_manager
         self._make_backend = make_backend
         self._backend: ExecutionBackend | None = None
+        self._control: ControlServer | None = None
+        self._lifecycle_lock = asyncio.Lock()
         self.is_borrowed = is_borrowed
         self._users: set[object] = set()
         self.reason = reason
@@ -63,29 +70,54 @@ class VmService:
     # Lifecycle
 
     async def start(self) -> None:
-        """Start the manager without booting a VM. Raises ``OSError`` if its directory is not writable."""
-        await self.vm_manager.start()
+        """Start the manager and the control socket, without booting a VM.
+
+        Idempotent. Raises ``OSError`` if the manager's directory is not writable.
+        """
+        # Imported lazily, because processes without VMs import this module too.
+        from blixard.execution.vm.control import ControlServer
+        from blixard.execution.vm.owner import CONTROL
+
+        manager = self.vm_manager
+        async with self._lifecycle_lock:
+            await manager.start()
+            path = manager.directory / CONTROL
+            if not path.exists():  # The owner of a borrowed manager may already serve it.
+                self._control = ControlServer(self, path)
+                await self._control.start()
 
     async def shutdown(self) -> None:
         """Stop all jobs and VMs. Idempotent."""
         manager = self.vm_manager
         if self._backend is not None:
             await self._backend.stop()
-        await manager.shutdown()
+        async with self._lifecycle_lock:
+            await self._stop_control()
+            await manager.shutdown()
+
+    async def _stop_control(self) -> None:
+        if self._control is not None:
+            await self._control.stop()
+            self._control = None
 
     async def open(self, user: object) -> VmManager:
         """Return the started manager, which a worker's jobs, builds and sandboxes share. Idempotent for each user."""
         manager = self.vm_manager
         self._users.add(user)
-        await manager.start()
+        await self.start()
         return manager
 
     async def close(self, user: object) -> None:
         """Undo ``open``, and shut down after the last user. Idempotent."""
-        if user in self._users:
-            self._users.remove(user)
-            if not self._users and not self.is_borrowed:
-                await self.shutdown()
+        is_last = self._users == {user}
+        self._users.discard(user)
+        if not is_last:
+            return
+        if self.is_borrowed:
+            async with self._lifecycle_lock:
+                await self._stop_control()
+        else:
+            await self.shutdown()
 
     async def recover_vms(self) -> int:
         """Kill the VMs of dead managers in this directory. Return the number of such managers."""
@@ -109,6 +141,18 @@ class VmService:
     async def destroy_vm(self, vm_id: str) -> None:
         """Alias of ``stop_vm``."""
         await self.stop_vm(vm_id)
+
+    async def snapshot_vm(self, vm_id: str) -> str:
+        """Snapshot a VM and return the snapshot's name. It is kept until the manager stops."""
+        return await self.vm_manager.snapshot_vm(vm_id)
+
+    async def fork_vm(self, source: str) -> str:
+        """Start a copy of a VM or snapshot, and return its id once it is ready."""
+        return await self.vm_manager.fork_vm(source)
+
+    async def get_agent_link(self, vm_id: str) -> AgentLink:
+        """Return the connection to a VM's agent. Raises ``VmNotFound``, ``Conflict`` or ``MachineLost``."""
+        return await self.vm_manager.get_agent_link(vm_id)
 
     def get_vm(self, vm_id: str) -> VmView | None:
         try:
@@ -151,6 +195,10 @@ class VmService:
 
     def log_vm_event(self, vm_id: str, event_type: str, details: dict[str, str] | None = None) -> None:
         self.vm_manager.record_event(event_type, {"vm_id": vm_id, **(details or {})})
+
+    def list_events(self) -> list[VmEvent]:
+        """Return the recent events of all VMs, oldest first."""
+        return self.vm_manager.events()
 
     # Jobs
 

@@ -38,8 +38,7 @@ def assemble_worker(
         return WasmWorker(gateway, wasm=wasm, options=options, clock=clock, home=home)
     if set(backends) == {WorkerType.MICROVM}:
         vm = backends[WorkerType.MICROVM][Isolation.MAXIMUM]
-        manager = getattr(vm, "manager", None)
-        return MicroVmWorker(gateway, vm=vm, options=options, clock=clock, home=home, vm_manager=manager)
+        return MicroVmWorker(gateway, vm=vm, options=options, clock=clock, home=home)
     table: BackendTable = {
         (type_, isolation): backend
         for type_, by_isolation in backends.items()

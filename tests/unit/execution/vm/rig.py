@@ -19,6 +19,7 @@ from blixard.execution.vm.image.guest_image import GuestImage
 from blixard.execution.vm.lease import VmLease, VmRequirements
 from blixard.execution.vm.manager import VmManager
 from blixard.execution.vm.policy import HealthRules, MonitorRules, RoutingRules, VmManagerConfig
+from blixard.execution.vm.service import VmService
 from blixard.testing.fake_hypervisor import FakeHypervisor, FakeMachine
 from tests.waiting import PATIENCE, until_async
 
@@ -135,12 +136,13 @@ def make_config(directory: Path, *, breaker_seconds: float = 600, **rules: objec
 async def running(directory: Path, *, breaker_seconds: float = 600, **rules: object) -> AsyncIterator[Rig]:
     """Give a rig whose manager runs; afterwards it has stopped and nothing is left."""
     rig = Rig(directory, make_config(directory, breaker_seconds=breaker_seconds, **rules))
-    await rig.manager.start()
+    vms = VmService(rig.manager)
+    await vms.start()
     try:
         yield rig
     finally:
         rig.hold.set()
-        await rig.manager.shutdown()
+        await vms.shutdown()
     rig.assert_nothing_left()
 
 

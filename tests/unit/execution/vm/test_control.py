@@ -29,6 +29,7 @@ from blixard.execution.vm.control import (
 from blixard.execution.vm.coordinator import VmEvent
 from blixard.execution.vm.guest.protocol import DataStream
 from blixard.execution.vm.owner import CONTROL, live_owners
+from blixard.execution.vm.service import VmService
 from tests.unit.execution.vm.rig import Rig, make_config, running, service
 from tests.waiting import PATIENCE
 
@@ -167,7 +168,7 @@ async def test_a_manager_that_is_gone(tmp_path: Path) -> None:
     with pytest.raises(ServerUnreachable, match="is not responding"):
         await ControlClient(tmp_path / CONTROL).vms()
     rig = Rig(tmp_path, make_config(tmp_path))
-    await ControlServer(rig.manager, tmp_path / CONTROL).stop()  # before start
+    await ControlServer(VmService(rig.manager), tmp_path / CONTROL).stop()  # before start
 
 
 async def test_a_directory_deeper_than_a_socket_name_may_be_long(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from blixard.domain.state_machine import JobState
 from blixard.domain.vm import VmState
 from blixard.errors import InvalidRequest, NotSupportedHere, VmNotFound, VmUnavailable
 from blixard.execution.backends.contract import BackendSettings, Execution, ExecutionObserver, OutputStream
-from blixard.execution.vm.service import VmService
+from blixard.execution.vm.service import VmService, list_machines
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
 from blixard.execution.worker.microvm import OwnedVmBackend
 from blixard.execution.worker.options import WorkerOptions
@@ -33,7 +33,7 @@ from blixard.testing.clock import FakeClock
 from blixard.testing.fake_backend import FakeBackend
 from blixard.testing.infrastructure import TestInfrastructureFactory
 from blixard.testing.storage import memory_blob_store, memory_database
-from tests.unit.execution.vm.rig import make_config, need, running, service
+from tests.unit.execution.vm.rig import Rig, make_config, need, running, service
 from tests.unit.execution.worker.fakes import command_spec
 from tests.waiting import PATIENCE
 
@@ -69,6 +69,10 @@ RAISING = (
     "recover_vms",
     "log_vm_event",
     "update_vm_state",
+    "snapshot_vm",
+    "fork_vm",
+    "get_agent_link",
+    "list_events",
 )
 
 
@@ -125,6 +129,22 @@ async def test_with_a_manager_it_tells_and_does(tmp_path: Path) -> None:
         with pytest.raises(VmNotFound):
             await vms.stop_vm(view.id)
         assert await vms.recover_vms() == 0
+
+
+async def test_a_borrower_leaves_the_owners_socket(tmp_path):
+    async with running(tmp_path) as rig:
+        borrower = VmService(rig.manager, is_borrowed=True)
+        await borrower.open("worker")
+        view = await borrower.start_vm(service())
+        await borrower.close("worker")
+        assert [vm.id for vm in await list_machines(rig.manager.config.directory)] == [view.id]
+
+
+async def test_shutdown_during_start(tmp_path):
+    rig = Rig(tmp_path, make_config(tmp_path))
+    vms = VmService(rig.manager)
+    await asyncio.gather(vms.start(), vms.start(), vms.shutdown())
+    rig.assert_nothing_left()
 
 
 class Deaf(ExecutionObserver):
@@ -246,6 +266,33 @@ async def test_both_factories_make_microvm_workers(tmp_path: Path) -> None:
     assert factory.create_vm_service().is_available()
 
 
+@pytest.mark.parametrize("is_borrowed", [False, True])
+async def test_the_factory_injects_the_manager(tmp_path, monkeypatch, is_borrowed):
+    manager = Rig(tmp_path, make_config(tmp_path)).manager
+    factory = ProductionInfrastructureFactory(Settings.model_validate({"storage": {"data_dir": str(tmp_path)}}))
+    if not is_borrowed:
+        monkeypatch.setattr(factory, "create_vm_manager", lambda **_: manager)
+    plane = TestInfrastructureFactory(tmp_path).create_control_plane()
+    await plane.open()
+    home = factory.create_home(is_local=False)
+    borrowed = manager if is_borrowed else None
+    gateway = LocalGateway(plane, "default")
+    worker = factory.create_worker(gateway, home, worker_types=[WorkerType.MICROVM], vm_manager=borrowed)
+    run = asyncio.create_task(worker.run())
+    try:
+        await asyncio.wait_for(worker.ready.wait(), PATIENCE)
+        vm_id = await worker.vm_manager.start_vm(service())
+        assert [vm.id for vm in await list_machines(manager.config.directory)] == [vm_id]
+    finally:
+        worker.kill()
+        await run
+        survivors = [vm.id for vm in manager.list_vms()]
+        await manager.shutdown()
+        await plane.close()
+        home.remove()
+    assert survivors == ([vm_id] if is_borrowed else [])
+
+
 def test_without_virtual_machines_the_worker_starts_and_says_why(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -270,8 +317,6 @@ def test_without_virtual_machines_the_worker_starts_and_says_why(
 
 
 async def test_a_backend_that_owns_its_manager_ends_it(tmp_path: Path) -> None:
-    from tests.unit.execution.vm.rig import Rig
-
     config = msgspec.structs.replace(make_config(tmp_path), service_vms=2)
     rig = Rig(tmp_path, config)
     backend = OwnedVmBackend(BackendSettings(scratch=tmp_path / "scratch"), VmService(rig.manager))

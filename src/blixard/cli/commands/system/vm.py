@@ -227,14 +227,16 @@ async def check_vms(invocation: Invocation, report: Callable[[str], None]) -> li
 
     Raises ``NotSupportedHere``, ``MachineLost`` or an image build error.
     """
+    from blixard.execution.vm.service import VmService
     from blixard.infrastructure import ProductionInfrastructureFactory
 
     manager = ProductionInfrastructureFactory(invocation.config.settings).create_vm_manager(pool=0)
+    service = VmService(manager)
     try:
-        await manager.start()
+        await service.start()
         return await _check(manager, report)
     finally:
-        await manager.shutdown()
+        await service.shutdown()
 
 
 async def _check(manager: VmManager, report: Callable[[str], None]) -> list[str]:

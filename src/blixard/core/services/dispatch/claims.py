@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from operator import itemgetter
 
 import msgspec
 
@@ -65,13 +66,14 @@ class ClaimPlanner:
         matching = self.match_lanes(namespace, offer, request)
         ranks = {lane.id: rank for lane, rank in due}
         by_namespace: dict[str, list[Lane]] = {}
-        for lane, _ in due:
+        for lane, _ in sorted(due, key=itemgetter(1)):
             if lane.id in matching and (label is None or label in lane.needs.labels):
                 by_namespace.setdefault(lane.needs.namespace, []).append(lane)
         times = []
-        for name in sorted(by_namespace, key=lambda name: (self._served_at.get(name, 0), name)):
+        # The sort is stable, so among namespaces that were never served, the older job goes first.
+        for name in sorted(by_namespace, key=lambda name: self._served_at.get(name, 0)):
             lanes = await self._filter_by_quota(name, by_namespace[name])
-            lanes.sort(key=lambda lane: (not lane.has_keys, ranks[lane.id]))
+            lanes.sort(key=lambda lane: not lane.has_keys)
             if all(lane.is_plain for lane in lanes):
                 plan = _plan_unchecked(lanes[: max(request.want, LANES_PER_PAGE)], offer, request)
             elif is_saturated and len(by_namespace) == 1 and _can_skip_check(lanes):

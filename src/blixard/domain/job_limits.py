@@ -33,6 +33,8 @@ RULE_HINTS = {
     "burst": "expected an integer such as 5",
     "when_over": "queue, drop_newest or cancel_oldest",
 }
+_CLASS_CAP_SUFFIX = "(MAX_CLASSES)"
+"""Identifies the error across releases, since it shares its code with all other limits."""
 _PERIODS = {"s": 1_000_000, "m": 60_000_000, "h": 3_600_000_000, "d": 86_400_000_000}
 _RATE = re.compile(r"(\d{1,9})/(?:(\d{1,4}))?([smhd])")
 
@@ -185,3 +187,18 @@ def check_limits_and_share(limits: Sequence[Limit], share: Share | None) -> None
                 f"{share.weight:g}",
                 field="share",
             )
+
+
+def class_cap_error(cap: int) -> LimitExceeded:
+    """Return the error for a new placement class in a namespace whose unfinished jobs already use ``cap`` classes."""
+    return LimitExceeded(
+        f"unfinished jobs already use {cap} combinations of requirements, limit keys, fair-share keys and sticky keys "
+        f"{_CLASS_CAP_SUFFIX}",
+        field="limits",
+        hint="try again when some of them have finished, or cancel some; existing combinations still work",
+    )
+
+
+def is_class_cap_error(error: Exception) -> bool:
+    """Return whether a job was refused for ``MAX_CLASSES``. Unlike other exceeded limits, this one is temporary."""
+    return isinstance(error, LimitExceeded) and error.message.endswith(_CLASS_CAP_SUFFIX)

@@ -22,7 +22,7 @@ from blixard.domain.rules.limits import MAX_LIMITS
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.domain.unique import Unique
-from blixard.errors import InvalidRequest, LimitExceeded, LimitNotFound, StoreFull
+from blixard.errors import InvalidRequest, LimitExceeded, LimitNotFound
 from blixard.protocol.jobs import GraphRequest, SubmitRequest
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
@@ -391,7 +391,7 @@ async def test_class_cap_counts_only_unfinished_jobs(plane, worker, clock):
         await worker.finish(await worker.claim_one())
     for key in "abc":
         await submit(plane, spec=make_spec(share=Share(key)))
-    with pytest.raises(StoreFull, match="MAX_CLASSES"):
+    with pytest.raises(LimitExceeded, match="MAX_CLASSES"):
         await submit(plane, spec=make_spec(share=Share("d")))
     await submit(plane, spec=make_spec("other function", share=Share("c")))
     await worker.finish(await worker.claim_one())

@@ -12,10 +12,13 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, declarative_base, scoped_session, sessionmaker
 
 import blixard
+from blixard.core.services import disk_space
+from blixard.core.services.dispatch import placement
+from blixard.errors import LimitExceeded, StoreFull
 from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.sdk.installed import outbox, relay_monitoring
 from blixard.sqlalchemy import Outbox
-from blixard.testing import inline, submitted
+from blixard.testing import FakeClock, inline, submitted
 from tests.integration.serve_rig import running
 from tests.ports import refusing_port
 from tests.waiting import until_async
@@ -196,6 +199,35 @@ async def test_rows_wait_for_the_quota(shop, caplog):
         shop.app.client.set_quota("default", waiting=5)
         await until_async(lambda: "recovered" in caplog.text)
     assert jobs(shop) == ids
+
+
+def test_rows_wait_at_the_class_cap(shop, monkeypatch):
+    monkeypatch.setitem(placement.PlacementService.__init__.__kwdefaults__, "max_classes", 1)
+    clock = FakeClock()
+    with submitted(shop.app, clock=clock):
+        waiting = shop.echo.submit(0)
+        known, new = commit(shop, shop.echo.call(1), shop.echo.options(queue="new").call(2))
+        with pytest.raises(LimitExceeded, match="MAX_CLASSES"):
+            shop.box.flush()
+        assert rows(shop) == {new: None}
+        for job_id in (waiting.id, known):
+            shop.app.client.cancel(job_id)
+        clock.advance(placement.RELOAD_SECONDS)
+        shop.box.flush()
+        assert new in jobs(shop)
+
+
+def test_rows_wait_for_disk_space(shop, tmp_path, monkeypatch):
+    disk = SimpleNamespace(total=1 << 40, free=1 << 20)
+    monkeypatch.setattr(disk_space, "shutil", SimpleNamespace(disk_usage=lambda _: disk))
+    ids = commit(shop, shop.echo.call(1))
+    with blixard.App("relay", data_dir=tmp_path / "data").client as client, shop.app.using(client):
+        with pytest.raises(StoreFull, match="reserve"):
+            shop.box.flush()
+        assert rows(shop) == dict.fromkeys(ids)
+        disk.free = disk.total
+        shop.box.flush()
+        assert (jobs(shop), rows(shop)) == (ids, {})
 
 
 async def test_rows_wait_during_an_outage(shop, caplog, monkeypatch):

@@ -13,19 +13,23 @@ import pytest
 from blixard.cli.main import run_command_line
 from blixard.core.services import disk_space
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
-from blixard.core.services.dispatch.placement import PlacementService
+from blixard.core.services.dispatch.placement import RELOAD_SECONDS
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.core.storage.free_pages import count_pages
 from blixard.core.storage.hiqlite.disk import DATABASE, delete_stale_snapshots, measure_disk
 from blixard.core.storage.recovery.compaction import compact_database
 from blixard.core.storage.sqlite.database import SqliteDatabase
+from blixard.domain.delivery import DeliverySource
 from blixard.domain.schedule import Schedule, Timing
+from blixard.domain.trigger import Trigger
 from blixard.errors import Conflict, StoreFull
 from blixard.protocol.schedules import PutScheduleRequest
 from blixard.protocol.system import RemoveJobsRequest
+from blixard.protocol.triggers import PutTriggerRequest
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
+from tests.support.triggers import SECRET, deliver
 
 MIB = 1 << 20
 RESERVE = 2 * MIB
@@ -70,7 +74,7 @@ async def add_and_delete_jobs(plane):
 
 
 async def add_schedule(plane, name):
-    schedule = Schedule(spec=make_spec(name), timing=Timing(every=3600))
+    schedule = Schedule(spec=make_spec(name, queue=name), timing=Timing(every=3600))
     await plane.schedules.put(NAMESPACE, name, PutScheduleRequest(schedule=schedule))
 
 
@@ -112,22 +116,35 @@ async def test_a_tick_waits_for_space(plane, disk):
     assert (view.fired, view.skipped) == (1, 0)
 
 
-async def test_a_refused_tick_does_not_delay_other_schedules(plane, monkeypatch):
-    store = PlacementService.store
-
-    async def refuse_first(self, namespace, spec, *args, **options):
-        if spec.name == "first":
-            raise StoreFull("too many classes")
-        return await store(self, namespace, spec, *args, **options)
-
+async def test_a_tick_waits_at_the_class_cap_and_delays_no_other(plane):
+    plane.workers._placement._max_classes = 1
+    (waiting,) = await submit(plane, spec=make_spec(queue="second"))
     for name in ("first", "second"):
         await add_schedule(plane, name)
         plane.clock.advance(1)
     plane.clock.advance(3600)
-    monkeypatch.setattr(PlacementService, "store", refuse_first)
-    with pytest.raises(StoreFull):
+    with pytest.raises(StoreFull, match="MAX_CLASSES"):
         await plane.maintenance.run_once()
-    assert (await plane.schedules.show(NAMESPACE, "second")).fired == 1
+    second = await plane.schedules.show(NAMESPACE, "second")
+    for job_id in (waiting, second.last_job):
+        await plane.commands.cancel_job(NAMESPACE, job_id)
+    plane.clock.advance(RELOAD_SECONDS)
+    await plane.maintenance.run_once()
+    first = await plane.schedules.show(NAMESPACE, "first")
+    assert (first.fired, first.skipped) == (1, 0)
+
+
+async def test_a_refused_message_can_be_redelivered(plane, disk):
+    trigger = Trigger(source=DeliverySource.STANDARD, spec=make_spec())
+    view = (await plane.triggers.put(NAMESPACE, "paid", PutTriggerRequest(trigger=trigger, secret=SECRET))).trigger
+    disk.free = 0
+    with pytest.raises(StoreFull):
+        await deliver(plane, view.id, "message")
+    assert [each.outcome for each in await plane.triggers.deliveries(NAMESPACE, "paid")] == ["failed"]
+    disk.free = 500 * MIB
+    reply = await deliver(plane, view.id, "message")
+    assert (await plane.queries.job(NAMESPACE, reply.job)).state == "pending"
+    assert [each.outcome for each in await plane.triggers.deliveries(NAMESPACE, "paid")] == ["started", "failed"]
 
 
 async def test_maintenance_shrinks_the_file(plane, tmp_path):

@@ -14,6 +14,7 @@ from blixard.core.services.maintenance.config import SchedulerConfig
 from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository, ScheduleUpdate, StoredSchedule
 from blixard.domain.clock import Clock
+from blixard.domain.job_limits import is_class_cap_error
 from blixard.domain.schedule import DueTicks, OverlapPolicy, due_ticks
 from blixard.errors import CallerError, ConstraintFailed, StoreFull
 from blixard.telemetry import Logger
@@ -38,7 +39,8 @@ class Scheduler:
     async def run_once(self) -> dict[str, int]:
         """Process due ticks, and return the numbers of ticks fired and skipped.
 
-        A tick for which the store has no space stays due. ``StoreFull`` is then raised after the other schedules.
+        A tick that is refused for a full disk or for ``MAX_CLASSES`` stays due. ``StoreFull`` is then raised after the
+        other schedules.
         """
         counts = {"ticks_fired": 0, "ticks_skipped": 0}
         refused: dict[str, StoreFull] = {}
@@ -87,6 +89,8 @@ class Scheduler:
                 raise
             return None
         except CallerError as error:
+            if is_class_cap_error(error):
+                raise StoreFull(error.message, hint=error.hint) from error
             return await self._skip_ticks(stored, len(due.run), advance, error)
         return advance
 

@@ -18,7 +18,7 @@ from benches.environments import RELEASE
 from benches.harness import TIMEOUT, Bench
 from benches.queues import QUEUES, Queue, Store, run_driver
 from benches.results import Figures, format_table
-from blixard import __version__
+from blixard.core.storage.sqlite.migrator import load_migrations
 from tests.support.environments import create_once
 
 INSTALLED = replace(QUEUES["Blixard"], module="installed")
@@ -37,8 +37,10 @@ def fill_store(bench: Bench, kind: str, keys: int, jobs_per_key: int) -> Queue:
         with INSTALLED.start_store(bench, venv) as store:
             run_driver(bench, venv, store, "fill_keys.py", directory / "data", kind, keys, jobs_per_key, timeout=600)
 
-    # Filling takes longer than measuring, so the store is reused for a day.
-    state = f"{__version__} {time.strftime('%F')}"
+    # Filling takes longer than measuring, so the store is reused for a day, unless the schema changes.
+    migrations = load_migrations(environments.ROOT / "src/blixard/core/storage/migrations")
+    digests = [migration.digest for migration in migrations]
+    state = f"{digests} {time.strftime('%F')}"
     original = create_once(f"bench-store-{kind}-{keys}-{jobs_per_key}", state, fill) / "data"
 
     @contextlib.contextmanager

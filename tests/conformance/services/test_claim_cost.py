@@ -60,6 +60,7 @@ async def read_metrics(plane, _):
     await plane.queries.stats(NAMESPACE)
     await plane.demand.by_queue(NAMESPACE)
     await plane.alerts.find(NAMESPACE)
+    await plane.namespaces.namespaces(NAMESPACE)
     yield
 
 

@@ -93,7 +93,10 @@ END;
 
 CREATE TRIGGER leases_summed INSTEAD OF INSERT ON sum_count
 WHEN NEW.state IN ('claimed', 'in_progress') AND EXISTS (SELECT 1 FROM class_limits WHERE class_id = NEW.class_id) BEGIN
-    UPDATE limit_keys SET leased = leased + NEW.new_n - NEW.old_n WHERE id IN (SELECT key_id FROM class_limits WHERE class_id = NEW.class_id);
+    -- The keys exist, so this only updates. An UPDATE would build a temporary table for each job.
+    INSERT INTO limit_keys (id, limit_id, key, interval, leased)
+    SELECT key_id, 0, '', 0, NEW.new_n - NEW.old_n FROM class_limits WHERE class_id = NEW.class_id
+    ON CONFLICT (id) DO UPDATE SET leased = leased + excluded.leased;
 END;
 
 CREATE TRIGGER pending_jobs_flagged INSTEAD OF INSERT ON sum_count

@@ -185,6 +185,7 @@ CROSS JOIN due_classes AS d ON d.lane = pick.value ->> 0 AND d.wake_at BETWEEN 1
 -- that was served least comes first; jobs without a share come by their place among those. A key with room for fewer than are wanted
 -- gives it to the first of its candidates, and so does the quota of their namespace. All classes are of one namespace.
 -- A class that has no room for new jobs still offers those of its continuing_jobs that already have what is lacking.
+-- SQLite compiles a copy of a CTE for each reference, even if it is materialized, so references multiply the time of the first claim.
 WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
     SELECT d.class_id AS a_class, w_most AS a_most, iif({is_reserved}, :now - :reserved, NULL) AS a_latest
     FROM lane CROSS JOIN json_each(({page})) AS paged CROSS JOIN due_classes AS d ON d.class_id = paged.value
@@ -202,7 +203,10 @@ WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
 ), quota AS MATERIALIZED (
     -- no row without a quota, so that nothing is summed then
     SELECT u.amounts AS u_amounts, {used} AS u_used FROM quotas AS u
-    WHERE +u.namespace IN (SELECT p.namespace FROM asked CROSS JOIN placement_classes AS p ON p.id = a_class)
+    WHERE +u.namespace = (
+        SELECT p.namespace FROM json_each(:picks) AS pick CROSS JOIN due_classes AS d ON d.lane = pick.value ->> 0
+        CROSS JOIN placement_classes AS p ON p.id = d.class_id
+    )
 ), spare AS MATERIALIZED (
     SELECT coalesce((u_amounts ->> 'cpus') - (u_used ->> 0) + 1e-9, 1e18) AS l_cpus,
         coalesce((u_amounts ->> 'memory_mb') - (u_used ->> 1), 1e18) AS l_memory_mb,
@@ -210,11 +214,8 @@ WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
     FROM quota
 ), open AS MATERIALIZED (
     SELECT a_class AS o_class, p.lane AS o_lane, a_latest AS o_latest,
-        EXISTS (SELECT 1 FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class AND r_leases <= r_held) AS o_is_full,
-        EXISTS (SELECT 1 FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class AND r_tokens <= 0) AS o_is_spent,
-        min(a_most, coalesce((
-            SELECT min(iif(r_free > 0, r_free, r_leases)) FROM class_limits AS x CROSS JOIN room ON r_key = x.key_id WHERE x.class_id = a_class
-        ), :want), coalesce((
+        total(r_leases <= r_held) > 0 AS o_is_full, total(r_tokens <= 0) > 0 AS o_is_spent,
+        min(a_most, coalesce(min(iif(r_free > 0, r_free, r_leases)), :want), coalesce((
             SELECT CAST(min(l_cpus / iif(p.cpus = 0, 1, p.cpus), l_memory_mb / iif(p.memory_mb = 0, :unsized_mb, p.memory_mb), l_running) AS INTEGER)
             FROM spare
         ), :want)) AS o_most,
@@ -225,6 +226,8 @@ WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
     CROSS JOIN placement_classes AS p ON p.id = a_class
     CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
     LEFT JOIN shares AS s ON s.namespace = p.namespace AND s.queue = p.queue AND s.key = p.share
+    LEFT JOIN class_limits AS x ON x.class_id = a_class LEFT JOIN room ON r_key = x.key_id
+    GROUP BY a_class
 ), flow AS MATERIALIZED (
     -- The classes of one share are merged by place.
     SELECT o_lane AS f_lane, count(*) AS f_count, json_array(o_class, o_most, o_begin, o_step) AS f_only,

@@ -1,13 +1,12 @@
 -- name: list_namespaces
 -- All namespaces with their unfinished jobs. `default` exists without a row, too.
 -- local
-SELECT name, created_at, closed_at, is_restricted, grants, (
-    SELECT coalesce(sum(c.n), 0) FROM placement_classes AS p CROSS JOIN class_counts AS c ON c.class_id = p.id
-    WHERE p.namespace = namespaces.name AND c.state NOT IN ('completed', 'failed', 'cancelled')
-) FROM (
+SELECT name, created_at, closed_at, is_restricted, grants, coalesce(unfinished, 0) FROM (
     SELECT name, created_at, closed_at, is_restricted, grants FROM namespaces
     UNION ALL SELECT 'default', 0, NULL, 0, '{}' WHERE NOT EXISTS (SELECT 1 FROM namespaces WHERE name = 'default')
-) AS namespaces ORDER BY name;
+) AS namespaces LEFT JOIN (
+    SELECT namespace, sum(n) AS unfinished FROM queue_counts WHERE state NOT IN ('completed', 'failed', 'cancelled') GROUP BY namespace
+) ON namespace = name ORDER BY name;
 
 -- name: list_open_namespaces
 -- Names for the switcher of the dashboard.

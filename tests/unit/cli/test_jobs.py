@@ -127,6 +127,13 @@ def test_an_option_of_ours_behind_the_command_is_explained(shell: Shell) -> None
     assert "put the option before the command" in shell.run("jobs", "--data-dir", "x").err
 
 
+def test_a_hint_is_shown_once(shell):
+    error = AttemptError(type="StepChanged", message="changed", traceback="changed\nhint: undo it\n", hint="undo it")
+    shell.runner = lambda spec, job: Ending(outcome=OutcomeKind.FAILED, exit_code=1, error=error)
+    shell.run("run", "--id", "bad", "hello.py")
+    assert shell.run("job", "bad").out.count("hint: undo it") == 1
+
+
 def test_one_job_shows_everything(shell: Shell, here: Path) -> None:
     error = AttemptError(type="ValueError", message="no good", traceback="Traceback …\n", hint="try another")
     shell.runner = lambda spec, job: Ending(outcome=OutcomeKind.FAILED, exit_code=1, error=error)

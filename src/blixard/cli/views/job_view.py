@@ -152,8 +152,10 @@ def describe_job(job: JobDetail, events: Sequence[EventView], tree: JobTree, *, 
 
     lines = format_fields(_iter_fields(job, tree.parent)) + describe_tree(tree)
     if job.error is not None:
-        lines += ["", (job.error.traceback or describe_error(job.error)).rstrip()]
-        lines += [wrap_text(sys.stdout, job.error.hint, indent="hint: ")] if job.error.hint else []
+        details = (job.error.traceback or describe_error(job.error)).rstrip()
+        lines += ["", details]
+        if job.error.hint and not details.endswith(f"hint: {job.error.hint}"):
+            lines.append(wrap_text(sys.stdout, job.error.hint, indent="hint: "))
     for warning in job.warnings:
         lines += ["", f"warning: {warning}"]
     if job.not_kept is not None:

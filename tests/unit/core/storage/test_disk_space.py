@@ -126,6 +126,7 @@ async def test_a_tick_waits_at_the_class_cap_and_delays_no_other(plane):
     with pytest.raises(StoreFull, match="MAX_CLASSES"):
         await plane.maintenance.run_once()
     second = await plane.schedules.show(NAMESPACE, "second")
+    assert second.fired == 1
     for job_id in (waiting, second.last_job):
         await plane.commands.cancel_job(NAMESPACE, job_id)
     plane.clock.advance(RELOAD_SECONDS)

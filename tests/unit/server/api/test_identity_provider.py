@@ -121,6 +121,8 @@ FALSE = {
     "several audiences": _change(aud=["blixard", "other"]),
     "issued for another application": _change(azp="other"),
     "another issuer": _change(iss="https://evil.example"),
+    "part of the issuer": lambda claims, signer: signer.sign({**claims, "iss": claims["iss"][:-2]}),
+    "a numeric subject": _change(sub=7),
     "another nonce": _change(nonce="x"),
     "no nonce": lambda claims, signer: signer.sign({k: v for k, v in claims.items() if k != "nonce"}),
     "no end": lambda claims, signer: signer.sign({k: v for k, v in claims.items() if k != "exp"}),

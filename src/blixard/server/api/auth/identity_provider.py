@@ -222,6 +222,8 @@ class IdentityProvider:
         The token comes directly from the provider, but the signature is still checked, since a proxy may intervene.
         """
         claims = await self._decode(metadata, token, "token", ["iss", "sub", "aud", "exp", "iat"])
+        if not isinstance(claims["sub"], str):  # PyJWT checks this only since 2.10.
+            raise LoginFailed("the provider's token is not valid: Subject must be a string", hint="sign in again")
         is_for_several = isinstance(claims["aud"], list) and len(claims["aud"]) > 1
         if claims.get("azp", None if is_for_several else self._client) != self._client:
             raise LoginFailed("the provider's token was issued for another application", hint="sign in again")
@@ -242,10 +244,11 @@ class IdentityProvider:
                     hint="configure the provider to sign with RS256 or ES256 (in authentik, select a signing key)",
                 )
             key = await self._find_key(metadata, str(header.get("kid", "")), is_entra="tid" in unverified)
+            algorithm = key.get("alg") or header["alg"]
             return jwt.decode(
                 token,
-                jwt.PyJWK(key, key.get("alg") or header["alg"]),
-                algorithms=list(ALGORITHMS),
+                jwt.PyJWK(key, algorithm).key,
+                algorithms=[algorithm],  # The header must name the algorithm of the key.
                 audience=self._client if "aud" in unverified else None,
                 issuer=metadata.issuer if "iss" in unverified else None,
                 leeway=SKEW_SECONDS,

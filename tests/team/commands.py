@@ -109,13 +109,13 @@ def list_commands() -> set[str]:
 
 def _list_below(top: str, group: CommandGroup) -> Iterator[str]:
     below = group.groups.get(top)
-    if below is None or below.typer_kwargs.get("invoke_without_command"):
+    if below is None or below.click_kwargs.get("invoke_without_command"):
         yield top
     if below is not None:
         yield from (
             f"{top} {each.name or command_name(each.function)}"
             for each in below.commands
-            if not each.typer_kwargs.get("hidden")
+            if not each.click_kwargs.get("hidden")
         )
 
 

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated
 
+import click
 import msgspec
 
 from blixard.cli.invocation import Invocation
@@ -188,9 +189,7 @@ def _confirm(planned: BulkReply, action: BulkAction) -> bool:
     total = sum(planned.matched.values())
     if total <= CONFIRM_THRESHOLD:
         return True
-    import typer  # Imported lazily: most commands do not need it.
-
-    return typer.confirm(f"{action} {plural(total, 'job')} ({_format_counts(planned)})?", err=True)
+    return click.confirm(f"{action} {plural(total, 'job')} ({_format_counts(planned)})?", err=True)
 
 
 def _print_plan(planned: BulkReply, action: BulkAction, *, as_json: bool) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note
 from blixard.cli.parsing.typography import typography_hint
-from blixard.cli.streams import OutputClosed, write_error
+from blixard.cli.streams import OutputClosed
 from blixard.errors import (
     BlixardError,
     CallerError,
@@ -29,7 +29,6 @@ OURS = 125
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
 INTERRUPTED = 130
 BROKEN_PIPE = 141
-_NO_NUMBER = re.compile(r"Input should be a valid \w+, unable to parse string as an? \w+")
 _TERMINAL = "for a terminal: blixard sandbox create NAME, then blixard sandbox shell NAME"
 _ENV_FILE = (
     "pass each variable with --env NAME=VALUE; for a password or token, use `blixard secret set NAME` and "
@@ -129,21 +128,21 @@ def should_use_color() -> bool:
 
 
 def _print_usage_error(error: BaseException, argv: Sequence[str]) -> int | None:
-    """Print a usage error raised by Typer and return its exit code. Return None for any other error."""
-    from typer import Abort, TyperException
+    """Print a usage error raised by Click and return its exit code. Return None for any other error."""
+    from click import Abort, ClickException, NoSuchOption
 
     if isinstance(error, Abort):
         return INTERRUPTED
-    if not isinstance(error, TyperException):
+    if not isinstance(error, ClickException):
         return None
     context = getattr(error, "ctx", None)
-    if type(error).__name__ == "NoArgsIsHelpError":
-        write_error(f"{error.format_message()}\n".encode())  # preformatted help text
-        return USAGE
     path = context.command_path if context is not None else "blixard"
-    # Typer prefixes the messages of its validation library and spreads choices over several lines.
-    message = " ".join(error.format_message().replace("Value error, ", "").split())
-    message = _NO_NUMBER.sub("expected a number", message)
+    if isinstance(error, NoSuchOption):  # Click's wording depends on its version.
+        message = f"no such option: {error.option_name}"
+        if error.possibilities:
+            message += f" (Possible options: {', '.join(sorted(error.possibilities))})"
+    else:
+        message = " ".join(error.format_message().split())  # Click spreads choices over several lines.
     show_error(_lower_first(message), typography_hint(argv) or _usage_hint(error, path, argv))
     return error.exit_code
 

@@ -6,6 +6,9 @@ import getpass
 import sys
 from pathlib import Path
 
+import click
+
+from blixard.cli.output import note
 from blixard.cli.run.submission import read_file
 from blixard.domain.rules.limits import MAX_SECRET_BYTES
 from blixard.errors import InvalidRequest
@@ -19,7 +22,11 @@ def read_secret(what: str, file: Path | None) -> str:
     if file is not None:
         data = read_file(file)
     elif sys.stdin.isatty():
-        return getpass.getpass(f"{what} (not shown): ")
+        try:
+            return getpass.getpass(f"{what} (not shown): ")
+        except EOFError:  # Ctrl-D
+            note("")
+            raise click.Abort from None
     else:
         data = sys.stdin.buffer.read(MAX_SECRET_BYTES + 3)
     try:

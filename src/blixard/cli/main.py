@@ -45,31 +45,27 @@ def run_command_line(arguments: Sequence[str], invocation: Invocation | None = N
         KeyboardInterrupt,
         SystemExit,
     ) as error:  # top-level error boundary
+        if isinstance(error, KeyboardInterrupt):
+            invocation.was_interrupted = True
         return _report(error, invocation, arguments)
     return code if isinstance(code, int) else 0
 
 
 def _run(arguments: Sequence[str], invocation: Invocation) -> object:
-    try:
-        from blixard.cli.parsing.aliases import expand_aliases
-
-        argv = expand_aliases(arguments)
-        if argv and argv[-1] not in {"--help", "-h"}:
-            from blixard.cli.parsing.quick import parse_command_line
-
-            if (call := parse_command_line(argv, invocation)) is not None:
-                return call()
-    except KeyboardInterrupt:
-        invocation.was_interrupted = True
-        raise
-    from blixard.cli.parsing.catalogue import HELP_ALL
+    from blixard.cli.parsing.aliases import expand_aliases
+    from blixard.cli.parsing.catalogue import COMPLETE_VARIABLE, HELP_ALL
+    from blixard.cli.parsing.click_commands import run_command
     from blixard.cli.parsing.root import build_root
 
+    if request := os.environ.get(COMPLETE_VARIABLE):
+        from blixard.cli.parsing.completion_protocol import answer_completion
+
+        return answer_completion(build_root(), request)
+    argv = expand_aliases(arguments)
     if HELP_ALL in argv[: argv.index("--") if "--" in argv else None]:
         invocation.wants_all_help = True
         argv[argv.index(HELP_ALL)] = "--help"
-    # In standalone mode, Typer would format errors and choose exit codes itself.
-    return build_root().main(args=argv, prog_name="blixard", standalone_mode=False, obj=invocation)
+    return run_command(build_root(), argv, invocation)
 
 
 def _report(error: BaseException, invocation: Invocation, arguments: Sequence[str]) -> int:

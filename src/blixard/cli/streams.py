@@ -15,7 +15,7 @@ _SHOW_CURSOR = "\033[?25h"
 
 
 class OutputClosed(Exception):
-    """The reader closed the output pipe. Not an ``OSError``, which Typer would handle with a different exit code."""
+    """The reader closed the output pipe. Not an ``OSError``, which commands would report as a failure."""
 
 
 def write_out(data: bytes) -> None:

@@ -5,6 +5,7 @@ import json
 import re
 import shlex
 
+import click
 import pytest
 
 from blixard.cli.invocation import Invocation
@@ -64,10 +65,11 @@ cached_root = functools.cache(build_root)
 def parse(line):
     """Parse a command line without running it, and return the context of its command."""
     args = expand_aliases(shlex.split(line, comments=True))
-    context = cached_root().make_context("blixard", args, obj=Invocation())
-    while args := [*context._protected_args, *context.args] if hasattr(context.command, "commands") else []:
-        name, command, args = context.command.resolve_command(context, args)
-        context = command.make_context(name, args, parent=context)
+    command = cached_root()
+    context = command.make_context("blixard", list(args), obj=Invocation())
+    while isinstance(command, click.Group) and (args := command.make_parser(context).parse_args(args)[1]):
+        name, command, args = command.resolve_command(context, args)
+        context = command.make_context(name, list(args), parent=context)
     return context
 
 
@@ -120,7 +122,8 @@ def help_examples():
     root = parse("version").parent
     for name in COMMANDS:
         command = root.command.get_command(root, name)
-        for each in (command, *getattr(command, "commands", {}).values()):
+        children = command.list_commands(root) if isinstance(command, click.Group) else []
+        for each in (command, *(command.get_command(root, child) for child in children)):
             for line in re.findall(r"^  blixard (.*)", each.epilog or "", re.MULTILINE):
                 if not line.endswith("--help"):
                     yield re.sub(r" [<>|] [^'\"]*$", "", line)

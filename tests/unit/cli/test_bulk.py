@@ -59,7 +59,7 @@ def test_a_terminal_is_asked_about_many(
         questions.append(text)
         return err and answer == "y"
 
-    monkeypatch.setattr("typer.confirm", confirm)
+    monkeypatch.setattr("click.confirm", confirm)
     said = shell.run("retry", "--all")
     assert questions == ["retry 12 jobs (12 failed)?"]
     assert [request.dry_run for request in asked] == ([True, False] if changes else [True])

@@ -1,4 +1,6 @@
-"""Shell completion of job ids, against a real data directory."""
+"""Shell completion and its installation. ``tests/counterparts/test_shell_completion.py`` uses real shells."""
+
+import pytest
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.main import run_command_line
@@ -25,3 +27,41 @@ def test_completion_uses_the_namespace(here, monkeypatch, capsys):
     assert complete("logs job") == ["job-default"]
     assert complete("--namespace team logs job") == ["job-team"]
     assert complete("--namespace missing logs job") == []
+
+
+@pytest.mark.parametrize(
+    ("name", "line", "word", "answer"),
+    [
+        ("fish", "jobs --state 'fa", "", "failed\n"),
+        ("fish", "--version versi", "", "version\tPrint the version.\n"),
+        ("zsh", "backup ", "", "_files\n"),
+        ("powershell", "versi", "versi", "version:::Print the version.\n"),
+        ("powershell", "run --unknown", "--unknown", ""),
+        ("powershell", "worker", "", "list:::Alias for `workers`.\n"),
+    ],
+)
+def test_answers(shell, monkeypatch, name, line, word, answer):
+    monkeypatch.setenv("_BLIXARD_COMPLETE", f"complete_{name}")
+    monkeypatch.setenv("_TYPER_COMPLETE_ARGS", f"blixard {line}")
+    monkeypatch.setenv("_TYPER_COMPLETE_WORD_TO_COMPLETE", word)
+    said = shell.run()
+    assert (said.code, said.out) == (0, answer)
+
+
+def test_installing_twice_adds_one_line(shell, here, monkeypatch):
+    monkeypatch.setenv("HOME", str(here))
+    monkeypatch.setattr("shellingham.detect_shell", lambda: ("bash", "/bin/bash"))
+    startup = here / ".bashrc"
+    startup.write_text("# café", encoding="latin-1")
+    for _ in range(2):
+        assert shell.run("--install-completion").code == 0
+    script = here / ".bash_completions/blixard.sh"
+    assert startup.read_text(encoding="latin-1") == f"# café\nsource '{script}'\n"
+    assert script.read_text() == shell.run("--show-completion").out
+
+
+def test_unsupported_shell(shell, monkeypatch):
+    monkeypatch.setattr("shellingham.detect_shell", lambda: ("tcsh", "/bin/tcsh"))
+    said = shell.run("--show-completion")
+    assert (said.code, said.out) == (1, "")
+    assert "not available for tcsh" in said.err

@@ -66,4 +66,4 @@ def declared(option: str) -> Parameter:
 
 
 def test_a_flag_of_a_whole_number_says_its_bounds() -> None:
-    assert declared("priority").typer_kwargs["help"] == "Higher values run first: -1,000 to 1,000.  [default: 0]"
+    assert declared("priority").help == "Higher values run first: -1,000 to 1,000.  [default: 0]"

@@ -16,7 +16,7 @@ PROGRAM = Path(sys.executable).with_name("blixard")
 SHORT_COMMANDS = ("jobs", "stats", "submit -- true")
 NEEDLESS = {
     *("aiohttp", "cloudpickle", "email", "httpx", "jinja2", "obstore", "pydantic", "pygments", "rich", "structlog"),
-    *("tarfile", "typer", "uvicorn", "wasmtime"),
+    *("shellingham", "tarfile", "uvicorn", "wasmtime"),
 }
 LISTENER = """
 import contextlib, os, sys

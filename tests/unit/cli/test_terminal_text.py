@@ -40,7 +40,7 @@ def test_ordinary_text_and_json_values_are_unchanged():
                 *(
                     "streams.py",
                     "output.py",
-                    "error_report.py",
+                    "parsing/click_commands.py",
                     "run/running.py",
                     "shell/cells.py",
                     "shell/guest_terminal.py",

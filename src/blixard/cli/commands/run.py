@@ -49,7 +49,6 @@ RunStdin = Annotated[
     option(
         "--stdin/--no-stdin",
         help="Forward stdin to the job. Default: only a pipe or file that the calling process does not read itself.",
-        show_default=False,
     ),
 ]
 SubmitStdin = Annotated[

@@ -7,11 +7,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
+import click
 import msgspec
 
 from blixard.cli.commands.run import JobId, Words, prepare_from_args
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note, print_line
+from blixard.cli.parsing.click_commands import build_command, run_command
 from blixard.cli.parsing.grammar import CommandGroup, Context, Shape, argument, examples
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
 from blixard.cli.parsing.shell_words import QuotingError, Word, split_lines
@@ -67,13 +69,14 @@ def _read(invocation: Invocation, file: str) -> Iterator[PlannedJob]:
     text = _read_text(file)
     lines = text.split("\n")  # splitlines() also splits at characters that arguments may contain.
     warned: set[str] = set()
+    parser = build_command("submit", line_reader.commands[0])
     try:
         for number, words in split_lines(text):
             location = f"line {number} of {file}"
             if not invocation.quiet:
                 _warn_about_shell_syntax(location, words, warned)
             try:
-                yield _parse_job(invocation, [word.value for word in words])
+                yield _parse_job(parser, invocation, [word.value for word in words])
             except Exception:
                 note(f"{location}: {lines[number - 1].strip()}")
                 raise
@@ -121,14 +124,8 @@ def _warn_about_shell_syntax(location: str, words: list[Word], warned: set[str])
                 )
 
 
-def _parse_job(invocation: Invocation, words: list[str]) -> PlannedJob:
-    from typer.main import get_command
-
-    from blixard.cli.parsing.typer_tree import to_typer
-
-    found = get_command(to_typer(line_reader)).main(
-        args=words, prog_name="submit", standalone_mode=False, obj=invocation
-    )
+def _parse_job(parser: click.Command, invocation: Invocation, words: list[str]) -> PlannedJob:
+    found = run_command(parser, words, invocation)
     if not isinstance(found, PlannedJob):
         raise InvalidRequest("this line does not define a job", field="FILE")
     return found

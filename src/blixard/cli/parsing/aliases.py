@@ -1,4 +1,4 @@
-"""Command aliases. They are expanded before parsing, so that both parsers see only the canonical spelling."""
+"""Command aliases. They are expanded before parsing, so that the parser sees only the canonical spelling."""
 
 from __future__ import annotations
 

@@ -83,6 +83,8 @@ LINUX_ONLY = (
 
 GLOBAL_OPTIONS = {"--server": "server", "--data-dir": "data_dir", "--config": "config", "--namespace": "namespace"}
 """The global options that take a value, and their parameter names."""
+COMPLETE_VARIABLE = "_BLIXARD_COMPLETE"
+"""The environment variable that marks a request from a completion script."""
 HELP_ALL = "--help-all"
 HELP = "Run jobs in isolated sandboxes from a durable queue."
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.parsing.catalogue import GLOBAL_OPTIONS
-from blixard.cli.parsing.grammar import CompletionContext
+from blixard.cli.parsing.grammar import Completer, CompletionContext, Suggestions
 from blixard.domain.rules.limits import MAX_LIST_JOBS
 from blixard.errors import BlixardError
 
@@ -17,9 +17,6 @@ if TYPE_CHECKING:
 
 MAX_SUGGESTIONS = 50
 TIMEOUT_SECONDS = 2.0
-Suggestions = list[tuple[str, str]]
-"""Pairs of a word and its description."""
-Completer = Callable[[CompletionContext, str], Suggestions]
 
 
 def _completer(fetch: Callable[[Invocation], Awaitable[Suggestions]]) -> Completer:

@@ -58,9 +58,7 @@ def declare_flags(heading: str | None) -> Iterator[tuple[str, inspect.Parameter]
     """Yield the options of a help section, with the parameters that declare them."""
     for name, flag in FLAGS.items():
         if flag.heading == heading:
-            declaration = option(
-                *flag_names(name), metavar=flag.metavar or None, help=flag.help, rich_help_panel=heading
-            )
+            declaration = option(*flag_names(name), metavar=flag.metavar or None, help=flag.help, heading=heading)
             yield (
                 name,
                 inspect.Parameter(
@@ -72,7 +70,7 @@ def declare_flags(heading: str | None) -> Iterator[tuple[str, inspect.Parameter]
             )
 
 
-# Returns a Typer parameter type or a union of types, hence Any.
+# Returns a union of types, hence Any.
 def _value_type(flag: OptionFlag) -> Any:
     if flag.choices is not None:
         return flag.choices | None

@@ -1,8 +1,4 @@
-"""Parser-independent command declarations.
-
-``quick.py`` uses them to parse simple command lines, and ``typer_tree.py`` hands them to Typer for the rest. Importing
-Typer and letting it inspect types takes ten times as long as starting Python.
-"""
+"""Declarations of commands, options and arguments. ``click_commands.py`` builds the parser from them."""
 
 from __future__ import annotations
 
@@ -33,7 +29,7 @@ class Context(Protocol):
     """A command's context. ``obj`` is the ``Invocation``, and ``args`` holds the unconsumed arguments."""
 
     obj: Invocation
-    # Values can be of any type, as in Typer's context.
+    # Values can be of any type, as in Click's context.
     meta: dict[str, Any]
     args: list[str]
     invoked_subcommand: str | None
@@ -45,32 +41,43 @@ class CompletionContext(Protocol):
     def find_root(self) -> Any: ...
 
 
+Suggestions = list[tuple[str, str]]
+"""Pairs of a word and its description."""
+Completer = Callable[[CompletionContext, str], Suggestions]
+
+
 class Shape(enum.Enum):
     """How a command parses its arguments and formats its help."""
 
     PLAIN = enum.auto()
     SECTIONED = enum.auto()
-    """Has many options, which the help groups by ``rich_help_panel``."""
+    """Has many options, which the help groups by ``Parameter.heading``."""
     WORDS = enum.auto()
     """Like ``SECTIONED``, but arguments after ``--`` are for the program to run and go to ``Context.meta[TAIL]``."""
 
 
 class Parameter(msgspec.Struct):
-    """An option or a positional argument. ``typer_kwargs`` holds keyword arguments for Typer."""
+    """An option or a positional argument. Its type and default are those of the function's parameter."""
 
     is_option: bool
     flags: tuple[str, ...]
-    typer_kwargs: dict[str, Any]
+    help: str
+    metavar: str | None = None
+    min: float | None = None
+    max: float | None = None
+    autocompletion: Completer | None = None
+    heading: str | None = None
+    """The section of --help-all that lists the option."""
 
 
-def option(*flags: str, **typer_kwargs: Any) -> Parameter:  # Forwarded to typer.Option.
+def option(*flags: str, **fields: Any) -> Parameter:  # Forwarded to Parameter.
     """Declare an option in a parameter annotation. ``flags`` are its flags, by default derived from the name."""
-    return Parameter(True, flags, typer_kwargs)
+    return Parameter(True, flags, **fields)
 
 
-def argument(**typer_kwargs: Any) -> Parameter:  # Forwarded to typer.Argument.
+def argument(**fields: Any) -> Parameter:  # Forwarded to Parameter.
     """Declare a positional argument in a parameter annotation."""
-    return Parameter(False, (), typer_kwargs)
+    return Parameter(False, (), **fields)
 
 
 MAX_RESULTS = ("--max-results", "--limit")
@@ -84,33 +91,33 @@ class Command(msgspec.Struct):
     function: Callable[..., object]
     name: str | None
     shape: Shape
-    typer_kwargs: dict[str, Any]
+    click_kwargs: dict[str, Any]
 
 
 class CommandGroup:
-    """A set of commands and nested groups. ``typer_kwargs`` holds keyword arguments for Typer."""
+    """A set of commands and nested groups. ``click_kwargs`` holds keyword arguments for Click."""
 
-    def __init__(self, **typer_kwargs: Any) -> None:  # Forwarded to typer.Typer.
-        self.typer_kwargs = typer_kwargs
+    def __init__(self, **click_kwargs: Any) -> None:  # Forwarded to click.Group.
+        self.click_kwargs = click_kwargs
         self.commands: list[Command] = []
         self.groups: dict[str, CommandGroup] = {}
         self.group_callback: Command | None = None
         """Callback that runs before each command in the group."""
 
-    def command(self, name: str | None = None, *, shape: Shape = Shape.PLAIN, **typer_kwargs: Any) -> Callable[[F], F]:
+    def command(self, name: str | None = None, *, shape: Shape = Shape.PLAIN, **click_kwargs: Any) -> Callable[[F], F]:
         """Declare a command."""
 
         def register(function: F) -> F:
-            self.commands.append(Command(function, name, shape, typer_kwargs))
+            self.commands.append(Command(function, name, shape, click_kwargs))
             return function
 
         return register
 
-    def callback(self, **typer_kwargs: Any) -> Callable[[F], F]:
+    def callback(self, **click_kwargs: Any) -> Callable[[F], F]:
         """Declare the function that runs before each command."""
 
         def register(function: F) -> F:
-            self.group_callback = Command(function, None, Shape.PLAIN, typer_kwargs)
+            self.group_callback = Command(function, None, Shape.PLAIN, click_kwargs)
             return function
 
         return register
@@ -158,7 +165,7 @@ def expand_struct(name: str, kind: type[msgspec.Struct]) -> Callable[[Callable[.
 
 
 def command_name(function: Callable[..., object]) -> str:
-    """Return the command name that Typer derives from a function."""
+    """Return the default name of the command that a function implements."""
     return function.__name__.lower().replace("_", "-")
 
 

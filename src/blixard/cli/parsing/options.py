@@ -302,7 +302,7 @@ def _read_declarations() -> Iterator[tuple[str, inspect.Parameter]]:
     for heading, carrier in SECTIONS.items():
         if carrier is not None:
             for name, parameter in inspect.signature(carrier, eval_str=True).parameters.items():
-                parameter.annotation.__metadata__[0].typer_kwargs["rich_help_panel"] = heading
+                parameter.annotation.__metadata__[0].heading = heading
                 yield name, parameter
         yield from declare_flags(heading)
 

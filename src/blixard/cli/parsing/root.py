@@ -1,47 +1,30 @@
-"""The root Typer application, used for help, completion, errors and whatever ``quick.py`` cannot parse."""
+"""The root command: the global options and the list of commands."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-from typer.core import TyperArgument, TyperGroup
-from typer.main import get_command, get_group
+import click
+from click import Command, Context, HelpFormatter
 
-from blixard.cli.invocation import Invocation
-from blixard.cli.parsing.aliases import get_aliases, resolve_alias
+from blixard.cli.parsing import grammar
+from blixard.cli.parsing.aliases import resolve_alias
 from blixard.cli.parsing.catalogue import COMMANDS, HELP, IN_SHORT_HELP, load_group
-from blixard.cli.parsing.grammar import examples
-from blixard.cli.parsing.typer_tree import PLAIN, to_typer
+from blixard.cli.parsing.click_commands import BaseGroup, bind_function, find_command
+from blixard.cli.parsing.grammar import examples, option
 
 if TYPE_CHECKING:
-    # Typer vendors Click and does not export these names publicly.
-    from typer._click import Command, Context, HelpFormatter
-    from typer._click.shell_completion import CompletionItem
+    from click.shell_completion import CompletionItem
+
+_ACTIONS = {
+    "--version": "Print the version.",
+    "--install-completion": "Install completion for the current shell.",
+    "--show-completion": "Print the completion script for the current shell.",
+}
+"""The options that take the place of a command, with their help."""
 
 
-def _hide_type(ctx: Context) -> None:
-    del ctx
-
-
-def _complete_aliases(command: Command, name: str) -> None:
-    """Add a command's aliases to its completions. Typer asks for these only where no positional argument is due."""
-    from typer._click.shell_completion import CompletionItem
-
-    complete = command.shell_complete
-
-    def shell_complete(ctx: Context, incomplete: str) -> list[CompletionItem]:
-        aliases = [
-            CompletionItem(alias, help=f"Alias for `{target}`.")
-            for alias, target in get_aliases(name).items()
-            if alias.startswith(incomplete)
-        ]
-        return [*complete(ctx, incomplete), *aliases]
-
-    command.shell_complete = shell_complete  # type: ignore[method-assign]  # Typer has no hook for extra completions
-
-
-class LazyGroup(TyperGroup):
+class LazyGroup(BaseGroup):
     """A group that lists all commands and their summaries without importing their modules."""
 
     def list_commands(self, ctx: Context) -> list[str]:
@@ -50,23 +33,13 @@ class LazyGroup(TyperGroup):
     def get_command(self, ctx: Context, cmd_name: str) -> Command | None:
         if cmd_name not in COMMANDS:
             return None
-        command = get_group(to_typer(load_group(cmd_name))).commands[cmd_name]
-        children = getattr(command, "commands", {}).values()
-        for child in children:
-            # Otherwise the subcommand list truncates each summary mid-word to fit one line.
-            child.short_help = child.short_help or (child.help or "").partition("\n\n")[0]
-        for param in (param for each in (command, *children) for param in each.params):
-            if isinstance(param, TyperArgument):
-                param.display_type_rich = _hide_type  # type: ignore[method-assign]  # `ID <str>` does not help users
-        if ctx.resilient_parsing:
-            _complete_aliases(command, cmd_name)
-        return command
+        return find_command(load_group(cmd_name), cmd_name)
 
     def format_options(self, ctx: Context, formatter: HelpFormatter) -> None:
         if ctx.obj.wants_all_help:
             super().format_options(ctx, formatter)
             return
-        shown = [param.get_help_record(ctx) for param in self.get_params(ctx) if param.name in {"server", "help"}]
+        shown = [param.get_help_record(ctx) for param in self.get_params(ctx) if {"--server", "--help"} & {*param.opts}]
         with formatter.section("Options"):
             formatter.write_dl([*filter(None, shown), ("--help-all", "Show all options and commands.")])
         self.format_commands(ctx, formatter)
@@ -80,19 +53,12 @@ class LazyGroup(TyperGroup):
                     [(name.ljust(8), text) for name, (_, where, text) in shown.items() if where == section]
                 )
 
-    def invoke(self, ctx: Context) -> object:
-        try:
-            return super().invoke(ctx)
-        except KeyboardInterrupt:  # Typer would convert this to an exit code.
-            ctx.obj.was_interrupted = True
-            raise
-
     def shell_complete(self, ctx: Context, incomplete: str) -> list[CompletionItem]:
-        from typer._click.shell_completion import CompletionItem
+        from click.shell_completion import CompletionItem
 
         summaries = {name: text for name, (_, _, text) in COMMANDS.items()} | {"help": "Show help for a command."}
         found = [CompletionItem(name, help=text) for name, text in summaries.items() if name.startswith(incomplete)]
-        return [*found, *super(TyperGroup, self).shell_complete(ctx, incomplete)]
+        return [*found, *Command.shell_complete(self, ctx, incomplete)]
 
     def resolve_command(self, ctx: Context, args: list[str]) -> tuple[str | None, Command | None, list[str]]:
         if ctx.resilient_parsing:  # Completion arguments come from the environment, so aliases are not resolved yet.
@@ -127,46 +93,51 @@ def unknown_command_error(name: str) -> Exception:
     return InvalidRequest(f"unknown command {name!r}", field="command", hint=hint)
 
 
-def _show_version(value: bool) -> None:
-    if value:
-        from blixard.cli.output import print_version
+def _run_action(ctx: Context, param: click.Parameter, is_given: bool) -> None:
+    if not is_given or ctx.resilient_parsing:
+        return
+    from blixard.cli.output import print_version
+    from blixard.cli.parsing.completion_scripts import install_completion, show_completion
 
+    if param.name == "install_completion":
+        install_completion()
+    elif param.name == "show_completion":
+        show_completion()
+    else:
         print_version()
-        raise typer.Exit
+    ctx.exit()
 
 
 def global_options(
-    ctx: typer.Context,
+    ctx: grammar.Context,
     server: Annotated[
         list[str] | None,
-        typer.Option(
+        option(
             metavar="URL",
             help="Server to connect to. Repeat for each node of a cluster.",
         ),
     ] = None,
     data_dir: Annotated[
-        str | None, typer.Option(metavar="DIR", help="Directory for jobs, results and logs in embedded mode.")
+        str | None, option(metavar="DIR", help="Directory for jobs, results and logs in embedded mode.")
     ] = None,
-    namespace: Annotated[str | None, typer.Option(metavar="NAME", help="Namespace to use.")] = None,
-    config: Annotated[str | None, typer.Option(metavar="FILE", help="Configuration file to use.")] = None,
+    namespace: Annotated[str | None, option(metavar="NAME", help="Namespace to use.")] = None,
+    config: Annotated[str | None, option(metavar="FILE", help="Configuration file to use.")] = None,
     verbose: Annotated[
-        bool, typer.Option("--verbose", "-v", help="Print more detail, including tracebacks of internal errors.")
+        bool, option("--verbose", "-v", help="Print more detail, including tracebacks of internal errors.")
     ] = False,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only results and errors.")] = False,
-    version: Annotated[
-        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Print the version.")
-    ] = False,
+    quiet: Annotated[bool, option("--quiet", "-q", help="Print only results and errors.")] = False,
 ) -> None:
     """Store the global options for the commands."""
-    invocation: Invocation = ctx.obj
-    invocation.set_global_options(
+    ctx.obj.set_global_options(
         server=server, data_dir=data_dir, config=config, verbose=verbose, quiet=quiet, namespace=namespace
     )
 
 
-def build_root() -> TyperGroup:
-    app = typer.Typer(cls=LazyGroup, rich_markup_mode=PLAIN, no_args_is_help=True, pretty_exceptions_enable=False)
-    app.callback(
+def build_root() -> click.Group:
+    """Build the ``blixard`` command for ``run_command``."""
+    root = LazyGroup(
+        "blixard",
+        **bind_function(global_options),
         help=HELP,
         epilog=examples(
             "run hello.py -- --n 3             run a script as a durable job",
@@ -175,7 +146,9 @@ def build_root() -> TyperGroup:
             "help run                          show help for a command",
         ),
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    )(global_options)
-    root = get_command(app)
-    assert isinstance(root, TyperGroup)
+    )
+    root.params += [
+        click.Option([flag], is_flag=True, is_eager=True, expose_value=False, callback=_run_action, help=text)
+        for flag, text in _ACTIONS.items()
+    ]
     return root

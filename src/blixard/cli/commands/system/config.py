@@ -18,10 +18,6 @@ group = CommandGroup(no_args_is_help=True, help="Show settings and their sources
 app.add_group(group, "config")
 
 
-@app.callback()
-def _() -> None: ...
-
-
 class ShownSetting(msgspec.Struct, frozen=True):
     """One setting in the output of `config show --json`."""
 

@@ -106,7 +106,7 @@ def test_the_search_follows_the_job_s_own_modules(tmp_path):
         "shop/db.py": "import pandas, space.deep.module",
         "space/deep/module.py": "import psutil",
         "settings.py": "setup()",
-        "unused.py": "import typer",
+        "unused.py": "import click",
     }
     assert find(tmp_path, files, "shop.jobs:job") == ("pytest", "hypothesis", "pandas", "psutil", "numpy")
 

@@ -1,0 +1,136 @@
+"""Build Click's options and arguments from the annotated parameters of a command's function."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import inspect
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, get_args, get_origin
+
+import click
+
+from blixard.cli.parsing.grammar import Completer, Parameter
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
+
+class Option(click.Option):
+    """An option that --help-all may list under a heading of its own."""
+
+    heading: str | None = None
+
+
+class Argument(click.Argument):
+    """A positional argument with a description, which Click supports only since version 8.5."""
+
+    description = ""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str]:
+        return self.human_readable_name, self.description
+
+    def get_usage_pieces(self, ctx: click.Context) -> list[str]:
+        name = self.human_readable_name.strip("[].")
+        usage = name if self.required else f"[{name}]"
+        return [usage if self.nargs == 1 else f"{usage}..."]
+
+
+class Number(click.ParamType):  # type: ignore[type-arg]  # not generic in Click 8.1
+    """An integer or a float within optional bounds. An integer may be written as ``3.0``."""
+
+    name = "number"
+
+    def __init__(self, python_type: type[int | float], minimum: float | None, maximum: float | None) -> None:
+        self.python_type = python_type
+        self._minimum = minimum
+        self._maximum = maximum
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        text = str(value).strip()
+        try:
+            number = int(re.sub(r"\.0+$", "", text)) if self.python_type is int else float(text)
+        except ValueError:
+            self.fail("expected a whole number" if self.python_type is int else "expected a number", param, ctx)
+        if self._minimum is not None and number < self._minimum:
+            self.fail(f"must be at least {self._minimum}", param, ctx)
+        if self._maximum is not None and number > self._maximum:
+            self.fail(f"must be at most {self._maximum}", param, ctx)
+        return number
+
+
+class EnumChoice(click.Choice):  # type: ignore[type-arg]  # not generic in Click 8.1
+    """A member of an enum, selected by its value. Click would select it by its name."""
+
+    def __init__(self, python_type: type[enum.Enum]) -> None:
+        super().__init__([member.value for member in python_type])
+        self.python_type = python_type
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> enum.Enum:
+        if isinstance(value, self.python_type):
+            return value
+        return self.python_type(super().convert(value, param, ctx))
+
+
+def build_parameter(parameter: inspect.Parameter) -> click.Parameter:
+    """Return the option or argument that a function's parameter declares in its annotation."""
+    value_type, declared = get_args(parameter.annotation)
+    if type(None) in get_args(value_type):
+        value_type = get_args(value_type)[0]
+    is_list = get_origin(value_type) is list
+    if is_list:
+        value_type = get_args(value_type)[0]
+
+    is_required = parameter.default is parameter.empty
+    settings: dict[str, Any] = {"metavar": declared.metavar, "required": is_required}  # Click's keyword arguments
+    if not is_required and parameter.default is not None:
+        settings["default"] = parameter.default
+    if value_type is bool:
+        settings["is_flag"] = True
+    else:
+        settings["type"] = _build_type(value_type, declared)
+    if declared.autocompletion is not None:
+        settings["shell_complete"] = functools.partial(_complete, declared.autocompletion)
+
+    description = _describe(declared, parameter.default)
+    if not declared.is_option:
+        argument = Argument([parameter.name], nargs=-1 if is_list else 1, **settings)
+        argument.description = description
+        return argument
+    dashed = parameter.name.replace("_", "-")
+    derived_flag = f"--{dashed}/--no-{dashed}" if value_type is bool else f"--{dashed}"
+    flags = declared.flags or (derived_flag,)
+    option = Option([*flags, parameter.name], multiple=is_list, help=description, **settings)
+    option.heading = declared.heading
+    return option
+
+
+def _build_type(value_type: type, declared: Parameter) -> object:
+    if issubclass(value_type, enum.Enum):
+        return EnumChoice(value_type)
+    if issubclass(value_type, int | float):
+        return Number(value_type, declared.min, declared.max)
+    if value_type is Path:
+        return click.Path(path_type=Path)
+    return value_type
+
+
+def _describe(declared: Parameter, default: object) -> str:
+    """Return a parameter's help, followed by its default and its bounds."""
+    notes = []
+    if default not in (inspect.Parameter.empty, None, "") and not isinstance(default, bool):
+        notes.append(f"default: {default}")
+    if declared.max is not None:
+        notes.append(f"x<={declared.max}" if declared.min is None else f"{declared.min}<=x<={declared.max}")
+    elif declared.min is not None:
+        notes.append(f"x>={declared.min}")
+    if default is inspect.Parameter.empty and not declared.is_option:  # Click marks required options itself.
+        notes.append("required")
+    return f"{declared.help}  [{'; '.join(notes)}]" if notes else declared.help
+
+
+def _complete(completer: Completer, ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
+    from click.shell_completion import CompletionItem
+
+    return [CompletionItem(word, help=description) for word, description in completer(ctx, incomplete)]

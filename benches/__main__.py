@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from benches import images, maps, persistent, queues, server, steps, traffic, vm_sandboxes
+from benches import celery_apps, images, maps, persistent, queues, server, steps, traffic, vm_sandboxes
 from benches.environments import ROOT
 from benches.harness import Bench
 from benches.results import replace_block, report
@@ -32,6 +32,7 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "queues": queues.measure_queues,
     "rates": queues.measure_rates,
     "apps": queues.measure_apps,
+    "celery": celery_apps.measure_celery,
     "steady": traffic.measure_steady,
     "backlogs": traffic.measure_backlogs,
     "cluster": traffic.measure_cluster,

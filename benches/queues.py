@@ -47,10 +47,12 @@ def start_postgres(bench: Bench, _: Path) -> Iterator[Store]:
 
 
 @contextlib.contextmanager
-def start_redis(bench: Bench, _: Path) -> Iterator[Store]:
+def start_redis(bench: Bench, _: Path, *, is_durable: bool = True) -> Iterator[Store]:
     port = str(free_port())
-    durable = ["--dir", str(bench.new_directory()), "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-    with bench.start([environments.redis(), "--bind", "127.0.0.1", "--port", port, *durable]) as process:
+    options = ["--dir", str(bench.new_directory())]
+    if is_durable:
+        options += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+    with bench.start([environments.redis(), "--bind", "127.0.0.1", "--port", port, *options]) as process:
         process.wait_for_output("(Ready to accept connections)")
         yield Store(f"redis://127.0.0.1:{port}/0", process.popen.pid)
 

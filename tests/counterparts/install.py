@@ -150,6 +150,7 @@ ON_DEMAND = {
 """Only ``make test-deploy`` needs these."""
 INSTALLERS: dict[str, Callable[[Path], None]] = {
     "base_images": install_base_images,
+    "celery_stack": install_python_packages,
     "e2b_clients": install_e2b_clients,
     "identity_provider": npm_install,
     "installers": install_python_packages,

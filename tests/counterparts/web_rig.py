@@ -13,13 +13,13 @@ from tests.waiting import until
 
 
 class WebProject:
-    def __init__(self, home, stack):
+    def __init__(self, home, stack, programs="web_programs", packages="web_stack"):
         self.home = home
-        shutil.copytree(HERE / "web_programs", home, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__*"))
+        shutil.copytree(HERE / programs, home, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__*"))
         self.port = stack.enter_context(hold_ports())
         self._processes = stack.enter_context(contextlib.closing(ProcessTree()))
         self.environment = users_environment(home) | {
-            "PYTHONPATH": str(next(install("web_stack").glob("lib/*/site-packages"))),
+            "PYTHONPATH": str(next(install(packages).glob("lib/*/site-packages"))),
             "BLIXARD_STORAGE__DATA_DIR": str(make_data_dir(home)),
         }
         (home / "log").touch()

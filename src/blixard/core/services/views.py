@@ -12,7 +12,7 @@ from blixard.domain.rules.batch import BatchKey
 from blixard.domain.rules.limits import MAX_LIST_JOBS
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
-from blixard.domain.text.spec_text import describe_call
+from blixard.domain.text.spec_text import describe_call, find_declared_call
 from blixard.domain.worker import WorkerSession
 from blixard.errors import InvalidRequest
 from blixard.protocol.jobs import (
@@ -99,7 +99,7 @@ def job_view(job: Job) -> JobView:
         error=job.error,
         cancel_requested=metadata.cancel_requested_at is not None,
         progress=progress_view(job.progress),
-        call=describe_call(spec.payload, arguments),
+        call=find_declared_call(spec, job.headers) or describe_call(spec.payload, arguments),
         call_with_results=describe_call(spec.payload, arguments, sources) if sources else None,
         actor=job.actor,
     )

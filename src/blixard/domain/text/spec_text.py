@@ -21,6 +21,8 @@ from blixard.domain.text.quantities import format_duration, format_size
 
 MAX_CALL = 300
 """Maximum length of a call's description."""
+CALL_HEADER = "blixard-call"
+"""A job's header with the call to display, for adapters whose own function and arguments would mean nothing."""
 _MAX_RESULT_DEPTH = 16
 _Path = tuple[str | int, ...]
 _CALLED, _QUALIFIED = re.compile(r"[( ]"), re.compile(r"[.:]")
@@ -57,6 +59,16 @@ def describe_call(payload: Payload, arguments: bytes | None, sources: Sequence[R
             text = _describe(payload, arguments or b"null", results)
     except msgspec.DecodeError:
         text = _payload_name(payload)
+    return _shorten_call(text)
+
+
+def find_declared_call(spec: JobSpec, headers: Mapping[str, str]) -> str | None:
+    """Return the call that a job of an installed app declares. It must name the job, since children inherit headers."""
+    text = headers.get(CALL_HEADER, "")
+    return _shorten_call(text) if spec.requirements.app and text.startswith(f"{spec.name}(") else None
+
+
+def _shorten_call(text: str) -> str:
     return text if len(text) <= MAX_CALL else f"{text[: MAX_CALL - 1]}…"
 
 

@@ -30,6 +30,7 @@ from blixard.execution.backends.executor.messages import CallResult
 from blixard.execution.backends.installed.app_log import AppLog
 from blixard.execution.backends.installed.attempt import AppAttempt
 from blixard.execution.backends.installed.messages import (
+    PROCESS_EXIT,
     RUN_SERVICES,
     UNKNOWN_FUNCTION,
 )
@@ -313,7 +314,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
         pool.processes.remove(process)
         if process is self._with_services:
             self._with_services = None
-        message, queued = f"the app's process {process.problem}", self._reclaim(process)
+        message, queued = f"{PROCESS_EXIT} {process.problem}", self._reclaim(process)
         process.report_starts()
         lost = list(process.attempts.values())
         if queued and not lost:  # Importing this job's function may be what kills the process.

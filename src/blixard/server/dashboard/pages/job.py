@@ -11,7 +11,7 @@ from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import CommandPayload, Runtime
 from blixard.domain.state_machine import REOPENABLE, WAITING, JobState
 from blixard.domain.step import StepKind
-from blixard.domain.text.spec_text import describe_binary, describe_call, describe_options
+from blixard.domain.text.spec_text import describe_binary, describe_call, describe_options, find_declared_call
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.bulk import RerunRequest
@@ -43,9 +43,8 @@ async def show(request: PageRequest) -> Response:
         "job.html",
         live_view=None if job.state.is_terminal else f"jobs/{job.id}",
         job=job,
-        call=describe_call(
-            job.spec.payload, None if job.arguments_blob else bytes(job.arguments), stored.result_sources
-        ),
+        call=find_declared_call(job.spec, job.headers)
+        or describe_call(job.spec.payload, None if job.arguments_blob else bytes(job.arguments), stored.result_sources),
         options=[(name, value) for name, value in describe_options(job.spec) if value],
         trace=fold_traceback(job.error.traceback) if job.error and job.error.traceback else [],
         runs=runs,

@@ -53,6 +53,8 @@ async def show(request: PageRequest) -> Response:
             where = msgspec.structs.replace(where, until=bound)
         page = await request.call(routes.JOBS, query=routes.JobsQuery.page(where, ROWS, cursor or None))
         if not page.jobs and where.name:
+            if where.name == text and await _is_job_id(request, text):
+                return request.redirect(f"jobs/{text}")
             schedule = await _find_schedule(request, where.name)
     except (InvalidRequest, NotFound) as error:
         filter_error = error
@@ -117,6 +119,13 @@ def _count_all(where: JobFilter, stats: StatsView, problem: JobProblem | None) -
         return None
     counts = stats.jobs if where.queue is None else stats.queues.get(where.queue, {})
     return count_jobs(counts, set(where.states or JobState))
+
+
+async def _is_job_id(request: PageRequest, text: str) -> bool:
+    """Return whether a job has this id. Submitters may choose ids that look like names."""
+    with contextlib.suppress(NotFound, InvalidRequest):
+        return (await request.call(routes.JOB, job_id=check_id(text))).id == text
+    return False
 
 
 async def _find_schedule(request: PageRequest, name: str) -> str:

@@ -1,0 +1,1 @@
+"""Runs an unchanged Celery application whose broker URL is ``blixard://NAME``. It has no public names."""

@@ -1,0 +1,211 @@
+"""Answers Celery's remote control commands from the server's records, in the process that sends them."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import signal as signals
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any  # Commands and replies are arbitrary JSON.
+
+import kombu
+from celery import Celery, platforms
+from celery.exceptions import InvalidTaskError
+from celery.utils.functional import maybe_list
+from kombu import matcher
+from kombu.exceptions import KombuError
+
+from blixard.celery import revocations
+from blixard.celery.broker import Broker, find_job, get_client, iter_jobs
+from blixard.celery.messages import decode_message, make_job_id, read_argument, strip_suffix
+from blixard.celery.revocations import Revocation
+from blixard.domain.state_machine import JobState
+from blixard.errors import InvalidTransition, JobNotFound, NotSupportedHere
+from blixard.protocol.jobs import JobFilter, JobView
+from blixard.protocol.workers import WorkerView
+
+Reply = Callable[[WorkerView], object]
+"""Returns one worker's reply to a command."""
+MAX_INSPECTED = 1000
+CANCEL_MARGIN_SECONDS = 2.0
+"""A job that is due sooner may start before its cancellation arrives, which would then interrupt it."""
+_LEASED = (JobState.CLAIMED, JobState.IN_PROGRESS)
+_INSPECTIONS = {"ping", "active", "reserved", "scheduled", "query_task", "active_queues"}
+_REVOCATIONS = {"revoke", "terminate", "revoke_by_stamped_headers"}
+_ALTERNATIVES = {
+    "shutdown": "send SIGTERM to the worker, or use `blixard workers drain`",
+    "cancel_consumer": "use `blixard queue pause`",
+    "add_consumer": "use `blixard queue resume`, or restart the worker with -Q",
+    "rate_limit": "use `blixard queue set --rate`, or change the task and restart the workers",
+    "registered": "start a worker with -l INFO, which lists its tasks",
+    "revoked": "use `blixard jobs --queue celery.revoke`",
+    **dict.fromkeys(("conf", "report"), "use `celery report`"),
+    **dict.fromkeys(
+        ("time_limit", "autoscale", "pool_grow", "pool_shrink", "pool_restart"), "restart the worker with new options"
+    ),
+}
+
+
+class Control:
+    """Runs one command. The other public methods are the commands, with Celery's names and arguments."""
+
+    def __init__(self, broker: Broker, app: Celery) -> None:
+        self._broker = broker
+        self._app = app
+
+    def run(self, command: dict[str, Any]) -> list[dict[str, object]]:
+        """Return the replies of the workers that the command addresses. Raises ``NotSupportedHere``."""
+        method = command["method"]
+        if method not in _INSPECTIONS | _REVOCATIONS:  # Celery prints only the message, without any hint.
+            alternative = _ALTERNATIVES.get(method, "use the dashboard, `blixard status` or `blixard workers`")
+            raise NotSupportedHere(f"Blixard does not support the command {method}; {alternative}")
+        reply: Reply = getattr(self, method)(**command["arguments"])
+        if "ticket" not in command:
+            return []
+        if method in _REVOCATIONS:  # A reply means that the worker has handled the command.
+            time.sleep(revocations.SPREAD_SECONDS)
+        by_name = {worker.name: worker for worker in self._workers if _is_addressed(worker.name, command)}
+        return [{name: reply(worker)} for name, worker in by_name.items()]
+
+    def ping(self) -> Reply:
+        return lambda _: {"ok": "pong"}
+
+    def active(self, safe: bool = False) -> Reply:
+        return self._list_leased(JobState.IN_PROGRESS, safe)
+
+    def reserved(self, safe: bool = False) -> Reply:
+        return self._list_leased(JobState.CLAIMED, safe)
+
+    def scheduled(self, safe: bool = False) -> Reply:
+        """List each delayed task under one worker of its queue, although no worker holds it."""
+        owners = {queue: worker.name for worker in self._workers for queue in worker.offer.queues}
+        newest = itertools.islice(self._iter_jobs(JobState.PENDING), MAX_INSPECTED)
+        tasks = list(self._load(job for job in newest if job.run_at.timestamp() > time.time()))
+        return lambda worker: [
+            {"eta": job.run_at.isoformat(), "priority": 6, "request": _describe(job, message, safe)}
+            for job, message in tasks
+            if owners.get(job.queue) == worker.name
+        ]
+
+    def query_task(self, ids: str | list[str]) -> Reply:
+        tasks = list(self._load(self._find_leased(maybe_list(ids))))
+        return lambda worker: {
+            message.headers["id"]: ["active" if job.started_at else "reserved", _describe(job, message, safe=False)]
+            for job, message in tasks
+            if job.worker == worker.name
+        }
+
+    def active_queues(self) -> Reply:
+        known = self._app.amqp.queues
+        return lambda worker: [
+            known.get(name, kombu.Queue(name)).as_dict(recurse=True)
+            for name in worker.offer.queues
+            if name != revocations.QUEUE
+        ]
+
+    def revoke(self, task_id: str | list[str], terminate: bool = False, signal: str | int | None = None) -> Reply:
+        _check_signal(terminate, signal)
+        ids = [str(each) for each in maybe_list(task_id) or ()]
+        leased = self._find_leased(ids)
+        running = {strip_suffix(job.id) for job in leased if job.started_at}
+        waiting = [each for each in ids if make_job_id(each) not in running]
+        revocations.publish(self._broker, Revocation(ids, waiting))
+        for job in filter(None, map(_find_unfinished, waiting)):
+            if self._broker.app in job.tags and (terminate or not self._may_start(job)):
+                _cancel(job)
+        for each in leased if terminate else ():
+            _cancel(each)
+        return lambda _: {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
+
+    def terminate(self, signal: str, task_id: str | list[str]) -> Reply:
+        return self.revoke(task_id, terminate=True, signal=signal)
+
+    def revoke_by_stamped_headers(
+        self, headers: dict[str, Any] | list[str], terminate: bool = False, signal: str | int | None = None
+    ) -> Reply:
+        _check_signal(terminate, signal)
+        named = dict(each.split("=", 1) for each in headers) if isinstance(headers, list) else headers
+        revocation = Revocation(stamps={name: list(maybe_list(values)) for name, values in named.items()})
+        revocations.publish(self._broker, revocation)
+        if not terminate:
+            return lambda _: {"ok": f"headers {named} flagged as revoked, but not terminated"}
+        for job, message in self._load(self._iter_jobs(*_LEASED)):
+            if revocation.matches(message.headers):
+                _cancel(job)
+        return lambda _: {"ok": f"headers {named} revoked"}
+
+    @functools.cached_property
+    def _workers(self) -> list[WorkerView]:
+        return self._broker.list_workers()
+
+    def _may_start(self, job: JobView) -> bool:
+        is_due = job.run_at.timestamp() < time.time() + CANCEL_MARGIN_SECONDS
+        return is_due and any(job.queue in worker.offer.queues for worker in self._workers)
+
+    def _iter_jobs(self, *states: JobState) -> Iterator[JobView]:
+        # A listing by tag would also read all finished jobs.
+        return (job for job in iter_jobs(JobFilter(states=states)) if self._broker.app in job.tags)
+
+    def _find_leased(self, task_ids: Iterable[str]) -> list[JobView]:
+        wanted = set(map(make_job_id, task_ids))
+        return [job for job in self._iter_jobs(*_LEASED) if strip_suffix(job.id) in wanted]
+
+    def _list_leased(self, state: JobState, safe: bool) -> Reply:
+        tasks = list(self._load(itertools.islice(self._iter_jobs(state), MAX_INSPECTED)))
+        return lambda worker: [_describe(job, message, safe) for job, message in tasks if job.worker == worker.name]
+
+    def _load(self, jobs: Iterable[JobView]) -> Iterator[tuple[JobView, kombu.Message]]:
+        for job in jobs:
+            with contextlib.suppress(InvalidTaskError, JobNotFound):
+                yield job, decode_message(self._app, read_argument(get_client().job(job.id)))
+
+
+def _is_addressed(name: str, command: dict[str, Any]) -> bool:
+    if command.get("destination"):
+        return name in command["destination"]
+    return not command.get("pattern") or bool(matcher.match(name, command["pattern"], command.get("matcher")))
+
+
+def _check_signal(terminate: bool, signal: str | int | None) -> None:
+    fatal = {signals.SIGTERM, signals.SIGKILL, signals.SIGQUIT}
+    if terminate and signal and platforms.signals.signum(signal) not in fatal:
+        raise NotSupportedHere(f"Blixard cannot send {signal} to a task; omit the signal, and clean up in `finally`")
+
+
+def _find_unfinished(task_id: str) -> JobView | None:
+    """Return the job of a task or of its latest retry, unless that has finished."""
+    retries = 0
+    job = find_job(make_job_id(task_id))
+    while job is not None and job.state.is_terminal:
+        retries += 1
+        job = find_job(make_job_id(task_id, retries))
+    return job
+
+
+def _cancel(job: JobView) -> None:
+    with contextlib.suppress(InvalidTransition):  # It has just finished.
+        get_client().cancel(job.id)
+
+
+def _describe(job: JobView, message: kombu.Message, safe: bool) -> dict[str, object]:
+    """Return the fields of Celery's ``Request.info``. The sender may not have the task, which that class needs."""
+    headers = message.headers
+    args = headers.get("argsrepr")
+    kwargs = headers.get("kwargsrepr")
+    if not safe:
+        with contextlib.suppress(KombuError, ValueError, TypeError):
+            args, kwargs, _ = message.payload
+    return {
+        "id": headers["id"],
+        "name": headers.get("shadow") or headers["task"],
+        "type": headers["task"],
+        "args": args,
+        "kwargs": kwargs,
+        "hostname": job.worker,
+        "time_start": job.started_at and job.started_at.timestamp(),
+        "acknowledged": job.started_at is not None,
+        "delivery_info": message.delivery_info | {"priority": message.properties.get("priority")},
+        "worker_pid": None,
+    }

@@ -1,0 +1,171 @@
+"""The Kombu transport, which turns messages into jobs. It delivers nothing but replies to control commands."""
+
+from __future__ import annotations
+
+import functools
+import uuid
+from collections import deque
+from queue import Empty
+from typing import Any  # Kombu has no type annotations.
+
+from celery import Celery, _state, signals
+from kombu import serialization
+from kombu.transport import virtual
+
+from blixard import __version__
+from blixard.celery import revocations, sending
+from blixard.celery.broker import SCHEME, Broker, get_client, parse_url
+from blixard.celery.control import Control
+from blixard.celery.messages import Envelope, make_new_job, make_spec
+from blixard.domain.state_machine import JobState
+from blixard.errors import InvalidRequest, NotSupportedHere, Unavailable
+from blixard.protocol.bulk import BulkAction, BulkRequest
+from blixard.protocol.jobs import JobFilter
+
+_CONTROL_SUFFIX = ".pidbox"
+_replies: dict[str, deque[Envelope]] = {}
+"""By queue. Celery sends a command on one connection, and collects its replies on another."""
+
+
+class Channel(virtual.Channel):
+    from_transport_options = ()
+
+    @property
+    def broker(self) -> Broker:
+        broker: Broker = self.connection.broker
+        return broker
+
+    @functools.cached_property
+    def app(self) -> Celery:
+        """The application that uses this connection, which Kombu does not record."""
+        current = _state.get_current_app()
+        candidates = [current, *_state._get_active_apps()]  # noqa: SLF001 -- other threads may have no current app
+        url = self.connection.client.hostname
+        return next((app for app in candidates if app.configured and app.conf.broker_write_url == url), current)
+
+    def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **_: object) -> None:
+        if exchange and exchange.endswith(_CONTROL_SUFFIX):
+            self._run_command(message)
+        elif not exchange or exchange != self.app.conf.event_exchange:
+            self._send_task(message, exchange, routing_key)
+
+    def _send_task(self, message: Envelope, exchange: str, routing_key: str) -> None:
+        if not message["headers"].keys() >= {"task", "id"}:
+            hint = "set task_protocol = 2, and send other Kombu messages through another broker"
+            raise NotSupportedHere("Blixard carries only Celery tasks of protocol 2", hint=hint)
+        # Kombu retries with the same properties. Keeping their tag makes the repeated submission idempotent.
+        tag = message["properties"].get("delivery_tag") or uuid.uuid4().hex
+        self._inplace_augment_message(message, exchange, routing_key)
+        message["properties"]["delivery_tag"] = tag
+        if revocations.was_just_revoked(self.broker, message["headers"]):
+            message["properties"]["revoked"] = True
+        for queue in self._route(exchange, routing_key):
+            self._put(queue, message | {"queue": queue})
+
+    def _route(self, exchange: str, routing_key: str) -> list[str]:
+        if not exchange:
+            return [routing_key]
+        # A real broker also has the bindings that workers have declared.
+        for queue in list(self.app.amqp.queues.values()):
+            if queue.name not in self.state.queue_index:
+                queue(self).declare()
+        if self.state.exchanges.get(exchange, {}).get("type", "direct") not in {"direct", "topic"}:
+            hint = "give each worker its own queue, and send the task to each of them"
+            raise NotSupportedHere(f"the exchange {exchange} is not of type direct or topic", hint=hint)
+        queues = sorted(self._lookup(exchange, routing_key))
+        if not queues:
+            message = f"no queue is bound to the exchange {exchange} with the routing key {routing_key}"
+            raise InvalidRequest(message, hint="declare the queue in the sender's task_queues")
+        return queues
+
+    def _put(self, queue: str, message: Envelope) -> None:
+        spec = make_spec(self.broker, message["headers"]["task"], queue)
+        job = make_new_job(self.broker, self.app, message)
+        if self.broker.outbox:
+            from blixard.celery import outbox  # Imported lazily: it needs Django.
+
+            if outbox.applies(self.broker.outbox):
+                outbox.add(self.broker.outbox, spec, job)
+                return
+        sending.send(spec, job)
+
+    def _run_command(self, message: Envelope) -> None:
+        content_type = message["content-type"]
+        command = serialization.loads(message["body"], content_type, message["content-encoding"], accept={content_type})
+        replies = Control(self.broker, self.app).run(command)
+        if "ticket" in command:
+            queue = "{routing_key}.{exchange}".format_map(command["reply_to"])
+            serializer = serialization.registry.type_to_name[content_type]
+            _replies[queue] = deque(self._make_reply(reply, serializer) for reply in replies)
+
+    def _make_reply(self, reply: object, serializer: str) -> Envelope:
+        content_type, encoding, body = serialization.dumps(reply, serializer)
+        message: Envelope = self.prepare_message(body, None, content_type, encoding)
+        self._inplace_augment_message(message, "", "")
+        return message
+
+    def basic_consume(self, queue: str, *args: object, **kwargs: object) -> None:
+        _check_readable(queue)
+        super().basic_consume(queue, *args, **kwargs)
+
+    def _get(self, queue: str, **_: object) -> Envelope:
+        _check_readable(queue)
+        if not _replies.get(queue):
+            raise Empty
+        return _replies[queue].popleft()
+
+    def after_reply_message_received(self, queue: str) -> None:
+        _replies.pop(queue, None)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: object) -> Any:
+        declared = super().queue_declare(queue, passive, **kwargs)
+        if not passive:  # Only monitors read the length, and senders may lack the permission.
+            return declared
+        counts = get_client().stats().queues.get(declared.queue, {})
+        return declared._replace(message_count=counts.get(JobState.PENDING, 0))
+
+    def _purge(self, queue: str) -> int:
+        where = JobFilter(tag=self.broker.app, queue=queue, states=(JobState.PENDING,))
+        return get_client().bulk(BulkRequest(action=BulkAction.CANCEL, where=where)).changed
+
+
+class Transport(virtual.Transport):
+    Channel = Channel
+    driver_type = "blixard"
+    driver_name = "blixard"
+    can_parse_url = True
+    connection_errors = (*virtual.Transport.connection_errors, Unavailable)
+    recoverable_connection_errors = connection_errors
+
+    @functools.cached_property
+    def broker(self) -> Broker:
+        return parse_url(self.client.hostname)
+
+    def driver_version(self) -> str:
+        return __version__
+
+    def establish_connection(self) -> Any:
+        if not self.broker.outbox:  # Applications connect to check the health of their broker.
+            get_client().whoami()
+        return super().establish_connection()
+
+    def drain_events(self, connection: object, **_: object) -> None:
+        """Deliver the next reply. All of them exist once their command has been sent, so this never waits."""
+        super().drain_events(connection, timeout=0)
+
+
+def _check_readable(queue: str) -> None:
+    if not queue.endswith(_CONTROL_SUFFIX):
+        raise NotSupportedHere(
+            f"cannot consume from {queue}: Blixard delivers only tasks, and only to `celery worker`",
+            hint="use the dashboard or `blixard events` instead of Flower and events, and a database instead of rpc://",
+        )
+
+
+@signals.worker_init.connect
+def _on_worker_init(sender: Any, **_: object) -> None:
+    """Take over a worker, which loads its transport just before it sends this signal."""
+    if str(sender.app.conf.broker_read_url).startswith(SCHEME):
+        from blixard.celery.worker.startup import adapt_worker  # Imported lazily: senders need none of it.
+
+        adapt_worker(sender)

@@ -1,0 +1,1 @@
+"""The processes of ``celery worker``. See ../DESIGN.md."""

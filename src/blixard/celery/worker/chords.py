@@ -1,0 +1,60 @@
+"""Lets a chord complete although one of its tasks runs twice, or is killed while it sends the chord's body."""
+
+from __future__ import annotations
+
+from celery.backends.redis import RedisBackend
+from celery.worker.request import Request
+
+from blixard.celery.worker.history import History, Waiting
+from blixard.job.current import current_job
+
+UNLOCK_TASK = "celery.chord_unlock"
+SINCE_ARGUMENT = "blixard_since"
+"""Tells the unlock task from when on the body may already have been sent."""
+
+
+def protect(request: Request, history: History) -> None:
+    """Prepare to run a task of a chord's header that has ``acks_late``. Raises ``Waiting``."""
+    # This turns off ``JobInterrupted``, after which Celery would delete a chord whose body it has not sent.
+    current_job().cancelled()
+    backend = request.task.backend
+    if isinstance(backend, RedisBackend) and history.is_redelivered:
+        _wait_for_claim(backend, request.group)
+        _remove_earlier_result(backend, request)
+    elif any(base.__module__ == "django_celery_results.backends.database" for base in type(backend).__mro__):
+        _protect_counter(request, history)
+
+
+def _wait_for_claim(backend: RedisBackend, group: str) -> None:
+    """Wait while a process has the sole right to send the body, since that may be the one that was killed."""
+    key = backend.get_key_for_group(group, ".c")
+    if backend.client.get(key) not in {None, b"done", "done"}:
+        raise Waiting(max(backend.client.ttl(key), 1), "waiting for the chord's lock")
+
+
+def _remove_earlier_result(backend: RedisBackend, request: Request) -> None:
+    """Keep Celery before 5.7, which has no set of finished tasks, from counting two different results of one task."""
+    results = backend.get_key_for_group(request.group, ".j")
+    has_set = backend.client.exists(backend.get_key_for_group(request.group, ".d"))
+    if not has_set and backend.client.type(results) in {b"zset", "zset"}:
+        score = "+inf" if request.group_index is None else request.group_index
+        for entry in backend.client.zrangebyscore(results, score, score):
+            if backend.decode(entry)[1] == request.id:
+                backend.client.zrem(results, entry)
+
+
+def _protect_counter(request: Request, history: History) -> None:
+    """Replace the chord's counter with polling if the task may already have been counted."""
+    from django_celery_results.models import ChordCounter, GroupResult
+
+    app = request.app
+    backend = request.task.backend
+    counters = ChordCounter.objects.filter(group_id=request.group)
+    # The counter has the only list of the header's tasks, and is deleted before the body is sent.
+    if not GroupResult.objects.filter(group_id=request.group).exists():
+        for counter in counters:
+            counter.group_result(app).save(backend)
+    header = app.GroupResult.restore(request.group, backend, app) if history.is_redelivered else None
+    if header is not None:
+        counters.delete()
+        backend.fallback_chord_unlock(header, app.signature(request.chord), **{SINCE_ARGUMENT: history.created_at})

@@ -1,0 +1,127 @@
+"""An ordinary Celery application. Its tasks and signal receivers append lines to the file ``events``."""
+
+import os
+import re
+import time
+from pathlib import Path
+
+from celery import Celery, signals
+from celery.exceptions import Reject, SoftTimeLimitExceeded
+
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+if os.environ.get("WITH_BEAT"):
+    app.add_periodic_task(0.5, app.signature("shop.record", ["tick"]))
+
+
+def count(event):
+    return Path("events").read_text().splitlines().count(event)
+
+
+@app.task
+def record(event):
+    """Return how often the event has now happened."""
+    with Path("events").open("a") as file:
+        file.write(f"{event}\n")
+    return count(event)
+
+
+@app.task
+def add(x, y):
+    print("adding")
+    return x + y
+
+
+@app.task(acks_late=True, reject_on_worker_lost=True)
+def part(value):
+    return value
+
+
+@app.task
+def total(values, event="total"):
+    record(event)
+    return sum(values)
+
+
+@app.task(bind=True, autoretry_for=[OSError], default_retry_delay=0.1)
+def flaky(self):
+    if self.request.retries < 2:
+        raise OSError
+    return self.request.retries
+
+
+@app.task(bind=True)
+def count_down(self, number):
+    return self.replace(count_down.s(number - 1)) if number else "zero"
+
+
+@app.task(bind=True)
+def describe(self):
+    return {"pid": os.getpid(), "host": self.request.hostname, **self.request.delivery_info}
+
+
+@app.task(bind=True, acks_late=True)
+def reject_once(self):
+    if record("rejecting") == 1:
+        raise Reject(requeue=True)
+    return self.request.delivery_info["redelivered"]
+
+
+@app.task(soft_time_limit=0.5)
+def catch_limit():
+    try:
+        time.sleep(100)
+    except SoftTimeLimitExceeded:
+        return "partial"
+
+
+@app.task(time_limit=0.5)
+def hold_gil():
+    re.match(r"(a+)+$", "a" * 60 + "b")
+
+
+@app.task(rate_limit="2/s")
+def limited():
+    return time.time()
+
+
+def _crash_once(event):
+    if record(event) == 1:
+        os._exit(1)
+    return "survived"
+
+
+def _block(event):
+    record(event)
+    while not Path(event).exists():
+        time.sleep(0.02)
+    return count(event)
+
+
+crash = app.task(name="crash")(_crash_once)
+crash_late = app.task(name="crash_late", acks_late=True)(_crash_once)
+crash_requeued = app.task(name="crash_requeued", acks_late=True, reject_on_worker_lost=True)(_crash_once)
+block = app.task(name="block")(_block)
+block_late = app.task(name="block_late", acks_late=True)(_block)
+
+
+@signals.before_task_publish.connect(sender="shop.total")
+@signals.after_task_publish.connect(sender="shop.total")
+def crash_while_sending(signal, body, **_):
+    if body[1].get("event") == signal.name:
+        _crash_once(f"crash {signal.name}")
+
+
+@signals.worker_ready.connect
+@signals.worker_shutting_down.connect
+@signals.worker_shutdown.connect
+@signals.worker_process_init.connect
+@signals.worker_process_shutdown.connect
+def record_signal(signal, **_):
+    record(signal.name)
+
+
+@signals.task_revoked.connect
+def record_revocation(request, **_):
+    record(f"revoked {request.id}")

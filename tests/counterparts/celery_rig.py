@@ -1,0 +1,70 @@
+"""The Celery application in ``celery_programs``, with its own server."""
+
+import contextlib
+import json
+import subprocess
+import sys
+
+import blixard
+from tests.counterparts.web_rig import WebProject
+from tests.ports import hold_ports
+from tests.waiting import PATIENCE, until
+
+
+class CeleryProject(WebProject):
+    def __init__(self, home, stack, server, broker):
+        super().__init__(home, stack, "celery_programs", "celery_stack")
+        self._stack = stack
+        self._sender = None
+        self.url = server or f"http://127.0.0.1:{self.port}"
+        if server is None:
+            self.serve(self.port, "blixard", "serve", "--no-worker", "--port", str(self.port))
+        self.environment |= {"BLIXARD_SERVER": self.url, "CELERY_BROKER_URL": broker, "TMPDIR": str(home)}
+        self.environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        self.client = stack.enter_context(blixard.Client(lambda: blixard.open_client(server=self.url)))
+        (home / "events").touch()
+
+    @property
+    def events(self):
+        return (self.home / "events").read_text().splitlines()
+
+    def evaluate(self, expression):
+        """Return the value of an expression in ``sender.py``, or the name of its error. A result becomes its ID."""
+        if self._sender is None:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            sender = subprocess.Popen([sys.executable, "sender.py"], cwd=self.home, env=self.environment, **pipes)
+            self._sender = self._stack.enter_context(sender)
+            self._stack.callback(sender.kill)
+        print(expression, file=self._sender.stdin, flush=True)
+        return json.loads(self._sender.stdout.readline())
+
+    def get(self, task_id):
+        return self.evaluate(f"get({task_id!r})")
+
+    def run_celery(self, *arguments):
+        command = [sys.executable, "-m", "celery", "-A", "shop", *arguments]
+        options = {"cwd": self.home, "env": self.environment, "timeout": PATIENCE}
+        return subprocess.run(command, capture_output=True, text=True, check=False, **options)
+
+    def start_worker(self, *flags):
+        self.evaluate("None")  # The sender creates the tables.
+        before = self.events.count("worker_ready")
+        worker = self.start("celery", "-A", "shop", "worker", *flags)
+        until(lambda: worker.poll() is not None or self.events.count("worker_ready") > before)
+        assert worker.poll() is None, self.log
+        return worker
+
+    def start_redis(self):
+        from benches.environments import redis
+
+        port = str(self._stack.enter_context(hold_ports()))
+        self._processes.start([redis(), "--bind", "127.0.0.1", "--port", port, "--save", ""], cwd=self.home)
+        return f"redis://127.0.0.1:{port}"
+
+
+@contextlib.contextmanager
+def open_celery_project(home, server=None):
+    with contextlib.ExitStack() as stack:
+        project = CeleryProject(home, stack, server, f"blixard://{home.name}")
+        stack.callback(lambda: print(project.log))
+        yield project

@@ -1,0 +1,186 @@
+"""Celery workers on Blixard: their options, shutdowns and crashes, the outbox, and how their tasks appear as jobs."""
+
+import html
+import signal
+
+import httpx
+import msgspec
+import pytest
+
+import blixard
+from blixard.domain.job import NewJob
+from tests.counterparts.celery_rig import open_celery_project
+from tests.waiting import PATIENCE, until
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with open_celery_project(tmp_path_factory.mktemp("shared")) as project:
+        project.start_worker("-c2", "-E", "--without-gossip", "-Ofair")
+        yield project
+
+
+@pytest.fixture
+def project(shared, tmp_path_factory):
+    """Another application on the same server, without a worker."""
+    with open_celery_project(tmp_path_factory.mktemp("own"), shared.url) as project:
+        yield project
+
+
+def test_dashboard(shared):
+    task = shared.evaluate("add.apply_async(['secret'], {'y': '<b>'}, argsrepr='(hidden,)')")
+    other = shared.evaluate("add.apply_async((1, 2), priority=3, countdown=0.1, time_limit=90)")
+    shared.client.result(task, timeout=PATIENCE)
+    assert shared.client.job(task).spec == shared.client.job(other).spec
+    assert b"adding" in shared.client.logs(task).entries[0].data
+    for search in ("shop.add", task):
+        page = httpx.get(f"{shared.url}/ui/jobs", params={"filter": search}, follow_redirects=True).text
+        assert "shop.add(hidden, **{'y': '<b>'})" in html.unescape(page)
+        assert "<b>&#39;" not in page
+
+
+def test_cancel_updates_result_and_chord(shared):
+    body = shared.evaluate("chord([add.s(1, 2).set(countdown=3e7, task_id='next-year'), add.s(1, 2)])(total.s())")
+    shared.client.cancel("next-year")
+    assert shared.get("next-year") == "TaskRevokedError"
+    assert shared.get(body) == "ChordError"
+
+
+def test_task_does_not_overtake_its_revocation(shared):
+    shared.evaluate("app.control.revoke('unsent'), add.apply_async((1, 2), task_id='unsent')")
+    assert shared.client.result("unsent", timeout=PATIENCE).error.type == "TaskRevokedError"
+
+
+def test_retry_by_hand(shared):
+    task = shared.evaluate("crash.delay('by hand')")
+    assert shared.client.result(task, timeout=PATIENCE).error.type == "WorkerLostError"
+    shared.client.retry(task)
+    assert shared.client.result(task, timeout=PATIENCE).state == "completed"
+
+
+def test_invalid_messages(shared):
+    pickled = shared.evaluate("record.apply_async(['pickled'], serializer='pickle')")
+    assert shared.get(pickled) == "ContentDisallowed"
+    spec = shared.client.job(pickled).spec
+    for message in ("", "[]", 7, '{"headers": {"task": [], "id": 1}}', "[" * 5000):
+        job = shared.client.submit(spec, NewJob(arguments=msgspec.Raw(msgspec.json.encode([[message], {}]))))
+        result = shared.client.result(job, timeout=PATIENCE)
+        assert result.error.type == "InvalidTaskError"
+    assert shared.evaluate("get(record.delay('pickled'))") == 1
+
+
+def test_lost_response_sends_one_job(shared):
+    shared.evaluate("lose_one_response()")
+    task = shared.evaluate("add.apply_async((1, 2), queue='unserved')")
+    assert [job.id for job in shared.client.jobs(blixard.JobFilter(queue="unserved")).jobs] == [task]
+    assert "Purged 1 message" in shared.run_celery("purge", "-f", "-Qunserved").stdout
+
+
+def test_rate_limit_reservations(shared):
+    def take(now, reserved=None):
+        return shared.evaluate(f"take_turn(Path(), 'task', 10, {now}, {reserved})")
+
+    assert [take(100) for _ in range(4)] == [[0, True], [10, False], [20, False], [30, False]]
+    assert take(110.5, reserved=110) == [0, True]
+    assert take(120, reserved=120) == [0.5, True]
+    assert take(135) == [0, True], "an unused reservation expires"
+    assert [take(500, reserved) for reserved in (140, 150)] == [[0, True], [10, False]], "no burst after an outage"
+
+
+def test_notices(shared):
+    assert "warning: Blixard ignores task events (-E); use the dashboard" in shared.log
+    assert shared.log.count("have no effect: --without-gossip, -O fair\n") == 1
+    assert "use `blixard queue pause`" in shared.run_celery("control", "cancel_consumer", "celery").stderr
+    assert shared.evaluate("add.apply_async((1, 2), exchange='topics', routing_key='unbound')") == "InvalidRequest"
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "message"),
+    [
+        ("CELERY_RESULT_BACKEND", "rpc://", "hint: set result_backend"),
+        ("BLIXARD_SERVER", "", "BLIXARD_SERVER is not set"),
+        ("CELERY_BROKER_URL", "blixard://127.0.0.1:3020", "must name the application"),
+        pytest.param("CELERY_BROKER_URL", "blixard://shop?priority=redis", "priorities=", marks=pytest.mark.release),
+        pytest.param("CELERY_BROKER_URL", "blixard://shop?outbox=x", "not in DATABASES", marks=pytest.mark.release),
+    ],
+)
+def test_refusal(project, variable, value, message):
+    project.environment[variable] = value
+    worker = project.run_celery("worker")
+    assert worker.returncode == 1
+    assert message in worker.stderr
+
+
+def check_chord_survives_crashes(project):
+    moments = ("before_task_publish", "after_task_publish")
+    for moment in moments:
+        assert project.evaluate(f"get(chord([part.s(1), part.s(2)])(total.s(event={moment!r})))") == 3
+    unfinished = blixard.JobFilter(queue="celery", states=("pending", "claimed", "in_progress"))
+    until(lambda: not project.client.jobs(unfinished).jobs)
+    for moment in moments:
+        assert f"crash {moment}" in project.events
+        assert project.events.count(moment) == 1
+
+
+def test_chord_survives_crashes(shared):
+    check_chord_survives_crashes(shared)
+
+
+@pytest.mark.release
+def test_redis_chord_survives_crashes(project):
+    project.environment["CELERY_RESULT_BACKEND"] = project.start_redis()
+    project.start_worker("-c1")
+    check_chord_survives_crashes(project)
+
+
+def test_backlog_and_warm_shutdown(project):
+    project.evaluate("[record.apply_async([f'priority {n}'], priority=n) for n in (1, 9, 0, 200)]")
+    excluded = project.evaluate("add.apply_async((1, 2), queue='news')")
+    cancelled = project.evaluate("add.delay(1, 2)")
+    project.client.cancel(cancelled)
+    project.evaluate("app.control.revoke_by_stamped_headers({'order': 7})")
+    stamped = project.evaluate("add.apply_async((1, 2), stamped_headers=['order'], order=7)")
+    running = project.evaluate("block.delay('running')")
+    worker = project.start_worker("-c1", "-Qcelery", "--max-tasks-per-child=5")
+    until(lambda: "running" in project.events)
+    assert [event.split()[1] for event in project.events if event.startswith("priority")] == ["200", "9", "1", "0"]
+    assert project.get(cancelled) == project.get(stamped) == "TaskRevokedError"
+
+    worker.terminate()
+    until(lambda: "worker_shutting_down" in project.events)
+    (project.home / "running").touch()
+    assert worker.wait(PATIENCE) == 0
+    assert project.get(running) == 1
+    assert project.client.job(excluded).state == "pending"
+    assert project.events.count("worker_process_init") == project.events.count("worker_process_shutdown") == 2
+    assert project.events[-1] == "worker_shutdown"
+
+
+@pytest.mark.parametrize("number", [signal.SIGQUIT, pytest.param(signal.SIGKILL, marks=pytest.mark.release)])
+def test_only_acks_late_runs_again(project, number):
+    worker = project.start_worker("-c2")
+    early = project.evaluate("block.delay('early')")
+    late = project.evaluate("block_late.delay('late')")
+    until(lambda: {"early", "late"} <= set(project.events))
+    worker.send_signal(number)
+    worker.wait(PATIENCE)
+    project.start_worker("-c2", "--pool=threads")
+    assert project.get(early) == "WorkerLostError"
+    (project.home / "late").touch()
+    assert project.get(late) == 2
+    assert project.events.count("early") == 1
+
+
+def test_outbox_beat_and_redis_priorities(project):
+    project.environment["CELERY_BROKER_URL"] += "?outbox=default&priorities=redis"
+    project.environment["WITH_BEAT"] = "1"
+    project.evaluate("send_in_transaction(record.s('rolled back'), rollback=True)")
+    for priority in (9, 0):
+        signature = f"record.s('priority {priority}').set(priority={priority}, task_id='reused')"
+        project.evaluate(f"send_in_transaction({signature}, rollback=False)")
+    project.start_worker("-c1", "--beat")
+    until(lambda: {"priority 9", "tick"} <= set(project.events))
+    assert project.events.index("priority 0") < project.events.index("priority 9")
+    project.evaluate("record.apply_async(['third use'], task_id='reused')")
+    until(lambda: "third use" in project.events)
+    assert "rolled back" not in project.events

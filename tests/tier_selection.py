@@ -55,7 +55,13 @@ def tier_of(item: pytest.Item) -> str:
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
     if getattr(parameters.get("harness"), "name", "").startswith("microvm-"):
         markers.add("vm")
-    return tiers.tier_of_test(str(item.path.relative_to(TESTS)), markers)
+    path = str(item.path.relative_to(TESTS))
+    name = tiers.tier_of_test(path, markers)
+    is_property_test = getattr(item.obj, "is_hypothesis_test", False)
+    repeats = is_property_test or tiers.is_repetition(path, item.originalname)
+    if name == tiers.DEFAULT and repeats and tiers.collects("integration", path):
+        return "integration"
+    return name
 
 
 def is_release(item: pytest.Item) -> bool:

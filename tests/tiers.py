@@ -6,6 +6,7 @@ library, so that ``scripts/test`` can report missing programs before it installs
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ PACKAGES = {
     "docker-registry": "docker-registry",
     "e2fsprogs": "mke2fs",
     "fakeroot": "fakeroot",
+    "fish": "fish",
     "git": "git",
     "haproxy": "haproxy",
     "iproute2": "ip",
@@ -53,6 +55,7 @@ PACKAGES = {
     "umoci": "umoci",
     "wine": "wine",
     "wine64": "/usr/lib/wine/wine64",
+    "zsh": "zsh",
 }
 """Debian packages, each with a program or file that shows that it is installed."""
 _VM_PACKAGES = ("qemu-system-x86", "bubblewrap", "mmdebstrap", "e2fsprogs", "debian-archive-keyring", "procps")
@@ -77,33 +80,83 @@ class Tier:
 
 _WASM, _VM, _BINDING = "tests.integration.wasm_rig", "tests.vm.leaser", "blixard.core.cluster.binding"
 _PREVIOUS = "tests.support.previous_release"
-_MAIN_JOB = ("backup", "cli", "docs", "embedded", "sandbox_backend", "sandbox_escape", "sdk", "serve")
+_MAIN_JOB = ("backup", "cli", "docs", "embedded", "sandbox_escape", "sdk", "serve", "wasm_backend")
 _TOO_SLOW_FOR_DEFAULT = (
-    *(f"conformance/backends/test_{name}.py" for name in ("bulk", "interrupts", "same_python")),
-    *(f"conformance/services/test_{name}.py" for name in ("cost", "graph_model", "limits_model", "model")),
+    *(f"conformance/backends/test_{name}.py" for name in ("bulk", "interrupts", "parallel_functions", "same_python")),
+    *(f"conformance/services/test_{name}.py" for name in ("claim_cost", "claim_order", "cost")),
+    *(f"conformance/services/test_{name}.py" for name in ("graph_model", "limits_model", "model")),
+    "conformance/services/workflows/test_differential.py",
     "conformance/client/test_limits.py",
-    *(f"dashboard/test_{name}.py" for name in ("empty_pages", "graph")),
-    "unit/cli/test_every_flag.py",
+    *(f"dashboard/test_{name}.py" for name in ("empty_pages", "graph", "long_runs")),
+    *(f"unit/cli/test_{name}.py" for name in ("every_flag", "startup")),
+    "unit/core/cluster/test_ready_wheels.py",
     "unit/core/storage/test_rescue.py",
     *(f"unit/execution/backends/test_{name}.py" for name in ("executor_kills", "pipeline")),
-    "unit/sdk/test_workflow.py",
+    "unit/execution/vm/test_router_model.py",
+    "unit/execution/vm/image/test_guest_code.py",
+    *(f"unit/execution/worker/test_{name}.py" for name in ("child", "prefork")),
+    "unit/sandboxes/test_fleet_model.py",
+    *(f"unit/sdk/test_{name}.py" for name in ("every_option", "library_values", "workflow")),
     "unit/server/api/test_identity_provider.py",
 )
-"""With these, ``make test`` would take more than ten minutes on two 2 GHz cores."""
+"""Random models, exhaustive tables and tests that start many processes. ``make test`` should take five minutes."""
+
+END_TO_END = {
+    "integration/test_cli.py": (
+        "test_a_function_runs_with_its_imports_and_prints_its_result",
+        "test_a_map_killed_half_way_carries_on",
+        "test_a_script_passes_on_its_output_and_exit_code",
+        "test_ctrl_c_cancels_the_job_and_waits_for_it",
+        "test_map_files_reach_their_jobs_in_the_sandbox",
+    ),
+    "integration/test_embedded.py": (
+        "test_a_command_and_a_wasm_function",
+        "test_a_killed_worker_is_started_again_and_the_job_runs_again",
+    ),
+    "integration/test_sandbox_escape.py": ("test_every_way_out_is_closed", "test_the_attacks_can_see_an_escape"),
+    "integration/test_serve.py": (
+        "test_a_running_job_is_finished_within_the_grace_time",
+        "test_a_server_answers_on_its_port_and_on_a_private_socket",
+        "test_an_address_that_others_reach_needs_a_token_first",
+    ),
+    "integration/test_wasm_backend.py": (
+        "test_a_command_writes_and_ends",
+        "test_an_endless_guest_is_ended_by_its_timeout",
+        "test_memory_stops_growing_at_the_limit",
+    ),
+    "unit/execution/backends/test_process.py": (
+        "test_a_crash_runs_no_job_twice_and_none_never",
+        "test_the_death_of_a_supervisor_ends_its_job_as_lost",
+    ),
+}
+"""The only tests of these files that are in the default tier. The others are in the integration tier."""
+
+REPETITIONS = {
+    "conformance/backends/test_granted_directory.py": ("test_a_program_leaves_the_directory_as_it_does_without_a_job",),
+    "integration/test_sdk.py": (
+        "test_a_map_of_large_arguments",
+        "test_a_map_of_thousands",
+        "test_many_apps_at_once",
+        "test_no_thread_is_left_when_an_app_is_closed",
+        "test_two_apps_share_a_directory",
+    ),
+    "unit/cli/test_map.py": ("test_a_hundred_thousand_inputs_take_next_to_no_memory",),
+    "unit/sandboxes/test_checkpoints.py": ("test_skipping_files_gives_the_same_checkpoint_as_reading_all",),
+}
+"""Tests of the integration tier in files of the default tier. They repeat a rule at scale or with more inputs."""
 
 TIERS = {
     "check": Tier("project rules and type checks of the SDK", ("unit/test_house.py", "typing")),
     DEFAULT: Tier(
         "unit tests, conformance suites and the main job end to end",
         ("", *(f"integration/test_{name}.py" for name in _MAIN_JOB)),
-        prepare=(_WASM,),
     ),
     "integration": Tier(
         "all other programs, the examples in the docs, and earlier releases",
         ("integration", "year", "conformance/sandboxes", *_TOO_SLOW_FOR_DEFAULT),
         marked_in=("conformance", "integration", "unit"),
         packages=("git", "iproute2", "linux-libc-dev", "procps", "strace", "systemd"),
-        prepare=(_WASM, _PREVIOUS),
+        prepare=(_WASM, _PREVIOUS, "tests.support.bytecode"),
     ),
     "browser": Tier("the dashboard in Chromium", marked_in=("dashboard",), packages=("chromium",)),
     "vm": Tier(
@@ -161,7 +214,7 @@ TIERS = {
         ("counterparts",),
         packages=(
             *("apache2-bin", "caddy", "chromium", "curl", "default-jre-headless", "git", "haproxy", "nginx-light"),
-            *("nodejs", "openssh-client"),
+            *("fish", "nodejs", "openssh-client", "zsh"),
             *("busybox-static", "debian-archive-keyring", "docker-registry", "mmdebstrap", "skopeo", "uidmap", "umoci"),
             *(name for name in _VM_PACKAGES if name not in ("debian-archive-keyring", "mmdebstrap")),
         ),
@@ -187,6 +240,7 @@ def _is_within(path: str, parent: str) -> bool:
     return parent in {"", path} or path.startswith(f"{parent}/")
 
 
+@functools.cache
 def tier_of_path(path: str) -> str:
     """Return the tier of the unmarked tests in a file, given relative to ``tests/``."""
     return max((len(each), name) for name, tier in TIERS.items() for each in tier.paths if _is_within(path, each))[1]
@@ -214,6 +268,13 @@ def tier_of_test(path: str, markers: set[str]) -> str:
             f"is marked {name}, but that tier does not collect its file: extend marked_in in tests/tiers.py"
         )
     return name
+
+
+def is_repetition(path: str, function: str) -> bool:
+    """Return whether a test function moves from the default tier to the integration tier."""
+    if path in END_TO_END:
+        return function not in END_TO_END[path]
+    return function in REPETITIONS.get(path, ())
 
 
 def missing_packages(name: str) -> list[str]:

@@ -60,7 +60,10 @@ async def test_there_are_enough_attempts() -> None:
     assert len(ATTACKS) >= 25
 
 
-@pytest.mark.parametrize(("name", "form"), ATTEMPTS)
+@pytest.mark.parametrize(
+    ("name", "form"),
+    [pytest.param(name, form, marks=() if form == "script" else pytest.mark.integration) for name, form in ATTEMPTS],
+)
 async def test_every_way_out_is_closed(prison: Prison, name: str, form: str) -> None:
     for path in prison.granted.iterdir():
         path.unlink()

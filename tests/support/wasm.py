@@ -8,9 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.wasm_rig import BOTH, WasmRig
+from blixard.domain.requirements import Isolation
+from tests.integration.wasm_rig import WasmRig
 
-both = pytest.mark.parametrize("isolation", BOTH)
+both = pytest.mark.parametrize(
+    "isolation", [Isolation.MINIMAL, pytest.param(Isolation.STANDARD, marks=pytest.mark.sandboxed)]
+)
 
 
 @pytest.fixture

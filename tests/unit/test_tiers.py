@@ -40,6 +40,13 @@ def test_the_paths_of_the_tiers_exist():
     assert [path for path in paths if not (ROOT / "tests" / path).exists()] == []
 
 
+def test_listed_functions_exist():
+    for path, functions in (tiers.END_TO_END | tiers.REPETITIONS).items():
+        defined = re.findall(r"def (test_\w+)", (ROOT / "tests" / path).read_text())
+        assert set(functions) <= set(defined), path
+        assert tiers.tier_of_path(path) == tiers.DEFAULT
+
+
 def test_ci_runs_every_tier_once():
     targets = re.findall(r"^step (\S+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
     commands = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True, env={"PATH": os.defpath})

@@ -13,7 +13,8 @@ from blixard.execution.backends.contract import BackendSettings
 from .harness import BackendHarness, Capability, Rig, load_harnesses
 
 HARNESSES = load_harnesses()
-DEFAULT_TIER = ("process-script", "sandbox-script", "sandbox-command", "wasm-standard")
+DEFAULT_TIER = ("sandbox-script", "process-script", "sandbox-command")
+"""The default tier runs each test on the first of these harnesses that can run it."""
 OTHER_PAYLOADS_IN_CLONES = ("microvm-script", "microvm-wasm")
 """Each job costs seconds under emulation. microvm-command also tests clones, and microvm-service also tests scripts."""
 SPECIFIC = {
@@ -38,8 +39,10 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "guard: tests confinement, so CI runs it on every harness")
 
 
-def tier_marks(name: str, wanted: set[Capability], *, is_guard: bool) -> Iterator[pytest.MarkDecorator]:
-    if name not in DEFAULT_TIER:
+def tier_marks(
+    name: str, wanted: set[Capability], *, is_guard: bool, is_default: bool
+) -> Iterator[pytest.MarkDecorator]:
+    if not is_default:
         yield pytest.mark.integration
     if name in SPECIFIC and not is_guard and not wanted & SPECIFIC[name]:
         yield pytest.mark.release
@@ -57,13 +60,19 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     redundant = OTHER_PAYLOADS_IN_CLONES if metafunc.definition.get_closest_marker("any_payload") else ()
     is_guard = metafunc.definition.get_closest_marker("guard") is not None
     fitting = [
-        pytest.param(harness, marks=list(tier_marks(harness.name, wanted, is_guard=is_guard)), id=harness.name)
+        harness
         for harness in HARNESSES
         if wanted <= harness.capabilities
         and harness.name not in redundant
         and not any(part in metafunc.definition.nodeid for parts in harness.differs.values() for part in parts)
     ]
-    metafunc.parametrize("harness", fitting, scope="module")
+    names = {harness.name for harness in fitting}
+    default = next((name for name in DEFAULT_TIER if name in names), None)
+    cases = []
+    for harness in fitting:
+        marks = tier_marks(harness.name, wanted, is_guard=is_guard, is_default=harness.name == default)
+        cases.append(pytest.param(harness, marks=list(marks), id=harness.name))
+    metafunc.parametrize("harness", cases, scope="module")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

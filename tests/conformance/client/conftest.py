@@ -20,8 +20,9 @@ from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
 from blixard.server.api.local_worker import LocalWorker
 from blixard.server.api.server import Server
+from tests.migrated_store import copy_migrated_store
 
-WAYS = ("embedded", "http", pytest.param("served directory", marks=pytest.mark.integration))
+WAYS = ("embedded", *(pytest.param(way, marks=pytest.mark.integration) for way in ("http", "served directory")))
 
 
 class IdleWorker(LocalWorker):
@@ -33,6 +34,7 @@ class IdleWorker(LocalWorker):
 
 @asynccontextmanager
 async def open_way(way: str, data_dir: Path, *, works: bool) -> AsyncIterator[AsyncClient]:
+    copy_migrated_store(data_dir / "blixard.db")
     settings = Settings(
         storage=StorageSettings(data_dir=data_dir),
         server=ServerSettings(port=0),

@@ -31,6 +31,7 @@ from blixard.execution.vm.hypervisor.saved import (
     write_template,
 )
 from blixard.locks import FileLock
+from tests.support.host import needs
 
 MB = 8
 CONTENT = b"what the guest remembers"
@@ -191,6 +192,7 @@ def test_a_killed_writer_leaves_no_template(tmp_path: Path) -> None:
 
 
 @pytest.mark.sandboxed
+@needs("mount")
 def test_a_full_disk_is_told_and_leaves_nothing(tmp_path: Path) -> None:
     script = 'mount -t tmpfs -o size=1m none "$1" && "$2" -c "$3" "$1/template" write && ls -A "$1"'
     words = ["unshare", "--mount", "--map-root-user", "sh", "-c", script, "sh", str(tmp_path), sys.executable, PROGRAM]

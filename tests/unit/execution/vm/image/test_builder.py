@@ -21,6 +21,7 @@ from blixard.execution.vm.image.manifest import read_manifest
 from blixard.execution.vm.image.spec import ImageSpec, hash_inputs
 from blixard.execution.vm.image.store import ImageStore
 from blixard.execution.vm.image.tools import BuildStopped, Tools
+from tests.support.host import needs
 from tests.unit.execution.vm.image.builds import Builds, everything_below
 from tests.waiting import PATIENCE
 
@@ -264,6 +265,7 @@ with pytest.MonkeyPatch.context() as patched:
 
 
 @pytest.mark.sandboxed
+@needs("mount")
 def test_a_full_disk_is_told_and_leaves_nothing(tmp_path: Path) -> None:
     place = tmp_path / "small"
     place.mkdir()

@@ -8,8 +8,8 @@ MAKEFLAGS += --no-print-directory
 DEV = venv="$$(scripts/venv dev)"; export PATH="$$venv/bin:$$PATH";
 SEED ?= random
 TEST_DEPLOY = scripts/test --cases all deploy -- -n 0
-CI_VERSIONS = 3.14
-RELEASE_VERSIONS = 3.12 3.13 lowest newest
+CI_VERSIONS = --quick 3.14
+RELEASE_VERSIONS = 3.12 3.13 3.14 lowest newest
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 26

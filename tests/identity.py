@@ -5,6 +5,7 @@ send false tokens.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -21,12 +22,18 @@ Claims = dict[str, Any]
 Forge = Callable[[Claims, "Signer"], str]
 
 
+@functools.cache
+def _load_key(jwk: str) -> rsa.RSAPrivateKey:
+    """Cached, because validating an RSA key takes longer than a sign-in."""
+    return jwt.PyJWK.from_json(jwk, "RS256").key
+
+
 class Signer:
     """Signs tokens with the provider's own key, or with a strange one under its name."""
 
     def __init__(self, own: Claims) -> None:
         self.name = own["kid"]
-        self._own = jwt.PyJWK(own, "RS256").key
+        self._own = _load_key(json.dumps(own))
 
     def sign(self, claims: Claims, algorithm: str = "RS256", **header: str) -> str:
         return jwt.encode(claims, self._own, algorithm, headers={"kid": self.name, **header})
@@ -41,6 +48,7 @@ class RunningProvider:
 
     def __init__(self, issuer: str) -> None:
         self.issuer = issuer
+        self._tls = httpx.create_ssl_context()  # Otherwise each request loads all certificates again.
         self.forge: Forge | None = None
         self.changes_keys = False
         self.overrides: dict[str, Callable[[Claims, Signer], object]] = {}
@@ -52,7 +60,7 @@ class RunningProvider:
 
     def send_back(self, address: str, who: str, **form: str) -> str:
         """Return the address to which the provider sends the browser."""
-        return httpx.post(address, data={"sub": who, **form}).headers["location"]
+        return httpx.post(address, data={"sub": who, **form}, verify=self._tls).headers["location"]
 
     def change(self, response: flask.Response) -> flask.Response:
         storage = flask.g.oidc_provider_mock_storage

@@ -14,8 +14,15 @@ from tests.support.mcp_agent import BLIXARD
 DRAW = "import matplotlib.pyplot as plt\nprint('drawing')\nplt.plot([1, 3, 2])\nplt.show()"
 
 
-@pytest.mark.parametrize("is_remote", [False, True])
-@pytest.mark.parametrize("mode", ["legacy", "2026-07-28"])
+@pytest.mark.parametrize(
+    ("mode", "is_remote"),
+    [
+        ("legacy", False),
+        ("2026-07-28", True),
+        pytest.param("legacy", True, marks=pytest.mark.release),
+        pytest.param("2026-07-28", False, marks=pytest.mark.release),
+    ],
+)
 def test_the_official_client_works_with_code_and_sees_figures(tmp_path: Path, mode: str, is_remote: bool) -> None:
     told: list[str | None] = []
 

@@ -25,6 +25,12 @@ OTHERS = {
 """Checks that ask for something else."""
 
 
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("mcp") / "data") as started:
+        yield started
+
+
 @pytest.mark.parametrize(
     ("revision", "scenario"),
     [
@@ -35,9 +41,9 @@ OTHERS = {
         ),
     ],
 )
-def test_the_official_suite_finds_no_fault(tmp_path: Path, revision: str, scenario: str) -> None:
+def test_the_official_suite_finds_no_fault(server, tmp_path: Path, revision: str, scenario: str) -> None:
     suite = clients() / "node_modules/@modelcontextprotocol/conformance/dist/index.js"
-    with running(tmp_path / "data") as server, stand_ins(server.url) as with_tools:
+    with stand_ins(server.url) as with_tools:
         url = with_tools if scenario in TOOLS else f"{server.url}/mcp"
         words = ["server", "--url", url, "--scenario", scenario, "--spec-version", revision, "-o", tmp_path / "said"]
         done = subprocess.run([NODE, suite, *words], capture_output=True, text=True, check=False, timeout=120)

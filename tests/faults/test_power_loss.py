@@ -21,6 +21,7 @@ from blixard.core.storage.database import Statement
 from blixard.core.storage.sqlite import writer as writer_module
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from tests.faults.lossy_disk import MODES, LossyDisk, LossyVFS
+from tests.release import cells
 from tests.seeds import seeded
 
 SEEDS = (20261123, 7)
@@ -134,7 +135,7 @@ async def run_with_cuts(
     return cuts.findings
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", cells(SEEDS, ci=[SEEDS[0]]))
 async def test_no_acknowledged_write_is_lost_by_a_power_cut(tmp_path: Path, seed: int) -> None:
     findings = await run_with_cuts(tmp_path, "FULL", seed)
     assert (findings.lost, findings.damaged, findings.unreadable) == (0, 0, 0)

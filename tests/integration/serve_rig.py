@@ -5,6 +5,7 @@ otherwise.
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import subprocess
@@ -74,6 +75,7 @@ def running(
 
 
 def main() -> int:
+    gc.set_threshold(50_000)  # As in the shipped command, where it saves a quarter of the startup time.
     from blixard.config.settings import Settings
     from blixard.errors import BlixardError
     from blixard.execution.worker.processes.program_config import build_program_config

@@ -12,6 +12,7 @@ import httpx
 import psutil
 import pytest
 
+from tests.release import cells
 from tests.support.terminal import LOOP, SCRIPT, Terminal, finish, read_line, serve
 from tests.waiting import PATIENCE, until
 
@@ -24,7 +25,7 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
     terminal.close()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", cells([signal.SIGTERM, signal.SIGINT], ci=[signal.SIGINT]))
 def test_a_server_runs_jobs_and_stops_cleanly(terminal: Terminal, number: signal.Signals) -> None:
     process, url = serve(terminal)
     done = terminal.run("--server", url, "run", "--isolation", "minimal", "script.py", "--", "4")

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import wasmtime
 
+from tests.release import cells
+
 OF_CONTAINERS = (
     "-all,+chown,+dac_override,+fowner,+fsetid,+kill,+setgid,+setuid,+setpcap,+net_bind_service,+net_raw,+sys_chroot,"
     "+mknod,+audit_write,+setfcap"
@@ -37,7 +39,7 @@ def run(left: str, directory: Path, *words: str) -> subprocess.CompletedProcess[
 
 
 @pytest.mark.parametrize("left", [OF_CONTAINERS, "-sys_chroot", "-net_admin"])
-@pytest.mark.parametrize("kind", JOBS)
+@pytest.mark.parametrize("kind", cells(JOBS, ci=["function"]))
 def test_a_job_is_an_ordinary_user_in_a_sandbox(left: str, kind: str, tmp_path: Path) -> None:
     (tmp_path / "who.py").write_text(
         "import os\ndef who(): return os.getuid()\nif __name__ == '__main__': print(who())"

@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from tests.integration.ordinary_user import CHECKOUT
+from tests.release import cells
 from tests.support.terminal import PROGRAM, Terminal, read_line, terminal
 from tests.waiting import until
 
@@ -56,7 +57,7 @@ def test_a_killed_worker_leaves_nothing_in_the_directory(
     until(lambda: names_in(here) == ["wait.py"], "the directory to be as it was")
 
 
-@pytest.mark.parametrize("isolation", ["minimal", "standard"])
+@pytest.mark.parametrize("isolation", cells(["minimal", "standard"], ci=["standard"]))
 def test_jobs_of_an_ordinary_user_work_in_the_directory_too(isolation: str) -> None:
     with tempfile.TemporaryDirectory(prefix="ordinary-") as place:
         here = Path(place, "here")

@@ -16,6 +16,7 @@ from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Pa
 from blixard.domain.spec import JobSpec
 from blixard.protocol.bulk import Recipe
 from tests.integration.terminal_rig import Terminal
+from tests.release import cells
 from tests.support.shell import environment, run
 from tests.vm.leaser import default_image
 from tests.waiting import PATIENCE
@@ -24,7 +25,11 @@ from tests.waiting import PATIENCE
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize(
     ("isolation", "target"),
-    [("standard", ["broken.py"]), ("minimal", ["broken.py"]), ("standard", ["--", "sh", "-c", "exit 3"])],
+    [
+        ("standard", ["broken.py"]),
+        pytest.param("minimal", ["broken.py"], marks=pytest.mark.release),
+        ("standard", ["--", "sh", "-c", "exit 3"]),
+    ],
 )
 def test_a_shell_where_the_failed_job_ran(tmp_path: Path, isolation: str, target: list[str]) -> None:
     (tmp_path / "broken.py").write_text("import helper\nhelper.fail()\n")
@@ -57,7 +62,7 @@ def test_a_shell_where_the_failed_job_ran(tmp_path: Path, isolation: str, target
 
 @pytest.mark.vm
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("target", [["broken.py"], ["--", "sh", "-c", "exit 3"]])
+@pytest.mark.parametrize("target", cells([["broken.py"], ["--", "sh", "-c", "exit 3"]], ci=[["broken.py"]]))
 def test_a_shell_in_a_machine_as_the_job_would_have(tmp_path: Path, target: list[str]) -> None:
     default_image()
     (tmp_path / "broken.py").write_text("import helper\nhelper.fail()\n")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.terminal_rig import PROGRAM
+from tests.release import cells
 
 WEIGHT = "/proc/self/autogroup"
 """How the kernel weighs a session, in its own words. Where it weighs none, nice values count everywhere."""
@@ -37,7 +38,7 @@ def test_a_machine_gives_way_as_its_worker_does_when_a_nice_job_has_ended() -> N
 
 
 @pytest.mark.parametrize("isolation", ["minimal", "standard"])
-@pytest.mark.parametrize("form", ["script", "command"])
+@pytest.mark.parametrize("form", cells(["script", "command"], ci=["script"]))
 def test_the_jobs_of_a_niced_worker_give_way(tmp_path: Path, isolation: str, form: str) -> None:
     (tmp_path / "weight.py").write_text(SCRIPT)
     words = ["weight.py"] if form == "script" else ["--", "sh", "-c", COMMAND]

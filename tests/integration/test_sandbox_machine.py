@@ -153,5 +153,6 @@ async def test_no_hint_suggests_installing_the_jobs_own_package(backend, place, 
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the other tests of this file run as an ordinary user already")
+@pytest.mark.release
 def test_an_ordinary_user_finds_the_same():
     run_as_ordinary_user(__file__, "-k", "not without_it")

@@ -13,6 +13,7 @@ import pytest
 from blixard import App, Executor, JobState, WaitTimedOut, gather
 from tests.integration import sdk_jobs as jobs
 from tests.integration.serve_rig import Running, running
+from tests.release import cells
 from tests.waiting import PATIENCE, until
 
 
@@ -92,7 +93,7 @@ def test_a_wait_with_a_timeout_times_out_while_the_server_is_away(tmp_path: Path
                 wait()
 
 
-@pytest.mark.parametrize("isolation", ["minimal", "standard"])
+@pytest.mark.parametrize("isolation", cells(["minimal", "standard"], ci=["standard"]))
 def test_input_files_lie_in_the_working_directory_of_the_job(tmp_path: Path, isolation: str) -> None:
     file = tmp_path / "note.txt"
     file.write_text("bread")

@@ -45,6 +45,7 @@ from blixard.server.api.http import listeners
 from blixard.server.api.local_worker import LocalWorker
 from blixard.server.api.server import BoundAddresses, Server
 from tests.integration.serve_rig import IDLE_WORKER, command, running
+from tests.release import cells
 from tests.support.certificates import make_certificate
 from tests.support.processes import is_alive
 from tests.waiting import PATIENCE, until_async
@@ -86,7 +87,7 @@ async def test_a_server_answers_on_its_port_and_on_a_private_socket(tmp_path: Pa
     assert not listening.socket.exists()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", cells([signal.SIGTERM, signal.SIGINT], ci=[signal.SIGTERM]))
 def test_a_signal_stops_it_cleanly(tmp_path: Path, number: int) -> None:
     with running(tmp_path) as server:
         server.signal(number)

@@ -12,6 +12,7 @@ import blixard
 from blixard.testing import inline
 from tests.conformance.services.workflows import jobs
 from tests.integration.serve_rig import running
+from tests.release import cells
 from tests.vm.leaser import CACHE as VM_CACHE
 from tests.vm.leaser import default_image
 from tests.waiting import PATIENCE
@@ -128,7 +129,7 @@ def run(request, tmp_path):
 EXPECTED = "eu:5 us:5 [[0.1, 0.6], 16] [2, 400000]\n"
 
 
-@pytest.mark.parametrize("run", ["embedded", "served"], indirect=True)
+@pytest.mark.parametrize("run", cells(["embedded", "served"], ci=["served"]), indirect=True)
 def test_the_examples_run_without_a_network(run):
     for level in ("minimal", "standard"):
         done = run("pipeline.py", "examples", LEVEL=level)
@@ -137,6 +138,7 @@ def test_the_examples_run_without_a_network(run):
 
 @pytest.mark.vm
 @pytest.mark.timeout(300)
+@pytest.mark.release
 def test_the_examples_run_in_virtual_machines(run):
     default_image()
     machines = {"BLIXARD_VM__DIRECTORY": str(VM_CACHE), "BLIXARD_VM__DEFAULT_MEMORY": "256MiB"}

@@ -1,12 +1,12 @@
-"""Compiles the packages that the programs of ``tests/compat`` import.
+"""Compiles the packages that sandboxes and the programs of ``tests/compat`` import.
 
-uv installs no bytecode, and those programs write none, so each of their processes would compile the same modules again.
+uv installs no bytecode, and neither writes any, so each of their processes would compile the same modules again.
 """
 
 import compileall
 from importlib.util import find_spec
 
-PACKAGES = ("asgiref", "blixard", "django", "django_tasks", "rich", "sqlalchemy", "sqlparse")
+PACKAGES = ("asgiref", "blixard", "django", "django_tasks", "pip", "rich", "sqlalchemy", "sqlparse", "wasmtime")
 
 if __name__ == "__main__":
     for package in PACKAGES:

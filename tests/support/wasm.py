@@ -1,4 +1,4 @@
-"""Fixtures for the WebAssembly backend."""
+"""Fixtures and assertions for the WebAssembly backend."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.requirements import Isolation
 from tests.integration.wasm_rig import WasmRig
 
@@ -29,3 +31,18 @@ async def rig(root: Path) -> AsyncIterator[WasmRig]:
     await rig.backend.start()
     yield rig
     await rig.backend.stop()
+
+
+def error_of(outcome: Outcome) -> AttemptError:
+    assert outcome.error is not None, outcome
+    return outcome.error
+
+
+def value_of(outcome: Outcome) -> object:
+    assert outcome.kind is OutcomeKind.COMPLETED, outcome
+    assert outcome.result is not None
+    return msgspec.json.decode(outcome.result)
+
+
+async def still_works(rig: WasmRig) -> None:
+    assert value_of(await rig.call("hostile.wat", "fine")) == 42

@@ -9,23 +9,30 @@ import pytest
 import pytest_asyncio
 
 from blixard.execution.backends.contract import BackendSettings
+from tests.without_sandboxes import find_obstacle
 
 from .harness import BackendHarness, Capability, Rig, load_harnesses
 
 HARNESSES = load_harnesses()
 DEFAULT_TIER = ("sandbox-script", "process-script", "sandbox-command")
-"""The default tier runs each test on the first of these harnesses that can run it."""
+"""The default tier runs each test on the first of these harnesses that can run it on this host."""
 OTHER_PAYLOADS_IN_CLONES = ("microvm-script", "microvm-wasm")
 """Each job costs seconds under emulation. microvm-command also tests clones, and microvm-service also tests scripts."""
 SPECIFIC = {
     "app": {Capability.FUNCTIONS, Capability.CALLS, Capability.BULK},
     "microvm-script": set(),
     "microvm-service": {Capability.CALLS},
-    "microvm-wasm": {Capability.LINES},
+    "microvm-wasm": set(),
     "sandbox-fork": {Capability.FUNCTIONS},
     "sandbox-warm": {Capability.FUNCTIONS, Capability.WARM},
 }
 """On these harnesses, CI runs only guards and the tests that require one of these capabilities."""
+OTHER_LEVELS = {
+    "microvm-command": "sandbox-command",
+    "process-command": "sandbox-command",
+    "wasm-minimal": "wasm-standard",
+}
+"""Harnesses that repeat another at a different isolation level. CI repeats only guards and ``every_level`` tests."""
 DISK_MB = 128
 """What a job may write for itself.
 
@@ -37,15 +44,16 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "requires(*capabilities): runs on the harnesses that have all of these")
     config.addinivalue_line("markers", "any_payload: the kind of payload does not matter, so clones run only commands")
     config.addinivalue_line("markers", "guard: tests confinement, so CI runs it on every harness")
+    config.addinivalue_line("markers", "every_level: CI runs it at every isolation level")
 
 
-def tier_marks(
-    name: str, wanted: set[Capability], *, is_guard: bool, is_default: bool
-) -> Iterator[pytest.MarkDecorator]:
-    if not is_default:
-        yield pytest.mark.integration
-    if name in SPECIFIC and not is_guard and not wanted & SPECIFIC[name]:
-        yield pytest.mark.release
+def is_release(name: str, fitting: set[str], wanted: set[Capability], markers: set[str]) -> bool:
+    """Return whether CI leaves a test out on one of the harnesses that fit it."""
+    if "guard" in markers:
+        return False
+    if name in SPECIFIC:
+        return not wanted & SPECIFIC[name]
+    return OTHER_LEVELS.get(name) in fitting and "every_level" not in markers
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -58,7 +66,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     for mark in metafunc.definition.iter_markers("requires"):
         wanted.update(mark.args)
     redundant = OTHER_PAYLOADS_IN_CLONES if metafunc.definition.get_closest_marker("any_payload") else ()
-    is_guard = metafunc.definition.get_closest_marker("guard") is not None
+    markers = {mark.name for mark in metafunc.definition.iter_markers()}
     fitting = [
         harness
         for harness in HARNESSES
@@ -67,11 +75,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         and not any(part in metafunc.definition.nodeid for parts in harness.differs.values() for part in parts)
     ]
     names = {harness.name for harness in fitting}
-    default = next((name for name in DEFAULT_TIER if name in names), None)
+    preferred = ("process-script", *DEFAULT_TIER) if find_obstacle() else DEFAULT_TIER
+    default = next((name for name in preferred if name in names), None)
     cases = []
     for harness in fitting:
-        marks = tier_marks(harness.name, wanted, is_guard=is_guard, is_default=harness.name == default)
-        cases.append(pytest.param(harness, marks=list(marks), id=harness.name))
+        marks = [] if harness.name == default else [pytest.mark.integration]
+        if is_release(harness.name, names, wanted, markers):
+            marks.append(pytest.mark.release)
+        cases.append(pytest.param(harness, marks=marks, id=harness.name))
     metafunc.parametrize("harness", cases, scope="module")
 
 

@@ -60,6 +60,7 @@ async def test_committed_rows_stay_though_nobody_closes_the_database(rig: Rig, h
     assert rows_of(here / "app.db") == 100
 
 
+@pytest.mark.every_level
 async def test_a_database_is_sound_after_a_timeout_in_the_midst_of_an_update(rig: Rig, here: Path) -> None:
     with sqlite3.connect(here / "app.db") as rows:
         rows.execute("CREATE TABLE t (x)")
@@ -207,6 +208,7 @@ async def test_the_system_s_directories_can_be_granted(rig: Rig) -> None:
     assert (outcome.kind, heard.stdout) == (OutcomeKind.COMPLETED, "runs\n"), heard.stderr
 
 
+@pytest.mark.every_level
 async def test_inputs_and_the_output_directory_keep_their_places_and_leave_nothing(rig: Rig, here: Path) -> None:
     source = (
         "import os\nprint(open('notes/in.txt').read())\nopen('out/r.txt', 'w').write('relative')\n"
@@ -258,6 +260,7 @@ async def test_a_job_sees_the_file_that_was_sent_though_the_user_has_changed_it(
     assert [(here / name).read_text() for name in names_in(here)] == ["changed", "other!"]
 
 
+@pytest.mark.every_level
 async def test_an_input_keeps_its_place_though_a_link_leads_out_of_the_directory(
     rig: Rig, here: Path, root: Path
 ) -> None:
@@ -282,6 +285,7 @@ async def test_an_input_that_finds_a_directory_in_its_place_is_refused(rig: Rig,
     assert names_in(here) == ["notes"]
 
 
+@pytest.mark.every_level
 async def test_what_cannot_be_copied_is_no_obstacle_to_the_rest(rig: Rig, here: Path) -> None:
     os.mkfifo(here / "pipe")
     (here / "a.txt").write_text("text")

@@ -53,6 +53,7 @@ while True: time.sleep(0.05)
 
 
 @pytest.mark.requires(Capability.SIGNALS)
+@pytest.mark.every_level
 async def test_a_cancelled_program_can_clean_up(rig: Rig) -> None:
     running = rig.begin(rig.program(CLEAN_UP, grace=PATIENCE))
     await running.observer.wait_for_output("ready")
@@ -90,6 +91,7 @@ async def test_a_program_past_its_timeout_can_clean_up_and_has_timed_out(rig: Ri
 
 @pytest.mark.requires(Capability.SIGNALS)
 @pytest.mark.any_payload
+@pytest.mark.every_level
 async def test_a_program_past_its_timeout_that_ignores_sigterm_is_killed_after_the_grace_time(rig: Rig) -> None:
     running = rig.begin(rig.program(CLEAN_UP.replace("sys.exit(0)", "pass"), timeout=600))
     await running.observer.wait_for_output("ready")
@@ -129,6 +131,7 @@ print("ready", flush=True)
 
 @pytest.mark.requires(Capability.PROCESSES_SEEN)
 @pytest.mark.parametrize("reason", [StopReason.CANCEL, StopReason.KILL])
+@pytest.mark.every_level
 async def test_an_interrupt_ends_the_whole_tree_of_processes(rig: Rig, reason: StopReason) -> None:
     marker = uuid.uuid4().hex
     running = rig.begin(rig.program(TREE.format(marker=marker, then="time.sleep(600)")))
@@ -142,6 +145,7 @@ async def test_an_interrupt_ends_the_whole_tree_of_processes(rig: Rig, reason: S
 
 @pytest.mark.requires(Capability.PROCESSES_SEEN)
 @pytest.mark.parametrize("end", ["sys.exit(0)", "os._exit(0)", "os.kill(os.getpid(), 9)"])
+@pytest.mark.every_level
 async def test_processes_left_by_a_program_are_ended_with_it(rig: Rig, end: str) -> None:
     marker = uuid.uuid4().hex
     source = TREE.format(marker=marker, then="time.sleep(0.3)\n" + end)
@@ -224,6 +228,7 @@ async def test_more_jobs_than_slots_all_run_and_no_interrupt_before_or_after_doe
             rig.backend.interrupt(job.ref, reason)
 
 
+@pytest.mark.every_level
 async def test_info_names_what_the_harness_claims(harness: BackendHarness, rig: Rig) -> None:
     info = rig.backend.info()
     assert harness.isolation in info.isolations

@@ -19,6 +19,7 @@ from .harness import Capability, Rig
 pytestmark = pytest.mark.requires(Capability.LINES)
 
 
+@pytest.mark.every_level
 async def test_what_is_told_is_heard_as_from_a_python_job(rig: Rig) -> None:
     lines = ['{"progress": 1, "total": 3, "note": "één"}', '{"heartbeat": true}', '{"extend": 60}', '{"progress": 2.5}']
     outcome, observer = await rig.run(rig.teller("\n".join(lines)))  # the last line has no end

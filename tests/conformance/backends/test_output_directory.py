@@ -29,6 +29,7 @@ def open_up(directory: str) -> None:
     subprocess.run(["chmod", "-R", "u+rwX", directory], check=True)
 
 
+@pytest.mark.every_level
 async def test_files_left_in_the_output_directory_come_out(rig: Rig) -> None:
     execution = rig.program(
         LEAVE + "os.makedirs('out/a/b')\nopen('out/a/b/c.bin', 'wb').write(bytes(range(256)) * 1000)"
@@ -110,6 +111,7 @@ async def test_nothing_is_followed_out_of_the_output_directory(rig: Rig, root: P
 
 
 @pytest.mark.requires(Capability.SIGNALS)
+@pytest.mark.every_level
 async def test_what_a_killed_job_left_comes_out(rig: Rig) -> None:
     execution = rig.program(LEAVE + "import signal\nos.kill(os.getpid(), signal.SIGKILL)")
     outcome, _ = await rig.run(execution)
@@ -127,6 +129,7 @@ async def test_what_breaks_a_limit_is_taken_by_name_alone(rig: Rig) -> None:
 
 
 @pytest.mark.any_payload
+@pytest.mark.every_level
 async def test_a_file_larger_than_any_disk_breaks_the_limit_and_nothing_else(rig: Rig) -> None:
     source = (
         "try:\n    with open('out/huge', 'wb') as f: f.truncate(1 << 62)\n"

@@ -20,6 +20,7 @@ from tests.passing_time import let_time_pass
 from .harness import BackendHarness, Capability, Rig, left
 
 
+@pytest.mark.every_level
 def test_every_capability_is_had_or_its_lack_explained(harness: BackendHarness) -> None:
     assert harness.capabilities | set(harness.lacks) == set(Capability)
     assert not harness.capabilities & set(harness.lacks)
@@ -27,6 +28,7 @@ def test_every_capability_is_had_or_its_lack_explained(harness: BackendHarness) 
 
 
 @pytest.mark.parametrize("code", [0, 100])
+@pytest.mark.every_level
 async def test_an_outcome_tells_the_exit_code_and_when_it_ran(rig: Rig, code: int) -> None:
     before = time.time_ns() // 1000
     outcome, _ = await rig.run(rig.program(f"import sys; sys.exit({code})"))
@@ -55,6 +57,7 @@ async def test_death_by_signal_is_a_failure_with_128_and_its_number(rig: Rig, nu
     assert outcome.error.type == "KilledBySignal"
 
 
+@pytest.mark.every_level
 async def test_both_streams_arrive_complete_and_in_order(rig: Rig) -> None:
     source = "import sys\nfor i in range(300):\n    print('out', i)\n    print('err', i, file=sys.stderr)\n"
     outcome, heard = await rig.run(rig.program(source))
@@ -206,6 +209,7 @@ async def test_stdin_is_empty_unless_given(rig: Rig) -> None:
     assert heard.stdout == "'line 1\\nline 2'\n"
 
 
+@pytest.mark.every_level
 async def test_stdin_comes_while_the_program_runs(rig: Rig) -> None:
     reading, writing = os.pipe()
     try:
@@ -251,6 +255,7 @@ async def test_a_program_may_use_the_memory_of_its_limit(rig: Rig) -> None:
 
 
 @pytest.mark.any_payload
+@pytest.mark.every_level
 async def test_output_beyond_the_cap_is_dropped_and_counted(rig: Rig) -> None:
     source = "import sys\nfor i in range(2000): sys.stdout.write('x' * 99 + '\\n')\nsys.stdout.flush()\nsys.exit(7)\n"
     outcome, heard = await rig.run(rig.program(source, max_output_bytes=1000))

@@ -26,6 +26,7 @@ def strangers() -> set[int]:
     return descendants()
 
 
+@pytest.mark.every_level
 async def test_stop_ends_what_runs_and_what_waits_and_leaves_no_process_and_no_file(
     strangers: set[int], own_rig: Rig
 ) -> None:

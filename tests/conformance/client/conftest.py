@@ -22,7 +22,7 @@ from blixard.server.api.local_worker import LocalWorker
 from blixard.server.api.server import Server
 from tests.migrated_store import copy_migrated_store
 
-WAYS = ("embedded", *(pytest.param(way, marks=pytest.mark.integration) for way in ("http", "served directory")))
+WAYS = ("embedded", pytest.param("http", marks=pytest.mark.integration))
 
 
 class IdleWorker(LocalWorker):
@@ -61,14 +61,14 @@ async def open_way(way: str, data_dir: Path, *, works: bool) -> AsyncIterator[As
         await server.stop()
 
 
-@pytest.fixture(params=WAYS)
+@pytest.fixture(params=[*WAYS, pytest.param("served directory", marks=[pytest.mark.integration, pytest.mark.release])])
 async def client(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AsyncClient]:
     """Jobs stay pending. An embedded client must not be waited on: that would start its worker."""
     async with open_way(request.param, tmp_path / "data", works=False) as opened:
         yield opened
 
 
-@pytest.fixture(params=WAYS)
+@pytest.fixture(params=[*WAYS, pytest.param("served directory", marks=pytest.mark.integration)])
 async def working_client(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AsyncClient]:
     async with open_way(request.param, tmp_path / "data", works=True) as opened:
         yield opened

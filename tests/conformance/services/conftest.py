@@ -24,11 +24,14 @@ STORES = (
 )
 ON_EVERY_STORE = {"test_job_life.py", "test_leases.py", "test_races.py", "test_unique.py", "test_waiting.py"}
 """CI runs the other files only in memory. The release tier runs them on the other stores."""
+VALIDATION = "test_a_wrong_"
+"""The prefix of the tables of invalid input, which do not depend on the store."""
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     store = item.callspec.params.get("plane") if hasattr(item, "callspec") else None
-    if store in {"sqlite-file", "cluster"} and item.path.name not in ON_EVERY_STORE:
+    is_repetition = item.path.name not in ON_EVERY_STORE or item.name.startswith(VALIDATION)
+    if store in {"sqlite-file", "cluster"} and is_repetition:
         item.add_marker(pytest.mark.release)
 
 

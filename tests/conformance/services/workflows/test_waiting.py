@@ -104,7 +104,7 @@ async def test_the_workflow_resumes_when_a_limit_drops_its_child(rig):
     ("plane", "count"),
     [
         ("sqlite-memory", 3),
-        pytest.param("sqlite-file", 100, marks=pytest.mark.integration),
+        pytest.param("sqlite-file", 100, marks=[pytest.mark.integration, pytest.mark.release]),
         pytest.param("cluster", 3, marks=pytest.mark.cluster),
     ],
     indirect=["plane"],

@@ -133,6 +133,7 @@ END_TO_END = {
 
 REPETITIONS = {
     "conformance/backends/test_granted_directory.py": ("test_a_program_leaves_the_directory_as_it_does_without_a_job",),
+    "conformance/client/test_schedules.py": ("test_a_server_fires_ticks_on_time",),
     "integration/test_sdk.py": (
         "test_a_map_of_large_arguments",
         "test_a_map_of_thousands",
@@ -141,6 +142,8 @@ REPETITIONS = {
         "test_two_apps_share_a_directory",
     ),
     "unit/cli/test_map.py": ("test_a_hundred_thousand_inputs_take_next_to_no_memory",),
+    "unit/execution/images/test_layers.py": ("test_no_entry_ever_lands_outside_the_target",),
+    "unit/execution/vm/test_manager.py": ("test_under_random_faults_every_lease_ends_and_nothing_leaks",),
     "unit/sandboxes/test_checkpoints.py": ("test_skipping_files_gives_the_same_checkpoint_as_reading_all",),
 }
 """Tests of the integration tier in files of the default tier. They repeat a rule at scale or with more inputs."""

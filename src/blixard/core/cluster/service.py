@@ -97,9 +97,14 @@ class NodeClusterService(ClusterService):
         waiting = [(member, api) for member, _, api, votes in status["members"] if not votes]
         if not waiting or len(status["members"]) < MIN_VOTERS:
             return {}
-        reports = await query_peers(store_settings(self._identity, self._directory), waiting)
-        # Writes could need the vote of a node that is still receiving a snapshot, and would wait for it.
-        needed = max(status["purged"] or 0, (status["last_applied"] or 0) - MAX_LEARNER_LAG)
+        # A new node also calls this when it starts, and its own position does not show how far behind it is.
+        leader = [(member, api) for member, _, api, _ in status["members"] if member == status["leader"]]
+        reports = await query_peers(store_settings(self._identity, self._directory), waiting + leader)
+        if status["leader"] is None or status["leader"] not in reports:
+            return {}
+        latest = max(status["last_applied"] or 0, reports.pop(status["leader"]).last_applied)
+        # Writes could need the vote of a node that is still catching up, and would wait for it.
+        needed = max(status["purged"] or 0, latest - MAX_LEARNER_LAG)
         ready = {member for member, report in reports.items() if report.last_applied >= needed}
         voters = [member for member, _, _, votes in status["members"] if votes or member in ready]
         if not ready or len(voters) < MIN_VOTERS:

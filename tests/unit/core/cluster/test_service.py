@@ -395,6 +395,28 @@ async def test_a_learner_that_is_catching_up_gets_no_vote(rig, monkeypatch, lead
     assert await rig.service.promote_learners() == {"votes_given": 2}
 
 
+async def test_a_lagging_learner_does_not_promote_itself(rig, monkeypatch):
+    await rig.join()
+    await rig.join()
+    rig.database.voters = {2, 3}
+    status = await rig.database.status() | {"state": "learner", "leader": 2}
+    positions = {1: 100, 2: 5_000}
+
+    async def get_status():
+        return status
+
+    def report(members):
+        return {node: NodeReport(state="", last_log=0, last_applied=positions[node]) for node, _ in members}
+
+    monkeypatch.setattr(rig.database, "status", get_status)
+    monkeypatch.setattr(rig.database, "hear", report)
+    await rig.service.open()
+    assert rig.database.voters == {2, 3}
+    positions[1] = 4_990
+    await rig.service.open()
+    assert rig.database.voters == {1, 2, 3}
+
+
 async def test_a_node_that_never_started_is_shown_and_can_be_removed(rig: Rig) -> None:
     await rig.service.admit(rig.request(await rig.token()))
     view = await rig.service.view()

@@ -89,8 +89,13 @@ async def workflows(year):
             blixard.current_job().step("parse", int, "x")
         return echo.submit(1).result() + sum(echo.map([2, 3]))
 
+    def count_down(left=2):
+        echo.submit(left).result()
+        return blixard.current_job().continue_as_new("main", left - 1) if left else "done"
+
     await year.work()  # The rig would try to import the scripted jobs.
     rig = Rig(year.plane, year.clock)
+    assert await rig.result(count_down) == "done"
     assert await rig.result(body) == 6
     cancelled = await rig.start(body)
     await rig.step()

@@ -5,17 +5,20 @@ import contextlib
 import os
 import sys
 import tarfile
+import time
 from pathlib import Path
 
+import apsw
 import msgspec
 import pytest
 
-from blixard.core.storage.hiqlite.disk import LOG_BYTES, find_snapshot, measure_disk
+from blixard.core.storage.free_pages import PAGE_BYTES
+from blixard.core.storage.hiqlite.disk import DATABASE, LOG_BYTES, find_snapshot, measure_disk
 from blixard.domain.job import NewJob
 from blixard.errors import StoreFull
 from blixard.protocol.jobs import SubmitRequest
 from tests.cluster.large_store import make_store
-from tests.cluster.operator import Machine, form_cluster
+from tests.cluster.operator import Machine, form_cluster, program
 from tests.cluster.served import command_spec
 from tests.support.disks import fill_disk, small_disk
 from tests.support.processes import run
@@ -149,6 +152,40 @@ async def test_prune_works_after_the_reserve_is_used_up(tmp_path, restarts):
         assert (server.data_dir / "blixard.db").stat().st_size < 2 * MIB
 
 
+async def test_files_fill_the_disk(tmp_path):
+    worker = Machine(tmp_path, "worker")
+    async with small_machines(tmp_path, 1, 64) as (server,), contextlib.AsyncExitStack() as stack:
+        await server.serve("--host", server.host)
+        stack.push_async_callback(worker.stop)
+        await worker.work(server.url)
+        client = await stack.enter_async_context(server.connect())
+        spec = command_spec("head -c 35000000 /dev/urandom > out/file")
+        stored = await client.submit(spec)
+        await client.result(stored, timeout=PATIENCE)
+
+        async def submit_until_stuck():
+            job_id = await client.submit(spec)
+
+            async def is_explained():
+                _, output, errors = await run(program(server.data_dir, "logs", job_id))
+                return "disk is full" in output + errors
+
+            await until_async(is_explained)
+            return job_id
+
+        cancelled = await submit_until_stuck()
+        await client.cancel(cancelled)
+        assert (await client.result(cancelled, timeout=PATIENCE)).state == "cancelled"
+
+        waiting = await submit_until_stuck()
+        two_minutes_ago = time.time() - 120
+        for blob in server.data_dir.glob("blobs/??/*"):
+            os.utime(blob, (two_minutes_ago, two_minutes_ago))
+        await server.call("prune", "--unused", stored)
+        assert (await client.result(waiting, timeout=PATIENCE)).state == "completed"
+        assert (await client.job(waiting)).attempt == 1
+
+
 async def test_a_snapshot_fits_in_the_documented_space(tmp_path):
     source = Machine(tmp_path, "source")
     await make_store(source, 98 * MIB)
@@ -166,6 +203,29 @@ async def test_a_snapshot_fits_in_the_documented_space(tmp_path):
                     await client.submit(FILLER.spec)
         assert (await machines[0].ask("cluster", "status"))["tolerates"] == 1
         assert [machine.log for machine in machines if "left the cluster" in machine.log] == []
+
+
+async def test_compact_converts_one_node_at_a_time(tmp_path):
+    source = Machine(tmp_path, "source")
+    await make_store(source, 10 * MIB)
+    with contextlib.closing(apsw.Connection(str(source.data_dir / "blixard.db"))) as connection:
+        connection.execute("PRAGMA auto_vacuum = NONE; VACUUM; DELETE FROM jobs WHERE seq > 500")  # As in release 0.4.
+    async with small_machines(tmp_path, 3, 400) as machines:
+        first, _, node = machines
+        await form_cluster(machines, "--from", str(source.data_dir))
+        assert "a server is running" in await node.call("compact", code=2)
+        await node.stop()
+        sizes = await node.ask("compact")
+        assert sizes["bytes_after"] < sizes["bytes_before"] / 2
+        await first.call("submit", "--id", "meanwhile", "--", "true")
+        await node.serve()
+        await node.call("prune", *(f"old-{number:09d}" for number in range(2, 501)))
+        for machine in machines:
+            listed = await machine.see(lambda jobs: len(jobs) == 2, "jobs")
+            assert "meanwhile" in [job["id"] for job in listed]
+            assert "left the cluster" not in machine.log
+        with contextlib.closing(apsw.Connection(str(node.data_dir / "store" / DATABASE))) as connection:
+            assert connection.pragma("page_count") * PAGE_BYTES < sizes["bytes_after"]
 
 
 async def test_staged_jobs_of_release_0_4_survive_a_full_disk(tmp_path):

@@ -14,7 +14,7 @@ from blixard.domain.artifact import Artifact, check_artifact_name, guess_content
 from blixard.domain.clock import Clock
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError
-from blixard.errors import BlixardError, InvalidRequest, LimitExceeded
+from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, StoreFull
 from blixard.execution.backends.files.output_files import OutputFile, OutputLimitExceeded, find_files, open_file
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.worker.gateways.backoff import Backoff
@@ -22,6 +22,8 @@ from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 
 T = TypeVar("T")
+FullDiskHandler = Callable[[StoreFull], None]
+"""Called whenever the store has no space for an upload. It may raise to end the retries."""
 logger = logging.getLogger(__name__)
 
 
@@ -40,7 +42,9 @@ class ArtifactShipper:
         self._number += 1
         return f"{self._prefix}{self._number}"
 
-    async def ship(self, ref: AttemptRef, directory_path: str) -> AttemptError | None:
+    async def ship(
+        self, ref: AttemptRef, directory_path: str, on_full: FullDiskHandler | None = None
+    ) -> AttemptError | None:
         """Upload an output directory's files, up to the limits. Return an error if any were skipped.
 
         Retries while the store is unreachable. Raises the gateway's other errors, and ``OSError``.
@@ -48,11 +52,11 @@ class ArtifactShipper:
         directory = os.open(directory_path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             files, problem = await asyncio.to_thread(_find_artifacts, directory)
-            artifacts = [await self._upload(directory, file) for file in files]
+            artifacts = [await self._upload(directory, file, on_full) for file in files]
         finally:
             os.close(directory)
         if artifacts:
-            await self._retry(lambda: self._gateway.put_artifacts(self._session, ref, artifacts))
+            await retry_upload(lambda: self._gateway.put_artifacts(self._session, ref, artifacts), self._clock, on_full)
         return problem
 
     async def remove(self, directory_path: str) -> None:
@@ -60,24 +64,28 @@ class ArtifactShipper:
         with contextlib.suppress(OSError):  # leftovers are removed with the worker's own directory
             await asyncio.to_thread(remove_tree, directory_path)
 
-    async def _upload(self, directory: int, file: OutputFile) -> Artifact:
+    async def _upload(self, directory: int, file: OutputFile, on_full: FullDiskHandler | None) -> Artifact:
         descriptor = open_file(directory, file.name)
         try:
             path = Path(f"/proc/self/fd/{descriptor}")
-            digest = await self._retry(lambda: self._gateway.put_file(path))
+            digest = await retry_upload(lambda: self._gateway.put_file(path), self._clock, on_full)
             size = os.fstat(descriptor).st_size
         finally:
             os.close(descriptor)
         return Artifact(name=file.name, size=size, digest=digest, content_type=guess_content_type(file.name))
 
-    async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        backoff = Backoff(self._clock)
-        while True:
-            try:
-                return await call()
-            except RETRYABLE_ERRORS as error:
-                logger.warning("failed to store an artifact; retrying: %s", error)
-            await backoff.pause()
+
+async def retry_upload(call: Callable[[], Awaitable[T]], clock: Clock, on_full: FullDiskHandler | None) -> T:
+    """Repeat an upload while the store is unreachable or full."""
+    backoff = Backoff(clock)
+    while True:
+        try:
+            return await call()
+        except RETRYABLE_ERRORS as error:
+            if on_full is not None and isinstance(error, StoreFull):
+                on_full(error)
+            logger.warning("failed to upload a result or an artifact; retrying: %s", error)
+        await backoff.pause()
 
 
 def _find_artifacts(directory: int) -> tuple[list[OutputFile], AttemptError | None]:

@@ -12,18 +12,19 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from blixard.domain.clock import Clock
+from blixard.domain.job_io.log import MESSAGE_PREFIX
 from blixard.domain.network.host import PIP
 from blixard.domain.network.offline import fail_fast_environment
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
-from blixard.errors import BlixardError, InternalError, is_disk_full
-from blixard.execution.backends.contract import Execution, ExecutionBackend, StopReason
+from blixard.errors import BlixardError, InternalError, StoreFull, is_disk_full
+from blixard.execution.backends.contract import Execution, ExecutionBackend, OutputStream, StopReason
 from blixard.execution.backends.network.package_index import allow_pip
 from blixard.execution.backends.outcomes import not_started_outcome
 from blixard.execution.worker import outcomes
-from blixard.execution.worker.artifacts import ArtifactShipper, unreadable_output_error
+from blixard.execution.worker.artifacts import ArtifactShipper, retry_upload, unreadable_output_error
 from blixard.execution.worker.bound_results import bind_results
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
@@ -39,6 +40,10 @@ if TYPE_CHECKING:
 DISK_FULL_DELAY = 5.0
 """Delay before requeueing a job whose blobs do not fit on disk. Without it, the worker would churn through the queue.
 """
+WAITING_FOR_SPACE = (
+    f"{MESSAGE_PREFIX}warning: the store's disk is full, so this job is waiting to save its result or files; "
+    "free up disk space, or cancel the job to discard them\n"
+)
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
@@ -151,6 +156,8 @@ class AttemptRunner:
 
     def interrupt(self, held: HeldAttempt, reason: StopReason) -> None:
         """Stop an attempt early. For a finished attempt, cancel its uploads, but only if the lease is lost."""
+        if reason is StopReason.CANCEL:
+            held.is_cancelled = True
         if held.phase is AttemptPhase.EXECUTING:
             assert held.resolved.backend is not None
             held.resolved.backend.interrupt(held.ref, reason)
@@ -271,33 +278,48 @@ class AttemptRunner:
         if outcome.left_files:
             outcome = await self._store_files(held, outcome)
         if self.is_large(outcome):
-            outcome = await self._store_result(outcome)
+            outcome = await self._store_result(held, outcome)
         if held.has_output:
             over = outcome.output_bytes - held.resolved.spec.max_output_bytes
-            await self._logs.finish(held.ref, dropped=max(over, 1) if outcome.output_truncated else 0)
+            dropped = max(over, 1) if outcome.output_truncated else 0
+            await self._logs.finish(held.ref, dropped=dropped, is_cancelled=lambda: held.is_cancelled)
         return outcome
 
     async def _store_files(self, held: HeldAttempt, outcome: Outcome) -> Outcome:
         """Upload the artifacts. A completed attempt becomes a failure if any of them cannot be stored."""
         try:
-            problem = await self._artifacts.ship(held.ref, held.output_path)
+            problem = await self._artifacts.ship(held.ref, held.output_path, partial(self._on_store_full, held))
+        except StoreFull:
+            return _without_uploads(outcome)
         except (BlixardError, OSError) as error:
             problem = unreadable_output_error(error)
         if problem is None or outcome.kind is not OutcomeKind.COMPLETED:
             return outcome
         return msgspec.structs.replace(outcome, kind=OutcomeKind.FAILED, result=None, error=problem)
 
-    async def _store_result(self, outcome: Outcome) -> Outcome:
+    async def _store_result(self, held: HeldAttempt, outcome: Outcome) -> Outcome:
         content = bytes(outcome.result or b"")
         if len(content) > MAX_RESULT_BYTES:
             return outcomes.oversized_result_outcome(outcome, len(content))
-        backoff = Backoff(self._clock)
-        while True:
-            try:
-                digest = await self._gateway.put_blob(content)
-                return msgspec.structs.replace(outcome, result=None, result_blob=digest)
-            except RETRYABLE_ERRORS as error:
-                logger.warning("failed to upload a result; retrying: %s", error)
-            except BlixardError as error:
-                return outcomes.fetch_failure_outcome(error)
-            await backoff.pause()
+        on_full = partial(self._on_store_full, held)
+        try:
+            digest = await retry_upload(lambda: self._gateway.put_blob(content), self._clock, on_full)
+        except StoreFull:
+            return _without_uploads(outcome)
+        except BlixardError as error:
+            return outcomes.fetch_failure_outcome(error)
+        return msgspec.structs.replace(outcome, result=None, result_blob=digest)
+
+    def _on_store_full(self, held: HeldAttempt, error: StoreFull) -> None:
+        """Raise ``error`` if the job is cancelled. Otherwise, explain the wait once in its log."""
+        if held.is_cancelled:
+            raise error
+        if not held.waits_for_space:
+            held.waits_for_space = True
+            held.has_output = True
+            self._logs.write(held.ref, self._clock.now(), OutputStream.STDERR, WAITING_FOR_SPACE.encode())
+
+
+def _without_uploads(outcome: Outcome) -> Outcome:
+    """Return the outcome of a cancelled attempt whose result or files do not fit in the store."""
+    return msgspec.structs.replace(outcome, kind=OutcomeKind.CANCELLED, result=None)

@@ -90,6 +90,7 @@ class HeldAttempt:
         "expected",
         "has_output",
         "image",
+        "is_cancelled",
         "keys",
         "listener",
         "lost",
@@ -102,6 +103,7 @@ class HeldAttempt:
         "started_at",
         "stop_reason",
         "transfer",
+        "waits_for_space",
         "warnings",
     )
 
@@ -118,6 +120,9 @@ class HeldAttempt:
         self.expected = 0.0
         """Estimated duration in seconds."""
         self.has_output = False
+        self.is_cancelled = False
+        self.waits_for_space = False
+        """Whether its log already says that an upload waits for disk space."""
         self.deadline_expired = False
         """Whether the job's total timeout has expired."""
         self.stop_reason: StopReason | None = None

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.log import LogRecord
 from blixard.domain.lease import AttemptRef
 from blixard.domain.rules.limits import KIB, MIB
-from blixard.errors import BlixardError, LimitExceeded, SessionExpired
+from blixard.errors import BlixardError, LimitExceeded, SessionExpired, StoreFull
 from blixard.execution.backends.contract import OutputStream
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
@@ -60,7 +60,7 @@ class _Record:
 class _AttemptOutput:
     """An attempt's buffered output. ``stored`` counts the bytes already stored; ``ended`` means no more will follow."""
 
-    __slots__ = ("done", "dropped", "ended", "records", "ref", "stored")
+    __slots__ = ("done", "dropped", "ended", "is_cancelled", "records", "ref", "stored")
 
     def __init__(self, ref: AttemptRef) -> None:
         self.ref = ref
@@ -68,6 +68,7 @@ class _AttemptOutput:
         self.stored = 0
         self.dropped = 0
         self.ended = False
+        self.is_cancelled: Callable[[], bool] | None = None
         self.done: asyncio.Future[None] | None = None
 
     def add(self, at: int, stream: OutputStream, data: bytes) -> int:
@@ -118,16 +119,20 @@ class LogShipper:
         """Return whether output is being produced faster than it can be stored."""
         return self._buffered > BACKPRESSURE_BYTES
 
-    async def finish(self, ref: AttemptRef, *, dropped: int = 0) -> None:
+    async def finish(
+        self, ref: AttemptRef, *, dropped: int = 0, is_cancelled: Callable[[], bool] | None = None
+    ) -> None:
         """Wait until all of an attempt's output is stored and its log is closed, or its lease is lost.
 
-        ``dropped`` is the number of bytes that the backend discarded for exceeding the attempt's output limit.
+        ``dropped`` is the number of bytes that the backend discarded for exceeding the attempt's output limit. Once
+        ``is_cancelled`` returns true, output for which the store has no space is discarded.
         """
         output = self._outputs.get(ref)
         if output is None:
             return
         output.dropped += dropped
         output.ended = True
+        output.is_cancelled = is_cancelled
         output.done = asyncio.get_running_loop().create_future()
         self._pending[ref] = output
         self._has_data.set()
@@ -247,6 +252,8 @@ class LogShipper:
                 raise
             except RETRYABLE_ERRORS as error:
                 logger.debug("failed to store output; retrying: %s", error)
+                if isinstance(error, StoreFull):
+                    self._discard_cancelled()
             except LimitExceeded as error:
                 if not any(batch.records for batch in batches):
                     return False
@@ -259,6 +266,11 @@ class LogShipper:
         for batch in batches:
             self._record_stored(batch)
         return True
+
+    def _discard_cancelled(self) -> None:
+        for output in list(self._outputs.values()):
+            if output.is_cancelled is not None and output.is_cancelled():
+                self.discard(output.ref)
 
     def _record_stored(self, batch: LogBatch) -> None:
         output = self._outputs.get(batch.ref)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -10,10 +11,11 @@ import pytest
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_ARTIFACTS
-from blixard.errors import LimitExceeded
-from blixard.execution.backends.contract import Execution, ExecutionObserver
+from blixard.errors import LimitExceeded, StoreFull
+from blixard.execution.backends.contract import Execution, ExecutionObserver, OutputStream
 from blixard.testing.fake_backend import FakeBackend, Script
 from tests.unit.execution.worker.fakes import BulkFakeBackend, FakeGateway, running
+from tests.waiting import until_async
 
 REF = AttemptRef("default", "a", 1)
 
@@ -145,3 +147,42 @@ async def test_a_lost_lease_stores_nothing_and_leaves_nothing(tmp_path: Path) ->
         await gateway.until(lambda: AttemptRef("default", "b", 1) in rig.backend.attempts)
     assert "artifacts a" not in gateway.history or REF in gateway.artifacts
     assert left_here(tmp_path) == []
+
+
+def upload_everything(execution, observer):
+    observer.output(1, OutputStream.STDOUT, b"done\n")
+    outcome = leaving({"a": b"1"})(execution, observer)
+    return msgspec.structs.replace(outcome, result=msgspec.Raw(msgspec.json.encode("x" * 100_000)))
+
+
+async def submit_to_full_store(gateway, upload):
+    refuse = AsyncMock(side_effect=StoreFull("the disk is full"))
+    setattr(gateway, upload, refuse)
+    gateway.submit("a")
+    await until_async(lambda: refuse.call_count >= 2)
+
+
+@pytest.mark.parametrize("upload", ["put_file", "put_blob"])
+async def test_an_upload_waits_for_space_and_says_so(tmp_path, upload):
+    gateway = FakeGateway()
+    async with running(tmp_path, gateway, FakeBackend(script=upload_everything)):
+        await submit_to_full_store(gateway, upload)
+        delattr(gateway, upload)
+        await gateway.until_ended("a")
+    log = b"".join(record.data for batch in gateway.logs[REF] for record in batch.records)
+    assert log.count(b"disk is full") == 1
+    assert gateway.kind("a") == "completed"
+    assert len(gateway.blobs) == 2
+
+
+@pytest.mark.parametrize(
+    ("upload", "kind"), [("put_file", "cancelled"), ("put_blob", "cancelled"), ("append_logs", "completed")]
+)
+async def test_cancelling_ends_the_wait_for_space(tmp_path, upload, kind):
+    gateway = FakeGateway()
+    async with running(tmp_path, gateway, FakeBackend(script=upload_everything)):
+        await submit_to_full_store(gateway, upload)
+        gateway.cancel("a")
+        await gateway.until_ended("a")
+        assert gateway.kind("a") == kind
+        assert left_here(tmp_path) == []

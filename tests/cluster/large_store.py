@@ -37,5 +37,7 @@ def _copy_job(path, size):
             with connection:
                 connection.execute(f"{insert}; {FINISH}", {"last": copies + 1, "argument": "x" * ARGUMENT_BYTES})
             copies += STEP
+        # A server would have counted these events as they happened.
+        connection.execute("UPDATE history_place SET place = (SELECT max(seq) FROM events)")
         connection.pragma("journal_mode", "WAL")
     return copies

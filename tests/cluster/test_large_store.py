@@ -1,14 +1,17 @@
 """A large store becomes a cluster, takes snapshots under traffic, and gains a replacement node.
 
 ``pytest -s`` shows the longest pauses. ``LARGE_STORE_MB`` sets the size; the test needs 14 times as much disk space.
+At 2 GB, it takes 15 to 20 minutes on two busy cores.
 """
 
 import asyncio
 import contextlib
+import json
 import os
 import shutil
 import sys
 import time
+from functools import partial
 
 import apsw
 import msgspec
@@ -20,13 +23,17 @@ from blixard.protocol.jobs import SubmitRequest
 from tests.cluster.large_store import make_store
 from tests.cluster.operator import Machine, form_cluster
 from tests.cluster.served import command_spec
-from tests.waiting import PATIENCE, until_async
+from tests.waiting import until_async
 
 SIZE = int(os.environ.get("LARGE_STORE_MB", "2000")) * 1_000_000
 COPY_SECONDS = 900
 SUBMIT_INTERVAL = 0.1
 LARGE_JOB = NewJob(arguments=msgspec.Raw(msgspec.json.encode(["x" * 60_000])), delay=86_400)
 BULK = SubmitRequest(spec=command_spec("true", queue="later"), jobs=[LARGE_JOB] * 4)
+COUNT_COMPLETED = """
+SELECT sum(state = 'completed') FROM json_each(?) AS ids
+CROSS JOIN jobs ON namespace = 'default' AND jobs.id = ids.value
+"""
 
 
 class Traffic:
@@ -87,10 +94,18 @@ async def wait_until_caught_up(client, node_id):
     await until_async(is_caught_up, f"node {node_id} votes and has caught up", patience=COPY_SECONDS)
 
 
-def count_jobs(node):
+def query(node, sql, *parameters):
     with contextlib.closing(apsw.Connection(str(node.data_dir / "store" / DATABASE))) as connection:
         connection.set_busy_timeout(10_000)
-        return connection.execute("SELECT count(*) FROM jobs").get
+        return connection.execute(sql, parameters).get
+
+
+async def check_replica(node, ids, total):
+    """Wait until the jobs with ``ids`` are completed in a node's own database, which must have ``total`` jobs."""
+    count_completed = partial(query, node, COUNT_COMPLETED, json.dumps(ids))
+    await until_async(lambda: count_completed() == len(ids), "every job has completed", progress=count_completed)
+    assert query(node, "SELECT count(*) FROM jobs") == total
+    assert "left the cluster" not in node.log
 
 
 @pytest.mark.release
@@ -121,8 +136,6 @@ async def test_a_large_store_becomes_a_cluster_and_loses_no_job(machines):
             await wait_until_caught_up(client, 4)
             await one.call("cluster", "remove", "2")
         sys.stderr.write(f"elections: {(await client.cluster()).term - term}\n")
-        for job_id in traffic.ids:
-            assert (await client.result(job_id, timeout=PATIENCE)).state == "completed"
+        await client.result(traffic.ids[-1], timeout=COPY_SECONDS)
     for node in (one, three, four):
-        await until_async(lambda node=node: count_jobs(node) == stored + len(traffic.ids), "the node has every job")
-        assert "left the cluster" not in node.log
+        await check_replica(node, traffic.ids, stored + len(traffic.ids))

@@ -13,6 +13,8 @@ from blixard.domain.values.json_view import JsonView
 from blixard.protocol.route import NOTHING, OWNER_SCOPE, READ_SCOPE, Route
 
 DEFAULT_TOKEN_SECONDS = 3600.0
+DISK_ADVICE_PREFIX = "the disk containing"
+"""Starts the entry of ``ClusterView.advice`` that reports low disk space."""
 Address = Annotated[str, msgspec.Meta(max_length=300)]
 """An address of the form ``host:port``."""
 NodeId = Annotated[int, msgspec.Meta(ge=1, le=1 << 53)]

@@ -12,6 +12,7 @@ from blixard import __version__
 from blixard.domain.text.quantities import format_size
 from blixard.errors import Conflict
 from blixard.protocol.cluster import (
+    DISK_ADVICE_PREFIX,
     ClusterView,
     CreateJoinTokenReply,
     CreateJoinTokenRequest,
@@ -105,8 +106,8 @@ def disk_warnings(directory: Path) -> list[str]:
         return []
     return [
         (
-            f"the disk containing {directory} has only {format_size(free)} left, and new jobs are rejected when it is "
-            "full: free up disk space"
+            f"{DISK_ADVICE_PREFIX} {directory} has only {format_size(free)} left, and new jobs are rejected when it "
+            "is full: free up disk space"
         )
     ]
 

@@ -194,3 +194,12 @@ def test_a_second_snapshot_does_not_count_against_a_node(tmp_path, disk, other):
     assert measure_disk(tmp_path).is_settling
     os.utime(current.parent, (0, 0))
     assert not measure_disk(tmp_path).is_settling
+
+
+def test_status_reports_a_full_disk_once(disk, tmp_path, capsys):
+    assert run_command_line(["--data-dir", str(tmp_path), "submit", "--", "true"]) == 0
+    disk.free = 20 * MIB
+    assert run_command_line(["--data-dir", str(tmp_path), "status"]) == 0
+    output = capsys.readouterr().out
+    assert output.count("free up disk space") == 1
+    assert "blixard prune --unused ID" in output

@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Annotated
 from urllib.parse import urlsplit
 
+import msgspec
+
 from blixard.cli.commands.system import backup
 from blixard.cli.invocation import Invocation
 from blixard.cli.local_vms import step_reporter
@@ -25,8 +27,8 @@ from blixard.domain.rules.limits import MAX_CLUSTER_NODES
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest, NotFound, NotSupportedHere
 from blixard.protocol.boxes import SandboxState, SandboxView
-from blixard.protocol.cluster import CreateJoinTokenRequest, NodeAddresses
-from blixard.protocol.troubles import Trouble
+from blixard.protocol.cluster import DISK_ADVICE_PREFIX, ClusterView, CreateJoinTokenRequest, NodeAddresses
+from blixard.protocol.troubles import DISK_FULL, DISK_LOW, Trouble
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Create and manage a cluster.")
@@ -351,7 +353,7 @@ def show_status(ctx: Context, as_json: Json = False) -> int:
             {"cluster": view, "stats": stats, "expiring_sandboxes": expiring, "troubles": troubles, "apps": apps}
         )
     else:
-        print_cluster(view)
+        print_cluster(_omit_repeated_advice(view, troubles))
         for alert in troubles:
             print_text(describe_alert(alert), indent="- ")
         for sandbox in expiring:
@@ -363,6 +365,14 @@ def show_status(ctx: Context, as_json: Json = False) -> int:
             print_queues(stats)
         print_apps(apps)
     return 1 if view.is_degraded else 0
+
+
+def _omit_repeated_advice(view: ClusterView, alerts: list[Trouble]) -> ClusterView:
+    """Omit the advice about disk space if an alert reports the same, because the alert has the remedy."""
+    if not any(alert.code in {DISK_LOW, DISK_FULL} for alert in alerts):
+        return view
+    advice = tuple(text for text in view.advice if not text.startswith(DISK_ADVICE_PREFIX))
+    return msgspec.structs.replace(view, advice=advice)
 
 
 async def _fetch_alerts(client: AsyncClient) -> list[Trouble]:

@@ -108,6 +108,8 @@ class SharedRoot(msgspec.Struct, frozen=True, array_like=True):
     """The owner of those directories: the host UID and GID of all jobs."""
     moved_library: tuple[str, str] | None = None
     """See ``SandboxPlan.moved_library``."""
+    limit_files: tuple[TextFile, ...] = ()
+    """The files in ``CGROUP`` for jobs with the default limits."""
 
 
 class SandboxPlan(msgspec.Struct, frozen=True, kw_only=True):

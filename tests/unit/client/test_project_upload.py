@@ -102,6 +102,13 @@ def test_invalid_exclude():
         bundle_job()
 
 
+@pytest.mark.parametrize("key", ["exlude", "include_hidden", "include"])
+def test_misspelled_key(key):
+    write("pyproject.toml", f'{INSTALLED}[tool.blixard]\nteam = "data"\n{key} = ["*.sql"]')
+    with pytest.raises(InvalidRequest, match=f"unknown key tool.blixard.{key}"):
+        bundle_job()
+
+
 def test_edited_data_is_bundled_again():
     first = bundle_job()
     assert bundle_job() is first

@@ -6,6 +6,7 @@ import functools
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -35,6 +36,7 @@ _MODULE_SETTINGS = (
     "tool.flit.module.name",
 )
 _HATCH_PACKAGES = "tool.hatch.build.targets.wheel.packages"
+_OWN_KEYS = ("exclude", "include-hidden")
 _NOT_PACKAGE_DATA = (".git*", ".env*", ".venv", ".keep", ".DS_Store", ".*_cache", ".ipynb_checkpoints", ".*.sw?")
 
 
@@ -87,6 +89,7 @@ class _Project:
     def __init__(self, directory: Path, manifest: Table, *, is_installed: bool) -> None:
         self._directory = directory
         self._is_installed = is_installed
+        _reject_misspelled_keys(directory, manifest)
         self._excluded = _read_patterns(directory, manifest, "exclude")
         self._included = _read_patterns(directory, manifest, "include-hidden")
         self.hidden: set[Path] = set()
@@ -144,6 +147,17 @@ class _Project:
 
 def _matches(path: Path, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(path.as_posix(), pattern) or fnmatchcase(path.name, pattern) for pattern in patterns)
+
+
+def _reject_misspelled_keys(directory: Path, manifest: Table) -> None:
+    """Raise ``InvalidRequest`` for a typo in ``tool.blixard``, which could upload files that should stay private.
+
+    Unrelated keys are allowed, because projects could use the table for their own data before Blixard read it.
+    """
+    table = _get_value(manifest, "tool.blixard")
+    for key in table if isinstance(table, dict) else ():
+        if key not in _OWN_KEYS and get_close_matches(key, _OWN_KEYS):
+            raise file_error(directory / MANIFEST, f"unknown key tool.blixard.{key}", f"use {' or '.join(_OWN_KEYS)}")
 
 
 def _read_patterns(directory: Path, manifest: Table, key: str) -> list[str]:

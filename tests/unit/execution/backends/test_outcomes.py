@@ -214,6 +214,7 @@ def test_data_of_a_module_from_elsewhere_is_not_asked_for_by_a_name_that_only_bu
     assert error.hint is not None
     assert ELSEWHERE not in error.hint
     assert "without their data" in error.hint
+    assert "git check-ignore" in error.hint
 
 
 def test_hint_for_a_hidden_data_file(tmp_path):

@@ -468,10 +468,10 @@ def _get_error_hint(error: BaseException, root: str | None) -> str | None:
                 )
             if relative.startswith(ELSEWHERE + os.sep):
                 return (
-                    "modules from other directories are uploaded without their data files; install the package in "
-                    "the worker's environment, or move it next to your code and add the data with --include (in "
-                    "Python: include=[…]); --requirements pyproject.toml uploads a project's files that Git does "
-                    "not ignore"
+                    "if the job's image comes from this package's project, check that the file exists, and that "
+                    "neither Git (`git check-ignore -v FILE`) nor exclude under [tool.blixard] leaves it out; "
+                    "otherwise, modules from other directories are uploaded without their data files, so use "
+                    "--requirements pyproject.toml, or install the package in the worker's environment"
                 )
             hint = (
                 f"data files next to the code are uploaded only if included: --include {relative} (in Python: "

@@ -18,7 +18,7 @@ x-container: &container
 services:
   tokens:
     <<: *container
-    build: {context: .., dockerfile: deploy/Dockerfile}
+    build: {context: .., dockerfile: deploy/Dockerfile, target: "${IMAGE_TARGET:-standalone}"}
     command: [token, generate, --file, /secrets/owner/token, --file, /secrets/worker/token]
     restart: "no"
     network_mode: none
@@ -35,9 +35,10 @@ services:
         [{"name": "owner", "role": "owner", "file": "/secrets/owner/token"},
          {"name": "worker", "role": "worker", "namespace": "*", "file": "/secrets/worker/token"}]
       BLIXARD_LEASES__DURATION: 60s  # Running jobs survive a restart of the server.
+      BLIXARD_SERVER__SHUTDOWN_GRACE: 5m  # It waits only for workers that are stopping too.
     volumes: ["data:/var/lib/blixard", "owner-token:/secrets/owner:ro", "worker-token:/secrets/worker:ro"]
     ports: ["127.0.0.1:${SERVER_PORT:-3020}:3020"]
-    stop_grace_period: 30s
+    stop_grace_period: 5m30s
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:3020/api/v1/health/ready')"]
       interval: 10s
@@ -51,6 +52,7 @@ services:
       BLIXARD_SERVER: http://server:3020
       BLIXARD_SERVER__TOKEN_FILE: /secrets/worker/token
       BLIXARD_SERVER__SHUTDOWN_GRACE: 5m
+      BLIXARD_SANDBOX__MEMORY_SCOPE: ${MEMORY_SCOPE:-process}
     volumes: [/var/lib/blixard, "worker-token:/secrets/worker:ro"]
     stop_grace_period: 5m30s
     deploy:

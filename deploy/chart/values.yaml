@@ -2,6 +2,9 @@
 image: ""
 imagePullSecrets: []
 
+fullnameOverride: ""  # the Service's name and the prefix of all other names; defaults to the release's name
+enabled: true  # for a parent chart's `condition: blixard.enabled`
+
 listen: 0.0.0.0  # "::" if the pods' primary addresses are IPv6
 
 # Existing Secrets. If empty, they are generated once. Set them if you render with `helm template`, as Argo CD does.
@@ -10,7 +13,7 @@ caSecret: ""  # keys tls.crt and tls.key of a root CA; only for three or five se
 
 # Profiles on the nodes, for containers that create sandboxes. If empty, those containers have no such profile.
 seccompProfile: ""  # the path of deploy/seccomp.json below /var/lib/kubelet/seccomp
-appArmorProfile: ""  # blixard-worker, once deploy/apparmor is loaded
+appArmorProfile: ""  # blixard-worker, once deploy/apparmor is installed; required on Ubuntu 24.04 and later
 
 server:
   replicas: 1  # 1, 3 or 5. A single server cannot be scaled to a cluster.
@@ -23,6 +26,9 @@ server:
     requests: {cpu: 250m, memory: 512Mi}
   nodeSelector: {}
   tolerations: []
+  # Merged into the pod template (metadata and spec) and into its container. Lists are appended to the chart's own.
+  pod: {}
+  container: {}
 
 # One Deployment for each group. A group's keys replace those of workerDefaults. `default: null` removes that group.
 workers:
@@ -49,12 +55,20 @@ workerDefaults:
     limits: {memory: 2560Mi}
   nodeSelector: {}
   tolerations: []
+  pod: {}  # as for the server
+  container: {}
+  # An existing Secret whose key `token` replaces the worker token for all namespaces. Required with app.
+  tokenSecret: ""
+  # An installed app, such as shop:app. Each pod then runs processes times concurrency of its jobs, without sandboxes.
+  app: ""
+  processes: 2
+  concurrency: 1
 
 ingress:
   host: ""  # creates an Ingress if set
   className: ""
   tlsSecret: ""
-  annotations: {}
+  annotations: {}  # ingress-nginx needs those in docs/how-to/containers.md, or it refuses uploads above 1 MiB
 
 serviceMonitor:
   enabled: false

@@ -2,7 +2,7 @@
 {{- if $ingress.host }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
-metadata: {name: {{ .Release.Name }}, annotations: {{ toJson $ingress.annotations }}}
+metadata: {name: {{ include "blixard.name" . }}, annotations: {{ toJson $ingress.annotations }}}
 spec:
   {{- with $ingress.className }}
   ingressClassName: {{ quote . }}
@@ -13,5 +13,5 @@ spec:
   rules:
     - host: {{ quote $ingress.host }}
       http:
-        paths: [{path: /, pathType: Prefix, backend: {service: {name: {{ .Release.Name }}, port: {number: 3020}}}}]
+        paths: [{path: /, pathType: Prefix, backend: {service: {name: {{ include "blixard.name" . }}, port: {number: 3020}}}}]
 {{- end }}

@@ -1,7 +1,7 @@
 {{- if .Values.serviceMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata: {name: {{ .Release.Name }}, labels: {{ toJson .Values.serviceMonitor.labels }}}
+metadata: {name: {{ include "blixard.name" . }}, labels: {{ toJson .Values.serviceMonitor.labels }}}
 spec:
   selector: {matchLabels: {{ include "blixard.labels" (list . "server") }}}
   endpoints:

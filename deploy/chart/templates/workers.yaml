@@ -1,11 +1,25 @@
 {{- $cluster := include "blixard.isCluster" . }}
 {{- range $key, $overrides := .Values.workers }}
-{{- $group := deepCopy $.Values.workerDefaults }}
+{{- /* `helm upgrade --reuse-values` omits the defaults that the installed chart did not have. */}}
+{{- $group := merge (deepCopy $.Values.workerDefaults) (dict "processes" 2 "concurrency" 1) }}
 {{- range $field, $value := $overrides }}{{ $_ := set $group $field $value }}{{ end }}
-{{- $name := print $.Release.Name "-worker-" $key }}
+{{- $name := print (include "blixard.name" $) "-worker-" $key }}
 {{- $labels := include "blixard.labels" (list $ (print "worker-" $key)) }}
 {{- if gt (int $group.minReplicas) (int $group.maxReplicas) }}
 {{- fail (print "workers." $key ": minReplicas exceeds maxReplicas") }}
+{{- end }}
+{{- if $group.app }}
+{{- if or $overrides.slots $overrides.sandboxes $overrides.persistentSandboxes }}
+{{- fail (print "workers." $key ": app excludes slots and sandboxes; set processes and concurrency instead") }}
+{{- end }}
+{{- if not $group.tokenSecret }}
+{{- fail (print "workers." $key ": app needs tokenSecret, because its jobs could read the token for all namespaces") }}
+{{- end }}
+{{- $_ := set $group "sandboxes" false }}
+{{- $_ := set $group "persistentSandboxes" 0 }}
+{{- $_ := set $group "slots" (mul $group.processes $group.concurrency) }}
+{{- else if or $overrides.processes $overrides.concurrency }}
+{{- fail (print "workers." $key ": processes and concurrency need app; set slots instead") }}
 {{- end }}
 {{- $stateful := int $group.persistentSandboxes }}
 {{- if and $stateful (or $group.maxReplicas (not $group.sandboxes)) }}
@@ -25,58 +39,8 @@ spec:
   {{- end }}
   selector: {matchLabels: {{ $labels }}}
   template:
-    metadata: {labels: {{ $labels }}}
-    spec:
-      {{- include "blixard.pod" (list $ $group) | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add $group.graceSeconds 30 }}
-      containers:
-        - name: worker
-          args:
-            - worker
-            - --slots={{ $group.slots }}
-            {{- range $group.queues }}
-            - {{ print "--queue=" . | quote }}
-            {{- end }}
-            {{- if $stateful }}
-            - --sandboxes={{ $stateful }}
-            {{- end }}
-            {{- if $group.sandboxes }}
-            - --require=standard
-            {{- end }}
-          {{- include "blixard.container" (list $ $group) | nindent 10 }}
-          {{- include "blixard.probes" "http" | nindent 10 }}
-          env:
-            {{- if $cluster }}
-            - {name: BLIXARD_SERVER, value: "https://{{ include "blixard.peers" $ | replace "," ":3020,https://" }}:3020"}
-            - {name: BLIXARD_SERVER__CA_FILE, value: /run/ca/tls.crt}
-            {{- else }}
-            - {name: BLIXARD_SERVER, value: {{ include "blixard.url" $ | quote }}}
-            {{- end }}
-            - {name: BLIXARD_SERVER__TOKEN_FILE, value: /run/tokens/worker}
-            - {name: BLIXARD_SERVER__SHUTDOWN_GRACE, value: {{ int $group.graceSeconds }}s}
-            - {name: BLIXARD_WORKER__HEALTH_HOST, value: {{ quote $.Values.listen }}}
-            - {name: BLIXARD_WORKER__HEALTH_PORT, value: "3020"}
-            {{- range $group.env }}
-            - {{ toJson . }}
-            {{- end }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/blixard}
-            - {name: tmp, mountPath: /tmp}
-            - {name: token, mountPath: /run/tokens, readOnly: true}
-            {{- if $cluster }}
-            - {name: ca, mountPath: /run/ca, readOnly: true}
-            {{- end }}
-      volumes:
-        {{- if not $stateful }}
-        - {name: data, emptyDir: {}}
-        {{- end }}
-        - {name: tmp, emptyDir: {}}
-        - name: token
-          secret: {secretName: {{ include "blixard.tokenSecret" $ }}, defaultMode: 0440, items: [{key: worker, path: worker}]}
-        {{- if $cluster }}
-        - name: ca
-          secret: {secretName: {{ include "blixard.caSecret" $ }}, defaultMode: 0440, items: [{key: tls.crt, path: tls.crt}]}
-        {{- end }}
+    {{- $pod := include "blixard.workerPod" (dict "root" $ "group" $group "labels" $labels) }}
+    {{- include "blixard.customize" (list $pod $group) | nindent 4 }}
 {{- if $group.maxReplicas }}
 ---
 apiVersion: keda.sh/v1alpha1

@@ -10,24 +10,36 @@ import json
 import os
 import re
 import shutil
+import subprocess
 import sys
 
 import yaml
 
 from tests.counterparts.deploy.image import tool
 from tests.counterparts.deploy.podman_rig import ROOT
+from tests.support.manual import Section
 from tests.waiting import PATIENCE, until
 
 CHART = ROOT / "deploy/chart"
 NAME, NAMESPACE = "blixard", "jobs"
 
 
+def render(values, *options, chart=CHART):
+    """Return the chart's objects by kind and name."""
+    command = [tool("helm"), "template", NAME, chart, "--namespace", NAMESPACE, "--values=-", *options]
+    documents = yaml.safe_load_all(subprocess.check_output(command, input=json.dumps(values), text=True))
+    return {(each["kind"], each["metadata"]["name"]): each for each in documents if each}
+
+
+def read_example(heading):
+    """Return the values at the end of a section of the guide."""
+    return yaml.safe_load("\n".join(Section("containers.md", heading).blocks[-1]))
+
+
 class Release:
     def __init__(self, host, *, ipv6=False, **values):
         self.host = host
-        command = (tool("helm"), "template", NAME, CHART, "--namespace", NAMESPACE, "--values=-")
-        documents = yaml.safe_load_all(host.run(*command, stdin=json.dumps(values)).stdout)
-        self.objects = {(each["kind"], each["metadata"]["name"]): each for each in documents if each}
+        self.objects = render(values)
         self.servers = [f"{NAME}-{index}" for index in range(self.objects["StatefulSet", NAME]["spec"]["replicas"])]
         self.workers = [name for kind, name in self.objects if kind in {"Deployment", "StatefulSet"} and name != NAME]
         host.podman("network", "create", *["--subnet=fd00:b11::/64"] * ipv6, "pods")

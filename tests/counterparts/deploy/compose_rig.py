@@ -28,7 +28,8 @@ class ComposeStack:
     def __init__(self, host, image):
         self.host = host
         (context := host.directory / "context").mkdir()
-        (context / "Dockerfile").write_text(f"FROM {image}\nLABEL stack=test\n")  # Compose's build has no packages.
+        # Compose's build has no packages.
+        (context / "Dockerfile").write_text(f"FROM {image} AS standalone\nLABEL stack=test\n")
         (host.directory / "override.yaml").write_text(OVERRIDE.replace("CONTEXT", str(context)))
         configuration = host.directory / "service.conf"
         configuration.write_text(CONFIGURATION.replace("[engine]", f'seccomp_profile = "{SECCOMP}"\n[engine]'))

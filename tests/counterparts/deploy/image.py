@@ -25,41 +25,50 @@ def tool(name):
     return install("deploy_tools") / "env/bin" / name
 
 
-def build_image():
+def build_image(target="cluster"):
     """Return the name of the checkout's image, or of an earlier build if ``BLIXARD_TEST_IMAGE`` names one."""
     if name := os.environ.get("BLIXARD_TEST_IMAGE"):
         return name
     inputs = ["deploy/Dockerfile", "native", "pyproject.toml", "scripts/constraints.txt", "src"]
     listed = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard", *inputs], cwd=ROOT, text=True)
     contents = (path.read_bytes() for line in sorted(listed.splitlines()) if (path := ROOT / line).exists())
-    name = f"localhost/blixard:{hashlib.sha256(b''.join(contents)).hexdigest()[:16]}"
+    name = f"localhost/blixard:{target}-{hashlib.sha256(b''.join(contents)).hexdigest()[:16]}"
     IMAGE_STORE.mkdir(parents=True, exist_ok=True)
     with IMAGE_STORE.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with podman_host(builds=True) as host:
             if host.run("podman", "image", "exists", name, check=False).returncode:
-                _build(host, name)
+                _build(host, name, target)
     return name
 
 
-def _build(host, name):
+def _build(host, name, target):
     host.podman("image", "prune", "--all", "--force", "--filter", "until=72h")
     if host.run("podman", "image", "exists", BASE, check=False).returncode:
         host.podman("import", install("deploy_base") / "base.tar", BASE)
+    (host.directory / "pip.conf").write_text("[global]\nno-index = true\nfind-links = /mnt\n")
+    options = _provide_rust(host) if target == "cluster" else [f"--target={target}"]
+    host.podman(
+        *("build", "--pull-never", "--layers", "--network=host"),  # the private host's network
+        f"--build-arg=BASE={BASE}",
+        f"--volume={_download_wheels()}:/mnt:ro",
+        f"--volume={host.directory}/pip.conf:/etc/pip.conf:ro",
+        *options,
+        *("--tag", name, "--file", ROOT / "deploy/Dockerfile", ROOT),
+    )
+
+
+def _provide_rust(host):
+    """Return the build options without which the stage ``store`` fails."""
     sources = binding.find_sources()
     key = binding.digest_sources(sources, binding.find_cargo(sources))
     shutil.copytree(binding.find_cache() / "wheels" / key, host.directory / "cache/native/wheels" / key)
-    (host.directory / "pip.conf").write_text("[global]\nno-index = true\nfind-links = /mnt\n")
     toolchain = Path(subprocess.check_output(["rustc", "--print", "sysroot"], text=True).strip())
-    host.podman(
-        *("build", "--pull-never", "--layers", "--network=host"),  # the private host's network
-        *(f"--build-arg={argument}={BASE}" for argument in ("BASE", "RUST")),
-        f"--volume={_download_wheels()}:/mnt:ro",
-        f"--volume={host.directory}/pip.conf:/etc/pip.conf:ro",
+    return [
+        f"--build-arg=RUST={BASE}",
         f"--volume={host.directory}/cache:/cache",
         f"--volume={toolchain}:/root/.cargo:ro",
-        *("--tag", name, "--file", ROOT / "deploy/Dockerfile", ROOT),
-    )
+    ]
 
 
 def _download_wheels():

@@ -2,11 +2,12 @@
 
 import json
 import secrets
+import shutil
 import subprocess
 
 import pytest
 
-from tests.counterparts.deploy.chart_rig import CHART
+from tests.counterparts.deploy.chart_rig import CHART, read_example, render
 from tests.counterparts.deploy.image import tool
 from tests.counterparts.deploy.podman_rig import podman_host
 from tests.support.certificates import make_certificate
@@ -84,10 +85,12 @@ def test_a_cluster_keeps_its_secrets_when_it_grows(kubernetes):
 
 def test_only_sandboxes_exceed_the_restricted_standard(kubernetes):
     kubernetes.create_namespace("restricted")
-    kubernetes.install("workers.trusted.sandboxes=false,workers.trusted.replicas=3")
+    app = "workers.shop.app=shop:app,workers.shop.tokenSecret=shop"
+    kubernetes.install(f"workers.trusted.sandboxes=false,workers.trusted.replicas=3,{app}")
     until(lambda: "procMount" in kubernetes.kubectl("get events"), "the default group is rejected")
     kubernetes.wait_for_pods("server", 1)
     kubernetes.wait_for_pods("worker-trusted", 3)
+    kubernetes.wait_for_pods("worker-shop", 2)
 
 
 @pytest.mark.parametrize(
@@ -100,6 +103,11 @@ def test_only_sandboxes_exceed_the_restricted_standard(kubernetes):
         ("workers.default.maxReplicas=3", 1, "needs queues"),
         ("workers.default.maxReplicas=3,workers.default.persistentSandboxes=1", 1, "excludes maxReplicas"),
         ("workers.default.minReplicas=3", 1, "exceeds"),
+        ("workers.shop.app=shop:app", 1, "needs tokenSecret"),
+        ("workers.shop.app=shop:app,workers.shop.slots=3", 1, "excludes slots"),
+        ("workers.default.concurrency=3", 1, "need app"),
+        ("server.pod.serviceAccountName=jobs", 1, "'serviceAccountName' not allowed"),
+        ("enabled=false", 1, "condition: blixard.enabled"),
         ("workers.default=null,workers.mail.slots=7", 0, "--slots=7"),
         ("serviceMonitor.enabled=true,server.replicas=3,caSecret=own", 0, "ca: {secret: {name: own,"),
     ],
@@ -108,3 +116,53 @@ def test_values(values, code, expected):
     command = [tool("helm"), "template", CHART, "--set=image=blixard", f"--set={values}"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (result.returncode, expected in result.stdout + result.stderr) == (code, True), result.stderr
+
+
+def test_app_group():
+    values = read_example("Run an installed app on Kubernetes")
+    values["workers"]["shop"] |= {"concurrency": 5, "maxReplicas": 3, "queues": ["shop"]}
+    objects = render(values, "--set=image=blixard")
+    pod = objects["Deployment", "blixard-worker-shop"]["spec"]["template"]["spec"]
+    (trigger,) = objects["ScaledObject", "blixard-worker-shop"]["spec"]["triggers"]
+    assert pod["containers"][0]["args"][1:] == ["--app=shop:app", "--processes=4", "--concurrency=5", "--queue=shop"]
+    assert "blixard-tokens" not in json.dumps(pod)
+    assert trigger["metadata"]["targetValue"] == "20"
+
+
+@pytest.mark.parametrize("owner", [("StatefulSet", "blixard"), ("Deployment", "blixard-worker-default")])
+def test_pod_and_container_are_merged(owner):
+    custom = read_example("Customize pods")["workerDefaults"]
+    custom["container"]["securityContext"] = {"readOnlyRootFilesystem": False}
+    template = render({"image": "blixard", "server": custom, "workerDefaults": custom})[owner]["spec"]["template"]
+    (container,) = template["spec"]["containers"]
+    assert template["metadata"].keys() == {"labels", "annotations"}
+    assert template["spec"]["serviceAccountName"] == "jobs"
+    for items in (template["spec"]["volumes"], container["volumeMounts"]):
+        assert {"tmp", "datasets"} <= {item["name"] for item in items}
+    assert container["securityContext"]["readOnlyRootFilesystem"] is False
+    assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+
+
+def test_only_sandboxes_need_a_recent_version(capfd):
+    options = ("--set=image=blixard", "--kube-version=1.32.4-gke.1")
+    assert render({"workerDefaults": {"sandboxes": False}}, *options)
+    with pytest.raises(subprocess.CalledProcessError):
+        render({}, *options)
+    assert "sandboxes need Kubernetes 1.33" in capfd.readouterr().err
+
+
+def test_as_a_dependency(tmp_path):
+    shutil.copytree(CHART, tmp_path / "charts/blixard")
+    dependency = {"name": "blixard", "version": "*", "condition": "blixard.enabled"}
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
+    values = {"image": "image", "fullnameOverride": "queue", "server": {"replicas": 3}}
+    objects = render({"blixard": values | read_example("Add an Ingress")}, chart=tmp_path)
+    assert {name.partition("-")[0] for _, name in objects} == {"queue"}
+    assert "blixard-" not in str(objects)
+    assert render({"blixard": {"enabled": False}}, chart=tmp_path) == {}
+
+
+def test_own_secrets_make_rendering_repeatable():
+    values = read_example("Deploy with Argo CD") | {"image": "blixard", "server": {"replicas": 3}}
+    assert render(values) == render(values)

@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-host demo check format test test-integration test-browser test-vm test-kvm test-cluster test-faults \
-	counterparts test-deploy test-slow test-all test-release stress soak bench docs site reference dist lock clean
+	counterparts test-deploy test-engines test-slow test-all test-release stress soak bench docs site reference dist lock clean
 MAKEFLAGS += --no-print-directory
 DEV = venv="$$(scripts/venv dev)"; export PATH="$$venv/bin:$$PATH";
 SEED ?= random
@@ -61,13 +61,16 @@ counterparts: ## Test with third-party programs and the newest Python
 test-deploy: ## Test the image, the Compose file and the Helm chart; needs Podman, cargo and root; not in CI
 	@$(TEST_DEPLOY) $(ARGS)
 
+test-engines: ## Test Compose on Docker Engine and the chart on a kubelet, in an emulated machine; needs root; not in CI
+	@scripts/test --cases all engines -- -n 0 -v $(ARGS)
+
 # Tiers that mostly wait share a session with another, so that the cores stay busy.
 SLOW_TIERS = integration+browser+vm cluster+faults alone counterparts
 
 test-slow: ## Run the tiers of CI except that of `make test`
 	@scripts/test $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}
 
-test-all: ## Run every tier except those of `make test-release` and `make test-kvm`
+test-all: ## Run every tier except those of `make test-release`, `make test-kvm` and `make test-engines`
 	@scripts/test default $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}
 
 test-release: ## Run the repetitions and matrix cells that CI leaves out; needs cargo and root

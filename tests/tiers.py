@@ -236,6 +236,13 @@ TIERS = {
         needs_cargo=True,
         needs_root=True,
     ),
+    "engines": Tier(
+        "the Compose file on Docker Engine and the chart's pods on a kubelet, inside an emulated machine",
+        ("counterparts/engines",),
+        packages=("catatonit", "git", "iproute2", "netavark", "podman", "runc", *_VM_PACKAGES),
+        prepare=("tests.counterparts.engines.disks",),
+        needs_root=True,
+    ),
 }
 
 
@@ -298,9 +305,9 @@ def unmet_requirements(name: str) -> list[str]:
         unmet.append(f"the Debian packages {', '.join(packages)}: run `sudo make setup-host TIERS={name}`")
     if TIERS[name].needs_cargo and not shutil.which("cargo"):
         unmet.append("cargo, to build the cluster's store: install Rust, see https://rustup.rs")
-    if name in {"counterparts", "deploy"} and not shutil.which("micromamba"):
+    if name in {"counterparts", "deploy", "engines"} and not shutil.which("micromamba"):
         unmet.append("micromamba, to install packages of conda-forge: see https://mamba.readthedocs.io")
-    if name == "deploy" and not Path("/sys/fs/cgroup/memory").is_dir():
+    if name in {"deploy", "engines"} and not Path("/sys/fs/cgroup/memory").is_dir():
         unmet.append("cgroup v1, to give Podman a subtree: boot with systemd.unified_cgroup_hierarchy=0")
     if TIERS[name].needs_root and not IS_ROOT:
         unmet.append("root, to create network namespaces and firewall rules: run it as root")

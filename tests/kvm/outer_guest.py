@@ -16,15 +16,14 @@ import sys
 import tempfile
 import tomllib
 import zipfile
-from collections.abc import Callable
 from pathlib import Path
 
-from blixard.execution.vm.hypervisor.definition import KERNEL_ARGUMENTS
 from blixard.execution.vm.image.builder import ensure_image
 from blixard.execution.vm.image.python_packages import PLATFORMS, pinned_agent_packages
 from blixard.execution.vm.image.store import NAMES, PARTS, ImageStore
 from tests import tiers
 from tests.cache import CACHE
+from tests.support.debian_guest import add_service, cached, install_debian, make_ext4, qemu_command, run
 
 ROOT = Path(__file__).parents[2]
 SECONDS = 3600
@@ -71,42 +70,18 @@ StandardOutput=file:/dev/ttyS1
 LAUNCHER = "#!/opt/blixard/bin/python\nimport sys\nfrom blixard.cli.main import main\nsys.exit(main())\n"
 
 
-def run(*command: str | Path, **environment: str) -> None:
-    path = f"{os.environ['PATH']}:/usr/sbin:/sbin"
-    subprocess.run(command, env=os.environ | {"PATH": path, **environment}, stdout=sys.stderr, check=True)
-
-
 def pip(command: str, *arguments: str | Path) -> None:
     options = ["--quiet", "--only-binary=:all:", *(f"--platform={platform}" for platform in PLATFORMS)]
     run(sys.executable, "-m", "pip", command, *options, *arguments, PIP_ROOT_USER_ACTION="ignore")
 
 
-def cached(name: str, inputs: object, build: Callable[[Path], None]) -> Path:
-    """Return the directory that ``build`` fills, replacing any that was built from other inputs."""
-    directory = CACHE / "kvm" / f"{name}-{hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]}"
-    if not directory.exists():
-        for old in directory.parent.glob(f"{name}-*"):
-            shutil.rmtree(old)
-        staging = directory.with_suffix(".new")
-        staging.mkdir(parents=True)
-        build(staging)
-        staging.rename(directory)
-    return directory
-
-
 def build_system(directory: Path) -> None:
     """Install Debian into ``tree``, and make the disk ``root.ext4`` of it."""
     tree = directory / "tree"
-    options = ["--variant=apt", f"--include={','.join(DEBIAN_PACKAGES)}", "--dpkgopt=force-unsafe-io"]
-    # The kernel has NVMe and ext4 built in, so it needs no initrd.
-    run("mmdebstrap", *options, '--aptopt=Acquire::Check-Valid-Until "false"', "bookworm", tree, INITRD="No")
-    units = tree / "etc/systemd/system"
-    (units / "tests.service").write_text(UNIT)
-    (units / "multi-user.target.wants/tests.service").symlink_to("../tests.service")
-    (tree / "etc/fstab").write_text("/dev/vda /opt/blixard ext4 defaults,x-systemd.device-timeout=0 0 0\n")
+    install_debian(tree, "bookworm", DEBIAN_PACKAGES)
+    add_service(tree, UNIT, "/opt/blixard")
     (tree / "usr/local/bin/firecracker").symlink_to("/opt/blixard/bin/firecracker")
-    (tree / "opt/blixard").mkdir()
-    run("mke2fs", "-q", "-t", "ext4", "-d", tree, directory / "root.ext4", "8G")
+    make_ext4(tree, directory / "root.ext4")
 
 
 def fetch_firecracker(directory: Path) -> None:
@@ -179,21 +154,15 @@ def make_disk(system: Path, work: Path, script: str) -> Path:
     add_guest_image(stage)
     (stage / "run").write_text(script)
     (stage / tiers.OUTER_GUEST_MARKER.name).touch()
-    run("mke2fs", "-q", "-t", "ext4", "-d", stage, work / "opt.ext4", "8G")
+    make_ext4(stage, work / "opt.ext4")
     shutil.rmtree(stage)
     return work / "opt.ext4"
 
 
 def boot_command(system: Path, disk: Path, work: Path) -> list[str]:
-    (kernel,) = system.glob("tree/boot/vmlinuz-*")
-    # Without tsc=reliable, the kernel would switch to a clock that is slow to emulate when the host is busy.
-    arguments = f"root=/dev/nvme0n1 rw {KERNEL_ARGUMENTS} mitigations=off modules_load=kvm_amd"
     return [
-        *("qemu-system-x86_64", "-machine", "q35", "-accel", "tcg", "-cpu", "EPYC,+svm,+npt", "-smp", "1", "-m", "4G"),
-        *("-nodefaults", "-display", "none", "-no-reboot", "-kernel", str(kernel), "-append", arguments),
-        *("-drive", f"file={system}/root.ext4,format=raw,if=none,id=root,snapshot=on,cache=unsafe"),
-        *("-device", "nvme,drive=root,serial=root", "-device", "virtio-rng-pci"),
-        *("-drive", f"file={disk},format=raw,if=virtio,cache=unsafe"),
+        *qemu_command(system / "tree", system / "root.ext4", disk, "modules_load=kvm_amd"),
+        *("-cpu", "EPYC,+svm,+npt"),
         *("-serial", f"file:{work}/console", "-serial", "stdio", "-serial", f"file:{work}/status"),
     ]
 

@@ -51,13 +51,15 @@ def test_ci_runs_every_tier_once():
     targets = re.findall(r"^step (\S+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
     commands = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True, env={"PATH": os.defpath})
     sessions = re.findall(r"^scripts/test ([a-z+ ]+)", commands, re.MULTILINE)
-    assert sorted(re.findall(r"[a-z]+", " ".join(sessions))) == sorted(tiers.TIERS.keys() - {"deploy", "kvm"})
+    assert sorted(re.findall(r"[a-z]+", " ".join(sessions))) == sorted(
+        tiers.TIERS.keys() - {"deploy", "engines", "kvm"}
+    )
 
 
 def test_release_covers_the_tiers_of_ci():
     command = subprocess.check_output(["make", "-n", "test-release"], cwd=ROOT, text=True, env={"PATH": os.defpath})
     names = re.findall(r"[a-z]+", " ".join(re.findall(r"--cases (?:release|all) ([a-z+ ]+)", command)))
-    assert sorted(names) == sorted(tiers.TIERS.keys() - {"check", "kvm"})
+    assert sorted(names) == sorted(tiers.TIERS.keys() - {"check", "engines", "kvm"})
 
 
 @pytest.mark.parametrize("failing", ["nothing", "check", "test"])

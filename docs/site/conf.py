@@ -16,7 +16,7 @@ def how_to(names: str) -> list[str]:
 
 
 NAVIGATION = {
-    "Getting started": ["docs/tutorial", *how_to("choose install ubuntu troubleshooting"), "docs/comparison"],
+    "Getting started": ["docs/tutorial", *how_to("choose install troubleshooting"), "docs/comparison"],
     "Concepts": ["docs/concepts/*"],
     "Jobs": how_to("retries dead-letters schedules unique limits inside-a-job steps workflows long-runs testing"),
     "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms"),

@@ -338,7 +338,7 @@ def test_doctor_judges_user_namespaces_by_an_attempt(refusal, status, monkeypatc
     monkeypatch.setattr(checks, "_read", lambda _: "1")
     monkeypatch.setattr(checks, "_try_user_namespace", lambda: refusal)
     (result,) = checks._check_user_namespaces()
-    assert (result.status, "ubuntu.md" in result.fix) == (status, refusal is not None)
+    assert (result.status, "install.md" in result.fix) == (status, refusal is not None)
 
 
 def test_a_check_that_breaks_is_an_answer() -> None:

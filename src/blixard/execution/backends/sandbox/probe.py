@@ -191,7 +191,7 @@ def suggest_fix(reason: str) -> str:
             "AppArmor allows user namespaces only for programs with a profile "
             "(kernel.apparmor_restrict_unprivileged_userns), so run `blixard doctor --profile apparmor | sudo tee "
             "/etc/apparmor.d/blixard` and `sudo apparmor_parser --replace /etc/apparmor.d/blixard` (see "
-            "docs/how-to/ubuntu.md)"
+            "docs/how-to/install.md)"
         )
     if os.geteuid() == 0 and reason.startswith(_UNNAMED) and not all(map(kernel.has_capability, _TO_CHANGE_USER)):
         return (

@@ -10,11 +10,13 @@ import logging
 import os
 import shutil
 import signal
+import ssl
 import tempfile
 from collections import Counter
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
+import certifi
 import pytest
 from hypothesis import HealthCheck, settings
 
@@ -44,6 +46,10 @@ for number, default in (
 
 # Sandboxes exit with their last client, so that no test leaves processes to the next. Tests of lingering override this.
 os.environ["BLIXARD_SANDBOX__LINGER"] = "0"
+
+# The S3 client refuses to start without certificates, even for plain HTTP, and a minimal host has none.
+if ssl.get_default_verify_paths().cafile is None and not any(Path("/etc/ssl/certs").glob("*")):
+    os.environ["SSL_CERT_FILE"] = certifi.where()
 
 # Every run tries the same examples. `make soak` chooses a seed to explore new ones.
 settings.register_profile(

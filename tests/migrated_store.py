@@ -7,10 +7,12 @@ stores run the migrations as usual, unless a fixture uses the functions here.
 from __future__ import annotations
 
 import functools
+import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from importlib.resources import files
 from pathlib import Path
+from typing import ClassVar
 
 import apsw
 import pytest
@@ -18,6 +20,8 @@ import pytest
 from blixard.core.storage.sqlite import database
 from blixard.core.storage.sqlite.migrator import Migration, load_migrations, migrate
 from blixard.filesystem import make_private_directory
+
+RESTORED_SCHEMA_VERSION = 1
 
 
 @functools.cache
@@ -51,18 +55,75 @@ def merge_migrations(directory: Path) -> Path:
     return directory
 
 
-def copy_or_migrate(connection: apsw.Connection, migrations: Sequence[Migration], *, applied_at: int) -> int:
-    if connection.filename or migrations != product_migrations():
-        return migrate(connection, migrations, applied_at=applied_at)
+def copy_migrated_content(connection: apsw.Connection) -> None:
     with closing(apsw.Connection(database.MEMORY)) as source:
         source.deserialize("main", migrated_content())
         with connection.backup("main", source, "main") as backup:
             backup.step()
+
+
+def copy_or_migrate(connection: apsw.Connection, migrations: Sequence[Migration], *, applied_at: int) -> int:
+    if connection.filename or migrations != product_migrations():
+        return migrate(connection, migrations, applied_at=applied_at)
+    copy_migrated_content(connection)
     return len(migrations)
+
+
+class RecyclableConnection(apsw.Connection):
+    """A connection to a database in memory that a second connection can overwrite."""
+
+    def __init__(self) -> None:
+        self._name = f"/{uuid.uuid4()}"
+        self._is_replaced = False
+        super().__init__(self._name, vfs="memdb", statementcachesize=database.STATEMENT_CACHE)
+        database.configure_connection(self)
+        self.pragma("temp_store", "MEMORY")
+
+    def restore(self) -> None:
+        """Overwrite every page with the migrated database, without invalidating the compiled statements."""
+        with closing(apsw.Connection(self._name, vfs="memdb")) as other:
+            copy_migrated_content(other)
+            other.pragma("schema_version", RESTORED_SCHEMA_VERSION)  # A backup increments it.
+
+    def deserialize(self, name: str, contents: bytes) -> None:
+        self._is_replaced = True
+        super().deserialize(name, contents)
+
+    def is_reusable(self) -> bool:
+        """Return False if a test replaced the database, left a transaction open or changed the schema."""
+        if self._is_replaced or self.in_transaction or self.txn_state() != apsw.SQLITE_TXN_NONE:
+            return False
+        return self.pragma("schema_version") == RESTORED_SCHEMA_VERSION
+
+
+class RecycledDatabase(database.SqliteDatabase):
+    """An empty database in memory, on the connection of one that was closed.
+
+    Compiling the statements and their triggers takes longer than most tests, and the connection caches them. A test
+    that sets hooks or pragmas on the connection needs a plain ``SqliteDatabase``.
+    """
+
+    _idle: ClassVar[list[RecyclableConnection]] = []
+
+    def _open_all(self) -> apsw.Connection:
+        database.known_corruption.pop(self._path, None)
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            connection = RecyclableConnection()
+        connection.restore()
+        self._connections.append(connection)
+        return connection
+
+    def _close_blocking(self) -> None:
+        if self._connections and self._connections[0].is_reusable():
+            self._idle.append(self._connections.pop())
+        super()._close_blocking()
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _copy_databases_in_memory() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(database, "migrate", copy_or_migrate)
+        patch.setattr("blixard.testing.storage.SqliteDatabase", RecycledDatabase)
         yield

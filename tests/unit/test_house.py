@@ -57,6 +57,7 @@ TEST_PROGRAMS = {
 }
 TEST_LIBRARIES = {
     "attrs",
+    "certifi",
     "flask",
     "httpx",
     "hypothesis",

@@ -15,7 +15,7 @@ from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.testing.clock import FakeClock
 from tests.cluster.addresses import make_single_database
 from tests.conformance.services.worker import ScriptedWorker
-from tests.migrated_store import copy_migrated_store, merge_migrations
+from tests.migrated_store import RecycledDatabase, copy_migrated_store, merge_migrations
 
 STORES = (
     pytest.param("sqlite-file", marks=pytest.mark.integration),
@@ -44,7 +44,7 @@ def make_store(kind: str, directory: Path) -> Database:
     if kind == "cluster":
         return make_single_database(directory / "node", migrations=merge_migrations(directory / "migrations"))
     if kind == "sqlite-memory":
-        return SqliteDatabase(":memory:")
+        return RecycledDatabase(":memory:")
     path = copy_migrated_store(directory / "blixard.db")
     return SqliteDatabase(path, checkpoint_pages=100, is_long_lived=True)  # as a server has it
 

@@ -19,11 +19,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
-from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job_limits import Limit, LimitRule, Share, token_bucket
 from blixard.domain.lease import AttemptRef
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
+from tests.migrated_store import RecycledDatabase
 
 T = TypeVar("T")
 USES = [
@@ -49,7 +49,7 @@ class LimitsMachine(RuleBasedStateMachine):
         self.clock = FakeClock()
         root = Path(self.directory.name)
         self.plane = build_control_plane(
-            SqliteDatabase(":memory:"),
+            RecycledDatabase(":memory:"),
             LocalBlobStore(root / "blobs"),
             LocalLogStore(root / "logs"),
             ControlPlaneConfig(),

@@ -20,7 +20,6 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invaria
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
-from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.lease import AttemptRef, FinishedAttempt, StartedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
@@ -28,6 +27,7 @@ from blixard.domain.state_machine import ALLOWED, JobState
 from blixard.errors import InvalidTransition, SessionExpired
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, completed, failed, make_spec, submit
+from tests.migrated_store import RecycledDatabase
 
 T = TypeVar("T")
 MAX_RETRIES = 1
@@ -62,7 +62,7 @@ class JobsMachine(RuleBasedStateMachine):
         self.clock = FakeClock()
         root = Path(self.directory.name)
         self.plane = build_control_plane(
-            SqliteDatabase(":memory:"),
+            RecycledDatabase(":memory:"),
             LocalBlobStore(root / "blobs"),
             LocalLogStore(root / "logs"),
             ControlPlaneConfig(),

@@ -20,6 +20,7 @@ STARTED = ("setgroups", "setresgid", "setresuid", "rt_sigaction", "prctl", "read
 """The calls of a sandbox's first process."""
 
 
+@pytest.mark.integration  # needs the kernel's headers
 @pytest.mark.parametrize("machine", Architecture)
 def test_they_are_the_kernel_s(machine: Architecture) -> None:
     header = Path(HEADERS[machine]).read_text()  # of Debian's linux-libc-dev

@@ -122,3 +122,51 @@ async def test_dead_sessions_leave_the_cache(plane, worker, clock):
     clock.advance(SESSION_CACHE_TTL)
     await worker.sync()
     assert plane.workers._caches.keys() == {worker.session}
+
+
+async def submit_with_key(plane, key, *, workflow=False, **job):
+    await submit(plane, spec=make_spec(key, limits=(Limit("api", key),), workflow=workflow), **job)
+
+
+async def test_workflow_passes_a_key_without_tokens(plane, worker):
+    await plane.limits.set(NAMESPACE, "api", LimitRule(rate="1/h"))
+    for key in "aab":
+        await submit_with_key(plane, key, workflow=True)
+    assert [await claim_names(worker, 1) for _ in range(3)] == [{"a": 1}, {"b": 1}, {}]
+
+
+async def test_resumed_workflow_passes_a_key_without_tokens(plane, worker):
+    await plane.limits.set(NAMESPACE, "api", LimitRule(rate="1/h"))
+    await submit_with_key(plane, "spent", workflow=True)
+    await worker.finish(await worker.claim_one())
+    await submit_with_key(plane, "resumed", workflow=True)
+    await worker.start(await worker.claim_one())
+    await worker.sync(holding=[], seen=worker.number)  # A lost attempt resumes without a token.
+    await submit_with_key(plane, "spent", workflow=True, priority=9)
+    assert await claim_names(worker, 1) == {"resumed": 1}
+
+
+async def test_claim_is_filled_past_full_keys(plane, worker):
+    await plane.limits.set(NAMESPACE, "api", LimitRule(concurrency=1))
+    for key in "bcd":
+        await submit_with_key(plane, key)
+        await worker.claim_one()
+    for key in "abcde":
+        await submit_with_key(plane, key)
+    assert await claim_names(worker, 2) == {"a": 1, "e": 1}
+
+
+async def test_claim_is_filled_past_paused_jobs_of_the_same_age(plane, worker):
+    for queue in ("default", "paused", "default"):
+        await submit(plane, spec=make_spec(queue, queue=queue, share=Share("a")))
+    await plane.limits.pause(NAMESPACE, "paused")
+    assert await claim_names(worker, 2) == {"default": 2}
+
+
+@pytest.mark.parametrize("kind", ["plain", "shared"])
+async def test_attempts_are_limited(plane, worker, monkeypatch, kind):
+    monkeypatch.setattr("blixard.core.storage.repositories.leases.MAX_ATTEMPTS", 2)
+    await submit(plane, spec=make_spec(**KINDS[kind]))
+    for _ in range(2):
+        await worker.finish(await worker.claim_one(), Outcome(kind=OutcomeKind.RELEASED))
+    assert await worker.claim() == []

@@ -78,3 +78,17 @@ async def test_changes_are_audited(plane, declare):
     changes = [f"{entry.action} {entry.subject}" for entry in entries]
     assert changes == ["declare_token ci", "declare_token web", "revoke_token web", "declare_token ci"]
     assert {entry.actor for entry in entries} == {"server.declared_tokens"}
+
+
+async def test_a_new_entry_does_not_inherit_the_id_of_a_removed_one(plane, declare):
+    await declare(ci=FIRST)
+    removed = await plane.tokens.authenticate(FIRST)
+    await declare(web=SECOND)
+    assert (await plane.tokens.authenticate(SECOND)).token_id != removed.token_id
+
+
+async def test_a_renamed_secret_keeps_its_id(plane, declare):
+    await declare(ci=FIRST)
+    before = await plane.tokens.authenticate(FIRST)
+    await declare(ci=SECOND, old=FIRST)
+    assert (await plane.tokens.authenticate(FIRST)).token_id == before.token_id

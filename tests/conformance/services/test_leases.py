@@ -379,3 +379,47 @@ async def test_only_claims_that_never_started_are_discounted(plane: ControlPlane
     await worker.sync(holding=[], seen=worker.number)  # It may have started without a report.
     (claimed,) = await worker.claim()
     assert (claimed.ref.attempt, claimed.unstarted_claims) == (6, 2)
+
+
+async def test_a_completion_ends_only_its_job(plane, worker):
+    await submit(plane, 2)
+    first, second = await worker.claim(want=2)
+    await worker.finish(first.ref)
+    assert (await plane.queries.find_by_id(NAMESPACE, second.ref.job_id)).state is JobState.CLAIMED
+
+
+async def test_only_at_most_once_jobs_can_take_back_their_start(plane, worker):
+    await submit(plane)
+    await submit(plane, spec=make_spec(at_most_once=True))
+    for job in await worker.claim(want=2):
+        await worker.start(job.ref)
+        await worker.finish(job.ref, Outcome(kind=OutcomeKind.RELEASED))
+    assert [job.unstarted_claims for job in await worker.claim(want=2)] == [0, 1]
+
+
+async def test_another_worker_cannot_fail_a_job(plane, worker):
+    (job_id,) = await submit(plane)
+    ref = await worker.claim_one()
+    other = ScriptedWorker(plane, "session_other")
+    await other.register()
+    assert (await other.finish(ref, failed())).lost == [ref]
+    assert (await plane.queries.find_by_id(NAMESPACE, job_id)).state is JobState.CLAIMED
+
+
+async def test_an_expired_session_cannot_report_before_its_leases_are_revoked(plane, worker, clock):
+    await submit(plane, 2)
+    first, second = await worker.claim(want=2)
+    stored = plane._core.repositories
+    (session,) = await stored.sessions.list_watched()
+    assert await stored.sessions.expire(session.id, session.renewals, clock.now())
+    reports = [FinishedAttempt(ref=first.ref, outcome=completed()), FinishedAttempt(ref=second.ref, outcome=failed())]
+    result = await stored.leases.finish(NAMESPACE, session.id, reports, {}, clock.now())
+    assert not result.refs
+
+
+async def test_a_closed_session_is_neither_listed_nor_watched(plane, worker):
+    await submit(plane)
+    await worker.finish(await worker.claim_one())
+    await plane.workers.close(NAMESPACE, worker.session)
+    assert await plane.workers.workers(NAMESPACE) == []
+    assert await plane._core.repositories.sessions.list_watched() == []

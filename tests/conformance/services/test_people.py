@@ -11,7 +11,7 @@ from blixard.core.services.teams.sign_ins import LOGIN_SECONDS
 from blixard.core.services.teams.tokens import SESSION_SECONDS, new_secret
 from blixard.domain.person import KnownPerson, MemberKind
 from blixard.errors import NotAMember, NotFound, Unauthenticated
-from blixard.protocol.people import SetMemberRequest, SetPersonRequest
+from blixard.protocol.people import RemoveMemberRequest, SetMemberRequest, SetPersonRequest
 from blixard.protocol.route import AccessRole, Scope
 from blixard.protocol.sign_ins import BeginSignInRequest, SignInState
 from blixard.testing.clock import FakeClock
@@ -70,3 +70,19 @@ async def test_a_login_on_the_command_line_does_not_outlast_what_confirmed_it(
     for secret in (laptop, other):
         with pytest.raises(Unauthenticated, match="expired"):
             await plane.tokens.authenticate(secret)
+
+
+async def test_a_login_that_races_with_disabling_is_refused(plane):
+    await _let_in(plane, MemberKind.GROUP, "eng", AccessRole.VIEWER)
+    await plane.people.register_login(ADA)
+    await plane.people.set_person("default", SetPersonRequest(name=ADA.id, is_disabled=True))
+    secret = await plane.tokens.sign_in(ADA.id, "dashboard", SESSION_SECONDS)
+    with pytest.raises(Unauthenticated, match="sign-in is not valid"):
+        await plane.tokens.authenticate(secret)
+
+
+async def test_removing_a_member_keeps_the_others(plane):
+    for name in ("eng", "ops"):
+        await _let_in(plane, MemberKind.GROUP, name, AccessRole.VIEWER)
+    await plane.people.remove_member("default", RemoveMemberRequest(kind=MemberKind.GROUP, name="eng"))
+    assert [member.name for member in await plane.people.members("default")] == ["ops"]

@@ -319,3 +319,22 @@ async def test_a_submission_without_a_quota_is_one_statement_whatever_others_hav
         monkeypatch.setattr(plane.database, method, counted(getattr(plane.database, method)))
     await submit(plane, 3)
     assert len(names) == 1, names
+
+
+async def test_usage_excludes_other_namespaces(plane, worker):
+    await plane.namespaces.add(NAMESPACE, "other")
+    for name in (NAMESPACE, "other"):
+        await plane.quotas.set(NAMESPACE, name, Quota(submissions="5/h"))
+    await submit(plane, 2)
+    await worker.claim_one()
+    assert {view.namespace: view.used.submissions for view in await plane.quotas.quotas()} == {NAMESPACE: 2, "other": 0}
+    assert await plane._core.repositories.quotas.list_running_jobs("other", unsized_mb=1, limit=10) == []
+
+
+async def test_unused_sizes_are_forgotten_while_other_uploads_remain(plane):
+    await plane.namespaces.add(NAMESPACE, "other")
+    uploaded = await plane.blob_access.put("other", b"kept")
+    quotas = plane._core.repositories.quotas
+    await quotas.add_sizes({uploaded: 4, "0" * 64: 100})
+    assert await StorageCounter(plane._core).delete_expired() == {"sizes": 1}
+    assert await quotas.blob_bytes("other") == 4

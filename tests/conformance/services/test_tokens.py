@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from blixard.core.services.control_plane import ControlPlane
-from blixard.errors import LimitExceeded, TokenNotFound
+from blixard.core.services.teams.tokens import MAX_LIFETIME_SECONDS
+from blixard.errors import InvalidRequest, LimitExceeded, TokenNotFound, Unauthenticated
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest
 from blixard.testing.clock import FakeClock
@@ -51,3 +52,26 @@ async def test_ended_tokens_go_when_they_are_too_old_to_be_listed(
     assert (await plane.tokens.revoke(NAMESPACE, maker.token.id)).id == maker.token.id, "others are found by it"
     with pytest.raises(TokenNotFound):
         await plane.tokens.revoke(NAMESPACE, ended.token.id)
+
+
+@pytest.mark.parametrize("seconds", [0, MAX_LIFETIME_SECONDS + 1])
+async def test_lifetime_is_bounded(plane, seconds):
+    with pytest.raises(InvalidRequest, match="expires_in"):
+        await create(plane, expires_in=seconds)
+
+
+async def test_an_expired_login_asks_to_sign_in_again(plane, clock):
+    owner = await create(plane)
+    login = await plane.tokens.sign_in(owner.token.id, "browser", 60)
+    clock.advance(60)
+    with pytest.raises(Unauthenticated) as caught:
+        await plane.tokens.authenticate(login)
+    assert caught.value.hint == "sign in again"
+
+
+async def test_signing_in_keeps_revoked_tokens(plane):
+    owner = await create(plane)
+    other = await create(plane)
+    revoked = await plane.tokens.revoke(NAMESPACE, other.token.id)
+    await plane.tokens.sign_in(owner.token.id, "browser", 60)
+    assert revoked in await plane.tokens.tokens(NAMESPACE)

@@ -5,6 +5,7 @@ import hashlib
 import mmap
 import os
 import shutil
+import stat
 import subprocess
 import tempfile
 from pathlib import Path
@@ -15,7 +16,7 @@ import pytest
 
 from blixard.domain.rules.limits import MIB
 from blixard.errors import LimitExceeded, Unavailable
-from blixard.sandboxes.fleet.checkpoints import Checkpoints, Chunk, Entry, Manifest, Untrusted, zstd
+from blixard.sandboxes.fleet.checkpoints import Checkpoints, Chunk, Entry, Manifest, Untrusted, get_needed_mode, zstd
 from blixard.sandboxes.live_files import copy_files
 from tests.seeds import seeded
 
@@ -201,3 +202,9 @@ async def test_a_fork_copies_what_a_checkpoint_keeps(work, tmp_path):
     (tmp_path / "copy").mkdir()
     copy_files(work.parent, tmp_path / "copy", MIB)
     assert await Blobs().open().save(tmp_path / "copy") == await Blobs().open().save(work.parent)
+
+
+@pytest.mark.parametrize(("user", "added"), [(0, 0), (1000, stat.S_IRUSR)])
+def test_only_an_ordinary_user_changes_modes_to_read(user, added):
+    with mock.patch("os.geteuid", return_value=user):
+        assert get_needed_mode(stat.S_IFREG) == stat.S_IFREG | added

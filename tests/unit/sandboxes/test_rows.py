@@ -217,3 +217,39 @@ async def test_a_failed_upload_leaves_no_reference(plane, holder):
     with mock.patch.object(plane.blobs, "put", side_effect=failure), pytest.raises(errors.StoreUnavailable):
         await holder.put_chunk(BOX, b"lost")
     assert not await plane.sandbox_rows.has_chunks("default", BOX, [hashlib.sha256(b"lost").hexdigest()])
+
+
+async def test_each_sandbox_has_its_own_key(rows, holder):
+    asked = CreateSandboxRequest(id="box_2", secrets=("KEY",))
+    record = SandboxRecord(namespace="default", asked=asked, created_at=rows.now(), used_at=rows.now())
+    await rows.add(SandboxRow(record=record, holder=holder._holder))
+    assert await holder.get_key(BOX) != await holder.get_key("box_2")
+
+
+@pytest.mark.usefixtures("holder")
+async def test_an_ended_sandbox_gets_no_key(rows):
+    stale = await rows.get(BOX)
+    assert await rows.end(await rows.get(BOX), "on request")
+    with pytest.raises(errors.SandboxNotFound):
+        await rows.get_key(stale)
+
+
+async def test_a_late_rotation_does_not_overwrite_the_key(plane, holder):
+    await holder.get_key(BOX)
+    secrets = plane._core.repositories.secrets
+    ((purpose, before),) = await secrets.signing_keys()
+    assert await secrets.reseal_signing_key(purpose, before, "first")
+    assert not await secrets.reseal_signing_key(purpose, before, "late")
+    assert await secrets.signing_keys() == [(purpose, "first")]
+
+
+async def test_a_commit_does_not_cover_later_changes(rows, holder, monkeypatch):
+    async def save_then_change(row, **options):
+        monkeypatch.undo()
+        is_saved = await rows.save(row, **options)
+        await holder.mark_dirty(BOX, row.record.epoch)
+        return is_saved
+
+    monkeypatch.setattr(holder.rows, "save", save_then_change)
+    await commit(holder, 1)
+    assert (await rows.get(BOX)).is_dirty

@@ -59,3 +59,26 @@ async def test_incompatible_deploy_warns(rig, change):
     await deploy(rig, b"code", **change)
     assert (await next_spec(rig, job_id)).payload.bundle is None
     assert "keeps its code" in (await rig.detail(job_id)).warnings[0]
+
+
+async def test_new_code_for_another_run_does_not_hide_a_deploy(rig):
+    await rig.start(loop, "fixed")
+    deployed = await deploy(rig, b"first")
+    await next_spec(rig, "fixed")
+    await rig.start(loop, "other")
+    latest = await deploy(rig, b"second")
+    for job_id in ("fixed", "other"):
+        await rig.plane.commands.cancel_job(NAMESPACE, job_id)
+    fix = await rig.plane.blobs.put(b"a fix")
+    await rig.plane.new_code.retry(NAMESPACE, "fixed", NewCodeRequest(code={deployed: fix}))
+    await rig.retry("other")
+    assert (await next_spec(rig, "other")).payload.bundle == latest
+
+
+async def test_a_late_retry_with_new_code_does_not_hide_a_deploy(rig):
+    job_id = await rig.start(loop)
+    deployed = await deploy(rig, b"code")
+    # A retry commits this write even if a concurrent retry has already reopened the job.
+    write = rig.plane._core.repositories.workflows.record_code_change(NAMESPACE, job_id, rig.clock.now())
+    await rig.plane.database.transaction([write])
+    assert (await next_spec(rig, job_id)).payload.bundle == deployed

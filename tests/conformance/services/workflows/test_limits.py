@@ -8,10 +8,13 @@ import blixard
 from blixard.core.services.jobs.dependency_resolver import DependencyResolver
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.database import Statement
+from blixard.domain.job import NewJob
 from blixard.domain.job_limits import LimitRule, WhenOver
+from blixard.domain.requirements import JobRequirements
 from blixard.domain.schedule import OverlapPolicy, Schedule, Timing
+from blixard.protocol.jobs import SubmitRequest
 from blixard.protocol.schedules import BackfillRequest, PutScheduleRequest
-from tests.conformance.services.worker import NAMESPACE, ScriptedWorker
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec
 from tests.conformance.services.workflows.conftest import cluster_in_release
 from tests.conformance.services.workflows.jobs import bodies, broken, calls, echo, flow, listen
 
@@ -160,3 +163,27 @@ async def test_durable_state_counts_as_storage_until_it_is_pruned(rig, table):
 async def test_class_cap_exempts_children(rig):
     rig.plane._core.placement._max_classes = 1
     assert await rig.result(lambda: echo.submit(1).result()) == 1
+
+
+@pytest.mark.parametrize("table", STORED)
+@cluster_in_release
+async def test_durable_state_is_not_charged_to_other_namespaces(rig, table):
+    quotas = rig.plane._core.repositories.quotas
+    await rig.plane.namespaces.add(NAMESPACE, "other")
+    spec = make_spec(requirements=JobRequirements())
+    await rig.plane.submissions.submit("other", SubmitRequest(spec=spec, jobs=[NewJob()]))
+    before = await quotas.job_bytes("other", "", 100)
+    bodies["stream"] = lambda: (text for text in [TEXT])
+    await rig.run(lambda: bool(STORED[table](blixard.current_job())))
+    assert await rig.count(table)
+    assert await quotas.job_bytes("other", "", 100) == before
+
+
+@cluster_in_release
+async def test_no_claim_is_planned_for_children_of_a_full_limit(rig, worker):
+    await set_limit(rig, concurrency=1)
+    await rig.start(lambda: echo.options(**LIMITED).map(range(2)))
+    await rig.step()
+    await worker.claim_one()
+    plan = await rig.plane.workers._planner.plan(NAMESPACE, worker.offer, worker.request(want=1))
+    assert not plan.picks

@@ -2,6 +2,7 @@
 
 import importlib
 import sys
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -12,7 +13,15 @@ from blixard.domain.dependency import Dependency
 from blixard.domain.grants import Grants, InputFile
 from blixard.domain.identifiers.ids import TURN_TAG
 from blixard.domain.job import NewJob
-from blixard.domain.job_io.workflow_call import ChildCalls, ChildRoute, ChildSubmission, MapPage, WorkflowCall
+from blixard.domain.job_io.workflow_call import (
+    ChildCalls,
+    ChildRoute,
+    ChildSubmission,
+    EntryKind,
+    JournalEntry,
+    MapPage,
+    WorkflowCall,
+)
 from blixard.domain.job_limits import Share
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload, FunctionPayload, WasmPayload
@@ -25,9 +34,10 @@ from blixard.errors import BlixardError, Conflict, Forbidden, InvalidRequest, Le
 from blixard.protocol.images import PutImageRequest
 from blixard.protocol.jobs import OpenBatchRequest
 from blixard.protocol.secrets import SetSecretRequest
+from blixard.protocol.system import RemoveJobsRequest
 from blixard.protocol.workers import JobCallRequest
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, failed, make_spec, submit
-from tests.conformance.services.workflows.conftest import value_of
+from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
 from tests.conformance.services.workflows.jobs import app, bodies, calls, echo, flow
 
 PARENT = {
@@ -392,3 +402,39 @@ async def test_an_attempt_that_ends_during_its_call_changes_nothing(plane, worke
             await work()
     assert await forger.children() == [child]
     assert (await plane.queries.find_by_id(NAMESPACE, child)).state is JobState.FAILED
+
+
+@cluster_in_release
+async def test_an_earlier_attempt_on_the_same_worker_cannot_write_the_journal(plane, worker, monkeypatch):
+    stale = await Forger.start(worker)
+    await worker.finish(stale.ref, Outcome(kind=OutcomeKind.RELEASED))
+    current = Forger(worker, await worker.claim_one())
+    monkeypatch.setattr(plane.workers._leases, "is_held", AsyncMock(return_value=True))
+    with pytest.raises(LeaseLost):
+        await stale.call(WorkflowCall.RECORD, (0, [JournalEntry(EntryKind.COMMAND, "key", NULL)]))
+    assert (await current.call(WorkflowCall.JOURNAL, 0))["entries"] == []
+
+
+@cluster_in_release
+async def test_a_workflow_that_is_removed_during_its_call_loses_its_lease(plane, worker, monkeypatch):
+    forger = await Forger.start(worker)
+    await worker.finish(forger.ref)
+    await plane.removal.remove(NAMESPACE, RemoveJobsRequest(ids=[forger.ref.job_id]))
+    monkeypatch.setattr(plane.workers._leases, "is_held", AsyncMock(return_value=True))
+    with pytest.raises(LeaseLost, match="no longer exists"):
+        await forger.children()
+
+
+@cluster_in_release
+async def test_a_dry_run_stores_no_child(worker):
+    forger = await Forger.start(worker)
+    await forger.call(WorkflowCall.SUBMIT, ChildSubmission([ChildCalls(CHILD, [NewJob(id="key")])], dry_run=True))
+    assert await forger.children() == []
+
+
+@cluster_in_release
+async def test_results_refuses_the_id_of_a_map(worker):
+    forger = await Forger.start(worker)
+    await forger.submit(page=MapPage("key", 1, 0))
+    with pytest.raises(InvalidRequest, match="is not a job"):
+        await forger.call(WorkflowCall.RESULTS, await forger.children())

@@ -159,8 +159,9 @@ WITH lane AS MATERIALIZED ({lanes}), ranked AS MATERIALIZED (
 )
 SELECT w_lane,
     min(w_most, w_places, (
+        -- Without a rate the interval is 0, so the division gives NULL, which min() ignores.
         SELECT coalesce(min((:now - token_at) / interval + 1), :want) FROM class_keys
-        WHERE class_id = w_class AND key = '' AND interval > 0 AND NOT w_is_workflow
+        WHERE class_id = w_class AND key = '' AND NOT w_is_workflow
     )),
     w_rank,
     CASE WHEN w_rank IS NOT NULL THEN NULL WHEN w_token_at > :now THEN w_token_at ELSE (

@@ -503,7 +503,7 @@ class FakeClient(AsyncClient):
 
     async def remove_jobs(self, job_ids: Sequence[str], *, dry_run: bool = False) -> list[str]:
         ended = [job_id for job_id in job_ids if self.store.jobs[job_id].state.is_terminal]
-        for job_id in [] if dry_run else job_ids:
+        for job_id in [] if dry_run else ended:
             del self.store.jobs[job_id]
         return ended
 

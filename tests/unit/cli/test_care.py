@@ -279,8 +279,8 @@ def test_prune_stats_and_workers_answer(shell: Shell) -> None:
     said = shell.run("prune", "ended", "waits")
     assert (said.code, said.out) == (1, "removed 4 jobs\n")
     assert "not removed because they are unfinished or other jobs depend on them: waits" in said.err
-    assert json.loads(shell.run("stats", "--json").out)["jobs"] == {"pending": 1}
-    assert "all queues\t0\t1" in shell.run("stats").out
+    assert json.loads(shell.run("stats", "--json").out)["jobs"] == {"pending": 2}
+    assert "all queues\t0\t2" in shell.run("stats").out
     assert shell.run("workers", "--json").out == "[]\n"
     assert "no worker is online" in shell.run("workers").err
 

@@ -203,3 +203,11 @@ def test_status_reports_a_full_disk_once(disk, tmp_path, capsys):
     output = capsys.readouterr().out
     assert output.count("free up disk space") == 1
     assert "blixard prune --unused ID" in output
+
+
+def test_prune_reports_an_unknown_id(tmp_path, capsys):
+    assert run_command_line(["--data-dir", str(tmp_path), "submit", "--id", "large", "--", "true"]) == 0
+    assert run_command_line(["--data-dir", str(tmp_path), "prune", "larg", "large"]) == 1
+    errors = capsys.readouterr().err
+    assert "no such job: larg\n" in errors
+    assert "depend on them: large\n" in errors

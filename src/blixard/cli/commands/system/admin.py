@@ -11,7 +11,7 @@ from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, e
 from blixard.cli.parsing.job_ids import find_jobs
 from blixard.cli.views.cluster_view import print_queues
 from blixard.domain.text.quantities import format_size, plural
-from blixard.errors import Forbidden
+from blixard.errors import Forbidden, JobNotFound
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -63,9 +63,10 @@ def prune(
             if not named:
                 raise
         kept = set(named).difference(removed)
-        return {**counts, "jobs": counts["jobs"] + len(removed)}, [job_id for job_id in named if job_id in kept]
+        problems = await _explain_kept(client, [job_id for job_id in named if job_id in kept])
+        return {**counts, "jobs": counts["jobs"] + len(removed)}, problems
 
-    counts, kept = ctx.obj.call(run_with_client)
+    counts, problems = ctx.obj.call(run_with_client)
     if as_json:
         print_json(counts)
     else:
@@ -83,9 +84,23 @@ def prune(
     if counts.get("young_blobs") and not ctx.obj.quiet:
         when = "a minute after upload" if unused else "a day after upload, or after a minute with --unused"
         note(f"{format_size(counts['young_blob_bytes'])} of unused blobs can be removed {when}")
-    if kept:
-        note(f"not removed because they are unfinished or other jobs depend on them: {', '.join(kept[:MAX_NAMED])}")
-    return 1 if kept else 0
+    for problem in problems:
+        note(problem)
+    return 1 if problems else 0
+
+
+async def _explain_kept(client: AsyncClient, job_ids: list[str]) -> list[str]:
+    """Return the reasons why the first of these jobs were not removed, one per line."""
+    by_reason: dict[str, list[str]] = {}
+    for job_id in job_ids[:MAX_NAMED]:
+        try:
+            await client.why(job_id)
+        except JobNotFound:
+            reason = "no such job"
+        else:
+            reason = "not removed because they are unfinished or other jobs depend on them"
+        by_reason.setdefault(reason, []).append(job_id)
+    return [f"{reason}: {', '.join(ids)}" for reason, ids in by_reason.items()]
 
 
 @app.command(name="version", help="Print the version.", epilog=examples("version", "version --json"))

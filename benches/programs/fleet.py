@@ -22,6 +22,8 @@ from blixard.testing.infrastructure import TestInfrastructureFactory
 SPEC = JobSpec(name="fleet", payload=CommandPayload(argv=("true",)))
 JOB = NewJob(arguments=msgspec.Raw(b"[]"))
 BATCH = 1_000
+BACKLOGS = 4
+"""One backlog takes about a second of CPU time, which varies widely with how the workers happen to divide it."""
 
 
 def read_cpu_ms(pid: int) -> float:
@@ -34,11 +36,13 @@ async def measure(client: HttpClient, pid: int, jobs: int) -> dict[str, float]:
     for _ in range(singles):
         await client.result(await client.submit(SPEC, JOB))
     middle = read_cpu_ms(pid)
-    for first in range(0, jobs, BATCH):
-        await client.submit_many(SubmitRequest(spec=SPEC, jobs=[JOB] * min(BATCH, jobs - first)))
-    while (await client.stats()).jobs.get(JobState.COMPLETED) != singles + jobs:  # noqa: ASYNC110 -- another process
-        await asyncio.sleep(0.1)
-    return {"single ms": (middle - started) / singles, "backlog ms": (read_cpu_ms(pid) - middle) / jobs}
+    total = BACKLOGS * jobs
+    for completed in range(singles + jobs, singles + total + 1, jobs):
+        for first in range(0, jobs, BATCH):
+            await client.submit_many(SubmitRequest(spec=SPEC, jobs=[JOB] * min(BATCH, jobs - first)))
+        while (await client.stats()).jobs.get(JobState.COMPLETED) != completed:  # noqa: ASYNC110 -- another process
+            await asyncio.sleep(0.1)
+    return {"single ms": (middle - started) / singles, "backlog ms": (read_cpu_ms(pid) - middle) / total}
 
 
 async def main(directory: Path, url: str, pid: int, count: int, jobs: int) -> None:

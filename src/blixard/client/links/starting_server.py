@@ -25,8 +25,14 @@ def _find_servers() -> Iterator[Path]:
         with contextlib.suppress(OSError):  # The process has exited.
             argv = [arg.rpartition(b"/")[2] for arg in (process / "cmdline").read_bytes().split(b"\0")]
             is_server = b"serve" in argv and b"blixard" in argv[: argv.index(b"serve")]
-            if is_server and process.stat().st_uid == os.geteuid():
+            if is_server and process.stat().st_uid == os.geteuid() and _shares_network(process):
                 yield process
+
+
+def _shares_network(process: Path) -> bool:
+    """Return False for a server in another network namespace, such as a container's, which never seems to listen."""
+    # Unlike ``ns/net``, this file is visible even if the process is not dumpable. Each namespace has its own inode.
+    return (process / "net/tcp").samefile("/proc/net/tcp")
 
 
 def _socket_inodes(process: Path) -> set[bytes]:

@@ -9,6 +9,7 @@ import msgspec
 from blixard.celery.broker import find_job, get_client
 from blixard.celery.messages import make_spare_id
 from blixard.client.async_client import AsyncClient
+from blixard.client.calls import Eager
 from blixard.client.submission import make_job
 from blixard.domain.job import NewJob
 from blixard.domain.spec import JobSpec
@@ -34,7 +35,7 @@ def submit(spec: JobSpec, job: NewJob) -> None:
         template = msgspec.structs.replace(job, arguments=msgspec.Raw(b"[]"))
         await client.submit(spec, await make_job(client, bytes(job.arguments), template, job_id=job.id))
 
-    get_client().ask(store)
+    get_client().ask(Eager(store))
 
 
 def _is_repeated(spec: JobSpec, job: NewJob) -> bool:

@@ -1,5 +1,6 @@
 -- name: add_step
 -- Store a step or wait of an attempt at one position, if the session holds it. An existing one stays and is not returned.
+-- quick
 INSERT INTO steps (job, position, kind, name, attempt, started_at, ended_at, wake_at, value, blob, digest, object_digest, names, counted_bytes)
 SELECT jobs.seq, :position, :kind, :name, jobs.attempt, :started_at, :ended_at, :wake_at, :value, :blob, :digest, :object_digest, :names,
     :counted_bytes

@@ -51,6 +51,11 @@ def test_task_does_not_overtake_its_revocation(shared):
     assert shared.client.result("unsent", timeout=PATIENCE).error.type == "TaskRevokedError"
 
 
+def test_topic_routing_without_a_queue(shared):
+    task = shared.evaluate("describe.apply_async(exchange='topics', routing_key='news.sport')")
+    assert shared.client.job(task).queue == "news"
+
+
 def test_retry_by_hand(shared):
     task = shared.evaluate("crash.delay('by hand')")
     assert shared.client.result(task, timeout=PATIENCE).error.type == "WorkerLostError"
@@ -76,6 +81,12 @@ def test_lost_response_sends_one_job(shared):
     assert "Purged 1 message" in shared.run_celery("purge", "-f", "-Qunserved").stdout
 
 
+@pytest.mark.release
+def test_sending_without_a_server(project):
+    project.environment["BLIXARD_SERVER"] = f"http://127.0.0.1:{project.port}"
+    assert project.evaluate("add.delay(1, 2)") == "OperationalError"
+
+
 def test_rate_limit_reservations(shared):
     def take(now, reserved=None):
         return shared.evaluate(f"take_turn(Path(), 'task', 10, {now}, {reserved})")
@@ -85,6 +96,11 @@ def test_rate_limit_reservations(shared):
     assert take(120, reserved=120) == [0.5, True]
     assert take(135) == [0, True], "an unused reservation expires"
     assert [take(500, reserved) for reserved in (140, 150)] == [[0, True], [10, False]], "no burst after an outage"
+
+
+def test_large_fleet_polls_less_often(shared):
+    assert shared.evaluate("count_polls(own_pid=0)") == [1, 11, 2]
+    assert shared.evaluate("count_polls(own_pid=1)") == [1, 0, 2], "only the oldest worker follows cancellations"
 
 
 def test_notices(shared):

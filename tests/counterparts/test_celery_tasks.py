@@ -14,6 +14,7 @@ RESULTS = {
     "total.delay([1] * 50_000)": 50_000,
     "(add.s(1, 2) | group(add.s(1), add.s(2)) | total.s())()": 9,
     "chord([add.s(1, 2), add.s(1, None)])(total.s()).id": "ChordError",
+    "plugin.delay()": "loaded",
     "flaky.delay()": 2,
     "count_down.delay(2)": "zero",
     "add.apply_async((1, 2), countdown=0.3, expires=0.1)": "TaskRevokedError",
@@ -42,8 +43,8 @@ def test_result(project, call):
     assert project.evaluate(f"get({call})") == RESULTS[call]
 
 
-def test_topic_routing(project):
-    request = project.evaluate("get(describe.apply_async(exchange='topics', routing_key='news.sport', priority=3))")
+def test_routing(project):
+    request = project.evaluate("get(describe.apply_async(queue='news', routing_key='news.sport', priority=3))")
     assert request.items() >= {"host": "first@shop", "routing_key": "news.sport", "priority": 3}.items()
 
 

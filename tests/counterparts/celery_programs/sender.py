@@ -1,9 +1,13 @@
 """Evaluates one expression per line of input, and prints its value or the name of its error as JSON."""
 
+import datetime as dt
 import json
 import sys
 import traceback
 from decimal import Decimal
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import celery
 import django
@@ -28,6 +32,21 @@ def take_turn(*arguments):
 
     turn = shared.take_turn(*arguments)
     return turn.seconds, turn.is_granted
+
+
+def count_polls(own_pid):
+    """Return the listings of workers and of jobs in ten polls by one of 200 workers, and its revocation interval."""
+    from blixard.celery.worker import monitor
+
+    fields = {"name": "w", "seen_at": dt.datetime.now(dt.UTC), "offer": SimpleNamespace(queues=["celery"])}
+    broker = mock.Mock()
+    broker.list_workers.return_value = [SimpleNamespace(pid=pid, registered_at=pid, **fields) for pid in range(200)]
+    own = monitor.Monitor(broker, SimpleNamespace(hostname="w"), Path())
+    own.worker_pid = own_pid
+    with mock.patch.object(monitor, "iter_jobs", return_value=[]) as iter_jobs:
+        for _ in range(10):
+            own._poll_cancellations()
+    return broker.list_workers.call_count, iter_jobs.call_count, own._get_revocation_interval()
 
 
 def lose_one_response():

@@ -99,6 +99,12 @@ def _block(event):
     return count(event)
 
 
+def _plugin():
+    return "loaded"
+
+
+_plugin.__module__ = f"plugins_{os.getpid()}"  # as with PluginBase
+plugin = app.task(name="plugin")(_plugin)
 crash = app.task(name="crash")(_crash_once)
 crash_late = app.task(name="crash_late", acks_late=True)(_crash_once)
 crash_requeued = app.task(name="crash_requeued", acks_late=True, reject_on_worker_lost=True)(_crash_once)

@@ -30,6 +30,8 @@ class _Handover(msgspec.Struct):
     """The settings at the end of the command line."""
     options: dict[str, bytes]
     """Pickles, which may need the application's modules."""
+    modules: list[str]
+    """The modules of all tasks, including any that only the program that started the worker has imported."""
 
 
 def find_reference(app: Celery) -> str:
@@ -51,7 +53,6 @@ def find_reference(app: Celery) -> str:
 def save_worker(worker: WorkController, directory: Path) -> None:
     resolved = {
         "hostname": worker.hostname,
-        "include": worker.app.conf.include,
         "concurrency": worker.concurrency,
         "beat": False,
         IS_TASK_PROCESS: True,
@@ -62,7 +63,8 @@ def save_worker(worker: WorkController, directory: Path) -> None:
             options[name] = pickle.dumps(value)
     context = click.get_current_context(silent=True)
     settings = context.args if context else []
-    handover = _Handover(find_reference(worker.app), list(map(str, sys.path)), sys.argv, settings, options)
+    modules = list(worker.app.conf.include)
+    handover = _Handover(find_reference(worker.app), list(map(str, sys.path)), sys.argv, settings, options, modules)
     (directory / _FILE).write_bytes(pickle.dumps(handover))
 
 
@@ -75,4 +77,8 @@ def load_worker(directory: Path) -> WorkController:
     if handover.settings:
         app.config_from_cmdline(handover.settings, namespace="worker")
     options = {name: pickle.loads(value) for name, value in handover.options.items()}  # noqa: S301 -- as above
-    return app.Worker(**options)
+    worker = app.Worker(**options)
+    for module in handover.modules:
+        with contextlib.suppress(ModuleNotFoundError):  # Plugin loaders may generate other names in each process.
+            app.loader.import_task_module(module)
+    return worker

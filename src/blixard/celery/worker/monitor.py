@@ -7,6 +7,7 @@ import itertools
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any  # Stamps are arbitrary JSON.
@@ -32,6 +33,9 @@ from blixard.protocol.workers import WorkerView
 
 REVOCATION_POLL_SECONDS = 0.25
 CANCELLATION_POLL_SECONDS = 0.5
+REVOCATION_POLLS_PER_SECOND = 100
+WORKER_LISTINGS_PER_SECOND = 2
+"""These two limit the requests of all of an application's workers together."""
 STOP_SECONDS = 2.0
 OVERLAP = dt.timedelta(seconds=5)
 """Each listing starts this long before the previous one, since commits take time."""
@@ -75,14 +79,18 @@ class Monitor:
         self._unmarked: list[str] = []
         now = dt.datetime.now(dt.UTC)
         oldest = now - dt.timedelta(seconds=state.REVOKE_EXPIRES)
-        self._server_time = oldest
-        """A recent time on the server's clock, which may differ from this host's."""
+        self._clock_origin = oldest - dt.timedelta(seconds=time.monotonic())
+        self._worker_count = 0
+        self._next_listing = 0.0
         self._revocations = _Feed(lambda since: revocations.iter_since(broker, since), oldest)
-        self._cancellations = _Feed(self._iter_cancelled, now)
+        self._cancellations = _Feed(lambda since: self._iter_cancelled(since) if self._owned else (), now)
         self._owned: dict[str, dt.datetime] = {}
         """The queues whose cancellations this worker reports, and since when."""
         self._stopped = threading.Event()
-        polls = {self._poll_revocations: REVOCATION_POLL_SECONDS, self._poll_cancellations: CANCELLATION_POLL_SECONDS}
+        polls = {
+            self._poll_revocations: self._get_revocation_interval,
+            self._poll_cancellations: lambda: CANCELLATION_POLL_SECONDS,
+        }
         self._threads = [
             threading.Thread(target=self._repeat, args=poll, name="blixard monitor", daemon=True)
             for poll in polls.items()
@@ -97,7 +105,15 @@ class Monitor:
         for thread in self._threads:
             thread.join(STOP_SECONDS)
 
-    def _repeat(self, poll: Callable[[], None], interval: float) -> None:
+    @property
+    def _server_time(self) -> dt.datetime:
+        """A time that has passed on the server's clock, which may differ from this host's."""
+        return self._clock_origin + dt.timedelta(seconds=time.monotonic())
+
+    def _get_revocation_interval(self) -> float:
+        return max(REVOCATION_POLL_SECONDS, self._worker_count / REVOCATION_POLLS_PER_SECOND)
+
+    def _repeat(self, poll: Callable[[], None], get_interval: Callable[[], float]) -> None:
         logged = None
         while not self._stopped.is_set():
             try:
@@ -113,7 +129,7 @@ class Monitor:
                 logged = type(error)
             if "django.db" in sys.modules:
                 sys.modules["django.db"].connections.close_all()
-            self._stopped.wait(interval)
+            self._stopped.wait(get_interval())
 
     def _poll_revocations(self) -> None:
         for job in filter(None, (find_job(view.id) for view in self._revocations.read(self._server_time))):
@@ -138,16 +154,22 @@ class Monitor:
     def _poll_cancellations(self) -> None:
         if self.worker_pid is None:
             return
+        if time.monotonic() >= self._next_listing:
+            self._poll_workers()
+        for job in self._cancellations.read(self._server_time):
+            if job.queue in self._owned and job.finished_at and job.finished_at >= self._owned[job.queue]:
+                self._report(job, may_be_reported=False)
+
+    def _poll_workers(self) -> None:
         workers = sorted(self._broker.list_workers(), key=lambda worker: worker.registered_at, reverse=True)
         if not any(map(self._is_own, workers)):
             self._owned = {}
             return
         self.is_registered.set()
-        self._server_time = max(worker.seen_at for worker in workers)
+        self._clock_origin = max(worker.seen_at for worker in workers) - dt.timedelta(seconds=time.monotonic())
         self._update_owned(workers)
-        for job in self._cancellations.read(self._server_time):
-            if job.queue in self._owned and job.finished_at and job.finished_at >= self._owned[job.queue]:
-                self._report(job, may_be_reported=False)
+        self._worker_count = len(workers)
+        self._next_listing = time.monotonic() + len(workers) / WORKER_LISTINGS_PER_SECOND
 
     def _update_owned(self, newest_first: list[WorkerView]) -> None:
         """Take over the queues of which this is the oldest worker, so that each cancellation is reported once."""

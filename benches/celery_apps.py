@@ -9,7 +9,7 @@ from benches.harness import Bench
 from benches.queues import run_driver, start_blixard, start_redis
 from benches.results import Figures, format_table
 
-TASKS = 2_000
+TASKS = 1_000
 REFERENCE = "Redis, `appendfsync always`"
 BROKERS = {
     "Blixard": start_blixard,

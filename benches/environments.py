@@ -19,8 +19,9 @@ def checkout(requirements: Path | None = None) -> Path:
     """Return an environment with this checkout, installed as users do, since that affects how fast sandboxes start."""
     name = "bench-" + hashlib.sha256(f"{ROOT} {requirements}".encode()).hexdigest()[:16]
     venv = create_venv(name, "", lambda venv: (venv / "checkout").write_text(str(ROOT)))  # scripts/venv prunes by it
-    extra = ["--requirement", str(requirements)] if requirements else []
-    pip_install(venv, "--constraint", CONSTRAINTS, "--reinstall-package", "blixard", ROOT, "pip", *extra)
+    pip_install(venv, "--constraint", CONSTRAINTS, "--reinstall-package", "blixard", ROOT, "pip")
+    if requirements:  # Their pins may conflict with those of our development tools.
+        pip_install(venv, "--requirement", requirements)
     return venv
 
 

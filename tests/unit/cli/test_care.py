@@ -305,6 +305,7 @@ def test_doctor_ends_with_1_when_something_essential_is_missing(shell: Shell, he
     assert said.out.startswith("Blixard cannot run on this host yet; missing: data directory")
 
 
+@pytest.mark.sandboxed
 def test_doctor_gives_each_piece_of_advice_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SKIP_VM_MANAGER", "1")
     monkeypatch.setattr("blixard.execution.backends.sandbox.cgroups.find_hierarchies", tuple)

@@ -36,6 +36,7 @@ project = html_title = "Blixard"
 root_doc = "README"
 extensions = ["myst_parser"]
 include_patterns = ["*.md", "docs/**.md", "src/**.md", "tests/*.md", "tests/compat/README.md"]
+exclude_patterns = ["docs/how-to/ubuntu.md"]  # only a pointer, for the error messages of earlier releases
 myst_heading_anchors = 4
 highlight_language = "text"
 smartquotes = False  # would turn the dashes of --option into a typographic dash

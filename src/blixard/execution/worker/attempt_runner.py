@@ -18,7 +18,7 @@ from blixard.domain.network.offline import fail_fast_environment
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import Isolation
-from blixard.domain.rules.limits import MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
+from blixard.domain.rules.limits import MAX_CALL_BYTES, MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
 from blixard.errors import BlixardError, InternalError, StoreFull, is_disk_full
 from blixard.execution.backends.contract import Execution, ExecutionBackend, OutputStream, StopReason
 from blixard.execution.backends.network.package_index import allow_pip
@@ -201,6 +201,8 @@ class AttemptRunner:
             arguments = await asyncio.to_thread(
                 bind_results, arguments, claim.results, lambda digest: held.blobs[digest].read_bytes()
             )
+        if len(arguments) > MAX_CALL_BYTES:
+            return outcomes.oversized_arguments_outcome(len(arguments))
         spec = held.resolved.with_secrets(held.secrets)
         if PIP in spec.grants.hosts:
             spec = await asyncio.to_thread(allow_pip, spec)

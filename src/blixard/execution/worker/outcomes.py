@@ -6,7 +6,7 @@ import msgspec
 
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
-from blixard.domain.rules.limits import MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
+from blixard.domain.rules.limits import MAX_CALL_BYTES, MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
 from blixard.domain.text.quantities import format_duration
 from blixard.domain.values.json_depth import is_too_deep
 from blixard.errors import BlixardError, CallerError
@@ -45,6 +45,16 @@ def binding_failure_outcome(problem: str) -> Outcome:
     """Return the failure for a job whose argument is another job's result that is unavailable."""
     error = AttemptError(
         type="ResultUnavailable", message=problem, hint="resubmit this job and its dependencies", retryable=False
+    )
+    return Outcome(kind=OutcomeKind.FAILED, error=error)
+
+
+def oversized_arguments_outcome(size: int) -> Outcome:
+    error = AttemptError(
+        type="LimitExceeded",
+        message=f"the arguments are {size} bytes; the limit is {MAX_CALL_BYTES} (MAX_CALL_BYTES)",
+        hint="pass large data as a file or a reference",
+        retryable=False,
     )
     return Outcome(kind=OutcomeKind.FAILED, error=error)
 

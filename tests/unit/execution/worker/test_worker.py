@@ -20,7 +20,7 @@ from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.requirements import Isolation
 from blixard.domain.retry import RetryPolicy
-from blixard.domain.rules.limits import MAX_INLINE_RESULT_BYTES, MAX_OPEN_JOB_CALLS, MAX_RESULT_BYTES
+from blixard.domain.rules.limits import MAX_CALL_BYTES, MAX_INLINE_RESULT_BYTES, MAX_OPEN_JOB_CALLS, MAX_RESULT_BYTES
 from blixard.errors import Forbidden, NotSupportedHere
 from blixard.execution.backends.contract import Execution, ExecutionObserver, OutputStream, StopReason
 from blixard.execution.bundling.archive import archive_digest, pack
@@ -453,6 +453,16 @@ async def test_a_missing_blob_fails_the_job_and_says_which(tmp_path: Path) -> No
         assert (ended.outcome.kind, ended.outcome.error.type) == (OutcomeKind.FAILED, "BlobNotFound")
         assert "7" * 64 in ended.outcome.error.message
         assert not ended.outcome.error.retryable
+
+
+async def test_oversized_arguments_fail_the_job(tmp_path):
+    gateway = FakeGateway()
+    async with running(tmp_path, gateway, FakeBackend()):
+        digest = await gateway.put_blob(b" " * MAX_CALL_BYTES + b"[]")
+        gateway.submit("a", arguments_blob=digest)
+        await gateway.until_ended("a")
+    error = gateway.jobs["a"].ended.outcome.error
+    assert (error.type, error.retryable) == ("LimitExceeded", False)
 
 
 async def test_a_backend_that_breaks_costs_one_job_only(tmp_path: Path) -> None:

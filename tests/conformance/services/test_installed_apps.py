@@ -34,6 +34,16 @@ async def test_only_the_app_claims_its_jobs(plane, worker):
     assert (await (await app_worker(plane)).claim_one()).job_id == job
 
 
+async def test_unserved_queue_suggests_no_upgrade(plane):
+    labels = WORKER_FEATURE_LABELS | {APP_LABEL: "shop"}
+    offer = replace(OFFER, labels=labels, queues=("other",))
+    await plane.workers.register(NAMESPACE, Registration(name="shop", offer=offer))
+    (job,) = await submit(plane, spec=SHOP)
+    advice = (await plane.queries.why(NAMESPACE, job)).reasons[0].unblock
+    assert "serves queue 'default'" in advice
+    assert "version" not in advice
+
+
 async def test_an_app_claims_no_other_jobs(plane):
     (job,) = await submit(plane)
     await submit(plane, spec=make_spec(requirements=JobRequirements(labels={APP_LABEL: "shop"})))

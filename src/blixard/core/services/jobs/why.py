@@ -371,8 +371,8 @@ def _no_app_worker_reason(job: Job) -> Reason:
     return Reason(
         code="no_app_worker",
         text=f"no worker of the installed app {job.spec.requirements.app} is connected",
-        unblock="start one in the project's directory: `blixard worker --app MODULE:NAME`, or with Django, "
-        "`manage.py blixard worker`",
+        unblock="start one in the project's directory: `blixard worker --app MODULE:NAME`, or the worker command of "
+        "its framework, such as `manage.py blixard worker` or `celery worker`",
     )
 
 
@@ -405,7 +405,7 @@ def _no_eligible_worker_reasons(
         Reason(
             code="worker_unfit",
             text=f"{w.name} cannot claim it: {'; '.join(list_mismatches(placement_class, w.offer))}",
-            unblock=_suggest_sandbox_fix(placement_class, w) or _suggest_worker(placement_class),
+            unblock=_suggest_sandbox_fix(placement_class, w) or _suggest_worker(placement_class, w),
         )
         for w in workers[:MAX_WORKERS_SHOWN]
     ]
@@ -433,7 +433,7 @@ def _suggest_sandbox_fix(placement_class: PlacementClass, worker: WorkerSession)
     return fix and f"to enable sandboxes: {fix}; or, {WITHOUT_SANDBOX}"
 
 
-def _suggest_worker(placement_class: PlacementClass) -> str:
+def _suggest_worker(placement_class: PlacementClass, unfit: WorkerSession) -> str:
     user_labels = {
         name: value for name, value in placement_class.labels.items() if name not in {*FEATURES, *EXCLUDING, APP_LABEL}
     }
@@ -455,7 +455,7 @@ def _suggest_worker(placement_class: PlacementClass) -> str:
         *(
             f"runs a Blixard version that supports {FEATURES[name]}"
             for name in placement_class.labels
-            if name in FEATURES
+            if name in FEATURES and name not in unfit.offer.labels
         ),
         *(["uses QEMU"] if WANTS_VM_NETWORK in placement_class.labels else []),
         *([f"was started with {resources}"] if resources else []),

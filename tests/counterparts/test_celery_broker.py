@@ -74,6 +74,10 @@ def test_invalid_messages(shared):
     assert shared.evaluate("get(record.delay('pickled'))") == 1
 
 
+def test_message_size_limit(shared):
+    assert shared.evaluate("add.delay('x' * 24_000_000, '')") == "LimitExceeded"
+
+
 def test_lost_response_sends_one_job(shared):
     shared.evaluate("lose_one_response()")
     task = shared.evaluate("add.apply_async((1, 2), queue='unserved')")
@@ -150,6 +154,7 @@ def test_redis_chord_survives_crashes(project):
 
 
 def test_backlog_and_warm_shutdown(project):
+    (project.home / "redis.py").write_text("raise ImportError('a worker must not need this package')")
     project.evaluate("[record.apply_async([f'priority {n}'], priority=n) for n in (1, 9, 0, 200)]")
     excluded = project.evaluate("add.apply_async((1, 2), queue='news')")
     cancelled = project.evaluate("add.delay(1, 2)")
@@ -191,6 +196,7 @@ def test_outbox_beat_and_redis_priorities(project):
     project.environment["CELERY_BROKER_URL"] += "?outbox=default&priorities=redis"
     project.environment["WITH_BEAT"] = "1"
     project.evaluate("send_in_transaction(record.s('rolled back'), rollback=True)")
+    assert project.evaluate("record.delay('x' * 800_000)") == "LimitExceeded"
     for priority in (9, 0):
         signature = f"record.s('priority {priority}').set(priority={priority}, task_id='reused')"
         project.evaluate(f"send_in_transaction({signature}, rollback=False)")

@@ -23,15 +23,18 @@ from blixard.domain.job import NewJob
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.retry import RetryPolicy
-from blixard.domain.rules.limits import MAX_NAME_LENGTH, MAX_RETRIES
+from blixard.domain.rules.limits import MAX_NAME_LENGTH, MAX_RETRIES, MIB
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.spec_text import CALL_HEADER
+from blixard.errors import LimitExceeded
 from blixard.protocol.jobs import JobDetail
 
 Envelope = dict[str, Any]
 """A message as Kombu's virtual transports store it, with its body in base64."""
 PROCESS_MODULE = "blixard.celery.worker.process"
 MAX_CALL_LENGTH = 1500
+MAX_MESSAGE_BYTES = 30 * MIB
+"""Size of an encoded message. It is below ``MAX_CALL_BYTES``, so that the sender learns of the limit."""
 LEVEL_POINTS = 80
 """Priority points for each of Celery's first ten levels. Levels 10 to 255 get one point each."""
 _RETRY = RetryPolicy(retries=MAX_RETRIES, max_lost=MAX_RETRIES, retry_on=("blixard.celery.worker.history.Postponed",))
@@ -52,10 +55,15 @@ def make_spec(broker: Broker, task: str, queue: str) -> JobSpec:
 
 
 def make_new_job(broker: Broker, app: Celery, envelope: Envelope) -> NewJob:
+    """Return the job of a message. Raises ``LimitExceeded``."""
     headers = envelope["headers"]
+    arguments = encode_argument(envelope)
+    if len(arguments) > MAX_MESSAGE_BYTES:
+        message = f"the encoded message is {len(arguments)} bytes; the limit is {MAX_MESSAGE_BYTES // MIB} MiB"
+        raise LimitExceeded(message, hint="store large data elsewhere, and pass a reference")
     return NewJob(
         id=make_job_id(headers["id"], headers.get("retries")),
-        arguments=encode_argument(envelope),
+        arguments=arguments,
         priority=convert_priority(broker, envelope["properties"].get("priority")),
         run_at=_convert_eta(app, headers.get("eta")),
         headers={CALL_HEADER: describe_task(headers)},

@@ -11,8 +11,9 @@ from django import db
 from blixard.celery.messages import make_spare_id
 from blixard.django.database import Outbox, add_row, get_rows
 from blixard.domain.job import NewJob
+from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES
 from blixard.domain.spec import JobSpec
-from blixard.errors import ConfigError, IdTaken
+from blixard.errors import ConfigError, IdTaken, LimitExceeded
 from blixard.job.interruptions import RUNNING
 from blixard.protocol.jobs import SubmitRequest
 from blixard.sdk.installed.outbox import Row, decode_request
@@ -34,6 +35,9 @@ def applies(database: str) -> bool:
 
 
 def add(database: str, spec: JobSpec, job: NewJob) -> None:
+    if len(job.arguments) > MAX_ARGUMENTS_BYTES:  # The relay cannot upload blobs.
+        message = f"the encoded message is {len(job.arguments)} bytes; the outbox's limit is {MAX_ARGUMENTS_BYTES}"
+        raise LimitExceeded(message, hint="store large data in the database, and pass its key")
     request = msgspec.json.encode(SubmitRequest(spec=spec, jobs=[job])).decode()
     try:
         with db.transaction.atomic(database):

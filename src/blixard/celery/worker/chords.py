@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celery.backends.redis import RedisBackend
+from celery.backends.base import Backend
 from celery.worker.request import Request
 
 from blixard.celery.worker.history import History, Waiting
@@ -18,21 +18,26 @@ def protect(request: Request, history: History) -> None:
     # This turns off ``JobInterrupted``, after which Celery would delete a chord whose body it has not sent.
     current_job().cancelled()
     backend = request.task.backend
-    if isinstance(backend, RedisBackend) and history.is_redelivered:
+    if _derives_from(backend, "celery.backends.redis") and history.is_redelivered:
         _wait_for_claim(backend, request.group)
         _remove_earlier_result(backend, request)
-    elif any(base.__module__ == "django_celery_results.backends.database" for base in type(backend).__mro__):
+    elif _derives_from(backend, "django_celery_results.backends.database"):
         _protect_counter(request, history)
 
 
-def _wait_for_claim(backend: RedisBackend, group: str) -> None:
+def _derives_from(backend: Backend, module: str) -> bool:
+    """Return whether a backend has a class from this module, whose libraries may not be installed."""
+    return any(base.__module__ == module for base in type(backend).__mro__)
+
+
+def _wait_for_claim(backend: Backend, group: str) -> None:
     """Wait while a process has the sole right to send the body, since that may be the one that was killed."""
     key = backend.get_key_for_group(group, ".c")
     if backend.client.get(key) not in {None, b"done", "done"}:
         raise Waiting(max(backend.client.ttl(key), 1), "waiting for the chord's lock")
 
 
-def _remove_earlier_result(backend: RedisBackend, request: Request) -> None:
+def _remove_earlier_result(backend: Backend, request: Request) -> None:
     """Keep Celery before 5.7, which has no set of finished tasks, from counting two different results of one task."""
     results = backend.get_key_for_group(request.group, ".j")
     has_set = backend.client.exists(backend.get_key_for_group(request.group, ".d"))

@@ -27,7 +27,7 @@ from blixard.celery.revocations import Revocation
 from blixard.celery.worker.requests import make_request
 from blixard.celery.worker.shared import RevocationFile
 from blixard.domain.state_machine import JobState
-from blixard.errors import Forbidden, Unauthenticated
+from blixard.errors import Forbidden, Unauthenticated, Unavailable
 from blixard.protocol.jobs import JobFilter, JobView
 from blixard.protocol.workers import WorkerView
 
@@ -125,7 +125,8 @@ class Monitor:
                     self.is_refused = True
                     return
                 if type(error) is not logged:
-                    worker_logger.error("Cannot follow revoked tasks, and will keep trying: %s", error)
+                    action = "reach the broker" if isinstance(error, Unavailable) else "follow revoked tasks"
+                    worker_logger.error("Cannot %s, and will keep trying: %s", action, error)
                 logged = type(error)
             if "django.db" in sys.modules:
                 sys.modules["django.db"].connections.close_all()

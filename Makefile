@@ -3,10 +3,12 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-host demo check format test test-integration test-browser test-vm test-kvm test-cluster test-faults \
-	counterparts test-deploy test-engines test-slow test-all test-release stress soak bench docs site reference dist lock clean
+	counterparts test-deploy test-engines test-slow test-all test-release stress soak soak-apps bench docs site reference dist lock clean
 MAKEFLAGS += --no-print-directory
 DEV = venv="$$(scripts/venv dev)"; export PATH="$$venv/bin:$$PATH";
 SEED ?= random
+MINUTES ?= 90
+SOAK_APPS = BLIXARD_TEST_SOAK_MINUTES=$(MINUTES) scripts/test --cases all soak -- -n 0 -s
 TEST_DEPLOY = scripts/test --cases all deploy -- -n 0
 CI_VERSIONS = --quick 3.14
 RELEASE_VERSIONS = 3.12 3.13 3.14 lowest newest
@@ -70,7 +72,7 @@ SLOW_TIERS = integration+browser+vm cluster+faults alone counterparts
 test-slow: ## Run the tiers of CI except that of `make test`
 	@scripts/test $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}
 
-test-all: ## Run every tier except those of `make test-release`, `make test-kvm` and `make test-engines`
+test-all: ## Run every tier except those of `make test-release`, `make test-kvm`, `make test-engines` and `make soak-apps`
 	@scripts/test default $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}
 
 test-release: ## Run the repetitions and matrix cells that CI leaves out; needs cargo and root
@@ -80,9 +82,13 @@ test-release: ## Run the repetitions and matrix cells that CI leaves out; needs 
 stress: ## Repeat the changed test files ten times beside two busy loops; BASE=… selects the commit to compare with
 	@scripts/stress $(ARGS)
 
-soak: ## Run the randomized tests for hours with new seeds; SEED=N repeats a run; needs cargo and root
+soak: ## Run the randomized tests for hours with new seeds, then soak-apps; SEED=N repeats a run; needs cargo and root
 	@BLIXARD_TEST_SEED=$(SEED) BLIXARD_TEST_CLUSTER_FAULTS=long BLIXARD_TEST_TEAM_SECONDS=3600 \
-		scripts/test --cases all default integration cluster+faults alone -- $(ARGS)
+		scripts/test --cases all default integration cluster+faults alone -- $(ARGS) || failed=1; \
+		$(if $(ARGS),,$(SOAK_APPS);) exit $${failed:-0}
+
+soak-apps: ## Run applications on an aged cluster through an upgrade, deploys and kills, for MINUTES=90; needs cargo
+	@$(SOAK_APPS) $(ARGS)
 
 bench: ## Measure Blixard and its peers, and print the tables of the benchmarks page; see ARGS=--help
 	@$(DEV) exec python -m benches $(ARGS)

@@ -224,6 +224,13 @@ TIERS = {
         prepare=(_BINDING, "tests.counterparts.install"),
         needs_cargo=True,
     ),
+    "soak": Tier(
+        "applications on an aged cluster, through an upgrade, deploys and kills",
+        ("counterparts/soak",),
+        packages=("git",),
+        prepare=(_BINDING, "tests.counterparts.soak.environments"),
+        needs_cargo=True,
+    ),
     "deploy": Tier(
         "the image, the Compose file, the Helm chart, the security profiles and the Windows client",
         ("counterparts/deploy",),

@@ -52,14 +52,14 @@ def test_ci_runs_every_tier_once():
     commands = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True, env={"PATH": os.defpath})
     sessions = re.findall(r"^scripts/test ([a-z+ ]+)", commands, re.MULTILINE)
     assert sorted(re.findall(r"[a-z]+", " ".join(sessions))) == sorted(
-        tiers.TIERS.keys() - {"deploy", "engines", "kvm"}
+        tiers.TIERS.keys() - {"deploy", "engines", "kvm", "soak"}
     )
 
 
 def test_release_covers_the_tiers_of_ci():
     command = subprocess.check_output(["make", "-n", "test-release"], cwd=ROOT, text=True, env={"PATH": os.defpath})
     names = re.findall(r"[a-z]+", " ".join(re.findall(r"--cases (?:release|all) ([a-z+ ]+)", command)))
-    assert sorted(names) == sorted(tiers.TIERS.keys() - {"check", "engines", "kvm"})
+    assert sorted(names) == sorted(tiers.TIERS.keys() - {"check", "engines", "kvm", "soak"})
 
 
 @pytest.mark.parametrize("failing", ["nothing", "check", "test"])

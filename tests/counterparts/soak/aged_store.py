@@ -1,0 +1,87 @@
+"""``aged_store.py DIRECTORY TENANTS`` writes a store with a past. The previous release runs it, on a fake clock.
+
+The limits were last used 40 days ago, and the pruner has run since. A tenant's keys outlive its jobs by six hours,
+whatever the retention. The old tenants therefore arrived one per second from six hours ago: they expire as fast as
+the soak adds new ones, as on a server that has had this traffic all day.
+"""
+
+import asyncio
+import sys
+import time
+from pathlib import Path
+
+import msgspec
+
+from blixard import JobSpec, Limit, LimitRule, NewJob, Share, SubmitRequest
+from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
+from blixard.core.storage.files.blobs import LocalBlobStore
+from blixard.core.storage.files.logs import LocalLogStore
+from blixard.core.storage.sqlite.database import SqliteDatabase
+from blixard.domain.lease import FinishedAttempt, SyncRequest
+from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.domain.payload import CommandPayload
+from blixard.domain.worker import Registration, WorkerOffer
+from blixard.testing.clock import FakeClock
+from blixard.testing.inline_worker import ALL_CAPABILITIES
+
+NAMESPACE = "default"
+HOUR = 3600
+DAY = 24 * HOUR
+LIMITS = {"tenant": LimitRule(concurrency=1), "pair": LimitRule(concurrency=2), "api": LimitRule(rate="30/m", burst=2)}
+
+
+async def submit(plane, jobs, **options):
+    spec = JobSpec(name="old", payload=CommandPayload(argv=("true",)), **options)
+    await plane.submissions.submit(NAMESPACE, SubmitRequest(spec=spec, jobs=jobs))
+
+
+async def complete_all(plane):
+    offer = WorkerOffer(capabilities=ALL_CAPABILITIES, slots=1000)
+    registered = await plane.workers.register(NAMESPACE, Registration(name="old", offer=offer))
+    request = SyncRequest(session=registered.session, number=1, want=offer.slots)
+    outcome = Outcome(kind=OutcomeKind.COMPLETED)
+    while claimed := (await plane.workers.sync(NAMESPACE, request)).claimed:
+        finished = [FinishedAttempt(ref=each.ref, outcome=outcome) for each in claimed]
+        request = msgspec.structs.replace(request, number=request.number + 1, finished=finished)
+    await plane.workers.close(NAMESPACE, registered.session)
+
+
+async def use_limits(plane):
+    for name, rule in LIMITS.items():
+        await plane.limits.set(NAMESPACE, name, rule)
+        await submit(plane, [NewJob()], limits=(Limit(name),))
+    await plane.limits.set_queue(NAMESPACE, "serial", LimitRule(concurrency=1))
+    await submit(plane, [NewJob()], queue="serial")
+    await submit(plane, [NewJob(id="held")], queue="paused")
+    await plane.limits.pause(NAMESPACE, "paused")
+
+
+async def fill(directory, tenants):
+    clock = FakeClock(now=int((time.time() - 40 * DAY - 6 * HOUR) * 1e6))
+    plane = build_control_plane(
+        SqliteDatabase(directory / "blixard.db", synchronous="OFF"),
+        LocalBlobStore(directory / "blobs"),
+        LocalLogStore(directory / "logs"),
+        ControlPlaneConfig(data_dir=directory),
+        clock,
+    )
+    await plane.open()
+    await use_limits(plane)
+    for _ in range(10):
+        await submit(plane, [NewJob()] * 1000)
+        await complete_all(plane)
+        clock.advance(4 * DAY)
+        await plane.maintenance.update_history()
+        await plane.maintenance.prune_now()
+    for number in range(1, tenants + 1):
+        tenant = f"old-{number}"
+        await submit(plane, [NewJob()], share=Share(tenant), limits=(Limit("tenant", tenant),))
+        clock.advance(1)
+        if number % 100 == 0 or number == tenants:
+            await complete_all(plane)
+    await plane.maintenance.update_history()
+    await plane.close()
+
+
+if __name__ == "__main__":
+    asyncio.run(fill(Path(sys.argv[1]), int(sys.argv[2])))

@@ -1,0 +1,25 @@
+"""The packages that the soak needs. Run this module to install them."""
+
+import functools
+
+from tests.counterparts.install import install
+from tests.support import previous_release
+from tests.support.environments import CONSTRAINTS, install_commit, output, pip_install
+
+
+@functools.cache
+def previous_python():
+    """Return the interpreter of the previous release, with its own cluster store and Django."""
+    venv = install_commit(previous_release.COMMITS[previous_release.VERSION], "soak")
+    pip_install(venv, "--constraint", CONSTRAINTS, "django", "django-tasks")
+    output(venv / "bin/python", "-m", "blixard.core.cluster.binding")
+    return venv / "bin/python"
+
+
+def celery_packages():
+    return next(install("celery_stack").glob("lib/*/site-packages"))
+
+
+if __name__ == "__main__":
+    previous_python()
+    celery_packages()

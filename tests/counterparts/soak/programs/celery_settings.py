@@ -1,0 +1,4 @@
+import settings
+
+INSTALLED_APPS = ["django_celery_results"]
+DATABASES = settings.DATABASES

@@ -1,0 +1,16 @@
+"""The tasks of the Django project."""
+
+import ledger
+from django_tasks import task
+
+from blixard.django import app
+
+
+@app.job  # A call of a @task cannot have its own keys.
+def bill(key, tenant):
+    ledger.work("django tenant", key, 0.5, group=tenant)
+
+
+@task
+def call_api(key):
+    ledger.work("django rate", key)

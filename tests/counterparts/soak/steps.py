@@ -1,0 +1,138 @@
+"""What happens to the deployment: its start on the previous release, the upgrade, and a cycle of faults and deploys."""
+
+import contextlib
+import json
+import os
+import signal
+import sys
+from functools import partial
+
+from blixard import JobFilter, __version__
+from tests.counterparts.soak.deployment import GROUPS, HERE, TIMEOUT
+from tests.support import previous_release
+from tests.support.fleet import connect
+from tests.support.processes import descendants
+from tests.waiting import until
+
+
+def start_previous_release(site, tenants):
+    """Start everything except Celery and the continuing workflow, which need the new release."""
+    aged = site.directory / "aged"
+    aged.mkdir()
+    site.run(HERE / "aged_store.py", aged, str(tenants))
+    first, *others = site.nodes
+    cluster = ("-m", "blixard", "cluster")
+    created = site.run(*cluster, "init", "--from", aged, "--address", site.hosts[0], "--json", **first.variables)
+    token = json.loads(created)["join_token"]["token"]
+    site.start(first)
+    for node, host in zip(others, site.hosts[1:], strict=True):
+        site.run(*cluster, "join", token, "--address", host, **node.variables)
+    site.start(*others)
+    assert {node.version for node in site.wait_for_cluster().nodes} == {previous_release.VERSION}
+    site.run("-m", "django", "migrate")
+    site.start(*site.select("worker-jobs"), *site.select("worker-django"))
+    for group in GROUPS:
+        site.run("-m", "blixard", "sandbox", "create", group, "--label", f"group={group}")
+    site.start(*site.select("client-django"), *site.select("client-map"), *site.select("client-sandbox"))
+
+
+def upgrade_node(site, index, retention):
+    """Also shorten the retention. Any earlier, the previous release would have deleted the old jobs."""
+    node = site.nodes[index]
+    for name in ("COMPLETED", "FAILED", "EVENTS"):
+        node.variables[f"BLIXARD_STORAGE__{name}_RETENTION"] = f"{retention:.0f}s"
+    site.python = sys.executable
+    site.stop(node)
+    site.start(node)
+    site.wait_for_cluster(lambda view: view.tolerates == 1 and view.nodes[index].version == __version__)
+
+
+def upgrade_applications(site):
+    site.write_release()
+    site.run("-m", "django", "migrate")
+    site.run("-m", "django", "migrate", "--settings", "celery_settings", **site.services["client-celery"].variables)
+    for services in (site.select("worker", "restarted"), site.select("worker", "steady"), site.select("client")):
+        site.stop(*services)
+        site.start(*services)
+
+
+def deploy(site):
+    """Replace the restarted workers. They get empty disks, so the sandbox must come back from its checkpoint."""
+    workers = site.select("worker", "restarted")
+    site.write_release()
+    site.stop(*workers)
+    for worker in workers:
+        worker.variables["BLIXARD_STORAGE__DATA_DIR"] = str(site.directory / f"{worker.name}-{site.release}")
+    site.start(*workers)
+    site.run("-m", "blixard", "deploy", "bank.py")
+
+
+def kill(site, service):
+    site.stop(service, number=signal.SIGKILL)
+    site.start(service)
+
+
+def kill_worker(site, name):
+    """Kill the worker just after it has started a job, unless the other worker gets all of them."""
+    worker = site.services[f"worker-{name}-restarted"]
+    kind = {"jobs": "map", "django": "django tenant", "celery": "celery once"}[name]
+
+    def is_own_start(line):
+        # Sandboxed jobs carry the client's code, so only the others show which worker runs them.
+        is_own = name == "jobs" or f'"release": {site.release},' in line
+        return is_own and '"started"' in line and f'"{kind}"' in line
+
+    with site.records.ledger.open() as ledger, contextlib.suppress(AssertionError):
+        ledger.seek(0, os.SEEK_END)
+        until(lambda: any(map(is_own_start, ledger.readlines())), patience=10)
+    children = descendants(worker.process.pid)
+    kill(site, worker)
+    until(lambda: not set(children) & set(site.tree.alive()), f"the children of {worker.name} have exited")
+
+
+def kill_leader(site):
+    """If the steady node leads, suspend it until another has taken over, and kill that one."""
+    while (leader := site.nodes[site.wait_for_cluster().leader - 1]).is_steady:
+        leader.process.send_signal(signal.SIGSTOP)
+        try:
+            site.wait_for_cluster(lambda view: view.leader in {2, 3})
+        finally:
+            leader.process.send_signal(signal.SIGCONT)
+    kill(site, leader)
+    site.wait_for_cluster()
+
+
+def kill_follower(site):
+    leader = site.wait_for_cluster().leader
+    kill(site, site.services["node-2" if leader == 3 else "node-3"])
+    site.wait_for_cluster()
+
+
+def prune_blobs(site):
+    """Unused blobs are kept for a day, whatever the retention, so do what ``blixard prune --unused`` does."""
+    for url in site.urls:
+        with connect(url, retry_window=TIMEOUT) as client:
+            client.prune(unused=True)
+
+
+def drain(site):
+    """Stop the clients, release the job that has waited since before the upgrade, and let all jobs finish."""
+    site.stop(*site.select("client"))
+    until(lambda: "0 waiting, 0 failed" in site.run("-m", "django", "blixard", "outbox"), "the outbox is empty")
+    with connect(",".join(site.urls), retry_window=TIMEOUT) as client:
+        assert not client.job("held").attempts, "a job of the paused queue has run"
+        client.queues.resume("paused")
+        unfinished = JobFilter(states=("blocked", "pending", "claimed", "in_progress"))
+        until(lambda: not client.jobs(unfinished).jobs, "all jobs have finished", patience=TIMEOUT)
+        assert client.job("held").state == "completed"
+
+
+CYCLE = {
+    "deploy": deploy,
+    "kill the Celery worker": partial(kill_worker, name="celery"),
+    "kill the leader": kill_leader,
+    "kill the sandbox worker": partial(kill_worker, name="jobs"),
+    "kill the Django worker": partial(kill_worker, name="django"),
+    "kill a follower": kill_follower,
+    "prune blobs": prune_blobs,
+}

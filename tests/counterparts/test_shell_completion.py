@@ -45,9 +45,13 @@ def test_tab_completes_job_ids_and_files(tmp_path, monkeypatch, shell, version):
     subprocess.run([shell, "-c", f"{installer} --install-completion && true"], check=True)
 
     # After Tab, Ctrl-A moves to the start of the line, which is then recorded instead of run.
-    lines = [f"blixard {words}\t\x01echo >>completed " for words in ("logs nigh", "run scr")]
+    lines = [f"blixard {words}\t\x01echo >>completed " for words in ("logs nigh", "run scr", "jobs --state=fa")]
     if (shell, version) == ("zsh", "0.4.0"):
         lines.insert(0, "blixard \t\x01echo ")  # That script ignores the first Tab.
     type_lines(shell, lines)
-    assert Path("completed").read_text().splitlines() == ["blixard logs nightly-1", "blixard run script.py"]
+    assert Path("completed").read_text().splitlines() == [
+        "blixard logs nightly-1",
+        "blixard run script.py",
+        "blixard jobs --state=failed",
+    ]
     assert not Path("evaluated").exists()

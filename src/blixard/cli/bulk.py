@@ -14,7 +14,7 @@ import msgspec
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note, print_json, print_line
-from blixard.cli.parsing.completion import complete_maps, complete_schedules
+from blixard.cli.parsing.completion import complete_maps, complete_queues, complete_schedules
 from blixard.cli.parsing.grammar import option
 from blixard.cli.parsing.job_ids import resolve_map, suggest_schedule_filter
 from blixard.cli.parsing.quantities import parse_age_or_time
@@ -44,7 +44,9 @@ class BulkOptions(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = None
     name: Annotated[str | None, option("--name", metavar="NAME", help="Select jobs with this name.")] = None
-    queue: Annotated[str | None, option("--queue", metavar="NAME", help="Select jobs in this queue.")] = None
+    queue: Annotated[
+        str | None, option("--queue", metavar="NAME", help="Select jobs in this queue.", autocompletion=complete_queues)
+    ] = None
     tag: Annotated[str | None, option("--tag", metavar="TAG", help="Select jobs with this tag.")] = None
     batch: Annotated[
         str | None,

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note
+from blixard.cli.parsing.catalogue import GLOBAL_OPTIONS
 from blixard.cli.parsing.typography import typography_hint
 from blixard.cli.streams import OutputClosed
 from blixard.errors import (
@@ -29,6 +30,7 @@ OURS = 125
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
 INTERRUPTED = 130
 BROKEN_PIPE = 141
+_GLOBAL_FLAGS = {*GLOBAL_OPTIONS, "--verbose", "--quiet", "-v", "-q"}
 _TERMINAL = "for a terminal: blixard sandbox create NAME, then blixard sandbox shell NAME"
 _ENV_FILE = (
     "pass each variable with --env NAME=VALUE; for a password or token, use `blixard secret set NAME` and "
@@ -139,7 +141,7 @@ def _print_usage_error(error: BaseException, argv: Sequence[str]) -> int | None:
     path = context.command_path if context is not None else "blixard"
     if isinstance(error, NoSuchOption):  # Click's wording depends on its version.
         message = f"no such option: {error.option_name}"
-        if error.possibilities:
+        if error.possibilities and error.option_name not in _GLOBAL_FLAGS:
             message += f" (Possible options: {', '.join(sorted(error.possibilities))})"
     else:
         message = " ".join(error.format_message().split())  # Click spreads choices over several lines.
@@ -153,7 +155,7 @@ def _lower_first(text: str) -> str:
 
 def _usage_hint(error: BaseException, path: str, argv: Sequence[str]) -> str:
     option = getattr(error, "option_name", None)
-    if option in {"--server", "--data-dir", "--config", "--verbose", "--quiet", "-v", "-q"}:
+    if option in _GLOBAL_FLAGS:
         return f"put the option before the command: blixard {option} … {path.removeprefix('blixard ')}"
     if option == "--env-file" and _has_option(error, "--env"):
         return _ENV_FILE

@@ -6,15 +6,9 @@ from blixard.cli.invocation import Invocation
 from blixard.cli.main import run_command_line
 
 
-def test_completion_uses_the_namespace(here, monkeypatch, capsys):
-    monkeypatch.setenv("BLIXARD_STORAGE__DATA_DIR", str(here / "data"))
-    for line in (
-        "namespace add team",
-        "submit --id job-default -- true",
-        "--namespace team submit --id job-team -- true",
-        "--namespace team submit --id other -- true",
-    ):
-        assert run_command_line(line.split(), Invocation()) == 0
+@pytest.fixture
+def complete(monkeypatch, capsys):
+    """Complete the last of the words that bash passes."""
 
     def complete(line):
         monkeypatch.setenv("_BLIXARD_COMPLETE", "complete_bash")
@@ -24,9 +18,49 @@ def test_completion_uses_the_namespace(here, monkeypatch, capsys):
         run_command_line([], Invocation())
         return capsys.readouterr().out.split()
 
+    return complete
+
+
+def test_completion_uses_the_namespace(here, monkeypatch, complete):
+    monkeypatch.setenv("BLIXARD_STORAGE__DATA_DIR", str(here / "data"))
+    for line in (
+        "namespace add team",
+        "submit --id job-default -- true",
+        "--namespace team submit --id job-team -- true",
+        "--namespace team submit --id other -- true",
+    ):
+        assert run_command_line(line.split(), Invocation()) == 0
+
     assert complete("logs job") == ["job-default"]
     assert complete("--namespace team logs job") == ["job-team"]
     assert complete("--namespace missing logs job") == []
+    assert complete("--namespace = team logs job") == ["job-team"]
+
+
+def test_names(here, monkeypatch, complete):
+    monkeypatch.setenv("BLIXARD_STORAGE__DATA_DIR", str(here / "data"))
+    monkeypatch.setenv("BLIXARD_WEBHOOKS__ALLOW_PRIVATE", "true")
+    monkeypatch.setattr("blixard.cli.commands.teams.secret.read_secret", lambda *_, **__: "a long password")
+    for line in (
+        "submit --id order:2 --queue mail -- true",
+        "limit set partner --concurrency 1",
+        "secret set API_KEY",
+        "webhook add http://127.0.0.1:1/ --name chat",
+    ):
+        assert run_command_line(line.split(), Invocation()) == 0
+
+    assert complete("queue pause m") == ["mail"]
+    assert complete("jobs --queue =") == ["mail"]
+    assert complete("retry --queue = m") == ["mail"]
+    assert complete("limit remove p") == ["partner"]
+    assert complete("secret remove A") == ["API_KEY"]
+    assert complete("webhook remove c") == ["chat"]
+    assert complete("logs order :") == ["2"]
+
+
+def test_bash_splits_urls(shell, complete):
+    assert complete("--server http : //127.0.0.1 : 1 jobs --state = fa") == ["failed"]
+    assert complete("run --env EMPTY = --timeo") == ["--timeout"]
 
 
 @pytest.mark.parametrize(
@@ -34,6 +68,8 @@ def test_completion_uses_the_namespace(here, monkeypatch, capsys):
     [
         ("fish", "jobs --state 'fa", "", "failed\n"),
         ("fish", "--version versi", "", "version\tPrint the version.\n"),
+        ("fish", "jobs --state=fa", "", "--state=failed\n"),
+        ("fish", "job some-id ", "", ""),
         ("zsh", "backup ", "", "_files\n"),
         ("powershell", "versi", "versi", "version:::Print the version.\n"),
         ("powershell", "run --unknown", "--unknown", ""),

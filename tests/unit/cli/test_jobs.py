@@ -127,6 +127,18 @@ def test_an_option_of_ours_behind_the_command_is_explained(shell: Shell) -> None
     assert "put the option before the command" in shell.run("jobs", "--data-dir", "x").err
 
 
+@pytest.mark.parametrize("flag", ["--server", "--namespace"])
+def test_misplaced_global_option_is_not_a_typo(shell, flag):
+    assert shell.run("jobs", flag, "x").err.splitlines() == [
+        f"error: no such option: {flag}",
+        f"hint: put the option before the command: blixard {flag} … jobs",
+    ]
+
+
+def test_celery_is_not_a_typo(shell):
+    assert "run `celery` itself" in shell.run("celery", "worker").err
+
+
 def test_a_hint_is_shown_once(shell):
     error = AttemptError(type="StepChanged", message="changed", traceback="changed\nhint: undo it\n", hint="undo it")
     shell.runner = lambda spec, job: Ending(outcome=OutcomeKind.FAILED, exit_code=1, error=error)

@@ -14,6 +14,7 @@ import msgspec
 from blixard.cli import bulk
 from blixard.cli.interrupts import catch_signals
 from blixard.cli.output import note, print_json, print_line, print_result, print_text, struct_fields
+from blixard.cli.parsing.completion import complete_queues
 from blixard.cli.parsing.grammar import MAX_RESULTS, CommandGroup, Context, Json, examples, expand_struct, option
 from blixard.cli.parsing.job_ids import (
     Id,
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 app = CommandGroup()
 POLL_SECONDS = 0.5
 """Polling interval for the state of a followed job."""
+QueueFilter = Annotated[str | None, option(metavar="NAME", help="Filter by queue.", autocompletion=complete_queues)]
 
 
 @app.command(
@@ -66,7 +68,7 @@ def jobs(
     ] = None,
     name: Annotated[str | None, option(metavar="NAME", help="Filter by job name.")] = None,
     tag: Annotated[str | None, option(metavar="TAG", help="Filter by tag.")] = None,
-    queue: Annotated[str | None, option(metavar="NAME", help="Filter by queue.")] = None,
+    queue: QueueFilter = None,
     batch: MapFilter = None,
     schedule: ScheduleFilter = None,
     parent: Annotated[str | None, option(metavar="ID", help="Show the children of this job or workflow.")] = None,

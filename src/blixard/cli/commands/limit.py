@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from blixard.cli.output import format_time, note, print_json, print_list, print_result, print_table
+from blixard.cli.parsing.completion import complete_limits, complete_queues
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, expand_struct, option
 from blixard.domain.job_limits import LimitRule, WhenOver, check_rule
 from blixard.domain.state_machine import LEASED, JobState, count_jobs
@@ -20,8 +21,8 @@ limit = CommandGroup(
 queue = CommandGroup(no_args_is_help=True, help="Pause, resume and limit queues.")
 app.add_group(limit, "limit")
 app.add_group(queue, "queue")
-LimitName = Annotated[str, argument(metavar="NAME", help="Name of the limit.")]
-QueueName = Annotated[str, argument(metavar="NAME", help="Name of the queue.")]
+LimitName = Annotated[str, argument(metavar="NAME", help="Name of the limit.", autocompletion=complete_limits)]
+QueueName = Annotated[str, argument(metavar="NAME", help="Name of the queue.", autocompletion=complete_queues)]
 
 
 class RuleOptions(msgspec.Struct, frozen=True, kw_only=True):

@@ -44,12 +44,15 @@ class PlainCommand(click.Command):
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
 
+        found = super().shell_complete(ctx, incomplete)
+        if any(ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE for name in ctx.params):
+            return found  # An alias must directly follow the command's name.
         aliases = [
             CompletionItem(alias, help=f"Alias for `{target}`.")
             for alias, target in get_aliases(ctx.command_path.removeprefix("blixard ")).items()
             if alias.startswith(incomplete)
         ]
-        return [*super().shell_complete(ctx, incomplete), *aliases]
+        return [*found, *aliases]
 
 
 class SectionedCommand(PlainCommand):

@@ -68,6 +68,26 @@ async def complete_triggers(client: AsyncClient) -> Suggestions:
 
 
 @_client_completer
+async def complete_queues(client: AsyncClient) -> Suggestions:
+    return [(view.name, "") for view in await client.queues.list()]
+
+
+@_client_completer
+async def complete_limits(client: AsyncClient) -> Suggestions:
+    return [(view.name, "") for view in await client.limits.list() if view.queue is None]
+
+
+@_client_completer
+async def complete_secrets(client: AsyncClient) -> Suggestions:
+    return [(view.name, "") for view in await client.secrets.list()]
+
+
+@_client_completer
+async def complete_webhooks(client: AsyncClient) -> Suggestions:
+    return [(view.name, "") for view in await client.webhooks.list()]
+
+
+@_client_completer
 async def complete_sandboxes(client: AsyncClient) -> Suggestions:
     """Suggest the sandboxes that have not ended, with their state."""
     from blixard.protocol.boxes import SandboxState  # Imported lazily: nothing else here needs it.

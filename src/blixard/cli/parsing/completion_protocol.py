@@ -17,6 +17,9 @@ from blixard.cli.output import print_line
 from blixard.cli.parsing.catalogue import COMPLETE_VARIABLE
 from blixard.cli.parsing.completion_scripts import SCRIPTS
 
+_BASH_SEPARATORS = ("=", ":")
+"""Bash passes these as separate words, and replaces only the text after the last one."""
+
 
 def answer_completion(root: click.Command, request: str) -> int:
     """Print the answer to a request such as ``complete_bash`` or ``source_zsh``, and return the exit code."""
@@ -27,8 +30,7 @@ def answer_completion(root: click.Command, request: str) -> int:
         print_line(SCRIPTS[shell])
         return 0
     words, incomplete = _read_words(shell)
-    found = ShellComplete(root, {}, "blixard", COMPLETE_VARIABLE).get_completions(words[1:], incomplete)
-    items = [item for item in found if item.type == "plain"]  # Without suggestions, the shell completes file names.
+    items = _complete_for_bash(root, words, incomplete) if shell == "bash" else _complete(root, words, incomplete)
     if os.environ.get("_TYPER_COMPLETE_FISH_ACTION") == "is-args":
         return 0 if items else 1
     lines = [_format_item(shell, item) for item in items]
@@ -37,6 +39,28 @@ def answer_completion(root: click.Command, request: str) -> int:
     elif lines:
         print_line("\n".join(lines))
     return 0
+
+
+def _complete(root: click.Command, words: list[str], incomplete: str) -> list[CompletionItem[str]]:
+    """Return the replacements for the whole incomplete word. Without any, the shell completes file names."""
+    found = ShellComplete(root, {}, "blixard", COMPLETE_VARIABLE).get_completions(words[1:], incomplete)
+    flag = re.match(r"-[^=]+=", incomplete)  # Click returns only the values for --flag=value.
+    prefix = flag[0] if flag else ""
+    return [CompletionItem(prefix + item.value, help=item.help) for item in found if item.type == "plain"]
+
+
+def _complete_for_bash(root: click.Command, pieces: list[str], incomplete: str) -> list[CompletionItem[str]]:
+    """Rejoin the words that bash has split, such as ``--state=failed`` or a URL, and complete the last piece."""
+    words = ["blixard"]
+    for piece in [*pieces[1:], incomplete]:
+        follows_separator = words[-1].endswith(_BASH_SEPARATORS) and not piece.startswith("-")
+        if piece in _BASH_SEPARATORS or follows_separator:
+            words[-1] += piece
+        else:
+            words.append(piece)
+    word = words.pop()
+    kept = word if incomplete in _BASH_SEPARATORS else word.removesuffix(incomplete)
+    return [CompletionItem(item.value.removeprefix(kept)) for item in _complete(root, words, word)]
 
 
 def _read_words(shell: str) -> tuple[list[str], str]:

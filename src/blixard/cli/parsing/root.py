@@ -90,6 +90,8 @@ def unknown_command_error(name: str) -> Exception:
     hint = f"did you mean `blixard {close}`?" if close else "run `blixard --help-all` to list all commands"
     if name.endswith((".py", ".wasm")) or ".py:" in name:
         hint = f"did you mean `blixard run {name}`?"
+    elif name == "celery":
+        hint = "set the broker URL to blixard://NAME, and run `celery` itself; see docs/how-to/from-celery.md"
     return InvalidRequest(f"unknown command {name!r}", field="command", hint=hint)
 
 

@@ -67,7 +67,7 @@ def create_application(context: ApiContext) -> Responder:
     async def serve(scope: HTTPScope, receive: Receive) -> Response:
         if (target := parse_host(find_header(scope, b"host").decode("latin-1"))) is not None:
             return await handle_port_request(context, scope, receive, target)
-        if scope["path"].startswith(DASHBOARD_PATH):
+        if scope["path"].startswith(DASHBOARD_PATH) and not _find_extra_prefix(scope):
             return await dashboard.handle(scope, receive)
         found = router.find(raw_path(scope), scope["method"])
         if isinstance(found, frozenset):
@@ -112,6 +112,11 @@ def _static_handler(build_page: Callable[[], Response]) -> Handler:
     return handle
 
 
+def _find_extra_prefix(scope: HTTPScope) -> str:
+    """Return the path before the API's prefix, such as ``/ui`` if a client was given the dashboard's URL."""
+    return raw_path(scope).rpartition(f"{PREFIX}/")[0]
+
+
 def _no_handler_response(scope: HTTPScope, methods: frozenset[str]) -> Response:
     """Respond to a request that has no handler. ``methods`` are those that the path accepts, if any."""
     path, method = scope["path"], scope["method"]
@@ -119,6 +124,9 @@ def _no_handler_response(scope: HTTPScope, methods: frozenset[str]) -> Response:
     if methods and method == "OPTIONS":
         return Response(204, headers=[allowed])
     error: BlixardError = NotFound(f"not found: {path}", hint=f"see {DOCS_PATH} for all paths")
+    if prefix := _find_extra_prefix(scope):
+        hint = f"remove {prefix} from the server's URL (BLIXARD_SERVER), or have your reverse proxy strip it"
+        error = NotFound(f"not found: {path}", hint=hint)
     if path.startswith(_OAUTH_METADATA):
         hint = "create a token with `blixard token create`, and send the header `Authorization: Bearer TOKEN`"
         error = NotFound("this server does not support OAuth for MCP clients", hint=hint)

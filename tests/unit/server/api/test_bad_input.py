@@ -263,6 +263,16 @@ async def test_what_is_not_there_is_a_problem(api: Api, method: str, path: str, 
     assert (problem.status, problem.code) == (status, code)
 
 
+@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize("prefix", ["/ui", "/ui/jobs", "/api/v1"])
+async def test_server_url_with_extra_path(api, method, prefix):
+    url = api.client.base_url.join(f"{prefix}/api/v1/jobs")
+    problem = problem_in(await api.client.request(method, url))
+
+    assert (problem.status, problem.code) == (404, "not_found")
+    assert problem.hint.startswith(f"remove {prefix} from the server's URL")
+
+
 async def test_content_that_is_not_what_its_name_says_is_not_stored(api: Api) -> None:
     problem = problem_in(await api.client.put(f"/blobs/{'0' * 64}", content=b"something else"))
 

@@ -7,6 +7,7 @@ from typing import Annotated
 from urllib.parse import urlsplit
 
 from blixard.cli.output import format_time, note, print_json, print_line, print_list, print_result
+from blixard.cli.parsing.completion import complete_webhooks
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.cli.parsing.job_ids import ScheduleFilter, explain_schedule
 from blixard.client.async_client import AsyncClient
@@ -24,7 +25,7 @@ from blixard.protocol.webhooks import (
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Send events to other services as signed HTTP requests.")
 app.add_group(group, "webhook")
-Name = Annotated[str, argument(metavar="NAME", help="Name of the webhook.")]
+Name = Annotated[str, argument(metavar="NAME", help="Name of the webhook.", autocompletion=complete_webhooks)]
 
 
 @group.command(

@@ -7,6 +7,7 @@ from typing import Annotated
 
 from blixard.cli.hidden_input import read_secret
 from blixard.cli.output import format_time, note, print_json, print_line, print_list, print_result
+from blixard.cli.parsing.completion import complete_secrets
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.secret import check_secret_name
 from blixard.errors import InvalidRequest
@@ -16,7 +17,12 @@ app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Manage secrets, which are granted to jobs by name.")
 app.add_group(group, "secret")
 Name = Annotated[
-    str, argument(metavar="NAME", help="Name of the secret and its environment variable, such as API_KEY.")
+    str,
+    argument(
+        metavar="NAME",
+        help="Name of the secret and its environment variable, such as API_KEY.",
+        autocompletion=complete_secrets,
+    ),
 ]
 
 

@@ -1,4 +1,4 @@
-"""What `make dist` builds, as strangers install it: bare, by pip, uv and pipx, outside of the checkout."""
+"""What `make dist` builds, or a Git URL, as strangers install it: bare, by pip, uv and pipx, outside the checkout."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.counterparts.install import install
+from tests.support.environments import output
 
 ROOT = Path(__file__).parents[2]
 DEBIANS_PYTHON = Path("/usr/bin/python3")
@@ -138,3 +139,25 @@ def test_pipx_installs_the_command(newcomer: Newcomer) -> None:
     newcomer.run(f"pipx install {only(newcomer.files, 'blixard-*.whl')}")
     newcomer.run_main_job()
     assert "pipx uninstall blixard" in newcomer.run("blixard uninstall --dry-run 2>&1")
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("command", "venv"),
+    [
+        pytest.param("python3 -m venv venv && venv/bin/pip install", "venv", id="pip"),
+        pytest.param("uv tool install", "tools/blixard", id="uv"),
+    ],
+)
+def test_install_from_git_url(tmp_path, installers, command, venv):
+    """This installs the last commit, without the changes in the working tree."""
+    newcomer = Newcomer(tmp_path, tmp_path, installers)
+    commit = output("git", "rev-parse", "HEAD")
+    newcomer.run(f"{command} git+{ROOT.as_uri()}@{commit}")
+    newcomer.run_main_job(f"{venv}/bin/")
+
+    # One job uses few of the data files, such as the dashboard's templates and the source of the cluster store.
+    package = only(tmp_path / venv, "lib/python*/site-packages/blixard")
+    committed = output("git", "ls-tree", "-r", "--name-only", commit, "src/blixard", "native/hiqlite").splitlines()
+    assert [name for name in committed if not (package / name.removeprefix("src/blixard/")).exists()] == []

@@ -12,21 +12,16 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shlex
-import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import get_type_hints
 
 import pytest
 
 import blixard
-from blixard.config import AppConfig
 from blixard.core.services.alerts import BLOCKING_CODES
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import Encoding
@@ -34,9 +29,8 @@ from blixard.domain.rules import limits
 from blixard.domain.state_machine import JobState
 from blixard.protocol.troubles import FAILURES
 from blixard.sdk.options import OptionArguments
-from tests.integration.data_dirs import make_data_dir
-from tests.support.manual import Example, blocks, examples, matches
-from tests.waiting import PATIENCE
+from tests.support.manual import blocks, matches
+from tests.support.manual_runner import load_settings_examples, run_examples
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -47,91 +41,6 @@ TIER_OF_PAGE = {
 }
 LINK = re.compile(r"\]\((?P<target>[^)#:\s]+)(?:#[^)]*)?\)")
 LANGUAGES = {"console", "json", "python", "text", "toml", ""}
-
-
-class Shell:
-    """Runs commands one after the other; variables and directory carry over, what runs in the background ends with
-    it."""
-
-    def __init__(self, directory: Path, port: int) -> None:
-        self.port = str(port)
-        self.directory = directory / "work"
-        self.directory.mkdir()
-        self._state = directory / "state"
-        self._background: list[subprocess.Popen[bytes]] = []
-        inherited = {name: os.environ[name] for name in ("LANG", "TMPDIR") if name in os.environ}
-        self._environment = inherited | {
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-            "HOME": str(directory),
-            "BLIXARD_STORAGE__DATA_DIR": str(make_data_dir(directory)),
-            "BLIXARD_SERVER__PORT": self.port,
-        }
-
-    def run(self, example: Example) -> None:
-        command = example.command.replace("3020", self.port)
-        if "pip install " in command:
-            # It is installed, as this test runs in its environment. tests/counterparts/test_distribution.py installs
-            # it.
-            return
-        if command.endswith(" &"):
-            self._start(command.removesuffix(" &"))
-            return
-        done = self._run(command)
-        report = f"$ {command}\n{done.stdout}\n{done.stderr}\n{self._background_log()}"
-        assert done.returncode == example.exit_code, f"exit code {done.returncode}\n{report}"
-        expected = example.expected.replace("3020", self.port)
-        assert not expected.strip() or matches(expected, done.stdout), f"{report}\nexpected:\n{expected}"
-
-    def _run(self, command: str) -> subprocess.CompletedProcess[str]:
-        keep = f'status=$?; {{ env -0; }} > {shlex.quote(str(self._state))}; exit "$status"'
-        done = subprocess.run(
-            ["bash", "-c", f"{command}\n{keep}"],
-            cwd=self.directory,
-            env=self._environment,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=PATIENCE,
-            check=False,
-        )
-        pairs = (entry.partition("=") for entry in self._state.read_text().split("\0") if entry)
-        self._environment = {name: value for name, _, value in pairs}
-        return done
-
-    def _start(self, command: str) -> None:
-        log = self.directory.parent / f"background-{len(self._background)}.log"
-        with log.open("wb") as file:
-            process = subprocess.Popen(
-                ["bash", "-c", f"exec {command}"],
-                cwd=self.directory,
-                env=self._environment,
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-        self._background.append(process)
-        end = time.monotonic() + PATIENCE
-        while log.stat().st_size == 0:
-            assert process.poll() is None, f"{command} ended without a word"
-            assert time.monotonic() < end, f"{command} says nothing"
-            time.sleep(0.05)
-
-    def _background_log(self) -> str:
-        return "\n".join(log.read_text() for log in sorted(self.directory.parent.glob("background-*.log")))
-
-    def close(self) -> None:
-        for process in reversed(self._background):
-            process.send_signal(signal.SIGTERM)
-        codes = []
-        for process in reversed(self._background):
-            try:
-                codes.append(process.wait(PATIENCE))
-            finally:
-                if process.poll() is None:
-                    os.killpg(process.pid, signal.SIGKILL)
-                    process.wait()
-        assert not any(codes), f"{codes}\n{self._background_log()}"
 
 
 @pytest.mark.timeout(300)
@@ -145,19 +54,7 @@ class Shell:
 )
 @pytest.mark.sandboxed
 def test_the_examples_of_a_page_do_what_it_says(page: Path, tmp_path: Path, port: int) -> None:
-    shell = Shell(tmp_path, port)
-    try:
-        for language, name, body in blocks(page):
-            if name:
-                (shell.directory / name).write_text(body)
-            elif language == "console":
-                for example in examples(body):
-                    shell.run(example)
-            elif language == "python":
-                (shell.directory / "example.py").write_text(body)
-                shell.run(Example("python example.py", 0, ""))
-    finally:
-        shell.close()
+    run_examples(page, tmp_path, port)
 
 
 @pytest.mark.parametrize(
@@ -183,11 +80,7 @@ def test_every_kind_of_block_is_known() -> None:
 
 
 def test_every_toml_example_loads(tmp_path: Path) -> None:
-    bodies = [body for page in PAGES for language, name, body in blocks(page) if language == "toml" and not name]
-    assert bodies
-    for body in bodies:
-        (tmp_path / "blixard.toml").write_text(body)
-        AppConfig.load_with_layers(environment={}, directory=tmp_path)
+    load_settings_examples(PAGES, tmp_path)
 
 
 @pytest.mark.integration

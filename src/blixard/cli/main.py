@@ -11,8 +11,8 @@ from typing import NoReturn
 
 from blixard.cli.invocation import Invocation
 
-GC_THRESHOLD = 50_000
-"""The garbage collector's threshold for generation 0."""
+GC_THRESHOLD = 80_000
+"""The garbage collector's threshold for generation 0. A short command allocates fewer objects."""
 
 
 def main() -> NoReturn:

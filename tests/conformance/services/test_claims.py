@@ -10,7 +10,9 @@ from blixard.core.storage.database import Statement
 from blixard.domain.job_limits import Limit, LimitRule, Share
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.requirements import Isolation, JobRequirements
-from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
+from blixard.domain.retry import RetryPolicy
+from blixard.domain.rules.limits import MAX_ATTEMPTS
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, set_attempt, submit
 
 KINDS = {"plain": {}, "limited": {"limits": (Limit("api", "a"),)}, "shared": {"share": Share("a")}}
 
@@ -170,3 +172,32 @@ async def test_attempts_are_limited(plane, worker, monkeypatch, kind):
     for _ in range(2):
         await worker.finish(await worker.claim_one(), Outcome(kind=OutcomeKind.RELEASED))
     assert await worker.claim() == []
+
+
+@pytest.mark.parametrize(
+    ("outcome", "message"),
+    [(Outcome(kind=OutcomeKind.RELEASED), "(MAX_ATTEMPTS)"), (failed(), "no"), (failed(kind=OutcomeKind.LOST), "no")],
+    ids=["released", "failed", "lost"],
+)
+async def test_last_attempt_ends_the_job(plane, worker, outcome, message):
+    first, second = await submit(plane, 2, spec=make_spec(retry=RetryPolicy(retries=5, delay=0)))
+    await set_attempt(plane, MAX_ATTEMPTS - 1)
+    ref = await worker.claim_one()
+    for _ in range(2):  # The report is idempotent.
+        assert (await worker.finish(ref, outcome)).lost == []
+    job = await plane.queries.job(NAMESPACE, first)
+    assert job.state == "failed"
+    assert job.error.message.endswith(message)
+    assert (await worker.claim_one()).job_id == second
+
+
+@pytest.mark.parametrize("kind", ["plain", "shared"])
+async def test_pending_job_without_attempts_gets_one_more(plane, worker, kind):
+    """Release 0.4 left such jobs, and a manual retry creates them."""
+    (job_id,) = await submit(plane, spec=make_spec(**KINDS[kind]))
+    await set_attempt(plane, MAX_ATTEMPTS)
+    await worker.finish(await worker.claim_one(), Outcome(kind=OutcomeKind.RELEASED))
+    assert await worker.claim() == []
+    await plane.commands.retry_job(NAMESPACE, job_id)
+    await worker.finish(await worker.claim_one())
+    assert (await plane.queries.job(NAMESPACE, job_id)).state == "completed"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from blixard.core.services.control_plane import ControlPlane
+from blixard.core.storage.database import Statement
 from blixard.domain.job import NewJob
 from blixard.domain.lease import AttemptRef, ClaimedJob, FinishedAttempt, StartedAttempt, SyncReply, SyncRequest
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
@@ -44,6 +45,11 @@ async def submit(
         NAMESPACE, SubmitRequest(spec=spec or make_spec(), jobs=jobs), submitter=submitter
     )
     return reply.ids
+
+
+async def set_attempt(plane: ControlPlane, attempt: int) -> None:
+    """Make every job look as if it had been claimed this many times."""
+    await plane.database.write(Statement("skip", f"UPDATE jobs SET attempt = {attempt}"), {})
 
 
 class ScriptedWorker:

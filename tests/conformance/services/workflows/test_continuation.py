@@ -16,7 +16,7 @@ from blixard.domain.lease import FinishedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_ATTEMPTS
 from blixard.domain.rules.placement import LONG_RUNS_LABEL
-from tests.conformance.services.worker import NAMESPACE
+from tests.conformance.services.worker import NAMESPACE, set_attempt
 from tests.conformance.services.workflows import jobs
 from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
 from tests.conformance.services.workflows.jobs import bodies, broken, calls, echo, flow
@@ -42,10 +42,6 @@ async def deposit(rig, job_id, values):
 async def close(rig, job_id):
     await rig.signal(job_id, "close")
     return value_of(await rig.finish(job_id))
-
-
-async def set_attempt(rig, attempt):
-    await rig.plane.database.write(Statement("skip", f"UPDATE jobs SET attempt = {attempt}"), {})
 
 
 async def test_signals_survive(both):
@@ -164,7 +160,7 @@ async def test_attempts_and_logs_are_bounded(rig, monkeypatch):
 
     monkeypatch.setattr(rig.plane._core.logs, "delete", delete)
     job_id = (await rig.run(account)).id
-    await set_attempt(rig, MAX_ATTEMPTS - 1)
+    await set_attempt(rig.plane, MAX_ATTEMPTS - 1)
     await deposit(rig, job_id, range(4))
     await rig.drain()
     assert await close(rig, job_id) == [0, 1, 2, 3]
@@ -302,7 +298,7 @@ async def test_limit_warns_and_is_not_retried(rig, monkeypatch, limit):
 @pytest.mark.parametrize("workflow", [True, False])
 async def test_last_attempt_cannot_suspend(rig, workflow):
     job_id = await rig.start(lambda: [job().sleep(5), job().sleep(5)], workflow=workflow, retries=2)
-    await set_attempt(rig, MAX_ATTEMPTS - 2)
+    await set_attempt(rig.plane, MAX_ATTEMPTS - 2)
     await rig.drain()
     assert "attempts" in (await rig.detail(job_id)).warnings[0]
     failed = await rig.advance(job_id, 6)

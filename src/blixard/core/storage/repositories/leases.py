@@ -143,7 +143,6 @@ class LeaseRepository(Repository):
             "classes": encode(list(classes)),
             "want": want,
             "now": now,
-            "max_attempts": MAX_ATTEMPTS,
         }
         statement = msgspec.structs.replace(self._sql["claim_jobs"], quick=want <= MAX_QUICK_CLAIM)
         return _claimed_jobs_from_rows(await self._database.write(statement, params), now)
@@ -165,7 +164,6 @@ class LeaseRepository(Repository):
             "candidates": candidates,
             "heads": min(most + spare, candidates // len(picks) + 1),
             "unsized_mb": unsized_mb,
-            "max_attempts": MAX_ATTEMPTS,
         }
         return _claimed_jobs_from_rows(await self._database.write(self._sql["claim_limited_jobs"], params), now)
 
@@ -245,7 +243,7 @@ class LeaseRepository(Repository):
         if not finished:
             return []
         reports = [_encode_report(item, retry_at.get(item.ref), now) for item in finished]
-        params: Params = {"session": session, "reports": encode(reports), "now": now}
+        params: Params = {"session": session, "reports": encode(reports), "max_attempts": MAX_ATTEMPTS, "now": now}
         return await self._database.write(self._sql["finish_attempts"], params)
 
     async def _refund_tokens(self, session: str, finished: Sequence[FinishedAttempt], now: int) -> list[Row]:

@@ -55,7 +55,7 @@ FROM (
     ORDER BY head.value ->> 1, head.value ->> 0
     LIMIT :want
 ) AS picked
-WHERE jobs.seq = picked_seq AND jobs.attempt < :max_attempts + continued_after
+WHERE jobs.seq = picked_seq
 RETURNING {claimed};
 
 -- list: lanes
@@ -303,7 +303,7 @@ FROM (
     )
     ORDER BY m_nth LIMIT 1023  -- The most that a charge can count. Without a constant bound, the planner scans all jobs.
 ) AS picked
-WHERE jobs.seq = p_seq AND jobs.attempt < :max_attempts + continued_after
+WHERE jobs.seq = p_seq
 RETURNING {claimed};
 
 -- name: find_claimed
@@ -376,6 +376,8 @@ WITH element AS MATERIALIZED (
     END AS r_start, CASE
         WHEN r_outcome IN ('completed', 'cancelled') THEN r_outcome
         WHEN jobs.cancel_requested_at IS NOT NULL THEN 'cancelled'
+        -- Claims do not check this limit: a job that they refused would block its class. The services refuse a wait in the last attempt.
+        WHEN r_outcome <> 'suspended' AND r_attempt >= :max_attempts + jobs.continued_after THEN 'failed'
         WHEN r_outcome = 'released' THEN 'pending'
         WHEN r_outcome = 'suspended' AND EXISTS (SELECT 1 FROM steps WHERE steps.job = jobs.seq AND ended_at IS NULL) THEN 'pending'
         WHEN r_outcome = 'suspended' AND EXISTS (SELECT 1 FROM dependencies AS d WHERE d.child = jobs.seq AND d.attempt = r_attempt) THEN 'pending'
@@ -401,11 +403,16 @@ UPDATE jobs SET
     ),
     started_at = r_start,
     finished_at = iif(r_state = 'pending', NULL, coalesce(r_finished_at, :now)),
-    outcome = CASE WHEN r_state = 'cancelled' THEN 'cancelled' WHEN r_state = 'failed' AND r_outcome = 'suspended' THEN 'failed' ELSE r_outcome END,
+    outcome = CASE WHEN r_state = 'cancelled' THEN 'cancelled' WHEN r_state = 'failed' AND r_outcome IN ('suspended', 'released') THEN 'failed' ELSE r_outcome END,
     exit_code = r_exit_code,
     result = r_result,
     result_blob = r_result_blob,
-    error = coalesce(iif(r_state = 'cancelled', error, NULL), nullif(r_error, 'null')),  -- who cancelled it has said why
+    error = iif(
+        r_state = 'failed' AND r_outcome = 'released',
+        json_object('type', 'LimitExceeded', 'message', 'a job can be claimed at most ' || :max_attempts || ' times (MAX_ATTEMPTS)',
+            'retryable', json('false'), 'hint', 'its attempts show why it was requeued; `blixard retry` allows one more'),
+        coalesce(iif(r_state = 'cancelled', error, NULL), nullif(r_error, 'null'))  -- who cancelled it has said why
+    ),
     expires_at = iif(r_outcome = 'released' AND r_start IS NULL, expires_at, NULL),
     updated_at = :now
 FROM decided

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from email.message import Message
 from http import HTTPStatus
 from pathlib import Path
+from socket import create_connection
 from urllib.parse import SplitResult, unquote, urlsplit
 
 import msgspec
@@ -19,6 +20,7 @@ from blixard.domain.network.address import is_loopback
 from blixard.domain.rules.limits import KIB
 from blixard.errors import ServerUnreachable
 from blixard.protocol.transport.loopback import SOCKET_HEADER, find_own_socket
+from blixard.protocol.transport.opening import DaemonExecutor, open_in_thread
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.protocol.transport.proxies import find_proxy
 from blixard.protocol.transport.token_file import read_token_file
@@ -76,7 +78,11 @@ class Dialer(msgspec.Struct, frozen=True, kw_only=True):
             return reader, writer
         proxy = find_proxy(url.scheme, url.netloc) if self.use_proxies else None
         first = url if proxy is None else urlsplit(proxy)
-        reader, writer = await asyncio.open_connection(first.hostname, _port(first), ssl=self._tls(first))
+        tls = self._tls(first)
+        address = (first.hostname, _port(first))
+        connected = await open_in_thread(lambda: create_connection(address, DIAL_SECONDS), DaemonExecutor())
+        name = first.hostname if tls else None
+        reader, writer = await asyncio.open_connection(sock=connected, ssl=tls, server_hostname=name)
         undo.callback(writer.transport.abort)
         if proxy is not None:
             target = _host(url) if url.port else f"{_host(url)}:{_port(url)}"

@@ -122,3 +122,21 @@ async def test_what_a_warm_function_leaves_is_done_when_its_process_is_not_neede
     assert not [path for path in place.iterdir() if path.is_dir()]
     with shelve.open(str(place / "shelf"), flag="r") as shelf:
         assert dict(shelf) == {"a": [1]}
+
+
+MANY_DESCRIPTORS = """
+import os, resource, subprocess
+def job():
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    subprocess.Popen(["sleep", "0.2"])
+    for _ in range(min(1100, hard - 100)):
+        os.open(os.devnull, os.O_RDONLY)
+"""
+
+
+@pytest.mark.requires(Capability.PROCESSES)
+async def test_job_returns_with_many_descriptors(rig: Rig) -> None:
+    """Without a sandbox's limit, they exceed the range of select(). Compare celery/celery#6504."""
+    outcome, heard = await rig.run(rig.function(MANY_DESCRIPTORS))
+    assert outcome.kind is OutcomeKind.COMPLETED, (outcome.error, heard.stderr)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 from collections.abc import Sequence
 
-from blixard.execution.backends.linux import pidfd_open
+from blixard.execution.backends.linux import pidfd_open, pidfd_wait
 
 FINISH_SECONDS = 3.0
 """Time that a job's leftover processes, such as the last stage of a pipeline, get to finish."""
@@ -23,7 +22,7 @@ def has_exited(pid: int, seconds: float = 0.0) -> bool:
     except ProcessLookupError:
         return True
     try:
-        return bool(select.select([descriptor], [], [], seconds)[0])
+        return pidfd_wait(descriptor, seconds)
     finally:
         os.close(descriptor)
 

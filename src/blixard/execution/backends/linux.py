@@ -6,6 +6,7 @@ ctypes is imported only on those builds, because it would slow down short comman
 from __future__ import annotations
 
 import os
+import select
 import signal
 
 MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
@@ -33,6 +34,13 @@ def pidfd_send_signal(process: int, number: int) -> None:
     from blixard.execution.backends.sandbox import kernel
 
     kernel.system_call("pidfd_send_signal", _PIDFD_SEND_SIGNAL, process, number, None, 0)
+
+
+def pidfd_wait(process: int, seconds: float) -> bool:
+    """Return whether the process that a pidfd refers to has exited, waiting up to ``seconds``."""
+    poller = select.poll()  # select() rejects descriptors above 1023.
+    poller.register(process, select.POLLIN)
+    return bool(poller.poll(seconds * 1000))
 
 
 def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:

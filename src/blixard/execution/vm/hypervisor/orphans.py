@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import signal
 from pathlib import Path
 
@@ -32,7 +31,7 @@ def kill_orphans(directory: Path) -> int:
         with contextlib.suppress(ProcessLookupError):
             linux.pidfd_send_signal(handle, signal.SIGKILL)
     for handle in handles:
-        select.select([handle], [], [], EXIT_TIMEOUT)
+        linux.pidfd_wait(handle, EXIT_TIMEOUT)
         os.close(handle)
     return len(handles)
 

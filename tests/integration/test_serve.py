@@ -204,6 +204,7 @@ def shown_by(listening: BoundAddresses) -> str:
 async def test_a_renewed_certificate_is_shown_without_a_new_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Compare temporalio/temporal#1162."""
     monkeypatch.setattr(listeners, "CERTIFICATE_SECONDS", 0.5)
     certificate, key = tmp_path / "cert.pem", tmp_path / "key.pem"
     make_certificate(certificate, key)

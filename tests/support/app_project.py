@@ -35,19 +35,19 @@ class Project:
         (self.home / "next").write_text(source)
         (self.home / "next").replace(self.home / "shop.py")
 
-    def start(self, *arguments):
+    def start(self, *arguments, cwd=None, stderr=None):
         command = [sys.executable, "-P", "-m", "blixard", "--data-dir", self.home / "data", *arguments]
         with (self.home / "log").open("a") as log:
             return self._processes.start(
                 command,
-                cwd=self.home,
+                cwd=cwd or self.home,
                 env=users_environment(self.home) | self.environment,
                 stdout=subprocess.DEVNULL,
-                stderr=log,
+                stderr=stderr or log,
             )
 
-    def work(self, *options, command=("worker",)):
-        return self.start(*command, "--app", "shop:app", "--processes", "1", "--concurrency", "120", *options)
+    def work(self, *options, command=("worker",), **launch):
+        return self.start(*command, "--app", "shop:app", "--processes", "1", "--concurrency", "120", *options, **launch)
 
     @property
     def log(self):

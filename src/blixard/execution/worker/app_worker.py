@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -15,6 +16,7 @@ from blixard.config.schema import all_keys
 from blixard.domain.clock import Clock
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.worker import APP_LABEL
+from blixard.errors import WorkerError
 from blixard.execution.backends.installed.backend import AppBackend
 from blixard.execution.backends.readiness import wait_for_first
 from blixard.execution.worker.gateways.gateway import WorkerGateway
@@ -45,6 +47,7 @@ class AppWorker(Worker):
     ) -> None:
         super().__init__(gateway, {(WorkerType.PROCESS, Isolation.MINIMAL): backend}, options, clock, home)
         self._backend, self._reloads = backend, reload
+        backend.on_start_failure = self._stop_if_directory_deleted
 
     async def run(self) -> None:
         """Run jobs until stopped. Raises ``ConfigError`` if the app cannot start."""
@@ -53,6 +56,8 @@ class AppWorker(Worker):
         stopping = asyncio.create_task(self._stopping.wait(), name="wait for stop")
         try:
             await wait_for_first(starting, stopping)
+            if self._start_failure is not None:
+                raise self._start_failure
             if starting.done():
                 starting.result()
                 # It offers no isolation level, so that a server from before installed apps gives it no jobs.
@@ -76,6 +81,17 @@ class AppWorker(Worker):
 
     def is_ready(self) -> bool:
         return super().is_ready() and self._backend.can_claim()
+
+    def _stop_if_directory_deleted(self) -> None:
+        """Exit with an error if no retry can start the app, so that a service manager starts the current release."""
+        try:
+            Path.cwd()
+        except FileNotFoundError:
+            self._start_failure = WorkerError(
+                "the app cannot start because its directory was deleted",
+                hint="restart this command in the current release; in a deploy, do that before deleting the old one",
+            )
+            asyncio.get_running_loop().call_soon(self.stop)  # deferred, because this runs in a backend callback
 
     async def _watch(self, known: set[tuple[str, int]]) -> None:
         while True:

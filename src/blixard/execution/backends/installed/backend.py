@@ -7,7 +7,7 @@ import logging
 import os
 import sys
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -75,6 +75,8 @@ class AppBackend(AttemptBackend[AppAttempt]):
         self.log = log or AppLog(environment)
         self.name = ""
         """The app's name, which the first process reports."""
+        self.on_start_failure: Callable[[], None] = lambda: None
+        """Called whenever a process fails to start."""
         self._options, self._environment = options, dict(environment)
         os.umask(umask := os.umask(0o077))
         self._argv = (*module_command(ENTRY), options.reference, str(umask))
@@ -339,6 +341,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
                 self._starting.set_exception(ConfigError(message, hint=error.hint))
             else:
                 logger.error("%s\nretrying in %g s", message, self._backoff)
+        self.on_start_failure()
         error = AttemptError(type="AppUnavailable", message=summary, hint="see the worker's log")
         while pool.waiting:
             self._finish(pool.waiting.popleft(), _postponed_outcome(error, self._backoff))

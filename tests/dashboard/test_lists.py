@@ -25,6 +25,7 @@ from blixard.protocol.boxes import CreateSandboxRequest, SandboxView
 from blixard.sandboxes.records import SandboxRecord
 from blixard.server.dashboard.pages import workers
 from tests.support.pages import COMMAND, UI, show
+from tests.support.timezones import installed_zone
 from tests.unit.server.api.harness import OFFER, Api
 
 
@@ -174,6 +175,14 @@ async def test_schedules_say_in_words_when_they_are_due(api: Api) -> None:
     assert "At 03:00 on Monday through Friday (Europe/Berlin)" in text
     assert "then 20" in text
     assert "Every 5 min" in text
+
+
+async def test_schedule_with_a_lost_time_zone_is_shown(api: Api, tmp_path) -> None:
+    with installed_zone(tmp_path) as zone:
+        schedule = {"spec": {"name": "x", "payload": COMMAND}, "timing": {"cron": "0 3 * * *", "timezone": zone}}
+        await api.trusted.put("/schedules/nightly", json={"schedule": schedule})
+    for page in ("schedules", "schedules/nightly"):
+        assert f"({zone})" in await show(api, page)
 
 
 async def test_workers_show_virtual_machines_of_their_namespace(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:

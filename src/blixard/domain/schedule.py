@@ -179,12 +179,10 @@ def _check_interval(every: int) -> None:
 
 def get_timezone(name: str) -> ZoneInfo:
     """Return the named time zone, or raise ``InvalidRequest`` with the closest match as a hint."""
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
-
-    try:
-        return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    zone = _load_timezone(name)
+    if zone is None:
         import difflib
+        from zoneinfo import available_timezones
 
         close = difflib.get_close_matches(name[:80], available_timezones(), n=1)
         suggestion = f"did you mean {close[0]}? " if close else ""
@@ -192,7 +190,22 @@ def get_timezone(name: str) -> ZoneInfo:
             f"unknown time zone {name[:80]!r}",
             field="timing.timezone",
             hint=f"{suggestion}use an IANA name such as Europe/Berlin or UTC",
-        ) from None
+        )
+    return zone
+
+
+def lacks_timezone(timing: Timing) -> bool:
+    """Return whether this host cannot load the time zone that a stored timing needs, as after a system upgrade."""
+    return timing.cron is not None and _load_timezone(timing.timezone) is None
+
+
+def _load_timezone(name: str) -> ZoneInfo | None:
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+    try:
+        return ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        return None
 
 
 def iter_ticks(timing: Timing, after: int, *, anchor: int) -> Iterator[int]:

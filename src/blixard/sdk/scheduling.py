@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from blixard.client.async_client import AsyncClient
 from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing
-from blixard.errors import Forbidden, InvalidRequest
+from blixard.errors import Forbidden, InvalidRequest, ScheduleNotFound
 from blixard.protocol.schedules import ScheduleView
 from blixard.sdk.options import SCHEDULE_POLICIES, JobOptions
 from blixard.sdk.submitting.arguments import check_signature
@@ -107,7 +108,8 @@ async def sync_schedules(
     undeclared = [name for name, view in stored.items() if view.source == source and name not in declared]
     if prune:
         for name in undeclared:
-            await client.schedules.remove(name)
+            with contextlib.suppress(ScheduleNotFound):  # Several hosts may deploy at the same time.
+                await client.schedules.remove(name)
     elif undeclared:
         report(
             f"the app {source} no longer declares these schedules, which keep running their old code unless they are "

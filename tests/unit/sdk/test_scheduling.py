@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -9,8 +10,11 @@ from typing import Any
 
 import pytest
 
-from blixard import App
+from blixard import App, open_client
 from blixard.errors import Conflict, InvalidRequest
+from blixard.sdk.scheduling import sync_schedules
+from tests.support import shell
+from tests.support.timezones import installed_zone
 from tests.unit.sdk import jobs
 
 
@@ -169,3 +173,30 @@ def test_sync_keeps_manual_policies(app, caplog):
     assert "keeps overlap=skip" in caplog.text
     view = redeclare(app, overlap="allow")
     assert (view.overlap, view.source) == ("allow", "shop")
+
+
+def test_hosts_sync_and_prune_at_the_same_time(app, tmp_path):
+    """Compare taskforcesh/bullmq#3381."""
+    for name in ("kept", "old"):
+        app.job(schedule="@yearly", name=name)(jobs.process_id)
+    before, _ = app.sync_schedules()
+    functions = [app.job(schedule="@yearly", name=name, retries=1)(jobs.process_id) for name in ("kept", "new")]
+
+    async def deploy():
+        async with open_client(data_dir=tmp_path / "data") as client:
+            await asyncio.gather(*(sync_schedules("shop", functions, client, prune=True) for _ in range(4)))
+
+    asyncio.run(deploy())
+    kept, new = app.client.schedules.list().schedules
+    assert (kept.id, kept.next_at, kept.spec.retry.retries) == (before.id, before.next_at, 1)
+    assert (new.name, new.state) == ("new", "active")
+
+
+@pytest.mark.integration
+def test_commands_show_a_zone_that_this_host_lacks(app, tmp_path):
+    with installed_zone(tmp_path) as zone:
+        app.job(schedule="@yearly", timezone=zone, name="report")(jobs.process_id)
+        app.sync_schedules()
+    shown = shell.run(tmp_path, "schedule", "show", "report")
+    assert shown.returncode == 0, shown.stderr
+    assert zone in shown.stdout

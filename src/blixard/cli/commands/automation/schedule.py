@@ -23,7 +23,15 @@ from blixard.cli.run.target import parse_target
 from blixard.cli.views.job_view import format_fields
 from blixard.client.async_client import AsyncClient
 from blixard.domain.job_io.log import to_single_line
-from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing, check_schedule, find_long_step
+from blixard.domain.schedule import (
+    MissedPolicy,
+    OverlapPolicy,
+    Schedule,
+    Timing,
+    check_schedule,
+    find_long_step,
+    lacks_timezone,
+)
 from blixard.domain.text.quantities import format_duration, plural
 from blixard.domain.text.spec_text import describe_call
 from blixard.errors import Forbidden, InvalidRequest, ScheduleNotFound
@@ -196,7 +204,7 @@ def _format_next_run(view: ScheduleView) -> str:
 def _format_in_both_zones(at: dt.datetime | None, timing: Timing) -> str:
     """Format a time in the local time zone, and also in the schedule's if that differs."""
     local = format_time(at)
-    if at is None or timing.cron is None:
+    if at is None or timing.cron is None or lacks_timezone(timing):
         return local
     zoned = at.astimezone(ZoneInfo(timing.timezone))
     if zoned.utcoffset() == at.astimezone().utcoffset():

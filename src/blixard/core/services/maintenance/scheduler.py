@@ -15,8 +15,8 @@ from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository, ScheduleUpdate, StoredSchedule
 from blixard.domain.clock import Clock
 from blixard.domain.job_limits import is_class_cap_error
-from blixard.domain.schedule import DueTicks, OverlapPolicy, due_ticks
-from blixard.errors import CallerError, ConstraintFailed, StoreFull
+from blixard.domain.schedule import DueTicks, OverlapPolicy, due_ticks, lacks_timezone
+from blixard.errors import BlixardError, CallerError, ConstraintFailed, StoreFull, Unavailable
 from blixard.telemetry import Logger
 
 
@@ -39,11 +39,11 @@ class Scheduler:
     async def run_once(self) -> dict[str, int]:
         """Process due ticks, and return the numbers of ticks fired and skipped.
 
-        A tick that is refused for a full disk or for ``MAX_CLASSES`` stays due. ``StoreFull`` is then raised after the
-        other schedules.
+        A tick stays due if the disk is full, ``MAX_CLASSES`` is reached or its time zone is missing. The error is then
+        raised after the other schedules.
         """
         counts = {"ticks_fired": 0, "ticks_skipped": 0}
-        refused: dict[str, StoreFull] = {}
+        refused: dict[str, BlixardError] = {}
         for _ in range(self._config.max_steps):
             now = self._clock.now()
             next_at = await self.next_at()
@@ -54,6 +54,9 @@ class Scheduler:
             if not due:
                 break
             for stored in due:
+                if lacks_timezone(stored.schedule.timing):
+                    refused[stored.id] = await self._report_missing_timezone(stored)
+                    continue
                 try:
                     advance = await self._fire(stored, now)
                 except StoreFull as error:
@@ -69,6 +72,12 @@ class Scheduler:
     async def next_at(self) -> int | None:
         """Return the time of the next tick, or None if no schedule is active."""
         return await self._schedules.next_at()
+
+    async def _report_missing_timezone(self, stored: StoredSchedule) -> Unavailable:
+        zone = stored.schedule.timing.timezone
+        problem = f"the server cannot load the time zone {zone}; install it, or give the schedule another one"
+        await self._schedules.set_problem(stored, problem)
+        return Unavailable(f"schedule {stored.name!r} cannot fire: {problem}")
 
     async def _fire(self, stored: StoredSchedule, now: int) -> ScheduleUpdate | None:
         """Process a schedule's due ticks. Return None if another process got there first."""

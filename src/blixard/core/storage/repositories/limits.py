@@ -132,7 +132,7 @@ class LimitRepository(Repository):
             "when_over": rule.when_over,
             "now": now,
         }
-        await self._database.write(self._sql["set_limit"], params)
+        await self._database.transaction([(self._sql["rescale_limit"], params), (self._sql["set_limit"], params)])
 
     async def remove(self, namespace: str, kind: str, name: str) -> bool:
         """Remove a limit; return whether it existed."""

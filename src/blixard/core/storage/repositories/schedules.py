@@ -114,6 +114,12 @@ class ScheduleRepository(Repository):
         }
         return bool(await self._database.write(self._sql["change_schedule"], params))
 
+    async def set_problem(self, schedule: StoredSchedule, problem: str) -> None:
+        """Record why a schedule does not fire. Its next tick or change clears the problem."""
+        if schedule.problem != problem:
+            params: Params = {"id": schedule.id, "revision": schedule.revision, "problem": problem}
+            await self._database.write(self._sql["set_schedule_problem"], params)
+
     async def remove(self, namespace: str, name: str) -> bool:
         return bool(await self._database.write(self._sql["remove_schedule"], {"namespace": namespace, "name": name}))
 

@@ -7,6 +7,13 @@ ON CONFLICT (namespace, kind, name) DO UPDATE SET
     when_over = excluded.when_over, updated_at = excluded.updated_at
 RETURNING id;
 
+-- name: rescale_limit
+-- Before set_limit: let the keys regain their spent tokens, at most :burst, at the new rate if that is sooner.
+UPDATE limit_keys SET full_at = :now + CAST(min(full_at - :now, min(:burst, (full_at - :now) * 1.0 / interval) * :interval) AS INTEGER)
+WHERE interval > 0 AND full_at > :now AND limit_id = (
+    SELECT id FROM limits AS l WHERE namespace = :namespace AND kind = :kind AND name = :name AND (l.interval <> :interval OR burst <> :burst)
+);
+
 -- name: remove_limit
 -- Remove a limit: jobs that name it run without it.
 DELETE FROM limits WHERE namespace = :namespace AND kind = :kind AND name = :name

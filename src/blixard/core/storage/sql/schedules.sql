@@ -13,6 +13,10 @@ UPDATE schedules SET
 WHERE id = :id AND revision = :revision
 RETURNING id;
 
+-- name: set_schedule_problem
+-- Record why a schedule does not fire, if it has not changed since it was read.
+UPDATE schedules SET problem = :problem WHERE id = :id AND revision = :revision;
+
 -- name: remove_schedule
 -- Remove a schedule; its jobs stay.
 DELETE FROM schedules WHERE namespace = :namespace AND name = :name RETURNING id;

@@ -10,7 +10,7 @@ import msgspec
 
 from blixard.domain.job import NewJob
 from blixard.domain.payload import CommandPayload
-from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing, iter_ticks
+from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing, iter_ticks, lacks_timezone
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.spec_text import describe_call, describe_options
 from blixard.errors import Conflict, InvalidRequest
@@ -51,6 +51,8 @@ async def show(request: PageRequest) -> Response:
 def _next_ticks(schedule: ScheduleView) -> list[dt.datetime]:
     if schedule.state is not ScheduleState.ACTIVE or schedule.next_at is None:
         return []
+    if lacks_timezone(schedule.timing):
+        return [schedule.next_at]
     first_tick = int(schedule.next_at.timestamp() * 1e6)
     others = itertools.islice(iter_ticks(schedule.timing, first_tick, anchor=first_tick), TICKS - 1)
     return [schedule.next_at, *(dt.datetime.fromtimestamp(tick / 1e6, tz=dt.UTC) for tick in others)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import functools
 
-from blixard.domain.schedule import Timing, next_tick
+from blixard.domain.schedule import Timing, lacks_timezone, next_tick
 from blixard.protocol import routes
 from blixard.protocol.schedules import MAX_RECENT_RUNS, RunScheduleRequest, SchedulesQuery, ScheduleView
 from blixard.server.api.http.response import Response
@@ -32,7 +32,7 @@ async def show(request: PageRequest) -> Response:
 
 def _second_tick(schedule: ScheduleView) -> dt.datetime | None:
     """Return the tick after the next one, or None for interval schedules, where it is obvious."""
-    if schedule.timing.cron is None or schedule.next_at is None:
+    if schedule.timing.cron is None or schedule.next_at is None or lacks_timezone(schedule.timing):
         return None
     tick = _tick_after(schedule.timing, int(schedule.next_at.timestamp() * 1e6))
     return None if tick is None else dt.datetime.fromtimestamp(tick / 1e6, tz=dt.UTC)

@@ -37,7 +37,26 @@ class QuotaRepository(Repository):
         """Change the limits that are not None; 0 removes one. Return whether the namespace exists."""
         encoded = encode({name: None if amount in {0, NO_RATE} else amount for name, amount in iter_limits(changes)})
         params: Params = {"namespace": namespace, "changes": encoded, "now": now}
-        return bool(await self._database.write(self._sql["set_quota"], params))
+        rescaling = await self._build_rescaling(namespace, changes.submissions, now) if changes.submissions else []
+        counts = await self._database.transaction([*rescaling, (self._sql["set_quota"], params)])
+        return counts[-1] > 0
+
+    async def _build_rescaling(self, namespace: str, rate: str, now: int) -> list[Write]:
+        """Build the writes that apply a new rate to the submissions that are not paid off yet."""
+        rows = await self._database.read(self._sql["find_submission_rate"], {"namespace": namespace})
+        if not rows:
+            return []
+        old_rate = as_text(rows[0][0])
+        bucket = token_bucket(LimitRule(rate=None if rate == NO_RATE else rate))
+        params: Params = {
+            "namespace": namespace,
+            "old_rate": old_rate,
+            "old_interval": token_bucket(LimitRule(rate=old_rate)).interval,
+            "interval": bucket.interval,
+            "burst": bucket.burst,
+            "now": now,
+        }
+        return [(self._sql["rescale_quota"], params)]
 
     async def list_states(self, unsized_mb: int, namespace: str = "") -> list[QuotaState]:
         """Return the quota and usage of one namespace, or of all if ``namespace`` is empty."""

@@ -6,6 +6,15 @@ WHERE :namespace = 'default' OR EXISTS (SELECT 1 FROM namespaces WHERE name = :n
 ON CONFLICT (namespace) DO UPDATE SET amounts = json_patch(amounts, :changes), updated_at = excluded.updated_at
 RETURNING namespace;
 
+-- name: find_submission_rate
+-- The rate of submissions that a quota allows, if it has one.
+SELECT amounts ->> 'submissions' FROM quotas WHERE namespace = :namespace AND amounts ->> 'submissions' IS NOT NULL;
+
+-- name: rescale_quota
+-- Before set_quota: pay off the submissions made at :old_rate, at most :burst, at the new rate if that is sooner.
+UPDATE quotas SET full_at = :now + CAST(min(full_at - :now, min(:burst, (full_at - :now) * 1.0 / :old_interval) * :interval) AS INTEGER)
+WHERE namespace = :namespace AND full_at > :now AND amounts ->> 'submissions' = :old_rate;
+
 -- name: list_quota_holders
 -- Running jobs of a namespace with their sizes, the longest lease first.
 SELECT l.id, r.cpus, r.memory_mb FROM jobs AS l INDEXED BY jobs_leased CROSS JOIN placement_classes AS r ON r.id = l.class_id

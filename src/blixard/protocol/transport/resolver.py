@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import socket
-
-from aiohttp.abc import AbstractResolver, ResolveResult
+from typing import TYPE_CHECKING
 
 from blixard.protocol.transport.opening import DaemonExecutor
+
+if TYPE_CHECKING:
+    from aiohttp.abc import AbstractResolver, ResolveResult
+else:
+    AbstractResolver = object  # aiohttp is slow to import.
 
 
 class DaemonResolver(AbstractResolver):
@@ -23,13 +27,13 @@ class DaemonResolver(AbstractResolver):
 
 
 def _look_up(host: str, port: int, family: int) -> list[ResolveResult]:
-    results = []
+    results: list[ResolveResult] = []
     flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     for found_family, _, protocol, _, address in socket.getaddrinfo(host, port, family, socket.SOCK_STREAM):
         ip = str(address[0])
         if found_family == socket.AF_INET6 and address[-1]:  # A link-local address needs its interface.
             ip = f"{ip}%{address[-1]!s}"
         results.append(
-            ResolveResult(hostname=host, host=ip, port=port, family=found_family, proto=protocol, flags=flags)
+            {"hostname": host, "host": ip, "port": port, "family": found_family, "proto": protocol, "flags": flags}
         )
     return results

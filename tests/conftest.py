@@ -47,7 +47,7 @@ for number, default in (
 # Sandboxes exit with their last client, so that no test leaves processes to the next. Tests of lingering override this.
 os.environ["BLIXARD_SANDBOX__LINGER"] = "0"
 
-# The S3 client refuses to start without certificates, and some tests create it directly. A minimal host has none.
+# The S3 client refuses to start without certificates, even for plain HTTP, and a minimal host has none.
 if ssl.get_default_verify_paths().cafile is None and not any(Path("/etc/ssl/certs").glob("*")):
     os.environ["SSL_CERT_FILE"] = certifi.where()
 

@@ -16,7 +16,7 @@ from obstore.store import MemoryStore, S3Store
 
 from blixard.core.storage.files import object_blobs
 from blixard.core.storage.files.object_blobs import ObjectBlobStore
-from blixard.errors import BlobNotFound, ConfigError, StoreFull, StoreUnavailable
+from blixard.errors import BlobNotFound, ConfigError, StoreFull
 from blixard.infrastructure import open_blob_store
 
 SLOW_DOWN = "<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
@@ -161,26 +161,12 @@ async def test_a_service_that_deletes_only_what_is_there_has_deleted_the_rest(cr
     assert deleted == ["post /blobs?delete http/1.1"] * 2
 
 
-@pytest.fixture
-def no_certificates(monkeypatch, tmp_path):
+async def test_missing_certificates_are_named(credentials, monkeypatch, tmp_path):
     (tmp_path / "empty.pem").touch()
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "empty.pem"))
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
-
-
-async def test_plain_http_needs_no_certificates(credentials, no_certificates, monkeypatch):
-    async with serving(lambda _: answer("200 OK", b"", 'ETag: "x"')) as url:
-        monkeypatch.setenv("AWS_ENDPOINT_URL", url)
-        await open_blob_store("s3://blobs/test").check()
-        assert os.environ["SSL_CERT_FILE"].endswith("empty.pem")
-        monkeypatch.delenv("AWS_ALLOW_HTTP")
-        with pytest.raises((ConfigError, StoreUnavailable)):
-            await open_blob_store("s3://blobs/test").check()
-
-
-async def test_https_names_the_missing_certificates(credentials, no_certificates, monkeypatch):
     async with serving(lambda _: b"") as url:
-        monkeypatch.setenv("AWS_ENDPOINT_URL", url.replace("http", "https"))
+        monkeypatch.setenv("AWS_ENDPOINT_URL", url)
         with pytest.raises(ConfigError) as refused:
             open_blob_store("s3://blobs/test")
     assert "ca-certificates" in refused.value.hint

@@ -13,7 +13,6 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import obstore
 from obstore.exceptions import BaseError, NotFoundError, PermissionDeniedError, UnauthenticatedError
@@ -37,9 +36,6 @@ from blixard.domain.rules.limits import MAX_BLOB_BYTES, MAX_QUARANTINE_SECONDS
 from blixard.errors import BlobNotFound, ConfigError, StoreUnavailable
 from blixard.filesystem import translate_os_errors, write_all
 
-if TYPE_CHECKING:
-    from obstore.store import RetryConfig
-
 RENEW_SECONDS = 3600.0
 """Newer blobs need no timestamp refresh, since blobs are kept for at least a day."""
 _RENEWED = "renewed"
@@ -60,43 +56,28 @@ _MISSING_KEY_MARKER = "(code: NoSuchKey)"
 """Part of obstore's error message when a service such as Garage is asked to delete a missing object."""
 _PERMANENT_ERROR = re.compile(r"status (code: )?4(?!08|29)\d\d|configured region")
 """Matches obstore's messages for permanent errors, such as a wrong region, that are not worth retrying."""
-_NO_CERTIFICATES_MARKER = "No CA certificates"
-"""Part of obstore's error message on a host without any."""
-_ENDPOINT_VARIABLE = re.compile(r"(AWS|AZURE|AZURE_STORAGE)_ENDPOINT(_URL|_URL_S3)?")
 
 
 def open_object_store(url: str) -> ObjectBlobStore:
     """Return the store at a URL such as ``s3://bucket/prefix``. Raises ``ConfigError``."""
     try:
-        return ObjectBlobStore(_create_client(url))
+        return ObjectBlobStore(
+            from_url(
+                url,
+                retry_config={
+                    "max_retries": _RETRIES,
+                    "retry_timeout": dt.timedelta(seconds=_RETRY_SECONDS),
+                    "backoff": {"max_backoff": _MAX_BACKOFF},
+                },
+            )
+        )
     except (BaseError, ValueError) as error:
-        reason = str(error)
-        hint = "use a directory, or a URL such as s3://bucket/prefix"
-        if _NO_CERTIFICATES_MARKER in reason:
-            reason = "this host has no CA certificates"
-            hint = "install the package ca-certificates, or set SSL_CERT_FILE to the certificate of the store's CA"
-        raise ConfigError(f"{url!r} cannot be used for blobs: {reason}", hint=hint) from error
-
-
-def _create_client(url: str) -> ObjectStore:
-    retries: RetryConfig = {
-        "max_retries": _RETRIES,
-        "retry_timeout": dt.timedelta(seconds=_RETRY_SECONDS),
-        "backoff": {"max_backoff": _MAX_BACKOFF},
-    }
-    try:
-        return from_url(url, retry_config=retries)
-    except BaseError as error:
-        if _NO_CERTIFICATES_MARKER not in str(error) or not _has_http_endpoint():
-            raise
-    from blixard.core.storage.files.trust_roots import placeholder_certificates  # cryptography is slow to import.
-
-    with placeholder_certificates():
-        return from_url(url, retry_config=retries)
-
-
-def _has_http_endpoint() -> bool:
-    return any(value.startswith("http://") for name, value in os.environ.items() if _ENDPOINT_VARIABLE.fullmatch(name))
+        if "No CA certificates" in str(error):
+            message = "the client for object stores needs CA certificates, even for plain HTTP, and this host has none"
+            raise ConfigError(message, hint="install the package ca-certificates, or set SSL_CERT_FILE") from error
+        raise ConfigError(
+            f"{url!r} cannot be used for blobs: {error}", hint="use a directory, or a URL such as s3://bucket/prefix"
+        ) from error
 
 
 class ObjectBlobStore:

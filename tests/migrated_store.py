@@ -1,15 +1,17 @@
 """Quick ways to get a store with the current schema. Applying the migrations one by one takes longer than most tests.
 
-As a pytest plugin, this module migrates one database per process and copies it into each database in memory. Other
-stores run the migrations as usual, unless a fixture uses the functions here.
+As a pytest plugin, this module migrates one database per process and copies it into each new SQLite database that the
+process opens. Subprocesses and clusters run the migrations as usual, unless a fixture uses the functions here.
 """
 
 from __future__ import annotations
 
 import functools
+import os
+import tempfile
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from importlib.resources import files
 from pathlib import Path
 from typing import ClassVar
@@ -19,31 +21,55 @@ import pytest
 
 from blixard.core.storage.sqlite import database
 from blixard.core.storage.sqlite.migrator import Migration, load_migrations, migrate
+from blixard.errors import BlixardError
 from blixard.filesystem import make_private_directory
 
 RESTORED_SCHEMA_VERSION = 1
+MIGRATIONS = files("blixard.core.storage") / "migrations"
+STORE_TESTS = (
+    "tests/conformance/storage/",
+    "tests/faults/test_power_loss.py",
+    "tests/faults/test_single_submissions.py",
+    "tests/faults/test_store_faults.py",
+    "tests/unit/core/storage/",
+)
+"""Tests of the database file itself, which the product must therefore create."""
 
 
 @functools.cache
 def product_migrations() -> tuple[Migration, ...]:
-    return load_migrations(files("blixard.core.storage") / "migrations")
+    return load_migrations(MIGRATIONS)
 
 
 @functools.cache
-def migrated_content() -> bytes:
+def migrated_content(auto_vacuum: str = "NONE") -> bytes:
     with closing(apsw.Connection(database.MEMORY)) as connection:
         database.configure_connection(connection)
+        connection.pragma("auto_vacuum", auto_vacuum)
         migrate(connection, product_migrations(), applied_at=0)
         return connection.serialize("main")
 
 
 def copy_migrated_store(path: Path) -> Path:
-    """Create a migrated database at the path, unless there is one."""
-    if not path.exists():
-        make_private_directory(path.parent)
-        path.touch(mode=0o600)
-        path.write_bytes(migrated_content())
+    """Create a migrated database at the path, unless there is one or the product would refuse to create it."""
+    # The product reports an unusable path when it opens the database.
+    with suppress(OSError, BlixardError):
+        if not path.exists():
+            make_private_directory(path.parent)
+            database.check_not_lost(path)
+            content = migrated_content(auto_vacuum="INCREMENTAL")
+            with tempfile.TemporaryDirectory(dir=path.parent) as directory:
+                copy = Path(directory, "copy")
+                copy.touch(mode=0o600)
+                copy.write_bytes(content)
+                os.link(copy, path)  # Atomic, and fails if another client has created the database meanwhile.
     return path
+
+
+def prepare_data_dir(data_dir: Path) -> None:
+    """Spare a server the migrations of a new data directory. One with content may be a node's, and stays as it is."""
+    if not any(data_dir.glob("*")):
+        copy_migrated_store(data_dir / "blixard.db")
 
 
 def merge_migrations(directory: Path) -> Path:
@@ -126,4 +152,19 @@ def _copy_databases_in_memory() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(database, "migrate", copy_or_migrate)
         patch.setattr("blixard.testing.storage.SqliteDatabase", RecycledDatabase)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _copy_database_files(request: pytest.FixtureRequest) -> Iterator[None]:
+    open_all = database.SqliteDatabase._open_all
+
+    def copy_and_open(store: database.SqliteDatabase) -> apsw.Connection:
+        if store._path != database.MEMORY and store._migrations == MIGRATIONS:
+            copy_migrated_store(Path(store._path))
+        return open_all(store)
+
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.nodeid.startswith(STORE_TESTS):
+            patch.setattr(database.SqliteDatabase, "_open_all", copy_and_open)
         yield

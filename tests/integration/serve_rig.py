@@ -67,8 +67,12 @@ def running(
     """Start a server and wait until it listens; kill it at the end if it still runs. Only root can choose a ``uid``."""
     _, *arguments = command(data_dir, server, worker=worker, others=others, program=program)
     as_user = [] if uid is None else ["-m", "tests.integration.ordinary_user", str(uid)]
-    from tests.support.processes import started  # The server runs this module, and its Python may lack psutil.
+    # The server runs this module, and its Python may lack pytest and psutil.
+    from tests.migrated_store import prepare_data_dir
+    from tests.support.processes import started
 
+    if uid is None and python == sys.executable:
+        prepare_data_dir(data_dir)
     with started([python, *as_user, *arguments], env={**os.environ, "PYTHONUNBUFFERED": "1"}) as (process, line):
         said = json.loads(line)
         yield Running(process, said["url"], Path(said["socket"]))

@@ -11,6 +11,8 @@ from typing import Any
 
 import msgspec
 
+from tests.migrated_store import prepare_data_dir
+
 BLIXARD = str(Path(sys.executable).parent / "blixard")
 PIXEL = base64.b64decode(
     "iVBORw0KGgoAAAANSUhEUgAAAAEAAAABCAYAAAAfFcSJAAAADUlEQVR42mNk+M9QDwADhgGAWjR9awAAAABJRU5ErkJggg=="
@@ -26,6 +28,7 @@ class Agent:
     ) -> None:
         self.directory = directory
         (directory / "project").mkdir(exist_ok=True)
+        prepare_data_dir(directory / "data")
         self._numbers = itertools.count(1)
         self.process = subprocess.Popen(
             [BLIXARD, "--data-dir", str(directory / "data"), "mcp", *options],

@@ -15,15 +15,20 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+from tests.tier_selection import selected_tiers
+
 DURATIONS = Path(__file__).with_name("durations.json")
 REPORTS = Path(__file__).parents[1] / "build/test-results/ci"
-MIN_SECONDS = 15
+MIN_SECONDS = 5
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if hasattr(config, "workerinput"):
-        seconds = json.loads(DURATIONS.read_text())
-        items.sort(key=lambda item: -seconds.get(item.nodeid.partition("::")[0], 0))
+        seconds: Counter[str] = Counter()
+        for session, durations in json.loads(DURATIONS.read_text()).items():
+            if set(session.split("+")) & set(selected_tiers(config)):
+                seconds.update(durations)
+        items.sort(key=lambda item: -seconds[item.nodeid.partition("::")[0]])
 
 
 def read_durations(report: Path) -> Counter[str]:
@@ -36,12 +41,12 @@ def read_durations(report: Path) -> Counter[str]:
 
 
 def main() -> None:
-    longest: Counter[str] = Counter()
-    for report in REPORTS.glob("*.xml"):
-        longest |= read_durations(report)
-    if not longest:
+    slow = {}
+    for report in sorted(REPORTS.glob("*.xml")):
+        durations = read_durations(report).most_common()
+        slow[report.stem] = {path: round(seconds) for path, seconds in durations if seconds >= MIN_SECONDS}
+    if not slow:
         sys.exit(f"There are no reports in {REPORTS}. Run .ci/run first.")
-    slow = {path: round(seconds) for path, seconds in longest.most_common() if seconds >= MIN_SECONDS}
     DURATIONS.write_text(json.dumps(slow, indent=2) + "\n")
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests import tiers
-from tests.release import find_unchecked_guarantees
+from tests.release import find_unchecked_guarantees, is_listed
 
 TESTS = Path(__file__).parent
 TIER_ERROR = pytest.StashKey[str]()
@@ -65,7 +65,7 @@ def tier_of(item: pytest.Item) -> str:
 
 
 def is_release(item: pytest.Item) -> bool:
-    return item.get_closest_marker("release") is not None
+    return item.get_closest_marker("release") is not None or is_listed(item.nodeid)
 
 
 def find_misplaced(config: pytest.Config, items: list[pytest.Item]) -> list[str]:

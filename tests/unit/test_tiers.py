@@ -1,5 +1,6 @@
 """Every test is in exactly one tier, CI runs all tiers, and it fails on a skipped test."""
 
+import fnmatch
 import os
 import re
 import shutil
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests import tiers
-from tests.release import find_unchecked_guarantees
+from tests.release import CELLS, find_unchecked_guarantees, is_listed
 
 ROOT = Path(__file__).parents[2]
 
@@ -45,6 +46,20 @@ def test_listed_functions_exist():
         defined = re.findall(r"def (test_\w+)", (ROOT / "tests" / path).read_text())
         assert set(functions) <= set(defined), path
         assert tiers.tier_of_path(path) == tiers.DEFAULT
+
+
+def test_listed_cells_name_existing_functions():
+    for path, patterns in CELLS.items():
+        defined = re.findall(r"def (test_\w+)", (ROOT / "tests" / path).read_text())
+        for pattern in patterns:
+            assert fnmatch.filter(defined, pattern.partition("[")[0]), (path, pattern)
+
+
+def test_a_pattern_selects_only_its_cells(monkeypatch):
+    monkeypatch.setitem(CELLS, "test_a.py", ("test_*[vm-*]",))
+    assert is_listed("tests/test_a.py::test_it[vm-1]")
+    assert not is_listed("tests/test_a.py::test_it[process-1]")
+    assert not is_listed("tests/test_b.py::test_it[vm-1]")
 
 
 def test_ci_runs_every_tier_once():

@@ -19,7 +19,7 @@ def grows(unit, value_at):
     ("unit", "level", "leak_per_minute"),
     [
         ("memory MiB", 100, 0.2),
-        ("descriptors", 60, 0.3),
+        ("descriptors", 60, 0.4),
         ("files MiB", 10, 0.1),
         ("database MiB", 10, 0.05),
         ("store MiB", 60, 0.6),

@@ -162,5 +162,5 @@ class Deployment:
                 view = client.cluster()
                 return condition(view) and view
 
-        with connect(self.urls[1]) as client:  # The first node may be suspended.
+        with connect(",".join(self.urls[1:])) as client:  # The first node may be suspended.
             return until(check, "the cluster has recovered", patience=TIMEOUT)

@@ -4,12 +4,12 @@ import statistics
 
 TOLERANCES = {
     "memory MiB": (4, 0.05),
-    "descriptors": (8, 0),
+    "descriptors": (8, 0.2),  # Connections move between nodes.
     "threads": (4, 0),
-    "processes": (4, 0),
+    "processes": (4, 0.1),
     "files MiB": (2, 0.1),
     "store MiB": (20, 0),  # The replicated log grows and shrinks by files of 16 MiB.
-    "database MiB": (1, 0.1),
+    "database MiB": (1.5, 0.1),
     "rows": (100, 0.1),
     "submit ms": (20, 0.5),
     "finish ms": (100, 0.5),

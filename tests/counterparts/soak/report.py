@@ -13,8 +13,10 @@ from tests.counterparts.soak.records import Records, read_lines
 
 MIN_LEVELING_SECONDS = 30 * 60
 """A shorter run is still warming up, so its levels are printed but not judged."""
-KEPT_LONGER = {"rows: audit", "rows: batches", "rows: batch_counts", "rows: history_minutes", "rows: sandboxes"}
-"""These rows are kept for hours or days, and ``tests/year`` checks them. They count toward the database's size."""
+SLOW_TABLES = ("audit", "batches", "batch_counts", "history_hours", "history_minutes", "job_signals", "sandboxes")
+"""Their rows are kept for hours or days, and a workflow's latest 10,000 signals for its whole run. They are judged only
+as part of the database's size.
+"""
 
 
 def print_row(name, *cells):
@@ -82,15 +84,17 @@ class Report:
         print_row("Medians" if is_judged else "Medians (too short a run to judge)", "quarter 2", "3", "4", "peak")
         for name, points in sorted(self._collect_series().items()):
             levels = find_levels(points, self._start, self._end)
+            is_child = "/" in name
             if levels is None:
-                if is_judged:
+                if is_judged and not is_child:
                     yield f"{name} was not measured in every quarter"
                 continue
             peak = max(value for _, value in points)
             grows = is_growing(name, levels)
-            if peak >= 50 or not name.startswith("rows"):
+            is_minor = is_child or name.startswith("threads") or (name.startswith("rows") and peak < 50)
+            if grows or not is_minor:
                 print_row(name, *map(float, levels), float(peak), "grows" if grows else "")
-            if grows and is_judged and name not in KEPT_LONGER:
+            if grows and is_judged and name.removeprefix("rows: ") not in SLOW_TABLES:
                 yield f"{name} grows from {levels[0]:.1f} to {levels[-1]:.1f}"
 
     def _find_errors(self):

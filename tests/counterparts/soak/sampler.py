@@ -20,15 +20,17 @@ DATABASE = "store/state_machine/db/hiqlite.db"
 
 
 def measure_processes(service, pid):
-    values = Counter()
-    with contextlib.suppress(psutil.NoSuchProcess):
-        for process in (psutil.Process(pid), *descendants(pid)):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                if time.time() - process.create_time() >= MIN_PROCESS_AGE:
-                    memory = process.memory_info()
-                    values[f"memory MiB: {service}"] += (memory.rss - memory.shared) / MIB  # without mapped files
-                    values[f"descriptors: {service}"] += process.num_fds()
-                    values[f"threads: {service}"] += process.num_threads()
+    """Measure each child as ``SERVICE/PID``. In a sum, a pool that grows and shrinks would hide a slow leak."""
+    values = {}
+    for each in (pid, *(child.pid for child in descendants(pid))):
+        name = service if each == pid else f"{service}/{each}"
+        with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+            process = psutil.Process(each)
+            if time.time() - process.create_time() >= MIN_PROCESS_AGE:
+                memory = process.memory_info()
+                values[f"memory MiB: {name}"] = (memory.rss - memory.shared) / MIB  # without mapped files
+                values[f"descriptors: {name}"] = process.num_fds()
+                values[f"threads: {name}"] = process.num_threads()
     return values
 
 

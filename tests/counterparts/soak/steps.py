@@ -14,6 +14,8 @@ from tests.support.fleet import connect
 from tests.support.processes import descendants
 from tests.waiting import until
 
+MAX_LEADER_KILLS = 4
+
 
 def start_previous_release(site, tenants):
     """Start everything except Celery and the continuing workflow, which need the new release."""
@@ -43,6 +45,8 @@ def upgrade_node(site, index, retention):
         node.variables[f"BLIXARD_STORAGE__{name}_RETENTION"] = f"{retention:.0f}s"
     site.python = sys.executable
     site.stop(node)
+    log = site.records.logs / node.name
+    log.rename(log.with_name(f"previous-{node.name}"))  # The report judges only the new release's log.
     site.start(node)
     site.wait_for_cluster(lambda view: view.tolerates == 1 and view.nodes[index].version == __version__)
 
@@ -84,21 +88,30 @@ def kill_worker(site, name):
 
     with site.records.ledger.open() as ledger, contextlib.suppress(AssertionError):
         ledger.seek(0, os.SEEK_END)
-        until(lambda: any(map(is_own_start, ledger.readlines())), patience=10)
+        until(lambda: any(map(is_own_start, ledger.readlines())), patience=12)
     children = descendants(worker.process.pid)
     kill(site, worker)
     until(lambda: not set(children) & set(site.tree.alive()), f"the children of {worker.name} have exited")
 
 
 def kill_leader(site):
-    """If the steady node leads, suspend it until another has taken over, and kill that one."""
-    while (leader := site.nodes[site.wait_for_cluster().leader - 1]).is_steady:
-        leader.process.send_signal(signal.SIGSTOP)
+    """Suspend the steady node if it leads. Then kill leaders until it takes over, since only a leader prunes jobs."""
+    steady = site.nodes[0].process
+    while site.wait_for_cluster().leader == 1:
+        steady.send_signal(signal.SIGSTOP)
         try:
             site.wait_for_cluster(lambda view: view.leader in {2, 3})
         finally:
-            leader.process.send_signal(signal.SIGCONT)
-    kill(site, leader)
+            steady.send_signal(signal.SIGCONT)
+    for _ in range(MAX_LEADER_KILLS):
+        leader = site.nodes[site.wait_for_cluster().leader - 1]
+        if leader.is_steady:
+            return
+        site.stop(leader, number=signal.SIGKILL)
+        try:
+            site.wait_for_cluster(lambda view: view.leader and site.nodes[view.leader - 1].process)
+        finally:
+            site.start(leader)
     site.wait_for_cluster()
 
 

@@ -20,4 +20,4 @@ def send(number, key):
 
 if __name__ == "__main__":
     django.setup()
-    pacing.repeat("celery", 2, send, outages=(OperationalError,))
+    pacing.repeat("celery", 3, send, outages=(OperationalError,))

@@ -1,4 +1,7 @@
-"""Runs maps in sandboxes, with one argument and result that is large enough for a blob."""
+"""Runs maps in sandboxes, each with one result that is large enough for a blob.
+
+The arguments are small, because large ones would take days to fill the 2 GiB of a worker's cache.
+"""
 
 import ledger
 import pacing
@@ -9,18 +12,18 @@ app = blixard.App("maps")
 
 
 @app.job(isolation="standard", limits=["pair"], allow_write=[ledger.PATH.parent])
-def reverse(key, text):
+def pad(key, width):
     ledger.work("map", key, 0.7)
-    return text[::-1]
+    return key.ljust(width)
 
 
 def send(number, key):
     keys = [f"{key}.{index}" for index in range(6)]
-    texts = [key.ljust(70_000), *keys[1:]]
+    widths = [70_000, 20, 30, 40, 50, 60]
     with ledger.submitting("map", *keys):
-        batch = reverse.submit_batch(keys, texts)
-    assert list(batch.results(ordered=True, timeout=300)) == [text[::-1] for text in texts], "wrong results"
+        batch = pad.submit_batch(keys, widths)
+    assert list(batch.results(ordered=True, timeout=300)) == list(map(str.ljust, keys, widths)), "wrong results"
 
 
 if __name__ == "__main__":
-    pacing.repeat("map", 8, send)
+    pacing.repeat("map", 10, send)

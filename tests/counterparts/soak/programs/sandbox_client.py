@@ -45,5 +45,5 @@ def send(number, key):
 if __name__ == "__main__":
     acknowledged = load_acknowledged()
     box = blixard.Sandbox.connect(GROUP)
-    pacing.repeat(KIND, 4, send)
+    pacing.repeat(KIND, 5, send)
     check_file()

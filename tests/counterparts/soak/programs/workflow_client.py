@@ -15,7 +15,7 @@ def send(number, key):
 
 if __name__ == "__main__":
     run = bank.account.submit(0)
-    pacing.repeat("workflow", 6, send, outages=())
+    pacing.repeat("workflow", 8, send, outages=())
     run.signal("close", key="close")
     balance = run.result()
     assert balance == len(deposits), f"counted {balance} of {len(deposits)} deposits"

@@ -6,18 +6,17 @@ the soak adds new ones, as on a server that has had this traffic all day.
 """
 
 import asyncio
+import itertools
 import sys
 import time
 from pathlib import Path
-
-import msgspec
 
 from blixard import JobSpec, Limit, LimitRule, NewJob, Share, SubmitRequest
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.core.storage.sqlite.database import SqliteDatabase
-from blixard.domain.lease import FinishedAttempt, SyncRequest
+from blixard.domain.lease import FinishedAttempt, StartedAttempt, SyncRequest
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload
 from blixard.domain.worker import Registration, WorkerOffer
@@ -35,14 +34,18 @@ async def submit(plane, jobs, **options):
     await plane.submissions.submit(NAMESPACE, SubmitRequest(spec=spec, jobs=jobs))
 
 
-async def complete_all(plane):
+async def complete_all(plane, clock):
     offer = WorkerOffer(capabilities=ALL_CAPABILITIES, slots=1000)
     registered = await plane.workers.register(NAMESPACE, Registration(name="old", offer=offer))
-    request = SyncRequest(session=registered.session, number=1, want=offer.slots)
+    numbers = itertools.count(1)
+
+    def sync(**fields):
+        return plane.workers.sync(NAMESPACE, SyncRequest(session=registered.session, number=next(numbers), **fields))
+
     outcome = Outcome(kind=OutcomeKind.COMPLETED)
-    while claimed := (await plane.workers.sync(NAMESPACE, request)).claimed:
-        finished = [FinishedAttempt(ref=each.ref, outcome=outcome) for each in claimed]
-        request = msgspec.structs.replace(request, number=request.number + 1, finished=finished)
+    while claimed := (await sync(want=offer.slots)).claimed:
+        await sync(started=[StartedAttempt(each.ref, clock.now()) for each in claimed])
+        await sync(finished=[FinishedAttempt(ref=each.ref, outcome=outcome) for each in claimed])
     await plane.workers.close(NAMESPACE, registered.session)
 
 
@@ -69,7 +72,7 @@ async def fill(directory, tenants):
     await use_limits(plane)
     for _ in range(10):
         await submit(plane, [NewJob()] * 1000)
-        await complete_all(plane)
+        await complete_all(plane, clock)
         clock.advance(4 * DAY)
         await plane.maintenance.update_history()
         await plane.maintenance.prune_now()
@@ -78,7 +81,7 @@ async def fill(directory, tenants):
         await submit(plane, [NewJob()], share=Share(tenant), limits=(Limit("tenant", tenant),))
         clock.advance(1)
         if number % 100 == 0 or number == tenants:
-            await complete_all(plane)
+            await complete_all(plane, clock)
     await plane.maintenance.update_history()
     await plane.close()
 

@@ -82,13 +82,13 @@ def kill_worker(site, name):
     kind = {"jobs": "map", "django": "django tenant", "celery": "celery once"}[name]
 
     def is_own_start(line):
-        # Sandboxed jobs carry the client's code, so only the others show which worker runs them.
-        is_own = name == "jobs" or f'"release": {site.release},' in line
-        return is_own and '"started"' in line and f'"{kind}"' in line
+        # Sandboxed jobs carry the client's code, so their release does not show which worker runs them.
+        is_own = ".restarted." in line or f'"release": {site.release},' in line
+        return is_own and '"event": "started"' in line and f'"{kind}"' in line
 
     with site.records.ledger.open() as ledger, contextlib.suppress(AssertionError):
         ledger.seek(0, os.SEEK_END)
-        until(lambda: any(map(is_own_start, ledger.readlines())), patience=12)
+        until(lambda: any(map(is_own_start, ledger.readlines())), patience=25)
     children = descendants(worker.process.pid)
     kill(site, worker)
     until(lambda: not set(children) & set(site.tree.alive()), f"the children of {worker.name} have exited")

@@ -18,10 +18,11 @@ def pad(key, width):
 
 
 def send(number, key):
-    keys = [f"{key}.{index}" for index in range(6)]
+    group = "steady" if number % 2 else "restarted"  # Otherwise the steady worker gets nearly all jobs.
+    keys = [f"{key}.{group}.{index}" for index in range(6)]
     widths = [70_000, 20, 30, 40, 50, 60]
     with ledger.submitting("map", *keys):
-        batch = pad.submit_batch(keys, widths)
+        batch = pad.options(labels={"group": group}).submit_batch(keys, widths)
     assert list(batch.results(ordered=True, timeout=300)) == list(map(str.ljust, keys, widths)), "wrong results"
 
 

@@ -46,6 +46,7 @@ _UNSEEN = {
     Capability.BULK: "modules without a machine test the same submit (TaskBackend)",
     Capability.SHORT_JOBS: "hundreds of jobs take a minute under emulation, and pass",
 }
+_DIFFERS = {"a run and its channel form cycles, which only the garbage collector frees": ["test_references"]}
 _SETTINGS = {"memory_mb": 160}
 """For machines of 256 MB."""
 _ALL = frozenset(Capability) - set(_UNSEEN)
@@ -55,6 +56,7 @@ HARNESSES = [
     BackendHarness(
         name="microvm-service",
         create=OwnMachines,
+        differs=_DIFFERS,
         program=script_program,
         isolation=Isolation.STANDARD,
         vm_mode=VmMode.SERVICE,
@@ -65,6 +67,7 @@ HARNESSES = [
     BackendHarness(
         name="microvm-script",
         create=OwnMachines,
+        differs=_DIFFERS,
         program=script_program,
         isolation=Isolation.MAXIMUM,
         capabilities=_ALL - _NO_FUNCTIONS - {Capability.LINES},
@@ -78,6 +81,7 @@ HARNESSES = [
     BackendHarness(
         name="microvm-command",
         create=OwnMachines,
+        differs=_DIFFERS,
         program=command_in_guest,
         teller=command_teller,
         isolation=Isolation.MAXIMUM,
@@ -93,6 +97,7 @@ HARNESSES = [
     BackendHarness(
         name="microvm-wasm",
         create=OwnMachines,
+        differs=_DIFFERS,
         program=python_in_wasm,
         teller=module_teller,
         isolation=Isolation.MAXIMUM,

@@ -40,6 +40,10 @@ class TaskAttempt(Attempt):
         super().__init__(execution, observer, grace)
         self.stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
+    def finish(self, outcome: Outcome) -> None:
+        super().finish(outcome)
+        self.runner = None  # The cycle would keep the job's arguments until a garbage collection, which is rare.
+
 
 class TaskRunner(abc.ABC):
     """Base class of single-use runners. Implements ``JobProcess``."""

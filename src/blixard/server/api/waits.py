@@ -75,6 +75,7 @@ class WaitingCalls:
             self._parked.discard(parked)
             if parked.watcher is not None:
                 parked.watcher.cancel()
+                parked.watcher = None  # Its traceback refers to ``parked``, and the cycle would keep the request.
         return await call(0.0)
 
     @contextlib.contextmanager

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 
 import pytest
 
 from blixard.domain.rules.limits import MAX_WAIT_SECONDS
 from blixard.server.api.http.asgi import Received
 from blixard.server.api.waits import ClientDisconnected, WaitingCalls
+from tests.support.garbage import without_collector
+from tests.waiting import until_async
 
 DEADLINE = 30.0
 
@@ -115,3 +118,14 @@ async def test_an_error_of_the_service_passes_through() -> None:
     with pytest.raises(LookupError):
         await waits.run(Client().receive, fail, 60.0)
     assert waits.parked == 0
+
+
+async def test_finished_wait_frees_its_request() -> None:
+    waits = WaitingCalls()
+    client = Client()
+    reference = weakref.ref(client)
+    with without_collector():
+        await waits.run(client.receive, lambda _: until_async(lambda: waits.watchers), 60.0)
+        del client
+        await until_async(lambda: not waits.watchers)
+        assert reference() is None

@@ -1,0 +1,13 @@
+"""Shows reference cycles. Servers and workers collect them so rarely that one per job holds much memory."""
+
+import contextlib
+import gc
+
+
+@contextlib.contextmanager
+def without_collector():
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()

@@ -186,6 +186,7 @@ def test_only_acks_late_runs_again(project, number):
     worker.send_signal(number)
     worker.wait(PATIENCE)
     project.start_worker("-c2", "--pool=threads")
+    assert len(list(project.home.glob("blixard-celery-*"))) == 1
     assert project.get(early) == "WorkerLostError"
     (project.home / "late").touch()
     assert project.get(late) == 2

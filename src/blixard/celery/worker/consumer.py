@@ -7,10 +7,8 @@ import math
 import os
 import signal
 import subprocess
-import tempfile
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 from celery.concurrency import prefork
 from celery.exceptions import WorkerShutdown
@@ -21,7 +19,7 @@ from blixard.celery.broker import parse_url
 from blixard.celery.messages import PROCESS_MODULE
 from blixard.celery.worker.handover import DIRECTORY_VARIABLE, save_worker
 from blixard.celery.worker.monitor import Monitor
-from blixard.celery.worker.shared import hold_directory
+from blixard.celery.worker.shared import create_directory
 from blixard.launch import module_command
 
 TICK_SECONDS = 0.05
@@ -70,8 +68,7 @@ class Consumer:
 
     def start(self) -> None:
         """Run until Celery's signal handlers request a shutdown, or the Blixard worker exits."""
-        directory = Path(self._resources.enter_context(tempfile.TemporaryDirectory(prefix="blixard-celery-")))
-        self._resources.enter_context(hold_directory(directory))
+        directory = self._resources.enter_context(create_directory())
         save_worker(self.controller, directory)
         monitor = Monitor(parse_url(self.app.conf.broker_read_url), self.controller, directory)
         monitor.start()

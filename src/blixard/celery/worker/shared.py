@@ -8,7 +8,9 @@ import hashlib
 import itertools
 import multiprocessing
 import os
+import shutil
 import struct
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,15 +22,32 @@ from blixard.celery.revocations import Revocation
 
 MAX_LATENESS_SECONDS = 1.0
 """How long after its reserved time a task may still wait for its turn in a process."""
+_PREFIX = "blixard-celery-"
+_REVOCATIONS = "revoked"
 _TIMES = struct.Struct("dd")
 
 
 @contextlib.contextmanager
-def hold_directory(directory: Path) -> Iterator[None]:
-    """Lock a directory, which keeps systemd-tmpfiles from deleting its old files."""
-    descriptor = os.open(directory, os.O_RDONLY)
+def create_directory() -> Iterator[Path]:
+    """Yield a temporary directory. Its lock keeps other workers and systemd-tmpfiles from deleting its files."""
+    _remove_leftovers()
+    with tempfile.TemporaryDirectory(prefix=_PREFIX) as name, _lock(Path(name), fcntl.LOCK_EX):
+        yield Path(name)
+
+
+def _remove_leftovers() -> None:
+    """Remove the directories of this user's killed workers. A directory is empty until its worker has locked it."""
+    for path in Path(tempfile.gettempdir()).glob(f"{_PREFIX}*"):
+        with contextlib.suppress(OSError), _lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB):
+            if path.stat().st_uid == os.geteuid() and (path / _REVOCATIONS).exists():
+                shutil.rmtree(path)
+
+
+@contextlib.contextmanager
+def _lock(directory: Path, mode: int) -> Iterator[None]:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        fcntl.flock(descriptor, mode)
         yield
     finally:
         os.close(descriptor)
@@ -49,7 +68,7 @@ class RevocationFile:
     """All current revocations. The main process writes them, and task processes check them before each task."""
 
     def __init__(self, directory: Path) -> None:
-        self._path = directory / "revoked"
+        self._path = directory / _REVOCATIONS
         self._modified = 0
         self._ids: set[str] = set()
 

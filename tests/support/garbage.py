@@ -1,4 +1,4 @@
-"""Shows reference cycles. Servers and workers collect them so rarely that one per job holds much memory."""
+"""Shows reference cycles. Servers and workers collect them once a minute, so one per job holds much memory."""
 
 import contextlib
 import gc

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 from blixard.config.settings import Settings
+from blixard.garbage import schedule_collections
 from blixard.server.api.server import BoundAddresses, Server
 from blixard.upgrade_guard import preload_modules
 
@@ -67,6 +68,7 @@ async def _run(server: Server, on_ready: Callable[[BoundAddresses], None], stop:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if starting.done():
             gc.freeze()  # Startup objects are never freed, and scanning them would cause occasional 15 ms GC pauses.
+            schedule_collections()
             on_ready(starting.result())
             broken = asyncio.create_task(server.wait_for_failure(), name="broken")
             tasks += broken, asyncio.create_task(preload_modules(PRELOADED_MODULES), name="preload modules")

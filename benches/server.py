@@ -75,7 +75,7 @@ def measure_workers(bench: Bench) -> str:
         for suffix, venv in get_versions().items()
         for count in (2, 200)
     }
-    results = bench.measure(cases, turns=3, seconds=60)
+    results = bench.measure(cases, turns=7, seconds=280)
     few, many, old = "2 workers", "200 workers", f"200 workers {RELEASE}"
     return format_table(
         ["Server's CPU time per job", few, many, "Ratio", f"{many}, ratio to {RELEASE}"],

@@ -1,9 +1,11 @@
 """How the backend of installed apps assigns jobs to processes."""
 
 import asyncio
+import signal
 from collections import Counter
 
 import pytest
+import uvloop
 
 from blixard.errors import ConfigError
 from blixard.execution.backends.contract import StopReason
@@ -207,3 +209,18 @@ async def test_wrong_reference(tmp_path, reference, message):
     with pytest.raises(ConfigError, match=message):
         async with started(tmp_path, reference):
             pass
+
+
+def test_exit_with_unread_commands_is_noticed(tmp_path):
+    async def kill_repeatedly():
+        async with started(tmp_path) as backend:
+            (process,) = backend._list_processes()
+            process._supervisor.send_signal(signal.SIGSTOP)
+            for _ in range(5):
+                process.kill()
+            process._supervisor.send_signal(signal.SIGCONT)
+            process._supervisor.wait(PATIENCE)  # The loop then finds the exit report and the reset together.
+            await asyncio.wait_for(process.exited.wait(), PATIENCE)
+            assert process.problem == "was killed by signal 9"
+
+    uvloop.run(kill_repeatedly())

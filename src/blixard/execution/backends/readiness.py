@@ -3,11 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import select
+import socket
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 One = TypeVar("One")
 Other = TypeVar("Other")
+
+
+def add_socket_reader(loop: asyncio.AbstractEventLoop, sock: socket.socket, read: Callable[[], None]) -> None:
+    """Call ``read`` whenever a Unix socket is readable. At EOF, it must remove the reader and close the socket.
+
+    A peer that exits with data unread resets the connection. uvloop then calls a reader only once more, so with
+    ``loop.add_reader`` it would miss the remaining messages and the EOF.
+    """
+    hangup = select.poll()
+    hangup.register(sock, select.POLLHUP)
+
+    def on_readable() -> None:
+        read()
+        while sock.fileno() >= 0 and hangup.poll(0):
+            read()
+
+    loop.add_reader(sock.fileno(), on_readable)
 
 
 async def wait_until_ready(descriptor: int, *, to_write: bool = False) -> None:

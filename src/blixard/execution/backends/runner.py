@@ -41,6 +41,7 @@ from blixard.execution.backends.packets import (
     send_packet,
 )
 from blixard.execution.backends.pipeline import Pipeline
+from blixard.execution.backends.readiness import add_socket_reader
 from blixard.execution.backends.reports import ReportPipe
 from blixard.execution.backends.sandbox.plan import SELF_CONTAINED
 from blixard.execution.backends.zygote.client import ZygoteClient
@@ -193,9 +194,9 @@ class Runner:
             for descriptor in child_ends.values():
                 os.close(descriptor)
         assert self._control is not None
+        add_socket_reader(self._loop, self._control, self._on_control_readable)
         # Pass file descriptors here and below. Given a socket object, the event loop internally raises an exception
         # whose message is expensive to build.
-        self._loop.add_reader(self._control.fileno(), self._on_control_readable)
         if self._channel is not None:
             self._loop.add_reader(self._channel.fileno(), self._on_channel_readable)
         if self.is_single_use:

@@ -34,6 +34,7 @@ from blixard.execution.backends.packets import (
     send_packet,
 )
 from blixard.execution.backends.pipeline import Pipeline
+from blixard.execution.backends.readiness import add_socket_reader
 from blixard.execution.backends.requests import build_executor_call
 from blixard.execution.backends.task_backend import TaskRunner
 from blixard.execution.backends.zygote.messages import KILL, Exited, Launch, SpawnFailed, decode_control
@@ -95,7 +96,7 @@ class AppProcess:
         self._reader = PacketReader(self._channel)
         self._channel.setblocking(False)
         self._loop.add_reader(self._channel.fileno(), self.receive)
-        self._loop.add_reader(self._control.fileno(), self._read_control)
+        add_socket_reader(self._loop, self._control, self._read_control)
         self._lines = listener.log.open_process_stream()
         os.set_blocking(self._output, False)
         self._loop.add_reader(self._output, self._read_output)

@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Callable, Sequence
 
 from blixard.execution.backends import linux
+from blixard.execution.backends.readiness import add_socket_reader
 from blixard.execution.backends.wasm.messages import (
     CONTROL_MESSAGE,
     CompileRequest,
@@ -59,7 +60,7 @@ class WasmProcess:
         self._killed = False
         self._unsent = bytearray()
         self._reader = ZygoteFrameReader()
-        loop.add_reader(sock.fileno(), self.read)
+        add_socket_reader(loop, sock, self.read)
 
     def request(self, request: RunRequest | CompileRequest, on_frame: FrameHandler) -> None:
         """Send a request. ``on_frame`` receives every frame until the next request."""

@@ -19,6 +19,7 @@ from blixard.sandboxes import keeper, messages
 from blixard.sandboxes.child import get_environment
 
 CONNECT_INTERVAL = 0.02
+CPU_SAMPLES = 5
 
 
 def keep(arguments: str) -> None:
@@ -97,4 +98,11 @@ class GuestSandboxAgent(keeper.SandboxAgent):
 def _measure_cpu_time(command: messages.MeasureCpuTime) -> float:
     """Return the CPU time of the sandbox's programs, without that of the guest's kernel and agents."""
     del command
-    return int(Path(DAEMON_GROUP, "cpu.stat").read_bytes().split()[1]) / 1e6 - time.process_time()
+    # If the host preempts the VM between two readings, the guest charges the delay to this process in only one of them.
+    # An idle sandbox would then look busy. That error only lowers a sample, so the highest one is the most accurate.
+    return max(_sample_cpu_time() for _ in range(CPU_SAMPLES))
+
+
+def _sample_cpu_time() -> float:
+    total_microseconds = int(Path(DAEMON_GROUP, "cpu.stat").read_bytes().split()[1])
+    return total_microseconds / 1e6 - time.process_time()

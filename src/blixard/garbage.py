@@ -1,22 +1,45 @@
-"""Periodic garbage collection for servers and workers.
+"""Keep servers and workers from holding memory that they no longer use.
 
-Python collects after a number of allocations, whatever their size, and the command line raises that number. Without a
-timer, reference cycles could hold the arguments and secrets of finished jobs for hours.
+Python collects garbage after a number of allocations, whatever their size, and the command line raises that number.
+Without a timer, reference cycles could hold the arguments and secrets of finished jobs for hours.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
+import os
 
 INTERVAL_SECONDS = 60.0
+MAX_ARENAS = 2
+_M_ARENA_MAX = -8  # malloc.h
+_libc = ctypes.CDLL(None)
+_HAS_GLIBC = hasattr(_libc, "gnu_get_libc_version")
+
+
+def limit_malloc_arenas() -> None:
+    """Make later threads share glibc's heaps, unless ``MALLOC_ARENA_MAX`` sets another limit.
+
+    By default there are up to eight heaps per CPU. Each keeps megabytes of free memory once one of its threads has
+    done something large, such as a snapshot, and ``malloc_trim`` does not release that part.
+    """
+    if _HAS_GLIBC and "MALLOC_ARENA_MAX" not in os.environ:
+        _libc.mallopt(_M_ARENA_MAX, MAX_ARENAS)
+
+
+def collect_garbage() -> None:
+    """Free reference cycles, and return free memory to the operating system."""
+    gc.collect()
+    if _HAS_GLIBC:
+        _libc.malloc_trim(0)
 
 
 def schedule_collections(interval: float = INTERVAL_SECONDS) -> None:
     """Collect garbage every ``interval`` seconds until the running event loop ends."""
 
     def collect() -> None:
-        gc.collect()
+        collect_garbage()
         schedule_collections(interval)
 
     asyncio.get_running_loop().call_later(interval, collect)

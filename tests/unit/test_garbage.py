@@ -1,10 +1,37 @@
-"""Servers and workers free reference cycles even if they allocate little."""
+"""Servers and workers release memory that they no longer use."""
 
+import subprocess
+import sys
 import weakref
 
 from blixard.garbage import schedule_collections
 from tests.support.garbage import without_collector
-from tests.waiting import until_async
+from tests.waiting import PATIENCE, until_async
+
+THREADS = """
+import threading, psutil
+from blixard import garbage
+
+def work():
+    with turn:
+        bytearray(4 << 20)
+    all_started.wait()
+
+garbage.limit_malloc_arenas()
+bytearray(8 << 20)  # From now on, glibc takes blocks up to this size from its heaps.
+before = psutil.Process().memory_info().rss
+turn = threading.Lock()
+all_started = threading.Barrier(8)
+threads = [threading.Thread(target=work) for _ in range(8)]
+for thread in threads:
+    thread.start()
+for thread in threads:
+    thread.join()
+blocks = [bytearray(1 << 20) for _ in range(64)]
+del blocks[:-1]
+garbage.collect_garbage()
+print((psutil.Process().memory_info().rss - before) >> 20)
+"""
 
 
 class Cycle:
@@ -20,3 +47,9 @@ async def test_cycles_are_freed_repeatedly():
             alive.add(Cycle())
             assert alive
             await until_async(lambda: not alive, "the cycle is freed")
+
+
+def test_free_memory_is_returned(monkeypatch):
+    monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
+    retained_mib = int(subprocess.check_output([sys.executable, "-c", THREADS], timeout=PATIENCE))
+    assert retained_mib < 16

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import msgspec
 
-from blixard.core.services.dispatch.placement import MAX_IDLE_LANES, PlacementService
+from blixard.core.services.dispatch.placement import MAX_IDLE_LANES, SPEC_CACHE_TTL, PlacementService
 from blixard.core.storage.repositories.placement import ClaimRules, Lane
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.rules.placement import FreeCapacity, PlacementClass
@@ -57,6 +57,21 @@ async def test_idle_lanes_are_evicted():
         repository.find_lanes.return_value = [Lane(lane, has_keys=False, needs=NEEDS)]
         await service.list_due_lanes()
     assert len(service.match_lanes(NAMESPACE, OFFER, ROOM)) == MAX_IDLE_LANES + 1
+
+
+async def test_old_specs_are_freed():
+    repository = AsyncMock()
+    repository.get_claim_rules.return_value = ClaimRules()
+    repository.list_due_lanes.return_value = {}
+    repository.find_specs.return_value = {1: encode_spec(make_spec())}
+    clock = FakeClock()
+    service = PlacementService(repository, clock)
+    await service.store(NAMESPACE, make_spec(), "", is_capped=False)
+    await service.get_specs([1])
+    for cached in (1, 0):
+        clock.advance(SPEC_CACHE_TTL / 2)
+        await service.list_due_lanes()
+        assert len(service._specs) == len(service._bodies) == cached
 
 
 async def test_specs_are_found_although_another_call_forgets_them_meanwhile() -> None:

@@ -78,3 +78,21 @@ def test_worker_exits_when_its_release_is_deleted(tmp_path_factory):
         assert "directory was deleted" in project.log
         project.work(cwd=current)
         assert project.shop.describe.submit().result(timeout=PATIENCE)["version"] == 2
+
+
+def test_server_keeps_jobs_when_its_release_is_deleted(tmp_path_factory):
+    """sidekiq/sidekiq#4005"""
+    with open_project(tmp_path_factory.mktemp("app")) as project:
+        release = project.home / "release"
+        release.mkdir()
+        shutil.copy(project.home / "shop.py", release)
+        server = project.work(command=("serve", "--port", "0", "--no-worker"), cwd=release)
+        until((release / "events").exists)
+        pid = project.shop.describe.submit().result(timeout=PATIENCE)["pid"]
+        shutil.rmtree(release)
+        psutil.Process(pid).kill()
+        until(lambda: "directory was deleted" in project.log)
+        waiting = project.shop.double.submit(2)
+        project.work()
+        assert waiting.result(timeout=PATIENCE) == 4
+        assert server.poll() is None

@@ -15,7 +15,7 @@ MAX_ID_LENGTH = 255
 MAX_NAME_LENGTH = 255
 MAX_ARGUMENTS_BYTES = 1 * MIB
 """Size of one job's encoded arguments. Larger input must be uploaded as a blob."""
-MAX_CALL_BYTES = 32 * MIB - 64 * KIB
+MAX_CALL_BYTES = 32 * MIB
 """Size of the arguments that a job receives, with blobs and other jobs' results. They must fit in one packet."""
 MAX_JOB_HEADERS_BYTES = 8 * KIB
 """Size of one job's headers as JSON. They are stored with each job and each of its children."""

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 MAX_INLINE_BYTES = 64 * 1024
 """Larger packets are sent as a memfd, because they would not fit in the socket buffer along with others."""
-MAX_PACKET_BYTES = 32 * 1024 * 1024
-"""Larger than any valid result. A bigger packet can only come from malicious code and is not read."""
+MAX_PACKET_BYTES = 33 * 1024 * 1024
+"""Larger than any valid call or result. A bigger packet can only come from malicious code and is not read."""
 MAX_DESCRIPTORS = 8
 _IN_MEMORY = b"M"
 _BLOCKING_FLAGS = int(socket.MSG_CMSG_CLOEXEC)

@@ -23,7 +23,7 @@ from blixard.domain.grants import Grants, InputFile
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.payload import FunctionPayload, ScriptPayload, WasmPayload
 from blixard.domain.requirements import Isolation, JobRequirements
-from blixard.domain.rules.limits import KIB
+from blixard.domain.rules.limits import KIB, MAX_CALL_BYTES
 from blixard.domain.spec import JobSpec
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends import shortage
@@ -623,3 +623,10 @@ async def test_relative_paths_of_granted_files_work(backend: ProcessBackend, job
         jobs.function("def job(): return open('data/deep/a.txt').read()", grants=grants), Ear()
     )
     assert bytes(outcome.result or b"") == b'"content"'
+
+
+async def test_largest_arguments_arrive(backend, jobs):
+    execution = jobs.function("def job(text): return len(text)")
+    length = MAX_CALL_BYTES - len('[[""],{}]')
+    arguments = msgspec.json.encode([["x" * length], {}])
+    assert value(await begin(backend, msgspec.structs.replace(execution, arguments=arguments))) == length

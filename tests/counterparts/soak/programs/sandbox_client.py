@@ -11,6 +11,7 @@ import ledger
 import pacing
 
 import blixard
+from blixard.errors import CommandFailed
 
 GROUP = sys.argv[1]
 KIND = f"sandbox {GROUP}"
@@ -27,9 +28,19 @@ def check_file():
     assert len(lines) == len(set(lines)), "a command ran twice"
 
 
+def append(key):
+    try:
+        box.commands.run(f"echo {key} >> keys", check=True)
+    except CommandFailed as error:
+        # A deploy pauses the sandbox, which interrupts a running command. Its key is then not acknowledged.
+        if GROUP == "restarted" and "the sandbox stopped" in str(error):
+            raise blixard.Unavailable(str(error)) from error
+        raise
+
+
 def send(number, key):
     with ledger.submitting(KIND, key):
-        box.commands.run(f"echo {key} >> keys", check=True)
+        append(key)
     acknowledged.add(key)
     ledger.record("finished", KIND, key)
     check_file()

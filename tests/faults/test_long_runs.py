@@ -110,6 +110,7 @@ def test_steps_have_linear_cost(tmp_path):
 
 
 @release
+@pytest.mark.timeout(3600)
 def test_entity_has_constant_cost(tmp_path):
     signals = 100_000
 

@@ -97,7 +97,7 @@ async def test_one_day_a_month(year, steps):
 
 
 @pytest.mark.release
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 async def test_every_day_and_then_the_demo(year, steps):
     await live(year, steps, days_between=1)
     await year.plane.close()

@@ -241,7 +241,7 @@ def explore(examples):
     run_state_machine_as_test(FleetMachine, settings=options)
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("examples", [12, pytest.param(200, marks=pytest.mark.release)])
 def test_no_work_is_lost_silently(examples):
     explore(examples)

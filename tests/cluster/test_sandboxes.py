@@ -96,17 +96,18 @@ async def test_sandboxes_survive_a_rolling_upgrade(tmp_path, monkeypatch):
     first, *others = nodes = [Machine(tmp_path, name) for name in ("one", "two", "three")]
     try:
         token = (await first.ask("cluster", "init", *first.place))["join_token"]["token"]
-        await first.serve()
+        await first.spawn(program(first.data_dir, "serve"), ready="listening on")
         for node in others:
             await node.call("cluster", "join", token, *node.place)
             await node.serve()
         await first.see(lambda view: view["tolerates"] == 1, "cluster", "status")
         await first.call("sandbox", "create", "report")
+        await first.call("sandbox", "exec", "report", "--", "sh", "-c", "echo kept > file")
         monkeypatch.delenv("PYTHONPATH")
         for number, node in enumerate(nodes, start=1):
             await node.stop()
             await node.spawn(program(node.data_dir, "serve"), ready="listening on")
             await first.see(lambda view, n=number: view["nodes"][n - 1]["version"] == __version__, "cluster", "status")
-        assert await nodes[2].call("sandbox", "exec", "report", "--", "echo", "works") == "works\n"
+        assert await nodes[2].call("sandbox", "exec", "report", "--", "cat", "file") == "kept\n"
     finally:
         await asyncio.gather(*(node.kill() for node in nodes))

@@ -1,4 +1,4 @@
-"""Keep servers and workers from holding memory that they no longer use.
+"""Keep servers, workers and apps' processes from holding memory that they no longer use.
 
 Python collects garbage after a number of allocations, whatever their size, and the command line raises that number.
 Without a timer, reference cycles could hold the arguments and secrets of finished jobs for hours.
@@ -35,11 +35,11 @@ def collect_garbage() -> None:
         _libc.malloc_trim(0)
 
 
-def schedule_collections(interval: float = INTERVAL_SECONDS) -> None:
-    """Collect garbage every ``interval`` seconds until the running event loop ends."""
+def schedule_collections() -> None:
+    """Collect garbage every ``INTERVAL_SECONDS`` until the running event loop ends."""
 
     def collect() -> None:
         collect_garbage()
-        schedule_collections(interval)
+        schedule_collections()
 
-    asyncio.get_running_loop().call_later(interval, collect)
+    asyncio.get_running_loop().call_later(INTERVAL_SECONDS, collect)

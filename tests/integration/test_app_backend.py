@@ -224,3 +224,24 @@ def test_exit_with_unread_commands_is_noticed(tmp_path):
             assert process.problem == "was killed by signal 9"
 
     uvloop.run(kill_repeatedly())
+
+
+CYCLES = """
+import gc, weakref, blixard.garbage
+
+blixard.garbage.INTERVAL_SECONDS = 0.1
+gc.set_threshold(0)
+
+@app.job
+def leave_cycle():
+    def cycle():
+        return cycle
+    weakref.finalize(cycle, os.mkdir, "freed")
+"""
+
+
+async def test_idle_process_frees_cycles(tmp_path):
+    (tmp_path / "shop.py").write_text(SOURCE + CYCLES)
+    async with started(tmp_path) as backend:
+        assert await results(backend, [call("leave_cycle")]) == [None]
+        await until_async((tmp_path / "freed").exists, "the cycle is freed")

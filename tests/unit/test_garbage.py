@@ -39,10 +39,11 @@ class Cycle:
         self.itself = self
 
 
-async def test_cycles_are_freed_repeatedly():
+async def test_cycles_are_freed_repeatedly(monkeypatch):
+    monkeypatch.setattr("blixard.garbage.INTERVAL_SECONDS", 0.1)
     alive = weakref.WeakSet()
     with without_collector():
-        schedule_collections(0.1)
+        schedule_collections()
         for _ in range(2):
             alive.add(Cycle())
             assert alive

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gc
 import inspect
 import logging
 import os
@@ -27,6 +28,7 @@ from blixard.execution.backends.installed.job import route_output
 from blixard.execution.backends.installed.main_thread import MainThread
 from blixard.execution.backends.installed.messages import READY_TAG, RUN_SERVICES, STOP
 from blixard.execution.backends.packets import send_packet
+from blixard.garbage import schedule_collections
 from blixard.greenlets import uses_gevent
 from blixard.job.step_errors import set_loader
 from blixard.sdk.app import App
@@ -125,6 +127,8 @@ class _Program:
     async def _serve(self, app: App, services: _Services, lifespan: AbstractAsyncContextManager[object]) -> None:
         async with lifespan:
             _reject_gevent()
+            if gc.isenabled():  # An app that disables the collector decides for itself when to run it.
+                schedule_collections()
             stopped = asyncio.Event()
             executor = AppExecutor(
                 self._channel, functools.partial(find_declared, app), self._concurrency, self._main_thread

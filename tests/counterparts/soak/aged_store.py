@@ -18,7 +18,8 @@ from blixard.core.storage.files.logs import LocalLogStore
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.lease import FinishedAttempt, StartedAttempt, SyncRequest
 from blixard.domain.outcome import Outcome, OutcomeKind
-from blixard.domain.payload import CommandPayload
+from blixard.domain.payload import CommandPayload, FunctionPayload
+from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.worker import Registration, WorkerOffer
 from blixard.testing.clock import FakeClock
 from blixard.testing.inline_worker import ALL_CAPABILITIES
@@ -27,15 +28,23 @@ NAMESPACE = "default"
 HOUR = 3600
 DAY = 24 * HOUR
 LIMITS = {"tenant": LimitRule(concurrency=1), "pair": LimitRule(concurrency=2), "api": LimitRule(rate="30/m", burst=2)}
+COMMAND = {"name": "old", "payload": CommandPayload(argv=("true",))}
+BILL = {
+    "name": "billing.bill",
+    "payload": FunctionPayload(function="tasks:bill"),
+    "requirements": JobRequirements(app="billing", isolation=Isolation.MINIMAL),
+}
+"""The job of new tenants. If old ones had smaller rows, the database would grow while they are replaced."""
+APP_LABELS = {"blixard-app": "yes", "blixard-installed": "billing"}
 
 
 async def submit(plane, jobs, **options):
-    spec = JobSpec(name="old", payload=CommandPayload(argv=("true",)), **options)
+    spec = JobSpec(**(COMMAND | options))
     await plane.submissions.submit(NAMESPACE, SubmitRequest(spec=spec, jobs=jobs))
 
 
-async def complete_all(plane, clock):
-    offer = WorkerOffer(capabilities=ALL_CAPABILITIES, slots=1000)
+async def complete_all(plane, clock, **labels):
+    offer = WorkerOffer(capabilities=ALL_CAPABILITIES, slots=1000, labels=labels)
     registered = await plane.workers.register(NAMESPACE, Registration(name="old", offer=offer))
     numbers = itertools.count(1)
 
@@ -77,11 +86,11 @@ async def fill(directory, tenants):
         await plane.maintenance.update_history()
         await plane.maintenance.prune_now()
     for number in range(1, tenants + 1):
-        tenant = f"old-{number}"
-        await submit(plane, [NewJob()], share=Share(tenant), limits=(Limit("tenant", tenant),))
+        tenant = f"old-{number:08}"
+        await submit(plane, [NewJob()], share=Share(tenant), limits=(Limit("tenant", tenant),), **BILL)
         clock.advance(1)
         if number % 100 == 0 or number == tenants:
-            await complete_all(plane, clock)
+            await complete_all(plane, clock, **APP_LABELS)
     await plane.maintenance.update_history()
     await plane.close()
 

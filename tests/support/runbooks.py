@@ -21,7 +21,7 @@ from tests.cluster.network import Network
 from tests.support import previous_release
 from tests.support.manual import Section
 from tests.support.processes import Daemon, run
-from tests.waiting import until_async
+from tests.waiting import PATIENCE, until_async
 
 DATA_DIR = "BLIXARD_STORAGE__DATA_DIR"
 JOB = """
@@ -101,7 +101,7 @@ class Host(Daemon):
                 address, path = source.split(":")
                 shutil.copy(self._site.find(address).locate(path), self.locate(target))
             case _:
-                code, out, err = await self.attempt(command)
+                code, out, err = await self.attempt(command, timeout=3 * PATIENCE)  # pip builds the package.
                 assert code == 0, f"{self.address}$ {command}\n{out}{err}"
                 return out
         return ""

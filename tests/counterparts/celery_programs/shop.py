@@ -46,6 +46,9 @@ def total(values, event="total"):
 
 @app.task(bind=True, autoretry_for=[OSError], default_retry_delay=0.1)
 def flaky(self):
+    # Celery sends a retry before it stores the state RETRY, which django-db would write over this attempt's result.
+    while count(f"retried {self.request.id}") < self.request.retries:
+        time.sleep(0.02)
     if self.request.retries < 2:
         raise OSError
     return self.request.retries
@@ -126,6 +129,11 @@ def crash_while_sending(signal, body, **_):
 @signals.worker_process_shutdown.connect
 def record_signal(signal, **_):
     record(signal.name)
+
+
+@signals.task_retry.connect
+def record_retry(request, **_):
+    record(f"retried {request.id}")
 
 
 @signals.task_revoked.connect

@@ -50,7 +50,15 @@ async def test_cycles_are_freed_repeatedly(monkeypatch):
             await until_async(lambda: not alive, "the cycle is freed")
 
 
+def measure_retained_mib():
+    return int(subprocess.check_output([sys.executable, "-c", THREADS], timeout=PATIENCE))
+
+
 def test_free_memory_is_returned(monkeypatch):
     monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
-    retained_mib = int(subprocess.check_output([sys.executable, "-c", THREADS], timeout=PATIENCE))
-    assert retained_mib < 16
+    assert measure_retained_mib() < 16
+
+
+def test_environment_overrides_arena_limit(monkeypatch):
+    monkeypatch.setenv("MALLOC_ARENA_MAX", "16")
+    assert measure_retained_mib() > 16

@@ -213,3 +213,16 @@ async def test_clocks_outlive_the_process_that_set_them(tmp_path: Path, clock: F
         assert (await after(second, clock, 30, bounded)).outcome is OutcomeKind.TIMED_OUT
     finally:
         await second.close()
+
+
+async def test_retry_delay_is_exact(plane, worker, clock, monkeypatch):
+    def read_running_clock():
+        clock.advance(0.001)
+        return FakeClock.now(clock)
+
+    (job_id,) = await submit(plane, spec=make_spec(retry=RETRY))
+    ref = await worker.claim_one()
+    monkeypatch.setattr(clock, "now", read_running_clock)
+    await worker.finish(ref, failed())
+    job = await view(plane, job_id)
+    assert (job.run_at - job.updated_at).total_seconds() == RETRY.delay

@@ -57,7 +57,7 @@ class JobCommandService:
         Each report is conditional on its attempt and session. Return the attempts whose outcomes were ignored because
         the session no longer held the lease.
         """
-        retry_at = await self._retry_times(request.finished)
+        delays = await self._retry_delays(request.finished)
         now = self._clock.now()
         updates: list[Coroutine[None, None, None]] = []
         if request.progress:  # Record progress first, since a finished attempt rejects it.
@@ -68,6 +68,7 @@ class JobCommandService:
         if not finished:
             await asyncio.gather(*updates)
             return []
+        retry_at = {ref: now + delay for ref, delay in delays.items()}
         finishing = self._leases.finish(namespace, request.session, finished, retry_at, now)
         if updates:
             _, ended = await asyncio.gather(asyncio.gather(*updates), finishing)
@@ -81,21 +82,20 @@ class JobCommandService:
         repeated = await self._leases.find_already_finished(request.session, stale)
         return [item.ref for item in stale if item.ref not in repeated]
 
-    async def _retry_times(self, finished: list[FinishedAttempt]) -> dict[AttemptRef, int]:
-        """Return when each failed attempt would be retried, if it has retries left."""
+    async def _retry_delays(self, finished: list[FinishedAttempt]) -> dict[AttemptRef, int]:
+        """Return the microseconds until each failed attempt would be retried, if it has retries left."""
         failed = {item.ref: item.outcome.error for item in finished if _is_delayed(item.outcome)}
         if not failed:
             return {}
         facts = await self._leases.get_retry_states(failed)
-        now = self._clock.now()
-        times = {}
+        delays = {}
         for ref, error in failed.items():
             if fact := facts.get((ref.namespace, ref.job_id)):
                 delay = fact.policy.delay_after(fact.failures + 1, self._clock.random())
                 if error is not None and error.retry_after is not None and error.retry_after >= 0:
                     delay = min(error.retry_after, MAX_DELAY_SECONDS)
-                times[ref] = now + int(delay * 1e6)
-        return times
+                delays[ref] = int(delay * 1e6)
+        return delays
 
     async def cancel_job(self, namespace: str, job_id: str) -> CancelReply:
         """Cancel a job, or the job of the running sandbox with this id. Idempotent.

@@ -99,23 +99,24 @@ class HostForwarder:
         self._lookup = lookup
         self._gateway = KeyGateway(keys, self._resolve_addresses, warn)
         self._connections: set[asyncio.Task[None]] = set()
+        self._closed = asyncio.Event()
         self._serving = asyncio.get_running_loop().create_task(self._serve(), name="sandbox connection forwarder")
 
     def close(self) -> asyncio.Task[None]:
         """Close all connections. The returned task finishes when they are closed."""
-        self._serving.cancel()
+        self._closed.set()  # A task that is cancelled before its first step would not clean up.
         return self._serving
 
     async def _serve(self) -> None:
         try:
             with contextlib.ExitStack() as stack:
                 for host, listener in zip(self._hosts, self._listeners, strict=bool(self._listeners)):
+                    if self._closed.is_set():
+                        return
                     accept = functools.partial(self._accept, host)
                     # Avoid ``async with``: since Python 3.12, exiting the block waits for all connections to close.
                     stack.callback((await asyncio.start_server(accept, sock=listener)).close)
-                await asyncio.Event().wait()
-        except asyncio.CancelledError:
-            pass  # cancelled by ``close``
+                await self._closed.wait()
         finally:
             for listener in self._listeners:
                 listener.close()
@@ -130,6 +131,9 @@ class HostForwarder:
         self.forward(host, reader, writer)
 
     def forward(self, host: Host, reader: ByteReader, writer: ByteWriter) -> None:
+        if self._closed.is_set():
+            writer.transport.abort()
+            return
         if len(self._connections) >= MAX_CONNECTIONS:
             self._warn(f"limit of {MAX_CONNECTIONS} open connections reached; closed a new connection to {host.name}")
             writer.transport.abort()
@@ -137,6 +141,7 @@ class HostForwarder:
         task = asyncio.get_running_loop().create_task(self._forward(host, reader, writer))
         self._connections.add(task)
         task.add_done_callback(self._connections.discard)
+        task.add_done_callback(lambda _: writer.transport.abort())
 
     async def _forward(self, host: Host, reader: ByteReader, writer: ByteWriter) -> None:
         far: asyncio.StreamWriter | None = None
@@ -147,9 +152,8 @@ class HostForwarder:
             if far is None:
                 self._warn(f"{host.name}:{host.port} cannot be reached: {error or 'timed out'}")
         finally:
-            for side in (writer, far):
-                if side is not None:
-                    side.transport.abort()
+            if far is not None:
+                far.transport.abort()
 
     async def _connect(self, host: Host) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to the host, using only addresses that have been validated. Raises ``OSError``."""

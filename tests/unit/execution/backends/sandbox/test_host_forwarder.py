@@ -7,6 +7,7 @@ import ipaddress
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import pytest
 
@@ -254,3 +255,24 @@ async def test_all_of_an_answer_arrives_at_a_slow_reader_that_has_said_its_last_
         writer.close()
         await forwarder.close()
     assert len(heard) == len(answer)
+
+
+async def test_immediate_close_releases_listeners():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        forwarder = HostForwarder([parse_host("db:5432")], [listener], print)
+        await asyncio.wait([forwarder.close()])
+        assert listener.fileno() == -1
+
+
+@pytest.mark.parametrize("iterations", range(3))
+async def test_connection_after_close_is_aborted(iterations):
+    host = parse_host("db:5432")
+    forwarder = HostForwarder([host], (), print, lambda *_: asyncio.Future())
+    await asyncio.sleep(0)
+    closing = forwarder.close()
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    writer = mock.Mock()
+    forwarder.forward(host, asyncio.StreamReader(), writer)
+    await closing
+    writer.transport.abort.assert_called_once()

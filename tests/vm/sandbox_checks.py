@@ -50,10 +50,11 @@ def check_memory(client, box):
     client.sandboxes.start(box.id, StartProgramRequest(id="shell", argv=argv, terminal=size, wait=0))
     counter = box.commands.run(COUNTER, background=True, timeout=None)
     box.pause()
-    check("variables survive a pause", cell(box, "print(x + 1)"), "42")
+    box.resume()
     shell = box.commands.connect("shell")
-    # A terminal that is unread for a minute is hung up, and an emulated fork can take longer.
+    # A terminal that is unread for a minute is hung up, and an emulated cell or fork can take longer.
     reader = ThreadPoolExecutor().submit(shell.wait)
+    check("variables survive a pause", cell(box, "print(x + 1)"), "42")
     with box.fork() as fork:
         check("a fork has the variables", cell(fork, "print(x); x = 0; open('side', 'w').close(); os.sync()"), "41")
         check("the original is independent", cell(box, "print(x, os.path.exists('side'))"), "41 False")

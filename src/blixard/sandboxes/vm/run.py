@@ -8,6 +8,7 @@ import hashlib
 import itertools
 import os
 import socket
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
@@ -100,6 +101,8 @@ class VmRun(SandboxRun):
             await self._vm.stop(flush=False)
             self.discard_all()
             raise
+        for program in self.running:
+            program.read_at = time.monotonic()  # No client could read a terminal while the VM was resuming.
         self._reader_task = asyncio.create_task(self._wait_for_end(), name="watch a sandbox's VM")
 
     async def _start_vm(self) -> None:

@@ -10,7 +10,7 @@ from blixard import Sandbox, errors
 from tests.cluster.operator import program
 from tests.support.fleet import clustered_fleet
 from tests.support.microvm import vm_variables
-from tests.waiting import until
+from tests.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 CLEAN_UP_OFTEN = "from blixard.core.services.maintenance import passes\npasses.SANDBOX_CLEANUP_SECONDS = 1\n"
@@ -79,7 +79,8 @@ def test_a_damaged_restored_or_offline_worker_loses_nothing(fleet, add_worker, i
     box.commands.run("echo third > file; sync file", check=True)
     box.extend(keep=1)
     worker.stop()
-    until(lambda: box.info().is_stranded)
+    # A maintenance pass counts for at most two of these nodes' short intervals, so a busy host stretches the lease.
+    until(lambda: box.info().is_stranded, patience=3 * PATIENCE)
     witness.extend(keep=4)
     until(lambda: witness.info().state == "ended")
     with pytest.raises(errors.Unavailable, match="which is offline"):

@@ -271,7 +271,12 @@ TIERS = {
     "alone": Tier(
         "tests that need idle cores: a cluster under full load, CPU shares and latencies",
         ("cluster/jobs/test_job_faults.py",),
-        marked_in=("conformance/backends/test_nice.py", "integration/test_embedded.py", "unit/cli/test_care.py"),
+        marked_in=(
+            "conformance/backends/test_nice.py",
+            "faults/test_long_runs.py",
+            "integration/test_embedded.py",
+            "unit/cli/test_care.py",
+        ),
         packages=("iproute2", "nftables"),
         prepare=(_WASM, _BINDING),
         needs_cargo=True,

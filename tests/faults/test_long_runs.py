@@ -97,6 +97,7 @@ def measure_cpu(processes):
 
 
 @release
+@pytest.mark.alone
 def test_steps_have_linear_cost(tmp_path):
     costs = {}
     with plant(tmp_path) as processes, jobs.app.using(processes.client()):
@@ -110,6 +111,7 @@ def test_steps_have_linear_cost(tmp_path):
 
 
 @release
+@pytest.mark.alone  # Other load can double the CPU time of the same work.
 @pytest.mark.timeout(3600)
 def test_entity_has_constant_cost(tmp_path):
     signals = 100_000

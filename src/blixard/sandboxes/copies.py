@@ -13,6 +13,7 @@ import os
 import re
 import stat
 import tempfile
+import threading
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -57,6 +58,7 @@ class WorkingCopies:
         """The copies that an earlier process left, which a power failure or a restore may have changed since."""
         self._synced: dict[str, tuple[float, float]] = {}
         """The system time and the monotonic time at which this process last synced each copy."""
+        self._cleanup_lock = threading.Lock()
 
     def path(self, sandbox_id: str) -> Path:
         return self._directory / sandbox_id
@@ -145,10 +147,11 @@ class WorkingCopies:
 
     def delete_expired(self) -> None:
         """Delete the expired directories of ``set_aside``."""
-        for path in self._directory.glob("kept_box_*"):
-            until = path.name.rpartition("_")[2]
-            if until.isdecimal() and int(until) < time.time():
-                remove_tree(str(path))
+        with self._cleanup_lock:  # The thread of a cancelled call may still be deleting them.
+            for path in self._directory.glob("kept_box_*"):
+                until = path.name.rpartition("_")[2]
+                if until.isdecimal() and int(until) < time.time():
+                    remove_tree(str(path))
 
 
 @contextlib.asynccontextmanager

@@ -168,6 +168,14 @@ async def test_a_late_worker_keeps_its_newer_files_for_a_week(fleet, box, holder
         assert list_intact(kept / "work") == files
 
 
+async def test_overlapping_cleanups(holder):
+    kept = holder.directory / "kept_box_expired_1_1"
+    for number in range(200):
+        (kept / str(number)).mkdir(parents=True)
+    await asyncio.gather(*(asyncio.to_thread(holder.host.records.delete_expired) for _ in range(4)))
+    assert not kept.exists()
+
+
 @pytest.mark.parametrize("how", ["move", "rollback", "delete"])
 async def test_a_replaced_copy_is_deleted(fleet, box, holder, how):
     if how != "move":

@@ -186,3 +186,27 @@ def test_stored_step_errors_run_no_code(tmp_path):
             assert job.result(PATIENCE) == "declined"
         assert len(project.pids("declined")) == 2
         assert project.pids("unpickled") == []
+
+
+RECORD_COLLECTORS = """
+import os
+from blixard import garbage
+
+def record():
+    with open(os.path.join(os.path.dirname(__file__), "events"), "a") as events:
+        events.write(f"collector {os.getpid()}\\n")
+
+garbage.schedule_collections = record
+"""
+
+
+@pytest.mark.parametrize("call", ["enable", "disable"])
+def test_processes_schedule_garbage_collection(project, call):
+    (project.home / "sitecustomize.py").write_text(RECORD_COLLECTORS)
+    project.environment["PYTHONPATH"] = str(project.home)
+    project.deploy(f"{SOURCE}\nimport gc\ngc.{call}()\n")
+    project.work(command=("serve", "--port", "0"))
+    (app,) = until(lambda: project.pids("service"))
+    ancestors = {parent.pid for parent in psutil.Process(app).parents()}
+    until(lambda: len(ancestors.intersection(project.pids("collector"))) == 2, "the timers of server and worker")
+    assert (app in project.pids("collector")) == (call == "enable")

@@ -264,15 +264,13 @@ async def test_immediate_close_releases_listeners():
         assert listener.fileno() == -1
 
 
-@pytest.mark.parametrize("iterations", range(3))
-async def test_connection_after_close_is_aborted(iterations):
+@pytest.mark.parametrize("is_closed", [False, True])
+async def test_last_connection_is_aborted(is_closed):
     host = parse_host("db:5432")
     forwarder = HostForwarder([host], (), print, lambda *_: asyncio.Future())
-    await asyncio.sleep(0)
-    closing = forwarder.close()
-    for _ in range(iterations):
-        await asyncio.sleep(0)
+    if is_closed:
+        await forwarder.close()
     writer = mock.Mock()
     forwarder.forward(host, asyncio.StreamReader(), writer)
-    await closing
+    await forwarder.close()  # This cancels the connection's task before its first step.
     writer.transport.abort.assert_called_once()

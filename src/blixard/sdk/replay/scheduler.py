@@ -79,6 +79,8 @@ class WorkflowScheduler:
         self._has_foreign = False
         self._counts: Counter[str] = Counter()
         self._at_gate: set[str] = set()
+        self._performing: set[str] = set()
+        """Commands under way. If a thread suspended the workflow now, the replay would have to wait at the gate."""
         self._lanes: dict[Lane, None] = {}
         self._new_timers: list[Wait] = []
         self._threads = set(threading.enumerate())
@@ -159,14 +161,24 @@ class WorkflowScheduler:
         if (seen := self.journal.replay(f"rejected {key}")) is not None:
             error = error_from_problem(msgspec.json.decode(seen.data, type=Problem))
         else:
-            await self.prepare_effect(action)
-            try:
-                return effect()
-            except BlixardError as rejection:
-                error, data = rejection, msgspec.json.encode(problem_from_error(rejection))
-                self.journal.observe(f"rejected {key}", Observation(key, [key], data))
+            await self.pass_gate(action or "resumes an interrupted submission")
+            with self._defer_suspension(key):
+                self.flush()
+                try:
+                    return effect()
+                except BlixardError as rejection:
+                    error, data = rejection, msgspec.json.encode(problem_from_error(rejection))
+                    self.journal.observe(f"rejected {key}", Observation(key, [key], data))
         self.sources[id(error)] = error, key
         raise error
+
+    @contextlib.contextmanager
+    def _defer_suspension(self, key: str) -> Iterator[None]:
+        self._performing.add(key)
+        try:
+            yield
+        finally:
+            self._performing.discard(key)
 
     async def request(
         self, identity: str, call: str, effect: Callable[[], bytes], cancels: str = "", shape: CallShape | None = None
@@ -356,7 +368,8 @@ class WorkflowScheduler:
         waits = [wait for each in lanes for wait in list(each.open)]
         # Under inline, a pause does not interrupt the steps of a blocked thread, and it lets the children run.
         steps = set(self.running_steps.values()) - (set() if self.attempt.host is None else blocked)
-        if steps or any(each.can_advance() for each in lanes) or self._idle_seconds() < self._find_grace(waits):
+        is_busy = steps or self._performing or any(each.can_advance() for each in lanes)
+        if is_busy or self._idle_seconds() < self._find_grace(waits):
             if not all(wait.is_short for wait in waits):
                 self.flush()
             return self._find_delay(list(lane.open))

@@ -2,7 +2,10 @@
 
 import asyncio
 import contextlib
+import contextvars
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,7 +14,7 @@ import blixard
 from blixard.core.services.jobs import workflows
 from blixard.protocol.bulk import BulkAction, BulkRequest
 from blixard.protocol.jobs import JobFilter, SignalRequest
-from blixard.sdk.replay import journal, run, scheduler
+from blixard.sdk.replay import children, journal, run, scheduler
 from tests.conformance.services.worker import NAMESPACE
 from tests.conformance.services.workflows.conftest import value_of
 from tests.conformance.services.workflows.jobs import append, broken, calls, echo, listen
@@ -320,6 +323,37 @@ async def test_threads_and_other_loops(both):
             return runner.run(branches())
 
     assert (await both.result(body), len(calls)) == (["a!", "b!", "c"], 5)
+
+
+async def test_no_suspension_during_a_submission(rig, monkeypatch):
+    rest = scheduler.WorkflowScheduler._rest
+    send = children.Children._send
+    has_rested = threading.Event()
+    handles = []
+
+    def rest_and_report(*arguments):
+        delay = rest(*arguments)
+        has_rested.set()
+        return delay
+
+    def send_after_waiter(*arguments):
+        if handles:
+            pool.submit(contextvars.copy_context().run, handles.pop().result)
+            has_rested.wait(10)
+        send(*arguments)
+
+    def body():
+        handles.append(echo.submit(1))
+        return echo.submit(2).result()
+
+    monkeypatch.setattr(scheduler, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(scheduler.WorkflowScheduler, "_rest", rest_and_report)
+    monkeypatch.setattr(children.Children, "_send", send_after_waiter)
+    job_id = await rig.start(body)
+    with ThreadPoolExecutor(1) as pool:
+        await rig.step()
+    assert len(await rig.named()) == 2
+    assert value_of(await rig.finish(job_id)) == 2
 
 
 async def test_discarded_files_are_reported(both, capsys):

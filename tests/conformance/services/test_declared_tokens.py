@@ -92,3 +92,12 @@ async def test_a_renamed_secret_keeps_its_id(plane, declare):
     before = await plane.tokens.authenticate(FIRST)
     await declare(ci=SECOND, old=FIRST)
     assert (await plane.tokens.authenticate(FIRST)).token_id == before.token_id
+
+
+async def test_a_missing_namespace_is_created_once(plane, clock, tmp_path):
+    (tmp_path / "ci").write_text(FIRST)
+    entry = DeclaredToken(name="ci", role="viewer", file=str(tmp_path / "ci"), namespace="shop")
+    for _ in range(2):
+        await apply_declared_tokens(plane, read_declared_tokens([entry], clock.now()))
+    assert "shop" in await plane.namespaces.list_names()
+    assert (await plane.tokens.authenticate(FIRST)).namespace == "shop"

@@ -14,6 +14,7 @@ from blixard.errors import NotAMember, NotFound, Unauthenticated
 from blixard.protocol.people import RemoveMemberRequest, SetMemberRequest, SetPersonRequest
 from blixard.protocol.route import AccessRole, Scope
 from blixard.protocol.sign_ins import BeginSignInRequest, SignInState
+from blixard.protocol.tokens import CreateTokenRequest
 from blixard.testing.clock import FakeClock
 
 ADA = KnownPerson(issuer="https://login.example", subject="1", name="ada", email="ada@acme.example", groups=("eng",))
@@ -86,3 +87,33 @@ async def test_removing_a_member_keeps_the_others(plane):
         await _let_in(plane, MemberKind.GROUP, name, AccessRole.VIEWER)
     await plane.people.remove_member("default", RemoveMemberRequest(kind=MemberKind.GROUP, name="eng"))
     assert [member.name for member in await plane.people.members("default")] == ["ops"]
+
+
+async def test_an_unknown_token_confirms_no_login(plane):
+    digest = hashlib.sha256(b"secret").hexdigest()
+    begun = await plane.sign_ins.begin(BeginSignInRequest(digest=digest, client="laptop"), "192.0.2.1")
+    with pytest.raises(Unauthenticated):
+        await plane.sign_ins.confirm(begun.code, "token_unknown")
+    assert (await plane.sign_ins.state(digest)).state is SignInState.WAITING
+
+
+async def test_a_denial_during_confirmation_wins(plane, monkeypatch):
+    find = plane.sign_ins.find
+
+    async def find_and_deny(code):
+        pending = await find(code)
+        await plane.sign_ins.deny(code)
+        return pending
+
+    token = await plane.tokens.create("default", CreateTokenRequest(name="ci", scopes=(Scope.READ,)))
+    monkeypatch.setattr(plane.sign_ins, "find", find_and_deny)
+    with pytest.raises(NotFound, match="no longer pending"):
+        await _log_in(plane, token.secret)
+
+
+async def test_revoking_a_mistyped_name_fails(plane):
+    await _let_in(plane, MemberKind.GROUP, "eng", AccessRole.VIEWER)
+    with pytest.raises(NotFound, match="no role"):
+        await plane.people.remove_member("default", RemoveMemberRequest(kind=MemberKind.GROUP, name="egn"))
+    with pytest.raises(NotFound, match="no user"):
+        await plane.people.set_person("default", SetPersonRequest(name="aad@acme.example", is_disabled=True))

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 
@@ -244,6 +245,15 @@ async def test_a_quota_rejects_children_by_default(rig, way):
     await rig.plane.quotas.set(NAMESPACE, NAMESPACE, Quota(waiting=2))
     error = (await rig.run(SUBMISSIONS[way])).error
     assert (error.type, "wait_for_quota=True" in error.hint) == ("QuotaExceeded", True)
+
+
+async def test_a_map_waits_in_place_for_a_rate(rig, monkeypatch):
+    monkeypatch.setattr("blixard.sdk.replay.children.time", SimpleNamespace(sleep=rig.clock.advance))
+    root = await rig.start(lambda: list(echo.map(range(5))))
+    await rig.plane.quotas.set(NAMESPACE, NAMESPACE, Quota(submissions="2/m"))
+    await rig.step()
+    assert len(await rig.named()) == 5
+    assert value_of(await rig.finish(root)) == list(range(5))
 
 
 async def test_a_group_that_never_fits_is_rejected(rig):

@@ -12,6 +12,7 @@ import pytest
 
 import blixard
 from blixard.core.services.jobs import workflows
+from blixard.errors import InvalidRequest
 from blixard.protocol.bulk import BulkAction, BulkRequest
 from blixard.protocol.jobs import JobFilter, SignalRequest
 from blixard.sdk.replay import children, journal, run, scheduler
@@ -354,6 +355,29 @@ async def test_no_suspension_during_a_submission(rig, monkeypatch):
         await rig.step()
     assert len(await rig.named()) == 2
     assert value_of(await rig.finish(job_id)) == 2
+
+
+async def test_a_step_can_read_a_state(both):
+    def body():
+        child = echo.submit(1)
+        before = job().step("look", lambda: str(child.state()))
+        child.result()
+        return [before, child.state()]
+
+    assert await both.result(body) == ["pending", "completed"]
+
+
+async def test_a_kept_handle_is_refused(rig):
+    handles = []
+    await rig.result(lambda: handles.append(echo.submit(1)))
+    with pytest.raises(InvalidRequest, match="attempt has ended"):
+        await asyncio.to_thread(handles[-1].result)
+
+
+async def test_an_oversized_submission_is_refused(rig, monkeypatch):
+    monkeypatch.setattr(children, "MAX_JOB_CALL_BYTES", 5000)
+    failed = await rig.run(lambda: echo.submit("x" * 5000).result())
+    assert (failed.error.type, calls) == ("LimitExceeded", [])
 
 
 async def test_discarded_files_are_reported(both, capsys):

@@ -1,5 +1,7 @@
 """What a retry remembers: start times, users' cancellations and interrupted attempts. And what a filter changes."""
 
+import asyncio
+
 import pytest
 
 import blixard
@@ -405,3 +407,16 @@ async def test_a_filter_retries_a_dependency_once(plane, monkeypatch):
     await bulk(plane, "retry", fail_what_is_due, states=(JobState.FAILED, JobState.CANCELLED))
     await fail_what_is_due()
     assert ran == ["first", "first"]
+
+
+async def test_a_retry_restarts_an_asyncio_timeout(rig):
+    async def body():
+        async with asyncio.timeout(60):
+            return await blixard.current_job().wait_for_any_async("note")
+
+    waiting = await rig.run(body)
+    await rig.advance(waiting.id, 61)
+    assert (await rig.job(waiting.id)).error.type == "TimeoutError"
+    await rig.retry(waiting.id)
+    await rig.signal(waiting.id, "note", "late")
+    assert value_of(await rig.finish(waiting.id)) == ["note", "late"]

@@ -321,3 +321,39 @@ async def test_a_cookie_from_one_sign_in_is_not_sent_with_the_next(provider, run
     for who in ("ada", "bob"):
         await _sign_in(provider, running, who)
     assert cookies == [None, None]
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "response", "error", "message"),
+    [
+        ("openid-configuration", {}, LoginFailed, "not a valid discovery document"),
+        ("openid-configuration", "<html>", Unavailable, "non-JSON"),
+        ("jwks", ({}, 503), Unavailable, "status 503"),
+        ("jwks", " " * (identity_provider.MAX_RESPONSE_BYTES + 1), Unavailable, "larger than"),
+    ],
+    ids=["incomplete", "html", "down", "too large"],
+)
+async def test_a_bad_response_signs_nobody_in(provider, running, endpoint, response, error, message):
+    running.overrides[endpoint] = lambda *_: response
+    with pytest.raises(error, match=message):
+        await _sign_in(provider, running)
+
+
+async def test_groups_are_limited(provider, running):
+    running.forge = _change(groups=[str(number) for number in range(identity_provider.MAX_GROUPS + 1)])
+    with pytest.raises(LoginFailed, match="the limit is"):
+        await _sign_in(provider, running)
+
+
+@pytest.mark.parametrize("plain", ["authorization_endpoint", "token_endpoint", "jwks_uri", "userinfo_endpoint"])
+async def test_an_https_issuer_needs_https_endpoints(monkeypatch, plain):
+    issuer = "https://login.example"
+    document = dict.fromkeys(["issuer", "authorization_endpoint", "token_endpoint", "jwks_uri"], issuer)
+
+    async def respond(*_):
+        return 200, document | {plain: "http://login.example"}
+
+    provider = IdentityProvider(LoginSettings(issuer=issuer, client_id="blixard"))
+    monkeypatch.setattr(provider, "_request_json", respond)
+    with pytest.raises(LoginFailed, match="do not use HTTPS"):
+        await provider.begin(BACK)

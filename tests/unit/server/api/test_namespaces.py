@@ -88,6 +88,22 @@ async def test_a_shared_worker_serves_namespaces_in_turns_with_their_own_secrets
         assert (await api.trusted.get("/jobs/same", headers=headers)).json()["result"] == name
 
 
+@pytest.mark.parametrize(("limit", "third"), [(1, "default"), (2, "web")])
+async def test_only_the_latest_namespaces_keep_their_turn(api, monkeypatch, limit, third):
+    monkeypatch.setattr("blixard.core.services.dispatch.claims.MAX_SERVED_NAMESPACES", limit)
+    await api.trusted.put("/namespaces/web")
+    for headers in ({}, DATA, {NAMESPACE_HEADER: "web"}):
+        await submit(api, headers, "one", "two")
+    await register(api, "shared", ALL)
+    served = []
+    for _ in range(3):
+        (claimed,) = (await sync(api, "shared", ALL, want=1))["claimed"]
+        served.append(claimed["ref"][0])
+        done = {"ref": claimed["ref"], "outcome": {"kind": "completed", "exit_code": 0}}
+        await sync(api, "shared", ALL, want=0, finished=[done])
+    assert served == ["default", "data", third]
+
+
 async def test_a_token_for_all_namespaces_is_for_workers_only(api: Api) -> None:
     for headers in ({}, DATA):
         await submit(api, headers, "one")

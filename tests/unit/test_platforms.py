@@ -1,6 +1,8 @@
 """The rules for Windows, checked on Linux."""
 
 import ntpath
+import subprocess
+import sys
 from pathlib import Path, PureWindowsPath
 
 import pytest
@@ -38,3 +40,26 @@ def test_no_name_escapes(name):
     except InvalidRequest:
         return
     assert ntpath.normpath(path).startswith("C:\\saved\\")
+
+
+IMPORT_AS_ON_WINDOWS = """
+import importlib, pkgutil, sys
+
+def import_run_modules():
+    package = importlib.import_module("blixard.cli.run")
+    for module in pkgutil.iter_modules(package.__path__, "blixard.cli.run."):
+        importlib.import_module(module.name)
+
+import_run_modules()  # The libraries must see the real platform.
+for name in [name for name in sys.modules if name.startswith("blixard")]:
+    del sys.modules[name]
+sys.modules.update(dict.fromkeys(["fcntl", "grp", "pty", "pwd", "resource", "termios", "tty"]))
+sys.modules.update(dict.fromkeys(["_winapi", "msvcrt"], object()))
+sys.platform = "win32"
+import_run_modules()
+"""
+
+
+def test_run_needs_no_unix_module():
+    result = subprocess.run([sys.executable, "-c", IMPORT_AS_ON_WINDOWS], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr

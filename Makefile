@@ -67,7 +67,7 @@ test-engines: ## Test Compose on Docker Engine and the chart on a kubelet, in an
 	@scripts/test --cases all engines -- -n 0 -v $(ARGS)
 
 # Tiers that mostly wait share a session with another, so that the cores stay busy.
-SLOW_TIERS = integration+browser+vm cluster+faults alone counterparts
+SLOW_TIERS = integration+browser+vm cluster+faults+counterparts alone
 
 test-slow: ## Run the tiers of CI except that of `make test`
 	@scripts/test $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}

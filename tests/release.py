@@ -28,6 +28,7 @@ CELLS = {
         "test_an_outcome_tells_the_exit_code_*[microvm-command-0]",
     ),
     "conformance/backends/test_same_python.py": (
+        "test_a_script_s_own_hook_*[microvm-service-*]",
         "test_processes_that_are_left_*[sandbox-fork-*]",
         "test_processes_that_are_left_*[sandbox-warm-script]",
     ),
@@ -53,9 +54,26 @@ CELLS = {
     ),
     "integration/test_sandbox_network.py": (
         "test_an_allowed_host_*[microvm-script]",
-        "test_a_slow_program_*[microvm-script]",
-        "test_connections_do_not_wait_*[microvm-script]",
-        "test_what_a_job_sends_*[microvm-script]",
+        *(
+            f"test_{name}_*[{backend}]"
+            for name in ("a_slow_program", "connections_do_not_wait", "what_a_job_sends")
+            for backend in ("microvm-script", "sandbox-fork", "sandbox-warm")
+        ),
+    ),
+    "integration/test_sandbox_options.py": (
+        "test_a_paused_*[embedded]",
+        "test_a_port_*[embedded-*]",
+        "test_a_deadline_*[embedded]",
+        "test_events_*[embedded]",
+        "test_one_that_counts_*[embedded]",
+        "test_what_*[embedded]",
+    ),
+    "integration/test_sandboxes.py": (
+        "test_a_background_*[embedded]",
+        "test_a_place_*[embedded-*]",
+        "test_*director*[embedded]",
+        "test_output_*[embedded]",
+        "test_what_*[embedded]",
     ),
 }
 """Cases that count as marked ``release``. CI runs the same scenario on another backend, store or user.

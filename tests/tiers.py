@@ -129,7 +129,7 @@ TIERS = {
             "unit/core/cluster",
         ),
         packages=("chromium", "iproute2", "nftables", *_VM_PACKAGES),
-        prepare=(_BINDING, "tests.cluster.crate", _PREVIOUS, _VM),
+        prepare=(_BINDING, _PREVIOUS, _VM),
         needs_cargo=True,
         needs_root=True,
     ),

@@ -1,4 +1,4 @@
-"""Run ``cargo test`` on the binding, in its cached build directory. As a script, only compile the tests."""
+"""Run ``cargo test`` on the binding, in its cached build directory."""
 
 import fcntl
 import sys
@@ -6,13 +6,13 @@ import sys
 from blixard.core.cluster import binding
 
 
-def run_cargo_test(*options):
+def run_cargo_test():
     """Return cargo's output. Raises ``NotSupportedHere`` with its last lines if it fails."""
     sources = binding.find_sources()
     cache = binding.find_cache()
     build = binding._BuildDirectory(sources, cache, binding.find_cargo(sources))
     # With the profile and the features of the wheel, the engine is not compiled again.
-    command = ["cargo", "test", "--release", "--locked", "--workspace", "--features", "pyo3/extension-module", *options]
+    command = ["cargo", "test", "--release", "--locked", "--workspace", "--features", "pyo3/extension-module"]
     variables = {"CARGO_TARGET_DIR": str(cache / "target"), "PYO3_PYTHON": sys.executable}
     lines = []
     with (cache / "lock").open("w") as lock:
@@ -20,7 +20,3 @@ def run_cargo_test(*options):
         build.prepare()
         binding.run_build_command(command, build.directory, lines.append, **variables)
     return "".join(lines)
-
-
-if __name__ == "__main__":
-    run_cargo_test("--no-run")

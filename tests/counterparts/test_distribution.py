@@ -87,7 +87,16 @@ def only(files: Path, pattern: str) -> Path:
     return found
 
 
+def test_the_wheel_runs_a_job(tmp_path, installers):
+    """The other tests need the store's portable wheel, which takes minutes to compile."""
+    subprocess.run([sys.executable, ROOT / "scripts" / "dist", "--without-store", "--into", tmp_path], check=True)
+    newcomer = Newcomer(tmp_path, tmp_path, installers)
+    newcomer.run(f"uv tool install {only(tmp_path, 'blixard-*.whl')}")
+    newcomer.run_main_job()
+
+
 @pytest.mark.timeout(3_600)
+@pytest.mark.release
 def test_an_index_takes_the_files(files: Path, installers: Path) -> None:
     subprocess.run([installers / "twine", "check", "--strict", *files.glob("blixard-*")], check=True)
     subprocess.run(
@@ -122,6 +131,7 @@ def test_the_first_line_of_the_readme_works_on_debian(newcomer: Newcomer) -> Non
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.release
 def test_uv_installs_the_command_and_the_store_of_a_cluster_without_cargo(newcomer: Newcomer) -> None:
     newcomer.run(f"uv tool install {only(newcomer.files, 'blixard-*.whl')}")
     newcomer.run_main_job()

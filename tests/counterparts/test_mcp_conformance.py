@@ -34,7 +34,8 @@ def server(tmp_path_factory):
 @pytest.mark.parametrize(
     ("revision", "scenario"),
     [
-        *(("2025-11-25", name) for name in ("server-initialize", "server-session-lifecycle", "ping", *TOOLS)),
+        *(("2025-11-25", name) for name in ("server-initialize", "server-session-lifecycle", "ping", TOOLS[0])),
+        *(pytest.param("2025-11-25", name, marks=pytest.mark.release) for name in TOOLS[1:]),
         *(
             ("2026-07-28", name)
             for name in ("server-stateless", "http-header-validation", "dns-rebinding-protection", "caching", *TOOLS)

@@ -72,7 +72,7 @@ def choose_sample(choices, random):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("count", [1, 3], ids=["server", "cluster"])
+@pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.release), 3], ids=["server", "cluster"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in (1, 2))])
 async def test_silent_faults_interrupt_no_job(count, seed):
     random = seeded(seed)

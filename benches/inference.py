@@ -37,7 +37,7 @@ def measure_inference(bench: Bench) -> str:
                 bench.run([venv / "bin/blixard", "run", "--", "true"], env)
                 return run("blixard", env)
 
-    results = bench.measure({POOL: lambda: run("pool", {}), BLIXARD: run_on_new_worker}, turns=3, seconds=400)
+    results = bench.measure({POOL: lambda: run("pool", {}), BLIXARD: run_on_new_worker}, turns=1, seconds=400)
     return format_table(
         [f"{jobs * TEXTS_PER_JOB:,} texts in {jobs} jobs", "Time", "Ratio", "Loads", "Copies of the weights"],
         *(

@@ -109,6 +109,10 @@ def test_large_fleet_polls_less_often(shared):
     assert shared.evaluate("count_polls(own_pid=1)") == [1, 0, 2], "only the oldest worker follows cancellations"
 
 
+def test_main_process_collects_garbage(shared):
+    assert shared.evaluate("is_cycle_freed()") is True
+
+
 FINISHED = "finished before its worker was lost"
 LOSS_REPORTS = {
     "'crash', 'PENDING'": ["WorkerLostError", "WorkerLostError"],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import gc
 import itertools
 import signal
 import sys
@@ -19,6 +20,7 @@ from celery.utils.collections import LimitedSet
 from celery.utils.log import worker_logger
 from celery.worker import WorkController, state
 
+from blixard import garbage
 from blixard.celery import revocations
 from blixard.celery.broker import Broker, find_job, iter_jobs
 from blixard.celery.messages import decode_message, read_argument
@@ -95,6 +97,7 @@ class Monitor:
             threading.Thread(target=self._repeat, args=poll, name="blixard monitor", daemon=True)
             for poll in polls.items()
         ]
+        self._threads.append(threading.Thread(target=self._collect_garbage, name="blixard garbage", daemon=True))
 
     def start(self) -> None:
         for thread in self._threads:
@@ -131,6 +134,12 @@ class Monitor:
             if "django.db" in sys.modules:
                 sys.modules["django.db"].connections.close_all()
             self._stopped.wait(get_interval())
+
+    def _collect_garbage(self) -> None:
+        """Free the buffers of connections that failed. This process allocates too little for Python to do it soon."""
+        while not self._stopped.wait(garbage.INTERVAL_SECONDS):
+            if gc.isenabled():  # An app that disables the collector decides for itself when to run it.
+                garbage.collect_garbage()
 
     def _poll_revocations(self) -> None:
         for job in filter(None, (find_job(view.id) for view in self._revocations.read(self._server_time))):

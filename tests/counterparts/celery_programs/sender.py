@@ -1,9 +1,12 @@
 """Evaluates one expression per line of input, and prints its value or the name of its error as JSON."""
 
 import datetime as dt
+import gc
 import json
 import sys
+import threading
 import traceback
+import weakref
 from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
@@ -48,6 +51,27 @@ def count_polls(own_pid):
         for _ in range(10):
             own._poll_cancellations()
     return broker.list_workers.call_count, iter_jobs.call_count, own._get_revocation_interval()
+
+
+def is_cycle_freed():
+    """Return whether a monitor frees a reference cycle while no allocation triggers a collection."""
+    from blixard.celery import monitor
+
+    polls = {"_poll_revocations": lambda _: None, "_poll_cancellations": lambda _: None}
+    freed = threading.Event()
+    thresholds = gc.get_threshold()
+    gc.set_threshold(0)
+    cycle = threading.Event()
+    cycle.itself = cycle
+    weakref.finalize(cycle, freed.set)
+    del cycle
+    with mock.patch.multiple(monitor.Monitor, **polls), mock.patch("blixard.garbage.INTERVAL_SECONDS", 0.01):
+        own = monitor.Monitor(mock.Mock(), SimpleNamespace(hostname="w"), print)
+        own.start()
+        is_freed = freed.wait(20)
+        own.stop()
+    gc.set_threshold(*thresholds)
+    return is_freed
 
 
 def report_loss(name, stored, *, chord=False, has_retry=False, losses=0):

@@ -13,7 +13,9 @@ import os
 
 INTERVAL_SECONDS = 60.0
 MAX_ARENAS = 2
+LARGE_BLOCK_BYTES = 2 << 20
 _M_ARENA_MAX = -8  # malloc.h
+_THRESHOLDS = {"MALLOC_TRIM_THRESHOLD_": -1, "MALLOC_MMAP_THRESHOLD_": -3}
 _libc = ctypes.CDLL(None)
 _HAS_GLIBC = hasattr(_libc, "gnu_get_libc_version")
 
@@ -26,6 +28,17 @@ def limit_malloc_arenas() -> None:
     """
     if _HAS_GLIBC and "MALLOC_ARENA_MAX" not in os.environ:
         _libc.mallopt(_M_ARENA_MAX, MAX_ARENAS)
+
+
+def limit_malloc_thresholds() -> None:
+    """Make glibc release large blocks as soon as they are freed, unless the environment sets its thresholds.
+
+    By default, the thresholds rise with the largest block so far. After a snapshot, the heap of the store's threads
+    would keep megabytes of free memory.
+    """
+    for variable, parameter in _THRESHOLDS.items():
+        if _HAS_GLIBC and variable not in os.environ:
+            _libc.mallopt(parameter, LARGE_BLOCK_BYTES)
 
 
 def collect_garbage() -> None:

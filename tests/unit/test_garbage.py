@@ -32,6 +32,20 @@ del blocks[:-1]
 garbage.collect_garbage()
 print((psutil.Process().memory_info().rss - before) >> 20)
 """
+LARGE_BLOCK = """
+import threading, psutil
+from blixard import garbage
+
+bytearray(20 << 20)
+garbage.limit_malloc_thresholds()
+garbage.collect_garbage()
+before = psutil.Process().memory_info().rss
+thread = threading.Thread(target=bytearray, args=[16 << 20])
+thread.start()
+thread.join()
+garbage.collect_garbage()
+print((psutil.Process().memory_info().rss - before) >> 20)
+"""
 
 
 class Cycle:
@@ -50,8 +64,8 @@ async def test_cycles_are_freed_repeatedly(monkeypatch):
             await until_async(lambda: not alive, "the cycle is freed")
 
 
-def measure_retained_mib():
-    return int(subprocess.check_output([sys.executable, "-c", THREADS], timeout=PATIENCE))
+def measure_retained_mib(program=THREADS):
+    return int(subprocess.check_output([sys.executable, "-c", program], timeout=PATIENCE))
 
 
 def test_free_memory_is_returned(monkeypatch):
@@ -62,3 +76,13 @@ def test_free_memory_is_returned(monkeypatch):
 def test_environment_overrides_arena_limit(monkeypatch):
     monkeypatch.setenv("MALLOC_ARENA_MAX", "16")
     assert measure_retained_mib() > 16
+
+
+def test_a_thread_keeps_no_large_block():
+    assert measure_retained_mib(LARGE_BLOCK) < 4
+
+
+def test_environment_overrides_thresholds(monkeypatch):
+    monkeypatch.setenv("MALLOC_MMAP_THRESHOLD_", str(32 << 20))
+    monkeypatch.setenv("MALLOC_TRIM_THRESHOLD_", str(32 << 20))
+    assert measure_retained_mib(LARGE_BLOCK) > 12

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 from blixard.config.settings import Settings
-from blixard.garbage import limit_malloc_arenas, schedule_collections
+from blixard.garbage import limit_malloc_arenas, limit_malloc_thresholds, schedule_collections
 from blixard.server.api.server import BoundAddresses, Server
 from blixard.upgrade_guard import preload_modules
 
@@ -45,6 +45,7 @@ def run_server(settings: Settings, on_ready: Callable[[BoundAddresses], None], *
     raise_open_file_limit()
     request_short_time_slices()
     limit_malloc_arenas()
+    limit_malloc_thresholds()
     return uvloop.run(serve(settings, on_ready, server=server))
 
 

@@ -10,6 +10,7 @@ import math
 import selectors
 import socket
 import threading
+import weakref
 from types import SimpleNamespace
 from urllib.parse import urlsplit
 
@@ -34,6 +35,7 @@ from blixard.protocol.transport.tcp_options import ACK_SECONDS, SHORT_ACK_SECOND
 from tests.counterpart import receive
 from tests.seeds import seeded
 from tests.support.canned_server import Canned
+from tests.support.garbage import without_collector
 from tests.waiting import PATIENCE
 
 SPEC = JobSpec(name="greet", payload=CommandPayload(argv=("true",)))
@@ -166,6 +168,21 @@ def test_a_write_that_cannot_connect_is_known_not_to_have_arrived(simulate):
     outcome, seconds = simulate(Node(is_cut_off=True), **INSTALLED)
     assert outcome is ServerUnreachable
     assert 5 <= seconds <= 5.5
+
+
+def test_cancelled_probes_are_freed(simulate):
+    """Each holds the buffers of a TLS connection, and a quiet client seldom collects reference cycles."""
+    probes = []
+
+    class TrackingNode(Node):
+        async def respond(self, request):
+            if request.url.endswith("/health/live"):
+                probes.append(weakref.ref(asyncio.current_task()))
+            return await super().respond(request)
+
+    with without_collector():
+        assert simulate(TrackingNode(delay=4, probe_delay=20), **INSTALLED) == ("x", 4)
+        assert {probe() for probe in probes} == {None}
 
 
 def test_a_slow_server_that_answers_probes_is_waited_for(simulate):

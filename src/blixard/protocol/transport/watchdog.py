@@ -126,9 +126,12 @@ class WatchdogTransport:
             self._unsupervised.discard(watch)
             if watch.has_expired:
                 task.uncancel()
-            if watch.supervisor is not None:
-                await _stop(watch.supervisor, response)
-        if watch.supervisor is not None and _shows_life(response):  # Other requests may await the cancelled probe.
+            # A cancelled supervisor's traceback refers to the watch. The cycle would hold each probe's TLS buffers.
+            supervisor = watch.supervisor
+            watch.supervisor = None
+            if supervisor is not None:
+                await _stop(supervisor, response)
+        if supervisor is not None and _shows_life(response):  # Other requests may await the cancelled probe.
             self._responded_at[self._find_server(url)] = monotonic()
         return response
 

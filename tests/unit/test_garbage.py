@@ -35,9 +35,14 @@ print((psutil.Process().memory_info().rss - before) >> 20)
 LARGE_BLOCK = """
 import threading, psutil
 from blixard import garbage
+from blixard.server.api import serve
+
+async def stop_at_once(*arguments, **options):
+    return 0
 
 bytearray(20 << 20)
-garbage.limit_malloc_thresholds()
+serve.serve = stop_at_once
+serve.run_server(None, print)
 garbage.collect_garbage()
 before = psutil.Process().memory_info().rss
 thread = threading.Thread(target=bytearray, args=[16 << 20])

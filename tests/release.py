@@ -26,6 +26,8 @@ CELLS = {
         "test_a_program_that_runs_too_long_*[microvm-script]",
         "test_a_program_that_runs_too_long_*[microvm-wasm]",
         "test_an_outcome_tells_the_exit_code_*[microvm-command-0]",
+        "test_files_can_be_read_and_written_*[microvm-script]",
+        "test_home_and_tmpdir_*[microvm-script]",
     ),
     "conformance/backends/test_same_python.py": (
         "test_a_script_s_own_hook_*[microvm-service-*]",
@@ -75,6 +77,7 @@ CELLS = {
         "test_output_*[embedded]",
         "test_what_*[embedded]",
     ),
+    "integration/test_sdk.py": ("test_whoever_takes_a_result_*[server-minimal]",),
 }
 """Cases that count as marked ``release``. CI runs the same scenario on another backend, store or user.
 

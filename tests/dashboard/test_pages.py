@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal
 
 import pytest
 from playwright.sync_api import Browser
@@ -16,7 +15,6 @@ from tests.release import cells
 
 SQUEEZED = "h => h.clientWidth < 250 && h.clientHeight > 2 * parseFloat(getComputedStyle(h).lineHeight)"
 """A short heading of one line needs no more room."""
-SCHEMES: tuple[Literal["light", "dark"], ...] = ("light", "dark")
 
 
 @pytest.fixture(scope="module")
@@ -68,11 +66,13 @@ def places(site: Site) -> list[str]:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("width", cells([1280, 390], ci=[1280]))
-def test_every_page_is_whole(browser: Browser, site: Site, places: list[str], width: int) -> None:
+@pytest.mark.parametrize("view", cells([(1280, "light"), (1280, "dark"), (390, "dark")], ci=[(1280, "light")]), ids=str)
+def test_every_page_is_whole(browser: Browser, site: Site, places: list[str], view: tuple[int, str]) -> None:
+    width, scheme = view
     found: dict[str, object] = {}
     with open_tab(browser, site.url, width=width) as page:
         page.add_init_script(AXE)  # sent once instead of for each page
+        page.emulate_media(color_scheme=scheme)
         for place in places:
             page.goto(f"/ui/{place}")
             if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
@@ -81,10 +81,7 @@ def test_every_page_is_whole(browser: Browser, site: Site, places: list[str], wi
                 found[f"{place} leaves its heading no room"] = True
             if page.evaluate("window.hurt"):
                 found[f"{place} ran a script of a job"] = True
-            for scheme in SCHEMES if width == 1280 else SCHEMES[1:]:
-                page.emulate_media(color_scheme=scheme)
-                rules = barriers(page, of_colors=scheme != SCHEMES[0] and width == 1280)  # else nothing is new
-                found |= {f"{place}, {scheme}: {rule}": where for rule, where in rules.items()}
+            found |= {f"{place}: {rule}": where for rule, where in barriers(page).items()}
     assert not found, "\n".join(f"{what}: {how}" for what, how in found.items())
 
 

@@ -64,15 +64,11 @@ def open_tab(
     assert wrong == [], wrong
 
 
-def barriers(page: Page, *, of_colors: bool = False) -> dict[str, str]:
-    """Return what keeps people from using this page, as axe finds it: the rule and the first element. ``of_colors``: by
-    those rules alone.
-    """
+def barriers(page: Page) -> dict[str, str]:
+    """Return what keeps people from using this page, as axe finds it: the rule and the first element."""
     if not page.evaluate("'axe' in window"):
         page.evaluate(AXE)  # by the debugger, so the page's policy has no say
     options: dict[str, object] = {"resultTypes": ["violations"]}
-    if of_colors:
-        options["runOnly"] = ["color-contrast", "link-in-text-block"]
     found = page.evaluate("options => axe.run(document, options)", options)
     return {
         each["id"]: each["nodes"][0]["html"][:200] + each["nodes"][0]["failureSummary"] for each in found["violations"]

@@ -40,12 +40,13 @@ from blixard.execution.vm.hypervisor.saved import MEMORY, STATE, write_template
 from blixard.locks import is_free
 from tests.conformance.hypervisor.rig import MEMORY_MB, REAL_RIGS, Machines, RealRig, real_rig
 from tests.conformance.hypervisor.shell_guest import SECONDS, Shell, ready, run
+from tests.release import cells
 from tests.tiers import OUTER_GUEST_MARKER
 from tests.vm.leaser import share_finding
 from tests.waiting import until_async
 
 pytestmark = pytest.mark.timeout(300)
-CYCLES = 6 if OUTER_GUEST_MARKER.exists() else 24
+CYCLES = [6] if OUTER_GUEST_MARKER.exists() else [6, 24]
 only_qemu = pytest.mark.parametrize("rig", ["qemu"], indirect=True)
 """For what is specific to QEMU, or is shared by both hypervisors and too slow to repeat under nested emulation."""
 once_per_hypervisor = pytest.mark.parametrize("rig", [REAL_RIGS[0], REAL_RIGS[2]], indirect=True)
@@ -184,12 +185,13 @@ def kill_manager(words: list[str], lock: Path) -> None:
     assert is_free(lock)
 
 
-async def test_machines_that_are_cloned_and_killed_leave_nothing(machines: Machines) -> None:
+@pytest.mark.parametrize("cycles", cells(CYCLES, ci=[6]))
+async def test_machines_that_are_cloned_and_killed_leave_nothing(machines: Machines, cycles: int) -> None:
     template = await machines.template()
     await (await machines.clone(template)).destroy()
     descriptors, processes = count_descriptors(), processes_below(os.getpid())
     killed = 0
-    for number in range(CYCLES):
+    for number in range(cycles):
         machine = await machines.clone(template)
         if number % 3 == 0:
             assert await run(machine, "echo $origin") == "template"
@@ -198,7 +200,7 @@ async def test_machines_that_are_cloned_and_killed_leave_nothing(machines: Machi
             assert (await ended(machine)).startswith("killed by signal 9")
             killed += 1
         await machine.destroy()
-    assert killed == CYCLES // 2
+    assert killed == cycles // 2
     assert processes_below(os.getpid()) <= processes
     assert count_descriptors() <= descriptors
     assert list(machines.directory.iterdir()) == []

@@ -75,6 +75,7 @@ async def guest(image: GuestImage, tmp_path: Path) -> AsyncIterator[AgentLink]:
         await machine.destroy()
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 async def test_what_was_asked_for_is_in_the_guest_and_nothing_to_log_into(guest: AgentLink) -> None:
     ended, out, err = await run_program(guest, ("python3", "-c", LOOK))

@@ -35,8 +35,9 @@ def compilations(plane):
 
 
 @pytest.mark.integration
-async def test_one_compilation_for_10_000_jobs(plane, worker, compilations):
-    for _ in range(100):
+@pytest.mark.parametrize("claims", [10, pytest.param(100, marks=pytest.mark.release)])
+async def test_one_compilation_for_many_jobs(plane, worker, compilations, claims):
+    for _ in range(claims):
         for _ in range(100):
             await submit(plane, spec=LIMITED)
         claimed = await worker.claim(want=100)

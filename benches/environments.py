@@ -10,8 +10,8 @@ from pathlib import Path
 from tests.support.environments import CONSTRAINTS, create_once, create_venv, install_commit, output, pip_install
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASE = "0.5.0"
-RELEASE_COMMIT = "fcdd1266"
+RELEASE = "0.6.0"
+RELEASE_COMMIT = "70d20e51"
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""A cluster whose nodes run this release and the previous one."""
+"""A cluster whose nodes run this release and an earlier one."""
 
 import asyncio
 
@@ -36,7 +36,7 @@ async def check_mixed_nodes(*, old, new):
 async def test_sandboxes_and_new_operations_during_a_rolling_upgrade(tmp_path, monkeypatch):
     (tmp_path / "old").mkdir()
     # That release's own environment lacks the cluster store.
-    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv().glob("lib/*/site-packages/blixard")))
+    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv("0.5.0").glob("lib/*/site-packages/blixard")))
     monkeypatch.setattr("tests.support.processes.ROOT", tmp_path)  # That release would reject config/default.toml.
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "old"))
     monkeypatch.chdir(tmp_path)

@@ -285,6 +285,7 @@ def test_old_e2b_keys_work_and_doctor_reports_them(site):
 
 
 def test_an_old_server_refuses_new_filters_and_operations(site):
+    site.old_version = "0.5.0"
     server = site.serve("old")
     ids = [site.run("new", "blixard", "submit", "--name", "ship", "--", "echo", n) for n in ("4711", "1")]
     for option in (("--contains", "4711"), ("--key", "acme"), ("--actor", "ci"), ("--ended-until", "1h")):

@@ -32,6 +32,7 @@ PACKAGES = {
     "docker-registry": "docker-registry",
     "e2fsprogs": "mke2fs",
     "fakeroot": "fakeroot",
+    "faketime": "faketime",
     "fish": "fish",
     "git": "git",
     "haproxy": "haproxy",
@@ -157,7 +158,7 @@ TIERS = {
         ("counterparts",),
         packages=(
             *("apache2-bin", "caddy", "chromium", "curl", "default-jre-headless", "git", "haproxy", "nginx-light"),
-            *("fish", "iproute2", "nftables", "nodejs", "openssh-client", "zsh"),
+            *("faketime", "fish", "iproute2", "nftables", "nodejs", "openssh-client", "zsh"),
             *("busybox-static", "debian-archive-keyring", "docker-registry", "mmdebstrap", "skopeo", "uidmap", "umoci"),
             *(name for name in _VM_PACKAGES if name not in ("debian-archive-keyring", "mmdebstrap")),
         ),

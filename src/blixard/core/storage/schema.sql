@@ -2192,6 +2192,13 @@ WHERE j.cancel_requested_at IS NOT NULL AND NOT k.is_cancelled_by_parent
             AND NOT EXISTS (SELECT 1 FROM attempts AS a WHERE a.job = j.seq AND a.attempt = j.attempt AND a.outcome <> 'cancelled')
     );
 
+-- From 0085_store_facts.sql
+-- What the store knows about itself, such as the time of its last backup. The code defines a fixed set of names.
+CREATE TABLE store_facts (
+    name TEXT NOT NULL PRIMARY KEY,
+    value TEXT NOT NULL CHECK (json_valid(value))
+) STRICT, WITHOUT ROWID;
+
 -- From 0007_artifacts_secrets_steps_streams.sql
 -- What generators have yielded, by attempt. total: bytes up to here.
 CREATE TABLE stream_values (

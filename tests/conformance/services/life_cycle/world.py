@@ -26,7 +26,7 @@ OBSERVE = "SELECT id, state, error ->> 'type', finished_at, cancel_requested_at 
 OBSERVE_QUEUES = "SELECT j.id, c.queue FROM jobs AS j JOIN placement_classes AS c ON c.id = j.class_id"
 KEPT_TABLES = {
     *("schema_migrations", "namespaces", "queues", "limits", "removed_limits", "quotas", "tokens", "actors"),
-    *("history_place", "history_bounds", "schedule_guard", "events"),
+    *("history_place", "history_bounds", "schedule_guard", "events", "store_facts"),
 }
 """Settings, tables of a fixed size, and the newest event. Retention must empty every other table."""
 

@@ -23,6 +23,7 @@ from blixard.core.storage.repositories.leases import LeaseRepository
 from blixard.core.storage.repositories.limits import LimitRepository
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
 from blixard.core.storage.repositories.maintenance.clock import ClockRepository
+from blixard.core.storage.repositories.maintenance.store_facts import StoreFactRepository
 from blixard.core.storage.repositories.placement import PlacementRepository
 from blixard.core.storage.repositories.sandboxes import SandboxRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository
@@ -81,6 +82,7 @@ class Repositories:
         self.sessions = SessionRepository(database, STATEMENTS)
         self.sign_ins = SignInRepository(database, STATEMENTS)
         self.steps = StepRepository(database, STATEMENTS)
+        self.store_facts = StoreFactRepository(database, STATEMENTS)
         self.streams = StreamRepository(database, STATEMENTS)
         self.tokens = TokenRepository(database, STATEMENTS)
         self.tree = TreeRepository(database, STATEMENTS)

@@ -1,0 +1,1 @@
+"""Guards that keep an operator's mistake from destroying data."""

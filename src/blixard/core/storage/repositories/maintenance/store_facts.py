@@ -1,0 +1,31 @@
+"""Small values that describe the store as a whole. They are replicated, and are part of every backup."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+from blixard.core.storage.repositories.rows import as_text
+from blixard.core.storage.statements import Repository
+
+T = TypeVar("T")
+
+
+class StoreFactRepository(Repository):
+    """Stores each fact as JSON under a fixed name. Names and fields are stored data, so they must not change."""
+
+    async def find(self, name: str, kind: type[T], *, local: bool = False) -> T | None:
+        """Return a fact, or None if it is not set. With ``local``, a cluster node reads its own replica."""
+        statement = self._sql["find_store_fact"]
+        rows = await self._database.read(statement.local_read() if local else statement, {"name": name})
+        return msgspec.json.decode(as_text(rows[0][0]), type=kind) if rows else None
+
+    async def put(self, name: str, value: object) -> None:
+        """Set a fact."""
+        text = msgspec.json.encode(value).decode()
+        await self._database.write(self._sql["put_store_fact"], {"name": name, "value": text})
+
+    async def delete(self, name: str) -> bool:
+        """Delete a fact, and return whether it was set."""
+        return bool(await self._database.write(self._sql["delete_store_fact"], {"name": name}))

@@ -6,12 +6,13 @@ on the number of jobs.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from blixard.core.services.apps import AppService
 from blixard.core.services.automation.schedules import ScheduleService
 from blixard.core.services.cluster import ClusterService
 from blixard.core.services.disk_space import REMEDY, DiskSpaceService, describe_low_space
+from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.services.history import HistoryService
 from blixard.core.services.jobs.job_problems import JobProblemService
 from blixard.core.services.jobs.job_queries import MAX_BACKLOGS, BacklogView, JobQueryService
@@ -82,6 +83,8 @@ class AlertService:
         transfers: TransferStatus,
         clock: Clock,
         cluster: ClusterService,
+        guard_alerts: GuardAlerts,
+        check_guards: Callable[[], Awaitable[None]],
     ) -> None:
         self._repositories = repositories
         self._queries = queries
@@ -92,6 +95,8 @@ class AlertService:
         self._transfers = transfers
         self._clock = clock
         self._cluster = cluster
+        self._guard_alerts = guard_alerts
+        self._check_guards = check_guards
         self._apps = AppService(repositories, clock)
 
     async def find(self, namespace: str) -> list[Trouble]:
@@ -102,12 +107,14 @@ class AlertService:
             found = await self._cluster.find_alerts()
             if not any(alert.code == NO_MAJORITY for alert in found):
                 raise
-            return found
+            return [*found, *self._guard_alerts.list_active()]
         return [*found, *await self._cluster.find_alerts()]
 
     async def _find_in_store(self, namespace: str) -> list[Trouble]:
+        await self._check_guards()
         return [
             *await self._find_low_space(),
+            *self._guard_alerts.list_active(),
             *await self._find_unhealthy_workers(namespace),
             *await self._transfers.find_alerts(namespace),
             *await self._find_blocked_jobs(namespace),

@@ -14,6 +14,7 @@ from blixard.core.services.cluster import ClusterService
 from blixard.core.services.disk_space import DEFAULT_RESERVE, DiskSpaceService
 from blixard.core.services.dispatch.limits import LimitService
 from blixard.core.services.dispatch.placement import PlacementService
+from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.services.jobs.dependency_resolver import DependencyResolver
 from blixard.core.services.maintenance.config import (
     DAY,
@@ -83,6 +84,7 @@ class Core(msgspec.Struct, frozen=True):
     placement: PlacementService
     limits: LimitService
     dependency_resolver: DependencyResolver
+    guard_alerts: GuardAlerts
 
     # These two services are imported lazily, because short CLI commands do not need them.
 
@@ -138,4 +140,5 @@ def make_core(
         placement=placement,
         limits=LimitService(repositories.limits, repositories.jobs, placement, clock, config.unsized_mb),
         dependency_resolver=DependencyResolver(repositories.dependencies, clock),
+        guard_alerts=GuardAlerts(),
     )

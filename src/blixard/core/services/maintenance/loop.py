@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
 from blixard.core.services.changes import ChangeNotifier
+from blixard.core.services.guards.pruning_gate import PruningGate
 from blixard.core.services.maintenance.config import MaintenanceConfig
 from blixard.core.services.maintenance.history_aggregator import HistoryAggregator
 from blixard.core.services.maintenance.problem_finder import ProblemFinder
@@ -70,6 +72,8 @@ class Pass(msgspec.Struct, frozen=True):
     """Whether the pass can make jobs claimable, in which case ``Maintenance.run_once`` also runs it."""
     in_background: bool = False
     """Whether the pass runs as a background task. At most one run is active at a time."""
+    deletes: bool = False
+    """Whether the pass deletes stored data, in which case it is skipped while the ``PruningGate`` is closed."""
 
 
 W = TypeVar("W")
@@ -91,7 +95,9 @@ class Maintenance:
         config: MaintenanceConfig,
         lock_path: Path | None,
         is_leader: Callable[[], Awaitable[bool]],
+        gate: PruningGate | None = None,
     ) -> None:
+        self._gate = gate or PruningGate()
         self._passes = passes
         # Computed once, because isinstance() with a protocol is slow and this list is used after every change.
         self._timed = [(task_pass, task_pass.work) for task_pass in passes if isinstance(task_pass.work, TimedWork)]
@@ -171,10 +177,15 @@ class Maintenance:
         for task_pass in self._passes:
             if task_pass.leader_only == leader_only and self._is_due(task_pass):
                 run_once = (self._is_unchanged and task_pass.if_unchanged) or task_pass.work.run_once
+                if task_pass.deletes:
+                    run_once = partial(self._run_if_gate_open, run_once)
                 if task_pass.in_background:
                     self._start_background(task_pass, run_once)
                 else:
                     await self._run_pass(run_once)
+
+    async def _run_if_gate_open(self, run_once: Callable[[], Awaitable[dict[str, int]]]) -> dict[str, int]:
+        return await run_once() if await self._gate.is_open() else {}
 
     def _start_background(self, key: Pass | None, run_once: Callable[[], Awaitable[dict[str, int]]]) -> None:
         if key not in self._background_tasks or self._background_tasks[key].done():
@@ -191,7 +202,7 @@ class Maintenance:
         """Run the per-node passes. The blob scan can take an hour, so it runs in the background."""
         if self._clock.monotonic() >= self._next_blobs:
             self._next_blobs = self._clock.monotonic() + BLOB_PASS_SECONDS
-            self._start_background(None, self._prune_blobs)
+            self._start_background(None, partial(self._run_if_gate_open, self._prune_blobs))
         await self._run_passes(leader_only=False)
 
     async def _run_pass(self, run_once: Callable[[], Awaitable[dict[str, int]]]) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import os
 import secrets
 import shutil
+import struct
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
@@ -16,6 +17,10 @@ from blixard.platforms import IS_WINDOWS
 MIN_OPEN_BYTES = 64 * 1024
 """Free space needed to open a database, in addition to the database file."""
 _MOUNTS = Path("/proc/self/mountinfo")
+# https://man7.org/linux/man-pages/man2/statx.2.html
+_AT_FDCWD = -100
+_STATX_BTIME = 0x800
+_STATX_BYTES = 256
 NETWORK_TYPES = frozenset(
     {
         "9p",
@@ -197,6 +202,25 @@ def sync_file_system(path: Path | bytes) -> None:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     finally:
         os.close(descriptor)
+
+
+def identify_file(path: Path) -> str:
+    """Return a value that a file keeps when it is written, renamed or remounted, and that its copies lack.
+
+    It includes the creation time where the system reports one, because a deleted file's inode number is soon reused.
+    Raises ``OSError``.
+    """
+    import ctypes  # Imported lazily: it would slow down short commands.
+
+    inode = path.stat().st_ino
+    result = ctypes.create_string_buffer(_STATX_BYTES)
+    # Opening the file instead would release the locks that SQLite holds on it.
+    statx = getattr(ctypes.CDLL(None), "statx", None)
+    if statx is not None and statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, result) == 0:
+        fields, seconds, nanoseconds = struct.unpack_from("=I76xqI", result)
+        if fields & _STATX_BTIME:
+            return f"{inode}-{seconds}.{nanoseconds:09}"
+    return str(inode)
 
 
 def remove_group_access(path: Path) -> None:

@@ -44,6 +44,7 @@ IN_DATA = (
     ),
     *("probe", "scratch", "secret.key", "server.sock", "sessions", "store", "store.founded", "submitters", "tls", "vm"),
     "repair.cursor",
+    "store.id",
     "wasm-cache",
     "worker-cache",
 )

@@ -53,6 +53,7 @@ LINES = [
     *(f"queue {act} {SECRET}" for act in ("set --concurrency 4", "unset", "pause", "resume")),
     "secret set SECRET_A --file words.txt",
     "secret rekey",
+    "store resume",
     f"webhook add http://127.0.0.1:9/{SECRET} --name {SECRET}",
     *(f"webhook {act} hook" for act in ("resume", "deliveries")),
     "namespace set default --restricted",

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from blixard.client.sandboxes import SandboxCalls
     from blixard.client.schedules import ScheduleCalls
     from blixard.client.secrets import SecretCalls
+    from blixard.client.store import StoreCalls
     from blixard.client.topics import TopicCalls
     from blixard.client.triggers import TriggerCalls
     from blixard.client.webhooks import WebhookCalls
@@ -86,6 +87,12 @@ class AsyncClient(JobCalls, SingleJobCalls, OperatorCalls):
         from blixard.client.secrets import SecretCalls
 
         return SecretCalls(self._link)
+
+    @property
+    def store(self) -> StoreCalls:
+        from blixard.client.store import StoreCalls
+
+        return StoreCalls(self._link)
 
     @property
     def functions(self) -> FunctionCalls:

@@ -1,4 +1,4 @@
-"""Messages and routes for health checks, metrics and pruning."""
+"""Messages and routes for health checks, metrics, pruning and `blixard store`."""
 
 from __future__ import annotations
 
@@ -118,4 +118,22 @@ PRUNE = Route(
     reply=dict[str, int],
     scopes=OWNER_SCOPE,
     query=PruneQuery,
+)
+
+
+class ResumeStoreReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
+    """``was_paused`` is false if there was no hold to end."""
+
+    was_paused: bool
+
+
+RESUME_STORE = Route(
+    name="resume_store",
+    summary="Resume a store that was restored with --paused",
+    method="POST",
+    path="/store/resume",
+    request=NOTHING,
+    reply=ResumeStoreReply,
+    served_by="hold.resume",
+    scopes=OWNER_SCOPE,
 )

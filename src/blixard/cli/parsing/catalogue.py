@@ -65,6 +65,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "image": ("system.image", _MAINTAIN, "List, build and remove images."),
     "backup": ("system.backup", _MAINTAIN, "Back up the database and blobs without stopping the server."),
     "restore": ("system.backup", _MAINTAIN, "Create a data directory from a backup."),
+    "store": ("system.store", _MAINTAIN, "Put a restored or moved store into service."),
     "verify": ("system.backup", _MAINTAIN, "Check the integrity of backups and data directories."),
     "prune": ("system.prune", _MAINTAIN, "Delete expired jobs, events and blobs now."),
     "compact": ("system.backup", _MAINTAIN, "Shrink the database of a stopped server."),

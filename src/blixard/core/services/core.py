@@ -15,6 +15,7 @@ from blixard.core.services.disk_space import DEFAULT_RESERVE, DiskSpaceService
 from blixard.core.services.dispatch.limits import LimitService
 from blixard.core.services.dispatch.placement import PlacementService
 from blixard.core.services.guards.alerts import GuardAlerts
+from blixard.core.services.guards.hold import StoreHold
 from blixard.core.services.jobs.dependency_resolver import DependencyResolver
 from blixard.core.services.maintenance.config import (
     DAY,
@@ -84,6 +85,7 @@ class Core(msgspec.Struct, frozen=True):
     placement: PlacementService
     limits: LimitService
     dependency_resolver: DependencyResolver
+    hold: StoreHold
     guard_alerts: GuardAlerts
 
     # These two services are imported lazily, because short CLI commands do not need them.
@@ -137,6 +139,7 @@ def make_core(
         replication=replication,
         changes=ChangeNotifier(database),
         disk=DiskSpaceService(database, cluster, config.data_dir, config.disk_reserve),
+        hold=StoreHold(repositories.store_facts),
         placement=placement,
         limits=LimitService(repositories.limits, repositories.jobs, placement, clock, config.unsized_mb),
         dependency_resolver=DependencyResolver(repositories.dependencies, clock),

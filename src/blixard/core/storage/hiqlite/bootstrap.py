@@ -27,6 +27,7 @@ from blixard.core.storage.hiqlite.database import (
 )
 from blixard.core.storage.hiqlite.disk import DATABASE, LOG_BYTES, measure_disk
 from blixard.core.storage.hiqlite.settings import NodeSettings
+from blixard.core.storage.recovery.origin import record_origin
 from blixard.core.storage.sqlite.commits import drain_intake, omit_local_sandboxes
 from blixard.domain.text.quantities import format_sizes
 from blixard.errors import ConfigError, StoreFull, StoreUnavailable
@@ -114,6 +115,7 @@ def _copy(source: Path, fresh: Path) -> None:
     writer.pragma("journal_mode", "DELETE")
     drain_intake(writer)
     omit_local_sandboxes(writer)
+    record_origin(writer, "cluster")
     writer.close()
     reader.close()
 

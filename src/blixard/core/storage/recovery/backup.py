@@ -21,6 +21,7 @@ import msgspec
 
 from blixard.core.storage.files.blobs import BlobStore, LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore, check_log
+from blixard.core.storage.recovery.origin import record_origin
 from blixard.core.storage.recovery.table_digests import digest_tables
 from blixard.core.storage.sealing import KEY_FILE
 from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake, omit_local_sandboxes
@@ -479,8 +480,9 @@ def pin_sandboxes(connection: apsw.Connection) -> None:
 def _restore_database(backup: Path, partial: Path, *, pins_sandboxes: bool) -> None:
     shutil.copyfile(backup / DATABASE, partial / DATABASE)
     (partial / DATABASE).chmod(0o600)
-    if pins_sandboxes:
-        with closing(apsw.Connection(str(partial / DATABASE))) as connection:
+    with closing(apsw.Connection(str(partial / DATABASE))) as connection:
+        record_origin(connection, "restore")
+        if pins_sandboxes:
             pin_sandboxes(connection)
     with (partial / DATABASE).open("rb") as file:
         os.fsync(file.fileno())

@@ -24,6 +24,7 @@ from blixard.core.storage.recovery.backup import (
     list_blob_references,
     staging_directory,
 )
+from blixard.core.storage.recovery.origin import record_origin
 from blixard.core.storage.recovery.rescue_gaps import SCHEMA, fill_gaps, restore_migrations, restore_schema_pages
 from blixard.core.storage.recovery.table_roots import is_jobs_leaf, restore_root
 from blixard.core.storage.sealing import KEY_FILE
@@ -293,6 +294,7 @@ def _finish(partial: Path, digests: list[str], *, keep_all: bool) -> int:
     ``keep_all`` exempts the blobs from garbage collection, since the rows that referenced them may have been lost.
     """
     with closing(apsw.Connection(str(partial / DATABASE))) as writer:
+        record_origin(writer, "rescue")
         if keep_all:
             with writer:
                 writer.executemany(_KEEP, [(digest,) for digest in digests])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
@@ -10,6 +10,18 @@ from blixard.core.storage.repositories.rows import as_text
 from blixard.core.storage.statements import Repository
 
 T = TypeVar("T")
+OriginKind = Literal["restore", "rescue", "cluster"]
+ORIGIN = "origin"
+"""The name of the fact ``Origin``. A store that was never copied by a command does not have it."""
+HOLD = "hold"
+"""The name of the fact that is true from ``restore --paused`` until ``store resume``."""
+
+
+class Origin(msgspec.Struct, frozen=True, kw_only=True):
+    """The latest command that made this store from another, and its time. ``cluster`` is ``cluster init --from``."""
+
+    kind: OriginKind
+    at: int
 
 
 class StoreFactRepository(Repository):

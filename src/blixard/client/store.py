@@ -1,0 +1,17 @@
+"""Operations on the whole store, ``client.store``. They need the owner scope."""
+
+from __future__ import annotations
+
+from blixard.client.calls import BlockingGroup, Calls, blocking
+from blixard.protocol import routes
+from blixard.protocol.system import ResumeStoreReply
+
+
+class StoreCalls(Calls):
+    async def resume(self) -> ResumeStoreReply:
+        """End the hold of ``blixard restore --paused``. Does nothing if the store is not paused."""
+        return await self._link.call(routes.RESUME_STORE)
+
+
+class BlockingStore(BlockingGroup):
+    resume = blocking(StoreCalls.resume)

@@ -100,6 +100,17 @@ class BulkOptions(msgspec.Struct, frozen=True, kw_only=True):
     yes: Annotated[bool, option("--yes", "-y", help="Skip the confirmation prompt.")] = False
     as_json: Annotated[bool, option("--json", help="Print JSON (with a filter).")] = False
 
+    def __post_init__(self) -> None:
+        if not self.has_filter:  # The command would continue as if the empty option were absent.
+            self.refuse_empty_values()
+
+    def refuse_empty_values(self) -> None:
+        """Raise ``InvalidRequest`` if an option is empty, which usually comes from an unset variable."""
+        for name, value in msgspec.structs.asdict(self).items():
+            if value == "":
+                flag = f"--{name.replace('_', '-')}"
+                raise InvalidRequest(f"{flag} is empty", field=flag, hint="enter a value, or omit the option")
+
     @property
     def has_filter(self) -> bool:
         """Whether the user supplied a filter."""
@@ -137,6 +148,9 @@ class BulkOptions(msgspec.Struct, frozen=True, kw_only=True):
             problem=self.problem,
         )
         return BulkRequest(action=action, where=where, error_type=self.error, everything=self.everything)
+
+
+FILTERS = BulkOptions.__struct_fields__
 
 
 def check_selection(job_ids: list[str], selection: BulkOptions, action: BulkAction) -> None:

@@ -45,6 +45,35 @@ def test_a_filter_is_passed_on(shell: Shell, asked: list[BulkRequest]) -> None:
     assert not request.dry_run
 
 
+@pytest.mark.parametrize("command", ["cancel", "retry", "retry --pipeline", "move --to other", "prune"])
+def test_repeated_filters_are_refused(shell, asked, command):
+    for field in set(bulk.FILTERS) - {"states", "everything", "dry_run", "yes", "as_json"}:
+        flag = f"--{field.replace('_', '-')}"
+        said = shell.run(*command.split(), flag, "1", f"{flag}=2")
+        assert said.code == 2
+        assert f"{flag} takes one value" in said.err
+    assert asked == []
+
+
+def test_equal_values_and_states_may_repeat(shell, asked):
+    said = shell.run("retry", "--tag", "a", "--tag", "a", "--state", "failed", "--state", "cancelled")
+    assert (said.code, said.err) == (0, "")
+    assert (asked[0].where.tag, len(asked[0].where.states)) == ("a", 2)
+
+
+@pytest.mark.parametrize("command", ["retry --pipeline", "retry --new-code", "retry job_1", "cancel job_1"])
+def test_an_empty_filter_is_not_dropped(shell, command):
+    said = shell.run(*command.split(), "--tag", "")
+    assert said.code == 2
+    assert "--tag is empty" in said.err
+
+
+def test_retry_refuses_two_maps(shell, asked):
+    said = shell.run("retry", f"map_{'a' * 24}_1", "--batch", f"map_{'b' * 24}_1")
+    assert "different maps" in said.err
+    assert asked == []
+
+
 def test_a_dry_run_only_tells(shell: Shell, asked: list[BulkRequest]) -> None:
     said = shell.run("cancel", "--queue", "night", "--dry-run")
     assert said.out == "cancel would change 12 jobs: 12 failed\n"

@@ -333,6 +333,7 @@ async def _wait_until_finished(client: AsyncClient, job_id: str) -> None:
         "cancel --name report --state pending --yes",
     ),
     shape=Shape.SECTIONED,
+    filters=bulk.FILTERS,
 )
 @expand_struct("selection", bulk.BulkOptions)
 def cancel(ctx: Context, job_ids: JobIds = None, *, selection: bulk.BulkOptions) -> int:

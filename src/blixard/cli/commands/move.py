@@ -18,6 +18,7 @@ app = CommandGroup()
     "dependencies. Running jobs and later submissions are not moved. In a terminal, moving more than 10 jobs requires "
     "confirmation.",
     epilog=examples("move --queue mail --to backlog", "move --name report --to slow --dry-run"),
+    filters=bulk.FILTERS,
 )
 @expand_struct("selection", bulk.BulkOptions)
 def move(

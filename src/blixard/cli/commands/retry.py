@@ -56,6 +56,7 @@ MAX_SEARCHED = 100
         "retry --all",
     ),
     shape=Shape.SECTIONED,
+    filters=bulk.FILTERS,
 )
 @expand_struct("selection", bulk.BulkOptions)
 def retry(
@@ -84,7 +85,9 @@ def retry(
     invocation = ctx.obj
     if job_ids and len(job_ids) == 1 and is_batch_id(job_ids[0]):
         if selection.batch not in {None, job_ids[0]}:
-            note(f"--batch is ignored: retrying map {job_ids[0]}")
+            raise InvalidRequest(
+                "the id and --batch name different maps", field="--batch", hint="pass only one of them"
+            )
         selection = msgspec.structs.replace(selection, batch=job_ids[0])
         job_ids = None
     if failed:

@@ -11,10 +11,12 @@ import click
 from click.core import ParameterSource
 
 from blixard.cli.invocation import Invocation
+from blixard.cli.output import note
 from blixard.cli.parsing.aliases import get_aliases
-from blixard.cli.parsing.click_parameters import Argument, build_parameter
+from blixard.cli.parsing.click_parameters import Argument, Option, build_parameter
 from blixard.cli.parsing.grammar import ATTACHED, HEAD, TAIL, Command, CommandGroup, Context, Shape, command_name
 from blixard.cli.streams import write_error
+from blixard.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -185,7 +187,24 @@ def find_command(group: CommandGroup, name: str) -> click.Command | None:
 
 def build_command(name: str, declared: Command) -> click.Command:
     """Build a command for ``run_command``."""
-    return _CLASSES[declared.shape](name, **bind_function(declared.function), **declared.click_kwargs)
+    command = _CLASSES[declared.shape](name, **bind_function(declared.function), **declared.click_kwargs)
+    if declared.shape is not Shape.WORDS:  # A wrapper script's options for a job are commonly overridden by later ones.
+        for param in command.params:
+            if isinstance(param, Option) and not (param.multiple or param.is_flag):
+                param.on_conflict = _refuse_conflict if param.name in declared.filters else _warn_of_conflict
+    return command
+
+
+def _refuse_conflict(flag: str) -> None:
+    raise InvalidRequest(
+        f"{flag} takes one value, but was given several; nothing was changed",
+        field=flag,
+        hint="narrow the selection with other filters, or run the command once for each value",
+    )
+
+
+def _warn_of_conflict(flag: str) -> None:
+    note(f"{flag} takes one value, so only the last one applies")
 
 
 def bind_function(function: Callable[..., object]) -> dict[str, Any]:  # Click's keyword arguments

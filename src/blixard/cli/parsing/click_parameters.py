@@ -6,6 +6,7 @@ import enum
 import functools
 import inspect
 import re
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args, get_origin
 
@@ -18,9 +19,28 @@ if TYPE_CHECKING:
 
 
 class Option(click.Option):
-    """An option that --help-all may list under a heading of its own."""
+    """An option that --help-all may list under a heading of its own, and that can notice conflicting values."""
 
     heading: str | None = None
+    on_conflict: Callable[[str], None] | None = None
+    """Called with the flag if this option takes one value and got different ones. The last value then applies."""
+
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:  # Click's versions name the parser differently.
+        if self.on_conflict is None:
+            super().add_to_parser(parser, ctx)
+        else:
+            parser.add_option(obj=self, opts=self.opts, dest=self.name, action="append")
+
+    def handle_parse_result(
+        self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
+    ) -> tuple[Any, list[str]]:
+        name = str(self.name)
+        if self.on_conflict is not None and name in opts:
+            values = opts[name]
+            if len(set(values)) > 1 and not ctx.resilient_parsing:
+                self.on_conflict(self.opts[0])
+            opts = {**opts, name: values[-1]}
+        return super().handle_parse_result(ctx, opts, args)
 
 
 class Argument(click.Argument):

@@ -92,6 +92,8 @@ class Command(msgspec.Struct):
     name: str | None
     shape: Shape
     click_kwargs: dict[str, Any]
+    filters: tuple[str, ...] = ()
+    """The parameters that select what the command changes. Conflicting values for one of them are an error."""
 
 
 class CommandGroup:
@@ -104,11 +106,13 @@ class CommandGroup:
         self.group_callback: Command | None = None
         """Callback that runs before each command in the group."""
 
-    def command(self, name: str | None = None, *, shape: Shape = Shape.PLAIN, **click_kwargs: Any) -> Callable[[F], F]:
+    def command(
+        self, name: str | None = None, *, shape: Shape = Shape.PLAIN, filters: tuple[str, ...] = (), **click_kwargs: Any
+    ) -> Callable[[F], F]:
         """Declare a command."""
 
         def register(function: F) -> F:
-            self.commands.append(Command(function, name, shape, click_kwargs))
+            self.commands.append(Command(function, name, shape, click_kwargs, filters))
             return function
 
         return register

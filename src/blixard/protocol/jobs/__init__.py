@@ -228,7 +228,7 @@ class JobPage(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     """Present if the filter has ``contains`` or ``actor``."""
 
 
-class JobFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class JobFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job filter. Unset fields match everything. ``since`` and ``until`` bound the creation time.
 
     ``states`` also accepts display names, such as ``"waiting"`` for pending and blocked jobs. ``schedule`` is a

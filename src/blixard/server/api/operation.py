@@ -30,6 +30,7 @@ from blixard.errors import (
     Unauthenticated,
     Unavailable,
 )
+from blixard.protocol.bulk import BulkRequest
 from blixard.protocol.jobs import GraphRequest, SubmitRequest, WaitRequest
 from blixard.protocol.route import NOTICE_HEADER, Route, Scope
 from blixard.protocol.routes import (
@@ -53,6 +54,7 @@ from blixard.server.api.http.bodies import (
     Decoder,
     WrongMediaType,
     check_media_type,
+    check_unique_fields,
     decode,
     decode_query,
     find_header,
@@ -379,7 +381,10 @@ def _make_body_reader(route: Route[Q, R]) -> Reader[Q]:
         media = check_media_type(scope, allowed)
         body = await read_body(scope, receive, limit)
         check_lengths(route.request, body)
-        return decode(decoders[media], body, what="JSON" if media == JSON else "MessagePack")
+        request = decode(decoders[media], body, what="JSON" if media == JSON else "MessagePack")
+        if route.request is BulkRequest:  # The decoder keeps a field's last value, which could widen the filter.
+            check_unique_fields(body)
+        return request
 
     return read
 

@@ -53,6 +53,16 @@ def parse_filter(text: str, now: dt.datetime) -> JobFilter:
     return msgspec.convert({"states": states, **fields}, JobFilter)
 
 
+def check_unique_times(text: str) -> None:
+    """Raise ``InvalidRequest`` if a valid filter has different values for one time. ``parse_filter`` keeps the last."""
+    terms = set(shlex.split(text))
+    for key in _TIMES:
+        if sum(term.startswith(f"{key}:") for term in terms) > 1:
+            raise InvalidRequest(
+                f"duplicate filter {key}:", hint="the list applies only the last one; remove the others to change jobs"
+            )
+
+
 def suggest_terms(term: str) -> list[str]:
     """Return the filter keys and ``state:`` terms that start with ``term``."""
     states = [f"state:{term}" for term in STAGES]

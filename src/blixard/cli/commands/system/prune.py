@@ -49,6 +49,7 @@ class _Removal(msgspec.Struct, frozen=True):
         "prune --tag customer:77 --children --unused",
     ),
     shape=Shape.SECTIONED,
+    filters=bulk.FILTERS,
 )
 @expand_struct("selection", bulk.BulkOptions)
 def prune(
@@ -66,10 +67,7 @@ def prune(
     *,
     selection: bulk.BulkOptions,
 ) -> int:
-    for name, value in msgspec.structs.asdict(selection).items():
-        if value == "":  # An unset variable must not turn the command into a bare prune.
-            flag = f"--{name.replace('_', '-')}"
-            raise InvalidRequest(f"{flag} is empty", field=flag, hint="enter a value, or omit the option")
+    selection.refuse_empty_values()
     if job_ids and selection.has_filter:
         raise InvalidRequest("job ids cannot be combined with a filter", field="ID", hint="pass either ids or a filter")
     dry_run, as_json = selection.dry_run, selection.as_json

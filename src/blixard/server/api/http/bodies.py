@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 from collections.abc import AsyncIterator
 from typing import Protocol, TypeVar
 from urllib.parse import parse_qsl
@@ -96,6 +97,19 @@ def decode(decoder: Decoder[T], body: bytes, *, what: str = "JSON") -> T:
         raise InvalidRequest(f"the body is not {what}: {error}", hint=f"send {what} in UTF-8") from None
     except RecursionError:
         raise InvalidRequest("the body is nested too deeply") from None
+
+
+def check_unique_fields(body: bytes) -> None:
+    """Raise ``InvalidRequest`` if an object in valid JSON has different values for one field."""
+    json.loads(body, object_pairs_hook=_collect_unique)
+
+
+def _collect_unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    collected: dict[str, object] = {}
+    for name, value in pairs:
+        if collected.setdefault(name, value) != value:
+            raise InvalidRequest(f"duplicate field {name!r}", field=name, hint="send each field once")
+    return collected
 
 
 def decode_query(scope: HTTPScope, kind: type[T]) -> T:

@@ -18,7 +18,7 @@ from blixard.protocol.bulk import BulkAction, get_bulk_route
 from blixard.protocol.job_problems import JobProblem
 from blixard.protocol.jobs import JobFilter, JobPage, JobView, StatsView
 from blixard.server.api.http.response import Response
-from blixard.server.dashboard.filter_box import parse_filter, suggest_terms
+from blixard.server.dashboard.filter_box import check_unique_times, parse_filter, suggest_terms
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
 from blixard.server.dashboard.pages.jobs_search import continue_search
 from blixard.server.dashboard.remedies import explain_waiting
@@ -60,6 +60,7 @@ async def show(request: PageRequest) -> Response:
             if where.name == text and await _is_job_id(request, text):
                 return request.redirect(f"jobs/{text}")
             schedule = await _find_schedule(request, where.name)
+        check_unique_times(text)  # Last, so that the jobs are listed below the warning.
     except (InvalidRequest, NotFound) as error:
         filter_error = error
     except ValueError:

@@ -15,7 +15,7 @@ from blixard.protocol import routes
 from blixard.protocol.bulk import BulkAction, BulkRequest, get_bulk_route, list_needs
 from blixard.protocol.jobs import JobFilter, JobView, SearchReport
 from blixard.server.api.http.response import Response
-from blixard.server.dashboard.filter_box import parse_filter
+from blixard.server.dashboard.filter_box import check_unique_times, parse_filter
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
 from blixard.server.dashboard.pages.jobs import DONE, count_all, find_problem, parse_action
 from blixard.server.dashboard.pages.jobs_search import read_report
@@ -124,6 +124,7 @@ def _read_options(fields: Mapping[str, list[str]]) -> dict[str, str]:
 
 def _build_filter(request: PageRequest, text: str, until: str = "") -> JobFilter:
     where = parse_filter(text, request.now)
+    check_unique_times(text)
     return where if where.until or not until else parse_filter(f"{text} until:{until}", request.now)
 
 

@@ -83,11 +83,20 @@ def test_an_applied_step_that_was_changed_is_our_bug(
 
 def test_a_step_that_fails_leaves_nothing_of_itself(tmp_path: Path, connection: apsw.Connection) -> None:
     broken = write(tmp_path / "broken", m0001_first=FIRST, m0002_bad=SECOND + "CREATE NONSENSE;")
+    migrate(connection, broken[:1], applied_at=1)
     with pytest.raises(InternalError, match="0002_bad failed"):
         migrate(connection, broken, applied_at=1)
     assert connection.execute("SELECT max(number) FROM schema_migrations").fetchall() == [(1,)]
     assert connection.execute("SELECT count(*) FROM sqlite_schema WHERE name = 'b'").fetchall() == [(0,)]
     assert not connection.in_transaction
+
+
+def test_a_failure_undoes_all_pending_migrations(tmp_path, connection):
+    steps = write(tmp_path / "broken", m0001_a=FIRST, m0002_b=SECOND, m0003_bad="-- phase: before\nCREATE NONSENSE;")
+    migrate(connection, steps[:1], applied_at=1)
+    with pytest.raises(InternalError, match="0003_bad failed"):
+        migrate(connection, steps, applied_at=1)
+    assert migrate(connection, steps[:2], applied_at=1) == 1
 
 
 @pytest.mark.parametrize(

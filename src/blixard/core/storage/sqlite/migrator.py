@@ -1,4 +1,4 @@
-"""Schema migrations for SQLite: numbered files, each applied once, in order, in its own transaction.
+"""Schema migrations for SQLite: numbered files, each applied once and in order.
 
 A file is named ``NNNN_name.sql``. Its first line is ``-- phase: before`` (safe while the previous release is still
 running) or ``-- phase: after`` (safe only once every process runs the new release).
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import logging
 import re
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
@@ -21,6 +22,7 @@ from blixard.errors import InternalError, StoreUnavailable
 if TYPE_CHECKING:
     from importlib.resources.abc import Traversable
 
+_log = logging.getLogger(__name__)
 _FILE = re.compile(r"(?P<number>\d{4})_(?P<name>[a-z0-9_]+)\.sql")
 _PHASE = re.compile(r"-- phase: (?P<phase>before|after)")
 MIGRATIONS_TABLE = """
@@ -89,32 +91,33 @@ def is_up_to_date(connection: apsw.Connection, directory: Traversable) -> bool:
 
 
 def migrate(connection: apsw.Connection, migrations: Sequence[Migration], *, applied_at: int) -> int:
-    """Apply the pending migrations and return how many were applied.
+    """Apply all pending migrations or none, and return how many were applied.
 
-    ``applied_at`` is an informational timestamp in microseconds since the epoch. Concurrent calls are safe, because
-    each migration is rechecked under the write lock, and a crash never leaves one half applied. Raises the same errors
-    as ``find_pending``.
+    After a failure, the previous release can therefore still open the store. ``applied_at`` is an informational
+    timestamp in microseconds since the epoch. Concurrent calls are safe, because the migrations are rechecked under the
+    write lock. Raises the same errors as ``find_pending``.
     """
-    if _list_pending(connection, migrations) == ():
+    if find_pending(_read_applied(connection), migrations) == ():
         return 0
-    applied = 0
-    while _apply_next(connection, migrations, applied_at):
-        applied += 1
-    return applied
-
-
-def _apply_next(connection: apsw.Connection, migrations: Sequence[Migration], applied_at: int) -> bool:
     connection.execute("BEGIN IMMEDIATE")
     try:
         connection.execute(MIGRATIONS_TABLE)
-        pending = _list_pending(connection, migrations)
-        if pending:
-            _apply(connection, pending[0], applied_at)
+        done = _read_applied(connection)
+        pending = find_pending(done, migrations)
+        if done and pending and connection.filename:
+            _log.warning(
+                "migrating %s from schema %d to %d; once this succeeds, earlier versions of Blixard cannot open it",
+                connection.filename,
+                max(done),
+                migrations[-1].number,
+            )
+        for migration in pending:
+            _apply(connection, migration, applied_at)
         connection.execute("COMMIT")
     finally:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
-    return bool(pending)
+    return len(pending)
 
 
 def _apply(connection: apsw.Connection, migration: Migration, applied_at: int) -> None:
@@ -128,10 +131,6 @@ def _apply(connection: apsw.Connection, migration: Migration, applied_at: int) -
         "INSERT INTO schema_migrations (number, name, digest, applied_at) VALUES (?, ?, ?, ?)",
         (migration.number, migration.name, migration.digest, applied_at),
     )
-
-
-def _list_pending(connection: apsw.Connection, migrations: Sequence[Migration]) -> tuple[Migration, ...]:
-    return find_pending(_read_applied(connection), migrations)
 
 
 def find_pending(done: Mapping[int, str], migrations: Sequence[Migration]) -> tuple[Migration, ...]:

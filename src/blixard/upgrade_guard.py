@@ -6,16 +6,25 @@ A module that is imported lazily after an upgrade could be missing, or incompati
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import importlib
 import os
-from collections.abc import Iterable
+import time
+import zlib
+from collections.abc import Iterable, Iterator
 
 PRELOAD_DELAY_SECONDS = 2.0
 """Delay before preloading, so that it does not compete with startup."""
+SCAN_SECONDS = 10.0
 RESTART = "Blixard was upgraded: restart the server and any other process started before the upgrade"
+OUTDATED = "Blixard's files were replaced after it started"
+"""The problem that a worker reports if ``is_code_outdated``. Servers recognize this text."""
 _HERE = os.path.dirname(__file__)  # noqa: PTH120 -- pathlib is too slow for hundreds of paths
 _fingerprints: list[int] = []
 """Fingerprint of the files at the time of preloading."""
+_checksums: list[int] = []
+"""Checksum of the modules' content at that time."""
 
 
 async def preload_modules(modules: Iterable[str]) -> None:
@@ -32,6 +41,33 @@ def were_files_replaced() -> bool:
     return bool(_fingerprints) and _fingerprint() != _fingerprints[0]
 
 
+def is_code_outdated() -> bool:
+    """Return whether other code has been installed since preloading. Reinstalling the same code does not count.
+
+    This blocks, but is cheap to repeat: files are scanned every ``SCAN_SECONDS``, or when ``__init__.py`` is replaced.
+    """
+    try:
+        changed_at = os.stat(f"{_HERE}/__init__.py").st_ctime_ns  # noqa: PTH116 -- as above
+        return bool(_checksums) and _compare_code(changed_at, time.monotonic() // SCAN_SECONDS)
+    except OSError:  # An installation is in progress, or this process has no file descriptor to spare.
+        return False
+
+
+@functools.lru_cache(maxsize=1)
+def _compare_code(*_cache_key: float) -> bool:
+    return _checksum(_fingerprint()) != _checksums[0]
+
+
+@functools.lru_cache(maxsize=1)
+def _checksum(_cache_key: int) -> int:
+    checksum = 0
+    for path in sorted(_list_files(is_strict=True)):
+        if path.endswith(".py"):
+            with open(path, "rb") as file:  # noqa: PTH123 -- as above
+                checksum = zlib.crc32(file.read(), checksum)
+    return checksum
+
+
 def get_restart_hint(default: str) -> str:
     """Return the hint for an unresponsive Blixard process: ``default``, or advice to restart after an upgrade."""
     return RESTART if were_files_replaced() else default
@@ -41,6 +77,8 @@ def _load(modules: Iterable[str]) -> None:
     import pkgutil  # Imported lazily: short commands never preload.
 
     _fingerprints.append(_fingerprint())
+    with contextlib.suppress(OSError):
+        _checksums.append(_checksum(_fingerprints[-1]))
     for name in modules:
         path = getattr(importlib.import_module(name), "__path__", [])
         for module in pkgutil.walk_packages(path, f"{name}."):
@@ -50,13 +88,24 @@ def _load(modules: Iterable[str]) -> None:
 def _fingerprint() -> int:
     """Return a fingerprint that changes when a file is replaced, added or removed."""
     found = set()
-    for folder, folders, files in os.walk(_HERE):
+    for path in _list_files():
+        try:
+            stat = os.stat(path)  # noqa: PTH116 -- as above
+        except FileNotFoundError:  # The file is being replaced.
+            continue
+        found.add((path, stat.st_ino, stat.st_mtime_ns))
+    return hash(frozenset(found))
+
+
+def _list_files(*, is_strict: bool = False) -> Iterator[str]:
+    """Yield the paths of Blixard's files. With ``is_strict``, a folder that cannot be listed raises ``OSError``."""
+
+    def on_error(error: OSError) -> None:
+        if is_strict:
+            raise error
+
+    for folder, folders, files in os.walk(_HERE, onerror=on_error):
         if "__pycache__" in folders:
             folders.remove("__pycache__")  # Python may write to __pycache__ at any time.
         for name in files:
-            try:
-                stat = os.stat(f"{folder}/{name}")  # noqa: PTH116 -- as above
-            except FileNotFoundError:  # The file is being replaced.
-                continue
-            found.add((folder, name, stat.st_ino, stat.st_mtime_ns))
-    return hash(frozenset(found))
+            yield f"{folder}/{name}"

@@ -1,4 +1,4 @@
-"""Detect faults of a worker's own host, such as a full, read-only, missing or hanging scratch directory."""
+"""Detect faults of a worker's own host: a full, read-only, missing or hanging scratch directory, or replaced code."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import tempfile
 import threading
 from collections.abc import Callable
 from pathlib import Path
+
+from blixard.upgrade_guard import OUTDATED, is_code_outdated
 
 PROBE_BYTES = 256 * 1024
 HEALTHY_INTERVAL = 10.0
@@ -26,7 +28,7 @@ class HostProbe:
 
     def __init__(self, directory: Path, on_change: Callable[[], None]) -> None:
         self.cause = ""
-        """Why the last write failed, in the operating system's words. Empty while the host is healthy."""
+        """Why the last write failed, in the operating system's words, or ``OUTDATED``. Empty while healthy."""
         self._on_change = on_change
         self._directory = directory
         self._task: asyncio.Task[None] | None = None
@@ -38,6 +40,8 @@ class HostProbe:
     @property
     def problem(self) -> str:
         """The fault as reported to the server, or an empty string. It omits the path, which all tenants would see."""
+        if self.cause == OUTDATED:
+            return OUTDATED
         return self.cause and f"it cannot write to its scratch directory: {self.cause}"
 
     async def check(self) -> None:
@@ -92,7 +96,7 @@ class HostProbe:
                 writing.set_result(cause)
 
         def write() -> None:
-            cause = write_probe_file(self._directory)
+            cause = OUTDATED if is_code_outdated() else write_probe_file(self._directory)
             with contextlib.suppress(RuntimeError):  # The event loop has closed.
                 loop.call_soon_threadsafe(resolve, cause)
 
@@ -105,9 +109,14 @@ class HostProbe:
     def _set_cause(self, cause: str) -> None:
         if cause == self.cause:
             return
+        was_outdated = self.cause == OUTDATED
         self.cause = cause
-        if cause:
+        if cause == OUTDATED:
+            logger.error("this worker claims no jobs until it is restarted: %s", cause)
+        elif cause:
             logger.error("this worker claims no jobs until it can write to %s again: %s", self._directory, cause)
+        elif was_outdated:
+            logger.warning("this worker's own version is installed again, and it resumes claiming jobs")
         else:
             logger.warning("this worker can write to %s again, and resumes claiming jobs", self._directory)
         self._on_change()

@@ -12,6 +12,7 @@ from blixard.domain.values.json_depth import is_too_deep
 from blixard.errors import BlixardError, CallerError
 from blixard.execution.backends.outcomes import TIMED_OUT_EXIT_CODE, TOO_DEEP
 from blixard.execution.worker.held import HeldAttempt
+from blixard.upgrade_guard import OUTDATED
 
 REPORT_REFUSED = "ReportRefused"
 
@@ -129,7 +130,7 @@ def shutdown_outcome(outcome: Outcome, *, may_repeat: bool) -> Outcome:
 
 
 def host_fault_outcome(held: HeldAttempt, outcome: Outcome, cause: str, *, may_have_run: bool) -> Outcome:
-    """Return the outcome to report for an attempt that failed while the host could not write, because of ``cause``.
+    """Return the outcome to report for an attempt that failed while the worker was unhealthy, because of ``cause``.
 
     An attempt that never started is released. One that ran into the fault counts as lost, so that ``max_lost`` stops a
     job that fills every disk itself. ``may_have_run`` means that a backend had received the attempt.
@@ -137,7 +138,8 @@ def host_fault_outcome(held: HeldAttempt, outcome: Outcome, cause: str, *, may_h
     spec = held.resolved.spec
     is_unstarted = outcome.started_at is None and held.started_at is None
     if is_unstarted and not (spec.at_most_once and may_have_run):
-        error = AttemptError(type="WorkerUnhealthy", message=f"the worker cannot write to its disk: {cause}")
+        fault = "needs a restart" if cause == OUTDATED else "cannot write to its disk"
+        error = AttemptError(type="WorkerUnhealthy", message=f"the worker {fault}: {cause}")
         return msgspec.structs.replace(outcome, kind=OutcomeKind.RELEASED, exit_code=None, error=error)
     if outcome.error is not None and _is_caused_by(outcome.error, cause) and held.claim.lost < spec.max_lost:
         return msgspec.structs.replace(outcome, kind=OutcomeKind.LOST)
@@ -148,6 +150,8 @@ def _is_caused_by(error: AttemptError, cause: str) -> bool:
     """Return whether an error stems from the host's fault, and the job has not decided how to handle it."""
     if not error.retryable or error.retry_after is not None:
         return False
+    if cause == OUTDATED:
+        return error.type in {"ImportError", "ModuleNotFoundError", "AttributeError"} and "blixard" in error.message
     return error.type == FILES_NOT_WRITTEN or cause in error.message
 
 

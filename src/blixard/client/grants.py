@@ -9,6 +9,7 @@ from pathlib import Path
 
 from blixard.domain.grants import Grants
 from blixard.errors import InvalidRequest
+from blixard.local_paths import is_url, parse_local_path
 from blixard.platforms import IS_WINDOWS, to_posix
 
 
@@ -28,6 +29,8 @@ def split_grant(text: str) -> tuple[str, str | None]:
 
 def make_absolute(text: str) -> str:
     """Make the host path of PATH or PATH:PLACE absolute, without resolving symlinks."""
+    if is_url(text):  # It would be split into a relative path and a mount path.
+        parse_local_path(text)
     path, mount_path = split_grant(to_posix(text))
     if path.startswith("/"):
         path = posixpath.normpath(path)

@@ -18,6 +18,8 @@ from typing import ClassVar, Generic, TypeVar
 import msgspec
 
 from blixard.config.units import format_duration, format_size, parse_duration, parse_size
+from blixard.errors import InvalidRequest
+from blixard.local_paths import parse_local_path
 
 MAX_TEXT = 4096
 MAX_ENTRIES = 64
@@ -241,7 +243,9 @@ class PathType(ValueType[Path | None], frozen=True):
                 return None
             raise ValueError("is empty; expected a path")
         try:
-            return Path(os.path.abspath(Path(value).expanduser()))  # noqa: PTH100  Path.absolute() keeps '..'
+            return Path(os.path.abspath(parse_local_path(value).expanduser()))  # noqa: PTH100  Path.absolute() keeps '..'
+        except InvalidRequest as error:
+            raise ValueError(f"{error.message}; {error.hint}") from None
         except RuntimeError:
             raise ValueError(f"{str(value)!r} refers to an unknown home directory; use an absolute path") from None
 

@@ -16,6 +16,7 @@ from blixard.client.sandboxes import NO_LABELS
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.limits import MAX_FILES_PER_REQUEST, SMALL_FILE_BYTES
 from blixard.errors import InvalidRequest
+from blixard.local_paths import parse_local_path
 from blixard.platforms import check_download_name
 from blixard.protocol.boxes import (
     DEFAULT_IDLE_SECONDS,
@@ -192,7 +193,7 @@ class AsyncFiles:
         *,
         inside: str | os.PathLike[str] | None = None,
     ) -> None:
-        files = _read_files(Path(local), path, inside)
+        files = _read_files(parse_local_path(local, "local"), path, inside)
         name = None if path is None or await asyncio.to_thread(Path(local).is_dir) else Path(local).name
         try:
             while batch := await asyncio.to_thread(_next_batch, files):
@@ -217,7 +218,8 @@ class AsyncFiles:
             await self.write(f"{path}/{name}", data)
 
     async def download(self, path: str, local: str | os.PathLike[str]) -> None:
-        target, is_directory = Path(local), await self._is_directory(path)
+        target = parse_local_path(local, "local")
+        is_directory = await self._is_directory(path)
         if not is_directory and await asyncio.to_thread(target.is_dir):
             target = await asyncio.to_thread(_local_path, target, path.rpartition("/")[2])
         try:

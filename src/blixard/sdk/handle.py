@@ -17,6 +17,7 @@ from blixard.domain.payload import Encoding
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.json_text import require_json
 from blixard.errors import JobFailed
+from blixard.local_paths import parse_local_path
 from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
 from blixard.sdk.changes import warn_if_signal_changes
@@ -64,7 +65,7 @@ class JobArtifact:
         If ``path`` is a directory, the file is saved in it under its own name. Raises ``BlobNotFound`` if the content
         is no longer stored, and ``InvalidRequest`` if the path is not writable.
         """
-        target = Path(path)
+        target = parse_local_path(path, "path")
         if target.is_dir():
             target = artifact_path(target, msgspec.structs.replace(self._artifact, name=self.name.rpartition("/")[2]))
 

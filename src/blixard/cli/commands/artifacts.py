@@ -18,6 +18,7 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.rules.batch import is_batch_id, parent_batch_id
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
+from blixard.local_paths import parse_local_path
 from blixard.protocol.jobs import ArtifactList
 
 app = CommandGroup()
@@ -162,7 +163,7 @@ async def _write(client: AsyncClient, found: ArtifactList, selected: list[Artifa
             hint=f"pass one name from `blixard artifacts {found.id}`, or use --download DIR for all of them",
         )
     if output != STANDARD_OUTPUT:
-        await download(client, selected[0], Path(output))
+        await download(client, selected[0], parse_local_path(output, "--output"))
         print_line(output)
         return
     async for chunk in client.stream_blob(selected[0].digest):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import inspect
+import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, get_args, get_origin
 import click
 
 from blixard.cli.parsing.grammar import Completer, Parameter
+from blixard.local_paths import parse_local_path
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -80,6 +82,14 @@ class Number(click.ParamType):  # type: ignore[type-arg]  # not generic in Click
         return number
 
 
+class LocalPath(click.Path):
+    """A path on this host. A URL is rejected."""
+
+    def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        super().convert(value, param, ctx)
+        return parse_local_path(value)
+
+
 class EnumChoice(click.Choice):  # type: ignore[type-arg]  # not generic in Click 8.1
     """A member of an enum, selected by its value. Click would select it by its name."""
 
@@ -132,7 +142,7 @@ def _build_type(value_type: type, declared: Parameter) -> object:
     if issubclass(value_type, int | float):
         return Number(value_type, declared.min, declared.max)
     if value_type is Path:
-        return click.Path(path_type=Path)
+        return LocalPath(path_type=Path)
     return value_type
 
 

@@ -43,6 +43,8 @@ IN_DATA = (
         OWNER_LOCK,
     ),
     *("probe", "scratch", "secret.key", "server.sock", "sessions", "store", "store.founded", "submitters", "tls", "vm"),
+    "backup.series",
+    "backup.time",
     "repair.cursor",
     "store.id",
     "wasm-cache",

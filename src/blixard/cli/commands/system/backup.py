@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -56,15 +57,28 @@ VERIFY_HELP = (
 )
 
 
-@app.command(help=BACKUP_HELP, epilog=examples("backup /mnt/backups/monday"))
+@app.command(help=BACKUP_HELP, epilog=examples("backup /mnt/backups/monday", "backup --keep 7 /mnt/backups/daily"))
 def backup(
     ctx: Context,
     target: Annotated[Path, argument(metavar="DIR", help="Directory to create for the backup.")],
+    keep: Annotated[
+        int | None,
+        option(
+            metavar="N",
+            min=1,
+            max=1000,
+            help="Create the backup inside DIR, verify it, and then delete all but the newest N that this store has "
+            "made there.",
+        ),
+    ] = None,
     as_json: Json = False,
 ) -> int:
     invocation = ctx.obj
     from blixard.core.services.clock import SystemClock
+    from blixard.core.services.guards.store_id import find_store_id
     from blixard.core.storage.recovery.backup import make_backup
+    from blixard.core.storage.recovery.backup_records import LAST_BACKUP, write_record
+    from blixard.core.storage.recovery.rotation import add_backup
     from blixard.infrastructure import open_blob_store
 
     settings = _local_settings(invocation)
@@ -72,7 +86,21 @@ def backup(
     blobs = open_blob_store(settings.storage.blob_url or settings.storage.data_dir / "blobs")
     now = SystemClock().now()
     logs = settings.storage.data_dir / "logs"
-    result = invocation.run(make_backup(database, blobs, target.absolute(), now=now, version=__version__, logs=logs))
+    make = functools.partial(make_backup, database, blobs, now=now, version=__version__, logs=logs)
+    data_dir = settings.storage.data_dir
+    deleted: list[str] = []
+    if keep is None:
+        result = invocation.run(make(target.absolute()))
+    else:
+        store = find_store_id(data_dir)
+        added = invocation.run(add_backup(make, target.absolute(), data_dir=data_dir, store=store, keep=keep, now=now))
+        if added.unmanaged:
+            note(f"--keep ignores {plural(added.unmanaged, 'other backup')} in {target}; delete obsolete ones by hand")
+        target /= added.path.name
+        result = added.manifest
+        deleted = added.deleted
+    if not result.missing and not write_record(data_dir / LAST_BACKUP, now):
+        note(f"{data_dir} cannot be written, so the metrics will not show this backup")
     if as_json:
         print_json(
             {
@@ -81,10 +109,13 @@ def backup(
                 "blobs": len(result.blobs),
                 "missing": result.missing,
                 "commit": result.commit,
+                "deleted": deleted,
             }
         )
     else:
         print_line(f"{target}: {plural(result.jobs, 'job')}, {plural(len(result.blobs), 'blob')}")
+        for name in deleted:
+            print_line(f"deleted {name}")
         _warn_about_sandboxes(settings.storage.data_dir)
         for digest in result.missing[:MAX_PRINTED]:
             note(f"blob {digest} is missing locally and was not backed up; in a cluster, it may exist on another node")

@@ -17,6 +17,8 @@ OUTBOX_STALLED = "outbox_stalled"
 OUTBOX_REJECTED = "outbox_rejected"
 FUNCTION_PAUSED = "function_paused"
 """The code of a paused function's alert, and of the reason why its jobs wait."""
+CERTIFICATE_EXPIRES = "certificate_expires"
+CERTIFICATE_EXPIRED = "certificate_expired"
 DISK_LOW = "disk_low"
 DISK_FULL = "disk_full"
 SANDBOX_STRANDED = "sandbox_stranded"
@@ -33,6 +35,8 @@ FAILURES = (
     *CLUSTER_FAILURES,
     DISK_LOW,
     DISK_FULL,
+    CERTIFICATE_EXPIRES,
+    CERTIFICATE_EXPIRED,
     WORKER_UNHEALTHY,
     OBJECT_STORE_SILENT,
     UPLOAD_STUCK,

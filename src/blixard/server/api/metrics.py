@@ -41,6 +41,25 @@ def render_apps(apps: Iterable[AppView], now: dt.datetime) -> bytes:
     return generate_latest(registry)
 
 
+def render_host(last_backup: float, expiries: Mapping[str, dt.datetime]) -> bytes:
+    """Render the gauges of this host's backups and certificates in the Prometheus text format."""
+    registry = CollectorRegistry()
+    Gauge(
+        "blixard_last_backup_timestamp_seconds",
+        "Unix time of the last complete backup of this server's data directory, or 0 if there is none",
+        registry=registry,
+    ).set(last_backup)
+    expiry = Gauge(
+        "blixard_certificate_expiry_timestamp_seconds",
+        "Unix time at which the configured TLS certificate (`server`) or the node's own (`cluster`) expires",
+        ["certificate"],
+        registry=registry,
+    )
+    for name, end in expiries.items():
+        expiry.labels(name).set(end.timestamp())
+    return generate_latest(registry)
+
+
 class ApiMetrics:
     """The server's metrics. Counters are per process; job and worker gauges are read from the store on each scrape."""
 

@@ -61,6 +61,7 @@ from blixard.server.api.http.bodies import (
     get_content_length,
     read_body,
 )
+from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.client_address import Network, client_address
 from blixard.server.api.http.response import Header, Response, json_response, problem_response
 from blixard.server.api.http.router import Handler
@@ -132,6 +133,8 @@ class ApiContext:
     worker: LocalWorker | None = None
     ports: PortLinks | None = None
     vm_directory: Path | None = None
+    data_dir: Path | None = None
+    certificates: dict[str, Certificate] = dataclasses.field(default_factory=dict)
     agents: Handler | None = None
     """Handler for ``/mcp``, or None to omit the route."""
     sources: Sequence[SettingSource] = ()

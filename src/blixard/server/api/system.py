@@ -9,6 +9,7 @@ import msgspec
 
 from blixard import __version__
 from blixard.core.operations import system
+from blixard.core.storage.recovery.backup_records import LAST_BACKUP, read_record
 from blixard.domain.rules.namespaces import is_default
 from blixard.errors import Forbidden, Unavailable
 from blixard.execution.vm.service import count_machines
@@ -19,8 +20,8 @@ from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, Identi
 from blixard.protocol.troubles import NO_MAJORITY, TRIGGER_FAILURE, WEBHOOK_FAILURES, Trouble
 from blixard.server.api.auth.access import has_required_scopes
 from blixard.server.api.http.response import Response
-from blixard.server.api.metrics import CONTENT_TYPE, ApiMetrics, render_apps
-from blixard.server.api.operation import Endpoint, HttpCall
+from blixard.server.api.metrics import CONTENT_TYPE, ApiMetrics, render_apps, render_host
+from blixard.server.api.operation import ApiContext, Endpoint, HttpCall
 
 
 async def live(call: HttpCall[None]) -> Health:
@@ -59,7 +60,13 @@ async def metrics(call: HttpCall[None]) -> Response:
         )
     machines = await count_machines(call.context.vm_directory) if call.context.vm_directory else {}
     text = call.context.metrics.render(numbers, demand, alerts, call.plane.maintenance.counts, machines, now)
-    return Response(200, text + apps, content_type=CONTENT_TYPE)
+    return Response(200, text + apps + _render_host(call.context), content_type=CONTENT_TYPE)
+
+
+def _render_host(context: ApiContext) -> bytes:
+    last_backup = read_record(context.data_dir / LAST_BACKUP, int) if context.data_dir else None
+    expiries = {name: each.validity.end for name, each in context.certificates.items() if each.validity}
+    return render_host((last_backup or 0) / 1e6, expiries)
 
 
 async def troubles(call: HttpCall[None]) -> list[Trouble]:

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import os
 import ssl
 from pathlib import Path
+from typing import NamedTuple
 
 from blixard.errors import ConfigError
 from blixard.telemetry import Logger
 
 _log = Logger("server")
+
+
+class Validity(NamedTuple):
+    start: dt.datetime
+    end: dt.datetime
 
 
 class Certificate:
@@ -20,6 +27,7 @@ class Certificate:
         self.files = certificate, key
         self._seen = self._stat_files()
         self._context = self._read()
+        self.validity = _read_validity(certificate)
 
     def install_on(self, context: ssl.SSLContext) -> None:
         """Make a listening context present the most recently loaded certificate on each new connection."""
@@ -43,6 +51,7 @@ class Certificate:
                 "failed to reload the certificate; keeping the previous one", reason=error.message, hint=error.hint
             )
         else:
+            self.validity = _read_validity(self.files[0])
             _log.info("certificate reloaded", file=str(self.files[0]))
 
     def _stat_files(self) -> list[tuple[int, int, int] | None]:
@@ -62,6 +71,18 @@ class Certificate:
                 hint="both must be PEM files, and the key must match the certificate and have no password",
             ) from error
         return context
+
+
+def _read_validity(path: Path) -> Validity | None:
+    """Return the validity of the chain's certificate that expires first, or None if only OpenSSL can parse the file."""
+    from cryptography import x509  # Imported lazily: a server without TLS does not need it.
+
+    try:
+        first = min(x509.load_pem_x509_certificates(path.read_bytes()), key=lambda each: each.not_valid_after_utc)
+    except (OSError, ValueError, x509.InvalidVersion) as error:
+        _log.warning("cannot read when the certificate expires, so no alert will announce it", reason=str(error))
+        return None
+    return Validity(first.not_valid_before_utc, first.not_valid_after_utc)
 
 
 def _stamp(path: Path) -> tuple[int, int, int] | None:

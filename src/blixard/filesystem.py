@@ -119,7 +119,7 @@ def _reject_file(path: Path) -> None:
 def make_private_directory(path: Path) -> None:
     """Create ``path`` and any missing parents, accessible only to the owner.
 
-    Raises ``ConfigError`` if a path component is a file, and ``StoreUnavailable`` for other failures.
+    Raises ``ConfigError`` if a path component is a file, ``StoreFull``, and ``StoreUnavailable`` for other failures.
     """
     try:
         _reject_file(path)
@@ -128,6 +128,10 @@ def make_private_directory(path: Path) -> None:
             missing.mkdir(mode=0o700, exist_ok=True)
         path.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
+        if is_disk_full(error):
+            raise StoreFull(
+                f"the disk is full: {path} cannot be created", hint="free up disk space or inodes (see `df -i`)"
+            ) from error
         raise StoreUnavailable(
             f"the data directory {path} cannot be created: {error.strerror}",
             hint="choose a writable directory: set BLIXARD_STORAGE__DATA_DIR",
@@ -139,8 +143,19 @@ def make_private_directory(path: Path) -> None:
         )
 
 
+def count_inodes(directory: Path) -> tuple[int, int] | None:
+    """Return the free and total inodes of a file system, or None if they are unknown or, as on Btrfs, unlimited."""
+    try:
+        disk = os.statvfs(directory)
+    except OSError:
+        return None
+    return (disk.f_favail, disk.f_files) if disk.f_files > 0 else None
+
+
 def is_full(directory: Path) -> bool:
     """Return whether the disk is too full for SQLite's shared-memory file, which SQLite reports as an I/O error."""
+    if (inodes := count_inodes(directory)) is not None and inodes[0] == 0:
+        return True
     try:
         return shutil.disk_usage(directory).free < MIN_OPEN_BYTES
     except OSError:

@@ -11,12 +11,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from blixard.core.services.apps import AppService
 from blixard.core.services.automation.schedules import ScheduleService
 from blixard.core.services.cluster import ClusterService
-from blixard.core.services.disk_space import REMEDY, DiskSpaceService, describe_low_space
+from blixard.core.services.disk_space import (
+    INODE_REMEDY,
+    REMEDY,
+    DiskSpaceService,
+    describe_low_inodes,
+    describe_low_space,
+)
 from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.services.history import HistoryService
 from blixard.core.services.jobs.job_problems import JobProblemService
 from blixard.core.services.jobs.job_queries import MAX_BACKLOGS, BacklogView, JobQueryService
-from blixard.core.services.jobs.why import REPAIR_WORKER, paused_function_reason
+from blixard.core.services.jobs.why import get_worker_remedy, paused_function_reason
 from blixard.core.services.transfer_status import TransferStatus
 from blixard.core.storage.repositories.all import Repositories
 from blixard.core.storage.repositories.webhooks import StoredWebhook
@@ -131,6 +137,10 @@ class AlertService:
 
     async def _find_low_space(self) -> list[Trouble]:
         available = await self._disk.measure_if_low()
+        inodes = self._disk.count_inodes_if_low()
+        if inodes == 0 or (inodes is not None and available is None):
+            code = DISK_LOW if inodes else DISK_FULL
+            return [Trouble(code=code, text=describe_low_inodes(inodes), unblock=INODE_REMEDY)]
         if available is None:
             return []
         return [Trouble(code=DISK_LOW if available else DISK_FULL, text=describe_low_space(available), unblock=REMEDY)]
@@ -140,7 +150,10 @@ class AlertService:
         texts = [f"Worker {worker.name} claims no jobs: {worker.problem}" for worker in unhealthy[:MAX_NAMES_SHOWN]]
         if len(unhealthy) > MAX_NAMES_SHOWN:
             texts.append(f"{len(unhealthy):,} workers are unhealthy in total; `blixard workers` lists them")
-        return [Trouble(code=WORKER_UNHEALTHY, text=text, unblock=REPAIR_WORKER) for text in texts]
+        return [
+            Trouble(code=WORKER_UNHEALTHY, text=text, unblock=get_worker_remedy(worker.problem))
+            for text, worker in zip(texts, unhealthy, strict=False)
+        ]
 
     async def _find_blocked_jobs(self, namespace: str) -> list[Trouble]:
         """Return one alert for each cause that blocks jobs, however many placement classes it affects."""

@@ -13,9 +13,9 @@ from pathlib import Path
 from blixard.core.services.cluster import MIN_FREE_BYTES, ClusterService, total_size
 from blixard.core.storage.database import Database
 from blixard.core.storage.free_pages import PAGE_BYTES, count_pages, release_pages
-from blixard.domain.text.quantities import format_size
+from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import StoreFull
-from blixard.filesystem import is_full, translate_os_errors
+from blixard.filesystem import count_inodes, is_full, translate_os_errors
 
 DEFAULT_RESERVE = 64 << 20
 DISK_FRACTION = 4
@@ -31,6 +31,9 @@ FREE_PAGES_FRACTION = 4
 SHRINK_SECONDS = 10.0
 """How long a request to prune shrinks the database. Maintenance does the rest."""
 REMEDY = "delete finished jobs with `blixard prune --unused ID`, shorten their retention, or free up disk space"
+RESERVED_INODES = 1_000
+LOW_INODES = 10_000
+INODE_REMEDY = "delete other files on that disk (see `df -i`), or finished jobs with `blixard prune --unused ID`"
 
 
 class DiskSpaceService:
@@ -55,6 +58,8 @@ class DiskSpaceService:
             await asyncio.sleep(SETTLE_SECONDS)
             available = await self.measure_if_low()
         self._is_refusing = available == 0
+        if available == 0 and self.count_inodes_if_low() == 0:
+            raise StoreFull("the disk is out of inodes, so new jobs are refused", hint=INODE_REMEDY)
         if available is not None and available <= size:
             raise StoreFull(
                 "the disk is full, except for a reserve for running jobs (storage.reserve), so new jobs are refused",
@@ -66,6 +71,9 @@ class DiskSpaceService:
         data_dir = self._data_dir
         if data_dir is None or time.monotonic() < self._ample_until:
             return None
+        inodes = self.count_inodes_if_low()
+        if inodes == 0:
+            return 0
         try:
             disk = shutil.disk_usage(data_dir)
             reserve = min(self._reserve, disk.total // DISK_FRACTION)
@@ -73,7 +81,8 @@ class DiskSpaceService:
         except FileNotFoundError:  # The store reports a deleted data directory.
             return None
         if available > MIN_FREE_BYTES or not disk.total:  # Some file systems report no size.
-            self._ample_until = time.monotonic() + RECHECK_SECONDS
+            if inodes is None:
+                self._ample_until = time.monotonic() + RECHECK_SECONDS
             return None
         if available > disk.total // DISK_FRACTION:
             return None
@@ -85,6 +94,16 @@ class DiskSpaceService:
         pages = await count_pages(self._database)
         available += pages.free * PAGE_BYTES
         return None if available > min(MIN_FREE_BYTES, disk.total // DISK_FRACTION) else max(available, 0)
+
+    def count_inodes_if_low(self) -> int | None:
+        """Return the number of files that new jobs may still create, or None if there are plenty."""
+        inodes = None if self._data_dir is None else count_inodes(self._data_dir)
+        if inodes is None:
+            return None
+        free, total = inodes
+        reserved = min(RESERVED_INODES, total // DISK_FRACTION) if self._reserve else 0
+        available = max(free - reserved, 0)
+        return None if available > min(LOW_INODES, total // DISK_FRACTION) else available
 
     async def release_ballast(self) -> None:
         """Make space for a deletion."""
@@ -117,6 +136,13 @@ def describe_low_space(available: int) -> str:
     if available:
         return f"The disk is nearly full: new jobs will be refused after another {format_size(available)}"
     return "The disk is full, so new jobs are refused"
+
+
+def describe_low_inodes(available: int) -> str:
+    """Return the text of the alert for a result of ``DiskSpaceService.count_inodes_if_low``."""
+    if available:
+        return f"The disk is nearly out of inodes: new jobs will be refused after another {plural(available, 'file')}"
+    return "The disk is out of inodes, so new jobs are refused"
 
 
 def _create_ballast(path: Path, size: int) -> None:

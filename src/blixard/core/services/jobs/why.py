@@ -41,6 +41,7 @@ from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.worker import APP_LABEL, SessionState, WorkerSession
 from blixard.protocol.jobs import BacklogReason, Reason, WhyView
 from blixard.protocol.troubles import FUNCTION_PAUSED
+from blixard.upgrade_guard import OUTDATED
 
 MAX_COUNTED_AHEAD = 10_000
 MAX_WORKERS_SHOWN = 10
@@ -51,6 +52,7 @@ MAX_LEASED = 200
 """Maximum number of leased jobs inspected to report which jobs occupy the slots."""
 MAX_CHAIN = 100
 """Maximum number of dependencies followed to find the original failure."""
+RESTART_WORKER = "restart the worker, or the server that it belongs to, for example with `systemctl restart blixard`"
 REPAIR_WORKER = (
     "free up or repair the disk that the worker's log names, and it resumes by itself; restart it if the directory was "
     "deleted"
@@ -487,10 +489,9 @@ def _unavailable_worker_reasons(eligible: list[WorkerSession]) -> list[Reason]:
     cordoned = [w for w in eligible if w.cordoned_at is not None and w.state is SessionState.ONLINE]
     draining = [w for w in eligible if w.state is not SessionState.ONLINE]
     if unhealthy := [w for w in eligible if w.problem]:
+        remedy = get_worker_remedy(unhealthy[0].problem)
         named = "; ".join(f"{w.name} is unhealthy because {w.problem}" for w in unhealthy[:MAX_WORKERS_SHOWN])
-        reasons.append(
-            Reason(code="unhealthy", text=f"no eligible worker is available: {named}", unblock=REPAIR_WORKER)
-        )
+        reasons.append(Reason(code="unhealthy", text=f"no eligible worker is available: {named}", unblock=remedy))
     if cordoned:
         reasons.append(
             Reason(
@@ -528,6 +529,10 @@ def _paused_queue_reason(queue: str, seconds: float) -> Reason:
         text=f"queue {queue!r} has been paused for {_format_rough_duration(seconds)}",
         unblock=f"`blixard queue resume {queue}`",
     )
+
+
+def get_worker_remedy(problem: str) -> str:
+    return RESTART_WORKER if problem == OUTDATED else REPAIR_WORKER
 
 
 def paused_function_reason(name: str, seconds: float) -> Reason:

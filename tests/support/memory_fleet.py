@@ -80,7 +80,7 @@ class Worker:
         reply = await plane.workers.register(NAMESPACE, Registration(name=self.name, offer=offer), token=self.token)
         self.session = reply.session
         self.fleet.sessions.append((self.session, self.token))
-        unset = dict.fromkeys(("parent", "server", "token", "token_file", "ca_file", "socket"))
+        unset = dict.fromkeys(("parent", "server", "token", "token_file", "ca_file", "socket", "store_id"))
         config = SimpleNamespace(namespace=NAMESPACE, **unset)
         companion = SandboxWorker(self.host, self.host.job_store, config, self.name.encode())
         companion._dialer = self

@@ -235,6 +235,7 @@ class DirectoryLink(Link):
         address = ServerAddress(
             socket=self._data_dir / "server.sock",
             namespace="" if self._namespace == DEFAULT_NAMESPACE else self._namespace,
+            store_id=self._settings.storage.id,
             retry_window=GIVE_UP_SECONDS if self._is_node else RESTART_SECONDS,
             timeout=self._settings.server.timeout,
             has_exited=lambda: not self._is_node and is_free(self._data_dir / "owner.lock"),

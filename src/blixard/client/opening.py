@@ -70,6 +70,7 @@ def _server_address(
         token=server.token,
         token_file=None if server.token else server.token_file,
         namespace=server.namespace,
+        store_id=settings.storage.id,
         ca_file=server.ca_file,
         retry_window=server.patience,
         timeout=server.timeout,

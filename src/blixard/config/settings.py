@@ -185,6 +185,12 @@ class StorageSettings(Section):
         description="Directory for the database, blobs and logs. It must be on a local file system. Default: the "
         "platform's user data directory.",
     )
+    id: str = setting(
+        Text("store ID", prefixes=("store_", "cluster_")),
+        default="",
+        description="The only store to use, by the ID that `blixard status` shows. A server refuses any other data "
+        "directory, and a worker or client any other server. A restored or copied store has a new ID.",
+    )
     blob_url: str = setting(
         Text("object store URL", prefixes=("file://", "s3://", "gs://", "az://", "memory://")),
         default="",

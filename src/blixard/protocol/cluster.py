@@ -54,7 +54,7 @@ class ClusterView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 
     ``tolerates`` is the number of additional nodes that can fail without loss of data or write availability. ``advice``
     describes problems and how to fix them. ``store_bytes`` is the size of the database and its log on the responding
-    node.
+    node. ``store_id`` is the value for ``storage.id``; servers before 0.7 leave it empty.
     """
 
     is_cluster: bool
@@ -69,6 +69,7 @@ class ClusterView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     term: int = 0
     tolerates: int = 0
     nodes: tuple[NodeView, ...] = ()
+    store_id: str = ""
 
 
 class CreateJoinTokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -27,6 +27,8 @@ JOB_WARNING = "job_warns"
 WORKER_UNHEALTHY = "worker_unhealthy"
 OBJECT_STORE_SILENT = "object_store_silent"
 UPLOAD_STUCK = "upload_stuck"
+WRONG_STORE = "wrong_store"
+TWO_STORES = "two_stores"
 NO_MAJORITY = "no_majority"
 NODE_LAGS = "node_lags"
 NODE_UNREACHABLE = "node_unreachable"
@@ -40,6 +42,8 @@ FAILURES = (
     WORKER_UNHEALTHY,
     OBJECT_STORE_SILENT,
     UPLOAD_STUCK,
+    WRONG_STORE,
+    TWO_STORES,
     "jobs_fail",
     JOB_WARNING,
     "schedule_fails",

@@ -31,6 +31,7 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "server.e2b_hosts": ('["pip", "a.example:80"]', "pip, a.example:80", ("pip", "a.example:80")),
     "server.trusted_proxies": ('["10.0.0.0/8"]', "10.0.0.0/8", ("10.0.0.0/8",)),
     "storage.data_dir": ('"/t/data"', "/t/data", Path("/t/data")),
+    "storage.id": ('"store_1f"', "store_1f", "store_1f"),
     "storage.blob_url": ('"s3://bucket/blixard"', "s3://bucket/blixard", "s3://bucket/blixard"),
     "storage.reserve": ('"5MiB"', "5MiB", 5 << 20),
     "storage.completed_retention": ('"1h"', "1h", 3600.0),

@@ -330,10 +330,16 @@ class NativeWorker:
 
 
 def _open_gateway() -> HttpGateway:
-    server = AppConfig.load_with_layers({}).settings.server
+    settings = AppConfig.load_with_layers({}).settings
+    server = settings.server
     verify = make_ssl_context(server.ca_file) if server.ca_file else True
     return HttpGateway(
-        server.url, token=server.token, token_file=server.token_file, verify=verify, namespace=server.namespace
+        server.url,
+        token=server.token,
+        token_file=server.token_file,
+        verify=verify,
+        namespace=server.namespace,
+        store_id=settings.storage.id,
     )
 
 

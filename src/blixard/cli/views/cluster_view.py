@@ -24,6 +24,8 @@ def print_cluster(view: ClusterView) -> None:
     """Print the nodes and statistics, followed by any problems and their fixes."""
     if not view.is_cluster:
         print_line(f"single machine, Blixard {view.version}, store {format_size(view.store_bytes)}")
+        if view.store_id:
+            print_line(f"store ID {view.store_id}")
     else:
         print_line(f"cluster {view.name} ({view.id}), reported by node {view.answered_by}")
         leader = "none" if view.leader is None else f"node {view.leader}"

@@ -61,6 +61,7 @@ class Formation:
             check_host(peer, field="cluster.peers")
         self._cluster, self._port, self._data_dir = cluster, settings.server.port, settings.storage.data_dir
         self._clock = clock
+        self._store_id = settings.storage.id
         self._authority = load_authority(cluster.ca_certificate, cluster.ca_key, to_datetime(clock.now()))
         self._trust = make_ssl_context(cluster.ca_certificate)
         self._proof_key = derive_secret(self._authority, "empty").encode()
@@ -133,6 +134,8 @@ class Formation:
             if running := {peer: found.cluster_id for peer, found in zip(others, greetings, strict=True) if found}:
                 return await self._join(running)
             reasons = await asyncio.gather(*(self._find_objection(client, peer) for peer in others))
+        if self._store_id:
+            return f"no peer is running, and storage.id is set; mount the volumes of {self._store_id}, or unset it"
         if any(reasons):
             return f"no peer is running, and not all are known to be empty: {'; '.join(filter(None, reasons))}"
         return await self._create() if own == first else f"waiting for {first} to create the cluster"
@@ -174,6 +177,9 @@ class Formation:
         digest, secret = fingerprint(self._authority.certificate), derive_secret(self._authority, "join")
         reasons = []
         for peer, cluster_id in running.items():
+            if self._store_id not in ("", cluster_id):
+                reasons.append(f"storage.id is {self._store_id}, but {peer} belongs to {cluster_id}")
+                continue
             token = JoinToken(cluster_id=cluster_id, url=self._url(peer), fingerprint=digest, secret=secret)
             plan = JoinPlan(token=token, data_dir=self._data_dir, listen=self.listen, addresses=self._addresses())
             try:

@@ -12,7 +12,7 @@ from blixard.protocol import routes
 
 async def show(call: Call[None]) -> routes.ClusterView:
     """Return the cluster's status. Outside the ``default`` namespace, only owners see node addresses and advice."""
-    found = await call.plane.cluster.view()
+    found = msgspec.structs.replace(await call.plane.cluster.view(), store_id=call.plane.identity.id)
     if call.is_owner or is_default(call.namespace):
         return found
     nodes = tuple(msgspec.structs.replace(node, url="", raft="", api="") for node in found.nodes)

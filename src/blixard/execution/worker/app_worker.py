@@ -123,6 +123,7 @@ def make_app_environment(settings: Settings) -> dict[str, str]:
         "server.namespace": server.namespace,
         "server.ca_file": server.ca_file,
         "storage.data_dir": settings.storage.data_dir,
+        "storage.id": settings.storage.id,
     }
     variables = {key: all_keys()[key].variable for key in values}
     replaced = {*variables.values(), *(name for name, key in VARIABLE_ALIASES.items() if key in values)}

@@ -19,6 +19,7 @@ from blixard.execution.worker.processes.program_config import WorkerProgramConfi
 from blixard.filesystem import translate_os_errors, write_private
 from blixard.locks import FileLock
 from blixard.protocol import routes
+from blixard.protocol.route import STORE_HEADER
 from blixard.protocol.transport.connections import make_ssl_context
 from blixard.protocol.transport.failover import split_urls
 from blixard.sandboxes.assembly import HostFactory, open_host
@@ -52,6 +53,8 @@ class SandboxWorker:
         headers = {"Authorization": f"Bearer {config.token}"} if config.token else {}
         if config.namespace != DEFAULT_NAMESPACE:
             headers[routes.NAMESPACE_HEADER] = config.namespace
+        if config.store_id:
+            headers[STORE_HEADER] = config.store_id
         self._dialer = Dialer(
             headers=headers,
             token_file=Path(config.token_file) if config.token_file and not config.token else None,

@@ -16,6 +16,7 @@ from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api import blobs, deliveries, events, system, workers
 from blixard.server.api.agents import PATH as AGENTS_PATH
 from blixard.server.api.auth import sign_ins
+from blixard.server.api.auth.store_check import check_store
 from blixard.server.api.docs_page import CONTENT_SECURITY_POLICY, render_page
 from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.bodies import find_header, raw_path
@@ -69,6 +70,8 @@ def create_application(context: ApiContext) -> Responder:
             return await handle_port_request(context, scope, receive, target)
         if scope["path"].startswith(DASHBOARD_PATH) and not _find_extra_prefix(scope):
             return await dashboard.handle(scope, receive)
+        if (refusal := await check_store(context, scope)) is not None:
+            return refusal
         found = router.find(raw_path(scope), scope["method"])
         if isinstance(found, frozenset):
             return _no_handler_response(scope, found)

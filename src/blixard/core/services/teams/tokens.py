@@ -166,7 +166,16 @@ class TokenService:
                 "an E2B API key works only on the E2B port",
                 hint="create a token with `blixard token create NAME --role editor`",
             )
-        return await self.identify(_hash(secret) if secret.startswith(PREFIX) else "")
+        try:
+            return await self.identify(_hash(secret) if secret.startswith(PREFIX) else "")
+        except Unauthenticated as error:
+            if await self._tokens.is_empty():
+                raise Unauthenticated(
+                    error.message,
+                    hint="the server has a new or empty store without any tokens: check that its volume is mounted and "
+                    "its data directory is correct. If so, create a token with `blixard token create`",
+                ) from None
+            raise
 
     async def authenticate_e2b(self, key: str, as_token: str) -> tuple[CallerPermissions, str]:
         """Return the permissions and hash of an E2B API key. Raises ``Unauthenticated``.

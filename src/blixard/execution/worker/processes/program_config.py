@@ -33,6 +33,7 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     token: str = ""
     token_file: str = ""
     ca_file: str = ""
+    store_id: str = ""
     parent: int = 0
     submitter: str | None = None
     worker_types: tuple[WorkerType, ...] = ()
@@ -59,4 +60,5 @@ def build_program_config(settings: Settings, **fields: object) -> WorkerProgramC
     ca_file = str(settings.server.ca_file or "")
     if fields.get("server") and settings.server.token_file:
         fields["token_file"] = str(settings.server.token_file)
+    fields["store_id"] = settings.storage.id
     return msgspec.convert({"settings": raw, "ca_file": ca_file, **fields}, WorkerProgramConfig)

@@ -163,5 +163,8 @@ class TokenRepository(Repository):
     async def record_e2b_use(self, token_id: str) -> None:
         await self._database.write(self._sql["use_token_for_e2b"], {"id": token_id})
 
+    async def is_empty(self) -> bool:
+        return not await self._database.read(self._sql["find_any_token"])
+
     async def has_valid_token(self, now: int) -> bool:
         return bool((await self._database.read(self._sql["has_token"], {"now": now}))[0][0])

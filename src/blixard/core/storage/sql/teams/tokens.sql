@@ -121,6 +121,12 @@ UPDATE tokens SET last_used_at = :now WHERE id = :id RETURNING id;
 -- Record that an ordinary token was used on the E2B port.
 UPDATE tokens SET e2b = 'used' WHERE id = :id RETURNING id;
 
+-- name: find_any_token
+-- One token, even a revoked or expired one.
+-- local
+-- quick
+SELECT id FROM tokens WHERE id > '' LIMIT 1;
+
 -- name: has_token
 -- Whether a valid token exists. Once there is one it stays so except by revoking, after which a server asks for tokens all the same.
 -- local

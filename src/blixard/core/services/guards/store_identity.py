@@ -1,0 +1,36 @@
+"""A running store's ID, and the alerts about workers that expect or reach another store."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from blixard.core.services.guards.store_id import find_store_id
+
+if TYPE_CHECKING:
+    from blixard.core.services.core import Core
+    from blixard.protocol.troubles import Trouble
+
+ALERT_SECONDS = 60.0
+"""How long an alert lasts after the last request that showed its cause. Workers retry more often than that."""
+
+
+class StoreIdentity:
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._reported_at: dict[str, float] = {}
+
+    @cached_property
+    def id(self) -> str:
+        """The ID of the open store. It is empty for a store in memory, or if the disk was too full to assign it."""
+        return find_store_id(self._core.config.data_dir) or ""
+
+    def report(self, alert: Trouble) -> None:
+        """Raise an alert that ends unless it is reported again."""
+        self._reported_at[alert.code] = self._core.clock.monotonic()
+        self._core.guard_alerts.report(alert)
+
+    def clear_old_alerts(self) -> None:
+        for code, reported_at in self._reported_at.items():
+            if self._core.clock.monotonic() - reported_at > ALERT_SECONDS:
+                self._core.guard_alerts.clear(code)

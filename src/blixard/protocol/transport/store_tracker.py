@@ -1,0 +1,69 @@
+"""Follows which store answers at a server's address."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import deque
+from http import HTTPStatus
+
+from blixard.errors import ConfigError
+from blixard.protocol.route import STORE_HEADER
+from blixard.protocol.transport.connections import HttpResponse
+
+MAX_STORES = 8
+ALTERNATION_SECONDS = 60.0
+"""Two returns to an earlier store within this time mean that several are running. One may be a corrected mistake."""
+ONE_STORE_HINT = "stop all servers but one, or join them in a cluster with `blixard cluster init`"
+logger = logging.getLogger(__name__)
+
+
+class StoreTracker:
+    """Logs when the store changes. ``expected`` is ``storage.id``, which the server enforces."""
+
+    def __init__(self, address: str, expected: str) -> None:
+        self.request_headers = {STORE_HEADER: expected} if expected else {}
+        self._address = address
+        self._seen: deque[str] = deque(maxlen=MAX_STORES)
+        self._returned_at = -math.inf
+        self._alternated_at = -math.inf
+        self._logged_at = -math.inf
+
+    def list_alternating(self) -> list[str]:
+        """Return the last two stores if they have recently answered in turn."""
+        is_recent = time.monotonic() - self._alternated_at < ALTERNATION_SECONDS
+        return sorted((self._seen[-2], self._seen[-1])) if is_recent else []
+
+    def observe(self, response: HttpResponse) -> None:
+        """Record a Blixard server's response. Raises ``ConfigError`` if that server has ignored ``storage.id``."""
+        store = response.headers.get(STORE_HEADER)
+        if not store:
+            if self.request_headers and response.status < HTTPStatus.BAD_REQUEST:
+                raise ConfigError(
+                    f"storage.id is set, but {self._address} has served the request without checking it",
+                    hint="upgrade the server to Blixard 0.7 or later, or unset storage.id",
+                )
+        elif not self._seen:
+            self._seen.append(store)
+        elif store != self._seen[-1]:
+            self._record_change(self._seen[-1], store)
+
+    def _record_change(self, previous: str, store: str) -> None:
+        now = time.monotonic()
+        if store in self._seen:
+            if now - self._returned_at < ALTERNATION_SECONDS:
+                self._alternated_at = now
+            self._returned_at = now
+        self._seen.append(store)
+        if not self.list_alternating():
+            logger.warning(
+                "the store at %s has changed from %s to %s; unless it was restored or moved, check that the server's "
+                "volume is mounted",
+                self._address,
+                previous,
+                store,
+            )
+        elif now - self._logged_at >= ALTERNATION_SECONDS:
+            self._logged_at = now
+            logger.error("two stores answer at %s, %s and %s; %s", self._address, previous, store, ONE_STORE_HINT)

@@ -19,6 +19,7 @@ BlixardError
 │   ├── Unauthenticated         no valid token
 │   │   └── LoginFailed         the sign-in at the provider did not lead to a person
 │   ├── Forbidden               the token lacks the scope
+│   │   ├── StorePaused         a restored store waits for `blixard store resume`
 │   │   └── NotAMember          the person is known, and has no role here
 │   ├── ImageBuildFailed        a job's image cannot be built
 │   └── NotSupportedHere        this host cannot give the isolation or feature asked for
@@ -291,13 +292,15 @@ class QueueNotFound(NotFound):
 
 
 class EventsGone(CallerError):
-    """Events following ``after`` expired before they were read; ``oldest`` is the first one still available."""
+    """Events following ``after`` expired, or a restore undid them; ``oldest`` is the next one available."""
 
     code = "events_gone"
 
-    def __init__(self, after: int, oldest: int) -> None:
+    def __init__(self, after: int, oldest: int, *, is_restored: bool = False) -> None:
         super().__init__(
-            f"the events from {after + 1} to {oldest - 1} are no longer kept",
+            f"the store was restored from a backup that does not have event {after}"
+            if is_restored
+            else f"the events from {after + 1} to {oldest - 1} are no longer kept",
             hint=f"continue after {oldest - 1}; query the jobs for their current state",
         )
         self.after = after
@@ -396,6 +399,12 @@ class NotAMember(Forbidden):
     """The user is authenticated but has no role on this server."""
 
     code = "not_a_member"
+
+
+class StorePaused(Forbidden):
+    """The store was restored with `--paused`, and refuses this operation until `blixard store resume`."""
+
+    code = "store_paused"
 
 
 class NotSupportedHere(CallerError):

@@ -134,6 +134,5 @@ RESUME_STORE = Route(
     path="/store/resume",
     request=NOTHING,
     reply=ResumeStoreReply,
-    served_by="hold.resume",
     scopes=OWNER_SCOPE,
 )

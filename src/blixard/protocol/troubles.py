@@ -8,6 +8,7 @@ import msgspec
 
 from blixard.domain.state_machine import LEASED, count_jobs
 from blixard.domain.values.json_view import JsonView
+from blixard.errors import StorePaused
 from blixard.protocol.jobs import StatsView
 from blixard.protocol.route import NOTHING, READ_SCOPE, Route
 
@@ -19,6 +20,7 @@ FUNCTION_PAUSED = "function_paused"
 """The code of a paused function's alert, and of the reason why its jobs wait."""
 CERTIFICATE_EXPIRES = "certificate_expires"
 CERTIFICATE_EXPIRED = "certificate_expired"
+STORE_PAUSED = StorePaused.code
 DISK_LOW = "disk_low"
 DISK_FULL = "disk_full"
 SANDBOX_STRANDED = "sandbox_stranded"
@@ -35,6 +37,7 @@ NODE_UNREACHABLE = "node_unreachable"
 CLUSTER_FAILURES = (NO_MAJORITY, NODE_LAGS, NODE_UNREACHABLE)
 FAILURES = (
     *CLUSTER_FAILURES,
+    STORE_PAUSED,
     DISK_LOW,
     DISK_FULL,
     CERTIFICATE_EXPIRES,

@@ -15,6 +15,10 @@ async def submit(call: Call[routes.SubmitRequest]) -> routes.SubmitReply:
 
 
 async def submit_graph(call: Call[routes.GraphRequest]) -> routes.GraphReply:
+    # Relays do not identify themselves, but those of all releases send one job of an installed app per request.
+    may_be_relay = all(len(part.jobs) == 1 and part.spec.requirements.app for part in call.body.requests)
+    if may_be_relay and not call.body.is_direct:
+        await call.plane.hold.refuse("it accepts no jobs that may come from an outbox")
     return await call.plane.submissions.submit_graph(
         call.namespace, call.body, submitter=call.submitter, actor=call.actor
     )

@@ -68,6 +68,10 @@ async def plan_prune(call: Call[None]) -> dict[str, int]:
     return await call.plane.maintenance.plan_pruning(unused=call.parse_query(routes.PruneQuery).unused)
 
 
+async def resume_store(call: Call[None]) -> routes.ResumeStoreReply:
+    return routes.ResumeStoreReply(was_paused=await call.plane.hold.resume())
+
+
 async def whoami(call: Call[None]) -> routes.Identity:
     """Return the identity used in embedded mode, where anyone who can open the store has full access."""
     return routes.Identity(
@@ -95,6 +99,7 @@ OPERATIONS = (
     Operation(routes.JOB_PROBLEMS, job_problems),
     Operation(routes.READY, ready),
     Operation(routes.SERVER_FEATURES, server_features),
+    Operation(routes.RESUME_STORE, resume_store),
     Operation(routes.PRUNE, prune),
     Operation(routes.PLAN_PRUNE, plan_prune),
 )

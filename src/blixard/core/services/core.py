@@ -128,6 +128,7 @@ def make_core(
     """Create the stores and base services. Nothing is opened yet."""
     repositories = Repositories(database)
     placement = PlacementService(repositories.placement, clock, partial(_make_shared_hosts, repositories))
+    guard_alerts = GuardAlerts()
     return Core(
         database=database,
         repositories=repositories,
@@ -139,9 +140,9 @@ def make_core(
         replication=replication,
         changes=ChangeNotifier(database),
         disk=DiskSpaceService(database, cluster, config.data_dir, config.disk_reserve),
-        hold=StoreHold(repositories.store_facts),
+        hold=StoreHold(repositories.store_facts, guard_alerts),
         placement=placement,
         limits=LimitService(repositories.limits, repositories.jobs, placement, clock, config.unsized_mb),
         dependency_resolver=DependencyResolver(repositories.dependencies, clock),
-        guard_alerts=GuardAlerts(),
+        guard_alerts=guard_alerts,
     )

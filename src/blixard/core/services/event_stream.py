@@ -13,6 +13,7 @@ from blixard.core.storage.repositories.events import EventRepository, OutboxPage
 from blixard.domain.clock import Clock
 from blixard.domain.event import SANDBOX_EVENT_TYPES, SandboxEvent
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, check_id
+from blixard.domain.rules.event_range import EventRange
 from blixard.domain.rules.limits import MAX_EVENT_FOLLOWERS
 from blixard.errors import EventsGone, InvalidRequest, Unavailable
 from blixard.protocol.events import EventFilter, EventPage, StreamEvent
@@ -57,21 +58,20 @@ class EventStreamService:
         """Return a reader's starting position.
 
         Without ``after``, start now if ``follow`` is set. Otherwise include the newest 1,000 events, or all events of a
-        single job. Raises ``EventsGone`` if events after the position were pruned, or ``InvalidRequest`` for an invalid
-        filter.
+        single job. Raises ``EventsGone`` if events after the position were pruned or a restore has undone it, or
+        ``InvalidRequest`` for an invalid filter.
         """
         _check_filter(where)
-        oldest, newest = await self._events.get_bounds()
+        stored = await self._events.get_range()
         if after is None:
             if follow:
-                return newest
+                return stored.newest
             if where.job is not None:
-                return oldest - 1
-            return max(oldest - 1, await self.position_before(namespace, newest, RECENT_EVENTS))
+                return stored.oldest - 1
+            return max(stored.oldest - 1, await self.position_before(namespace, stored.newest, RECENT_EVENTS))
         if after < 0:
             raise InvalidRequest(f"after must not be negative, got {after}", field="after")
-        if 0 < after < oldest - 1:
-            raise EventsGone(after, oldest)
+        _check_position(stored, after)
         return after
 
     async def get_page(self, namespace: str, where: EventFilter, after: int) -> EventPage:
@@ -107,9 +107,14 @@ class EventStreamService:
 
     async def check_retained(self, after: int) -> None:
         """Raise ``EventsGone`` if events after a position were removed before they were read."""
-        oldest, newest = await self._events.get_bounds()
-        if 0 < after < oldest - 1 and after < newest:
-            raise EventsGone(after, oldest)
+        _check_position(await self._events.get_range(), after)
+
+
+def _check_position(stored: EventRange, after: int) -> None:
+    if 0 < after < stored.oldest - 1:
+        raise EventsGone(after, stored.oldest)
+    if (restored_at := stored.find_restore(after)) is not None:
+        raise EventsGone(after, restored_at + 1, is_restored=True)
 
 
 def _check_filter(where: EventFilter) -> None:

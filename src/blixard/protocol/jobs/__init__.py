@@ -50,10 +50,15 @@ class SubmitReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
-class GraphRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Atomically submit up to 5,000 jobs with 4 MiB of arguments. They may differ in spec and depend on each other."""
+class GraphRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Atomically submit up to 5,000 jobs with 4 MiB of arguments. They may differ in spec and depend on each other.
+
+    ``is_direct`` says that the jobs do not come from an outbox. Send it only after the error ``store_paused``, because
+    servers before 0.7 reject it.
+    """
 
     requests: list[SubmitRequest]
+    is_direct: bool = False
 
 
 class GraphReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -133,7 +133,7 @@ class SandboxRouter:
         if not (is_served or is_local or route.name in (boxes.SANDBOX.name, boxes.DELETE_SANDBOX.name)):
             raise NotSupportedHere("sandboxes on workers require a server", hint="start one with `blixard serve`")
         if row is not None and route.name not in MANAGEMENT_ROUTES:
-            self._check_may_run(row)
+            await self._check_may_run(row)
         resolved = {} if row is None else {**parameters, "sandbox": row.id}
         call = self.fleet.build_call(route.name, namespace, resolved, body, query, may_wake=may_wake)
         if row is not None and isinstance(body, boxes.ForkSandboxRequest):
@@ -142,6 +142,7 @@ class SandboxRouter:
             from blixard.sandboxes.request import check_request
 
             check_request(body, self._minimum)
+            await self._plane.hold.refuse("no sandbox can be created")
             await self._import()
             return cast("R", await self.fleet.create(call, body, row))
         assert row is not None
@@ -149,7 +150,8 @@ class SandboxRouter:
             await self._plane.quotas.check_storage(namespace)  # Release 0.3.0 accepts the other snapshots.
         return cast("R", await self.fleet.call(row, call, body, query, route.reply))
 
-    def _check_may_run(self, row: SandboxRow) -> None:
+    async def _check_may_run(self, row: SandboxRow) -> None:
+        await self._plane.hold.refuse("no sandbox can run")
         if self._minimum is Isolation.MAXIMUM and row.record.asked.isolation is not Isolation.MAXIMUM:
             raise Forbidden(
                 BELOW_MINIMUM,
@@ -169,7 +171,7 @@ class SandboxRouter:
         row = await self._find(namespace, sandbox)
         if namespace is None and tag not in row.record.asked.tags:
             raise SandboxNotFound(sandbox)
-        self._check_may_run(row)
+        await self._check_may_run(row)
         async with contextlib.AsyncExitStack() as stack:
             yield await self.fleet.connect_port(row, port, stack)
 

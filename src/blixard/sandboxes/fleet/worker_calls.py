@@ -139,6 +139,8 @@ class WorkerCalls:
         stamps = {row.id: row.stamp for row in rows if row.id in held and not row.is_dirty}
         disposable = {row.id: row.get_disposable(self._holder) for row in rows if row.id in obsolete}
         missing = [row.id for row in rows if row.id in held and row.id in epochs and row.is_missing]
+        if await self._plane.hold.is_held():  # The worker would delete obsolete and unknown copies.
+            return Copies(dirty, [], [], stamps, {}, missing)
         return Copies(dirty, list(obsolete), list(epochs.keys() - held - obsolete), stamps, disposable, missing)
 
     @remote
@@ -170,6 +172,7 @@ class WorkerCalls:
     @remote
     async def begin_run(self, sandbox_id: str, epoch: int) -> SandboxRow:
         """Mark the sandbox as dirty and record its job. ``epoch`` is that of the copy, or 0 for a new one."""
+        await self._plane.hold.refuse("no sandbox can run")
         while True:
             row = await self._get_held(sandbox_id)
             record = row.record

@@ -188,7 +188,7 @@ async def submit_rows(rows: Sequence[Row], client: AsyncClient) -> None:
             job_id=job_id,
         )
         requests.append(SubmitRequest(spec=request.spec, jobs=[job]))
-    await client.submit_graph(GraphRequest(requests=requests))
+    await client.submit_graph(GraphRequest(requests=requests), is_relayed=True)
 
 
 def _get_logger() -> logging.Logger:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,11 +14,12 @@ from blixard import __version__
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
-from blixard.domain.text.quantities import format_size, plural
+from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.errors import ConfigError, InvalidRequest, StoreDamaged
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
+    from blixard.core.storage.recovery.restart import Repeats
     from blixard.sandboxes.records import SandboxRecord
 
 app = CommandGroup()
@@ -48,7 +50,10 @@ BACKUP_HELP = (
 )
 RESTORE_HELP = (
     "Verify a backup and restore it to a standalone data directory, which must be new or empty. To restore a cluster, "
-    "run `blixard cluster init --from DIR` on that directory and then rejoin the other nodes."
+    "run `blixard cluster init --from DIR` on that directory and then rejoin the other nodes.\n\n"
+    "Work done since the backup is done again, and tokens revoked since then are valid again. Use --paused to review "
+    "them first, and for any copy of a server that still runs. To pause a copied data directory in place, pass that "
+    "directory as both --data-dir and BACKUP."
 )
 VERIFY_HELP = (
     "Check backups and data directories for corruption: the database structure, dangling references, and the contents "
@@ -139,7 +144,14 @@ def find_sandboxes(data_dir: Path) -> list[SandboxRecord]:
     return [record for record in WorkingCopies(data_dir / "boxes").list_all() if record.ended_at is None]
 
 
-@app.command(help=RESTORE_HELP, epilog=examples("--data-dir /srv/blixard restore /mnt/backups/monday"))
+@app.command(
+    help=RESTORE_HELP,
+    epilog=examples(
+        "--data-dir /srv/blixard restore /mnt/backups/monday",
+        "--data-dir /srv/drill restore --paused /mnt/backups/monday",
+        "--data-dir /srv/copy restore --paused /srv/copy",
+    ),
+)
 def restore(
     ctx: Context,
     source: Annotated[Path, argument(metavar="BACKUP", help="Directory created by `blixard backup`.")],
@@ -147,24 +159,79 @@ def restore(
         bool,
         option("--pin-sandboxes", help="Make each sandbox wait for its worker, which may have newer files."),
     ] = False,
+    is_paused: Annotated[
+        bool, option("--paused", help="Start, send and delete nothing until `blixard store resume`.")
+    ] = False,
     as_json: Json = False,
 ) -> int:
     invocation = ctx.obj
-    from blixard.core.storage.recovery.backup import DATABASE, count_encrypted, restore_backup
+    from blixard.core.storage.recovery.backup import (
+        DATABASE,
+        MANIFEST,
+        count_encrypted,
+        list_blob_references,
+        read_repeats,
+        restore_backup,
+    )
+    from blixard.core.storage.sealing import KEY_FILE
 
     settings = _local_settings(invocation)
     data_dir = settings.storage.data_dir.expanduser().absolute()
-    result = invocation.run(restore_backup(source, data_dir, pins_sandboxes=pins_sandboxes))
-    if not (settings.secrets.key or settings.secrets.key_file):
-        _warn_missing_key(data_dir, count_encrypted(data_dir / DATABASE))
+    database = data_dir / DATABASE
+    if is_paused and source.resolve() == data_dir.resolve() and not (source / MANIFEST).exists():
+        jobs = _pause_in_place(data_dir, pins_sandboxes=pins_sandboxes)
+        blobs = len(list_blob_references(database))
+        age = None
+    else:
+        manifest = invocation.run(restore_backup(source, data_dir, pins_sandboxes=pins_sandboxes, is_paused=is_paused))
+        jobs = manifest.jobs
+        blobs = len(manifest.blobs)
+        age = max(0, round(time.time() - manifest.made_at / 1e6))
+    repeats = read_repeats(database)
+    if not (settings.secrets.key or settings.secrets.key_file or (data_dir / KEY_FILE).exists()):
+        _warn_missing_key(data_dir, count_encrypted(database))
     if as_json:
-        print_json({"data_dir": str(data_dir), "jobs": result.jobs, "blobs": len(result.blobs)})
+        contents = {"data_dir": str(data_dir), "jobs": jobs, "blobs": blobs, "backup_age_seconds": age}
+        print_json(contents | msgspec.structs.asdict(repeats))
         return 0
-    print_line(f"{data_dir}: {plural(result.jobs, 'job')}, {plural(len(result.blobs), 'blob')}")
+    print_line(f"{data_dir}: {plural(jobs, 'job')}, {plural(blobs, 'blob')}")
     if not invocation.quiet:
-        note(f"next: blixard --data-dir {data_dir} serve")
-        note(f"  or, for a cluster: blixard --data-dir {data_dir} cluster init --from {data_dir}")
+        _print_repeats(repeats, age)
+        command = f"blixard --data-dir {data_dir}"
+        note(f"next: {command} serve")
+        note(f"  or, for a cluster: {command} cluster init --from {data_dir}")
+        if repeats.paused:
+            note(f"the store is paused; after your review, run: {command} store resume")
+        else:
+            note(f"to review first, or if the original still runs, pause it: {command} restore --paused {data_dir}")
     return 0
+
+
+def _pause_in_place(data_dir: Path, *, pins_sandboxes: bool) -> int:
+    """Pause a copied data directory, and return its number of jobs."""
+    from blixard.core.cluster.directory import check_not_used
+    from blixard.core.services.guards.store_id import SEED_FILE
+    from blixard.core.storage.recovery.backup import pause_copy
+
+    database, kind = find_database(data_dir)
+    if kind == "node":
+        raise ConfigError(
+            f"{data_dir} belongs to a cluster node, which cannot be paused in place",
+            hint=f"run `blixard --data-dir {data_dir} backup DIR`, and restore that backup with --paused",
+        )
+    check_not_used(data_dir)
+    jobs = pause_copy(database, pins_sandboxes=pins_sandboxes)
+    (data_dir / SEED_FILE).unlink(missing_ok=True)  # A disk snapshot has its original's ID.
+    return jobs
+
+
+def _print_repeats(repeats: Repeats, age: int | None) -> None:
+    subject = "this copy" if age is None else f"the backup is {format_duration(age)} old, and"
+    note(f"{subject} lacks all later changes:")
+    jobs = f"{plural(repeats.unfinished_jobs, 'unfinished job')} ({repeats.at_most_once_jobs:,} with at_most_once)"
+    note(f"  {jobs} may run again, even if finished or cancelled since")
+    note(f"  {plural(repeats.schedules, 'schedule')} and {plural(repeats.webhooks, 'webhook')} may fire again")
+    note(f"  {plural(repeats.valid_tokens, 'valid token')} will be accepted, even if revoked since")
 
 
 def _warn_missing_key(data_dir: Path, sealed: dict[str, int]) -> None:

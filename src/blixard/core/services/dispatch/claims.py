@@ -44,6 +44,7 @@ class ClaimPlanner:
         self._placement = core.placement
         self._repositories = core.repositories
         self._avoidance = AvoidanceService(core)
+        self._hold = core.hold
         self._clock = core.clock
         self._unsized_mb = core.config.unsized_mb
         self._served_at: dict[str, int] = {}
@@ -110,7 +111,7 @@ class ClaimPlanner:
 
     async def claim(self, request: SyncRequest, worker: str, plan: ClaimPlan) -> list[ClaimedJob]:
         """Lease the planned jobs that are still claimable."""
-        if not plan.picks:
+        if not plan.picks or await self._hold.is_held():
             return []
         if plan.queues:
             return await self._claim_in_turn(request, worker, plan)

@@ -31,6 +31,8 @@ class DemandService:
         Queues that share a limit or quota each count all of its room, because any of them may get it.
         """
         core = self._core
+        if await core.hold.is_held():
+            return {}
         queues: defaultdict[str, list[ClassLoad]] = defaultdict(list)
         for load in await core.repositories.limits.list_loads(namespace, only, MAX_COUNTED, core.clock.now()):
             queues[load.queue].append(load)

@@ -75,7 +75,7 @@ class BulkService:
         if request.action is BulkAction.RETRY and selected and not request.dry_run:
             retried, selected = await self._add_dependencies(namespace, request, selected, since)
             if since is None and not selected.keys() <= set(ids):
-                _, since = await self._stored.events.get_bounds()
+                since = (await self._stored.events.get_range()).newest
         samples = await self._find_samples(namespace, list(selected))
         if request.dry_run or not selected:
             changed = 0

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable
 
 from blixard.core.services.core import Core
+from blixard.core.services.guards.hold import PAUSED, RESUME
 from blixard.core.services.jobs.waiters import Waiters
 from blixard.core.services.transfer_status import TransferStatus
 from blixard.core.services.views import to_datetime
@@ -40,7 +41,7 @@ from blixard.domain.step import StepKind
 from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.worker import APP_LABEL, SessionState, WorkerSession
 from blixard.protocol.jobs import BacklogReason, Reason, WhyView
-from blixard.protocol.troubles import FUNCTION_PAUSED
+from blixard.protocol.troubles import FUNCTION_PAUSED, STORE_PAUSED
 from blixard.upgrade_guard import OUTDATED
 
 MAX_COUNTED_AHEAD = 10_000
@@ -69,6 +70,7 @@ class WhyService:
         self._placement = core.placement
         self._limits = core.repositories.limits
         self._pauses = core.repositories.function_pauses
+        self._hold = core.hold
         self._waiters = waiters
         self._transfers = TransferStatus(core)
         self._is_worker_starting = is_worker_starting
@@ -185,6 +187,8 @@ class WhyService:
             reasons = [Reason(code="image_unavailable", text=text, unblock=job.error.hint or unblock)]
         if reasons and job.outcome is OutcomeKind.SUSPENDED:
             reasons = [_suspension_reason(job, step) for step in await self._steps.list_pending(job.namespace, job.id)]
+        if await self._hold.is_held():
+            reasons.insert(0, Reason(code=STORE_PAUSED, text=f"the {PAUSED}", unblock=RESUME))
         found = await self._jobs.get_placement_class(job.namespace, job.id)
         placement_class = await self._placement.find_class(found[0]) if found else None
         if placement_class is None:

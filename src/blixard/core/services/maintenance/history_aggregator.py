@@ -12,6 +12,7 @@ import msgspec
 
 from blixard.core.storage.repositories.history import HOUR, HistoryRepository, Series
 from blixard.domain.clock import Clock
+from blixard.domain.rules.event_range import EventRange
 from blixard.domain.rules.history import HOURS_KEPT, MINUTES_KEPT, Measure
 from blixard.errors import ConstraintFailed
 
@@ -51,18 +52,22 @@ class HistoryAggregator:
             after, newest = await self._history.get_positions()
             if newest <= after:
                 break
-            last = await self._find_step_end(after, min(newest, after + self._config.step))
+            stored = await self._history.get_event_range()
+            start = max(after, stored.oldest - 1)  # The pruned events may have included a gap.
+            last = await self._find_step_end(stored, start)
             try:
-                processed += await self._count(after, last)
+                if await self._count(after, last):
+                    processed += stored.count(start, last)
             except ConstraintFailed:  # Another process has already aggregated these jobs.
                 continue
         return {"events_counted": processed}
 
-    async def _find_step_end(self, after: int, last: int) -> int:
-        """Return ``last``, or an earlier event if the step would span too many minutes, each of which adds rows."""
+    async def _find_step_end(self, stored: EventRange, after: int) -> int:
+        """Return a step's last event. A step is cut short if it spans too many minutes, each of which adds rows."""
+        last = stored.move(after, self._config.step)
         first = await self._history.get_event_minute(after + 1)
-        while last > after + 1 and await self._history.get_event_minute(last) - first >= MAX_MINUTES:
-            last = after + (last - after + 3) // 4
+        while stored.count(after, last) > 1 and await self._history.get_event_minute(last) - first >= MAX_MINUTES:
+            last = stored.move(after, (stored.count(after, last) + 3) // 4)
         return last
 
     async def prune(self) -> dict[str, int]:
@@ -76,16 +81,17 @@ class HistoryAggregator:
                 break
         return {"history": removed}
 
-    async def _count(self, after: int, last: int) -> int:
+    async def _count(self, after: int, last: int) -> bool:
+        """Store the counters of (after, last], and return whether that was possible."""
         rows = await self._history.count(after, last)
         specs = {source for source, *_ in rows if isinstance(source, int)}
         spec_series = await self._history.series_by_spec(specs)
         if len(spec_series) < len(specs):
-            return 0  # The spec was just deleted along with its last job, so the next step skips both.
+            return False  # The spec was just deleted along with its last job, so the next step skips both.
         names = await self._history.list_series({minute for _, minute, *_ in rows})
         minutes, hours = _group_by_series(rows, spec_series, 1, names), _group_by_series(rows, spec_series, HOUR, names)
         await self._history.add(after, last, _flatten(minutes), _flatten(hours))
-        return last - after
+        return True
 
 
 def _group_by_series(

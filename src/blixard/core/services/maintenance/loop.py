@@ -74,6 +74,11 @@ class Pass(msgspec.Struct, frozen=True):
     """Whether the pass runs as a background task. At most one run is active at a time."""
     deletes: bool = False
     """Whether the pass deletes stored data, in which case it is skipped while the ``PruningGate`` is closed."""
+    is_held: Callable[[], Awaitable[bool]] | None = None
+    """While this returns true, the pass is skipped and its due times are ignored."""
+
+    async def may_run(self) -> bool:
+        return self.is_held is None or not await self.is_held()
 
 
 W = TypeVar("W")
@@ -177,6 +182,8 @@ class Maintenance:
         for task_pass in self._passes:
             if task_pass.leader_only == leader_only and self._is_due(task_pass):
                 run_once = (self._is_unchanged and task_pass.if_unchanged) or task_pass.work.run_once
+                if task_pass.is_held is not None:
+                    run_once = partial(_run_unless_held, task_pass, run_once)
                 if task_pass.deletes:
                     run_once = partial(self._run_if_gate_open, run_once)
                 if task_pass.in_background:
@@ -261,9 +268,9 @@ class Maintenance:
         """Return the seconds until the next due time that this process handles. Reads the store only after a change."""
         generation = self._changes.generation
         if generation != self._due_generation:
-            timed = [work for task_pass, work in self._timed if self._was_leader or not task_pass.leader_only]
+            timed = [(each, work) for each, work in self._timed if self._was_leader or not each.leader_only]
             try:
-                due_times = [await work.next_at() for work in timed]
+                due_times = [await work.next_at() for task_pass, work in timed if await task_pass.may_run()]
             except Unavailable:
                 return self._config.interval
             self._next_due = min((due for due in due_times if due is not None), default=None)
@@ -276,7 +283,7 @@ class Maintenance:
         """Run the passes that can make jobs claimable, for example before a first claim, and return their counters."""
         counts: dict[str, int] = {}
         for task_pass in self._passes:
-            if task_pass.before_claims:
+            if task_pass.before_claims and await task_pass.may_run():
                 counts.update(await task_pass.work.run_once())
         return counts
 
@@ -301,6 +308,10 @@ class Maintenance:
 
     async def _prune_blobs(self) -> dict[str, int]:
         return {"blobs": (await self._pruner.prune_blobs()).removed}
+
+
+async def _run_unless_held(task_pass: Pass, run_once: Callable[[], Awaitable[dict[str, int]]]) -> dict[str, int]:
+    return await run_once() if await task_pass.may_run() else {}
 
 
 def _get_grace_period(unused: bool) -> float:

@@ -22,6 +22,7 @@ import msgspec
 from blixard.core.storage.files.blobs import BlobStore, LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore, check_log
 from blixard.core.storage.recovery.origin import record_origin
+from blixard.core.storage.recovery.restart import Repeats, count_repeats, disown_later_history, hold_store
 from blixard.core.storage.recovery.table_digests import digest_tables
 from blixard.core.storage.sealing import KEY_FILE
 from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake, omit_local_sandboxes
@@ -424,7 +425,9 @@ def count_encrypted(path: Path) -> dict[str, int]:
     return {table: count for table, count in counts.items() if count}
 
 
-async def restore_backup(backup: Path, data_dir: Path, *, pins_sandboxes: bool = False) -> BackupManifest:
+async def restore_backup(
+    backup: Path, data_dir: Path, *, pins_sandboxes: bool = False, is_paused: bool = False
+) -> BackupManifest:
     """Verify a backup, restore it as a single-host data directory, and return its manifest.
 
     Raises ``Conflict`` if the directory is not empty and ``ConfigError`` if the backup is corrupt; neither changes
@@ -439,7 +442,7 @@ async def restore_backup(backup: Path, data_dir: Path, *, pins_sandboxes: bool =
     await asyncio.to_thread(_create_partial, partial)
     digests = [record.digest for record in manifest.blobs]
     with staging_directory(partial):
-        await asyncio.to_thread(_restore_database, backup, partial, pins_sandboxes=pins_sandboxes)
+        await asyncio.to_thread(_restore_database, backup, partial, pins_sandboxes=pins_sandboxes, is_paused=is_paused)
         await copy_blobs(digests, LocalBlobStore(backup / BLOBS), LocalBlobStore(partial / BLOBS))
         inputs = [(record.namespace, record.job) for record in manifest.inputs]
         await asyncio.to_thread(_copy_inputs, inputs, backup / LOGS, partial / LOGS)
@@ -477,13 +480,41 @@ def pin_sandboxes(connection: apsw.Connection) -> None:
         )
 
 
-def _restore_database(backup: Path, partial: Path, *, pins_sandboxes: bool) -> None:
+def pause_copy(database: Path, *, pins_sandboxes: bool) -> int:
+    """Treat a copied database like a backup restored with ``is_paused``, in place, and return its number of jobs.
+
+    Raises ``Conflict`` if any process has it open, because that process would not notice the hold.
+    """
+    try:
+        with closing(open_existing(database)) as connection:
+            connection.pragma("locking_mode", "EXCLUSIVE")
+            _mark_restored(connection, pins_sandboxes=pins_sandboxes, is_paused=True)
+            return _query_int(connection, COUNT_JOBS)
+    except apsw.BusyError as error:
+        raise Conflict(f"another process is using {database.parent}", hint="stop it first") from error
+    except apsw.Error as error:
+        raise translate_error(error, path=str(database), statement="restore") from error
+
+
+def read_repeats(database: Path) -> Repeats:
+    with _open_database(database) as connection:
+        return count_repeats(connection)
+
+
+def _mark_restored(connection: apsw.Connection, *, pins_sandboxes: bool, is_paused: bool) -> None:
+    if is_paused:
+        hold_store(connection)
+    record_origin(connection, "restore")
+    disown_later_history(connection)
+    if pins_sandboxes:
+        pin_sandboxes(connection)
+
+
+def _restore_database(backup: Path, partial: Path, *, pins_sandboxes: bool, is_paused: bool) -> None:
     shutil.copyfile(backup / DATABASE, partial / DATABASE)
     (partial / DATABASE).chmod(0o600)
     with closing(apsw.Connection(str(partial / DATABASE))) as connection:
-        record_origin(connection, "restore")
-        if pins_sandboxes:
-            pin_sandboxes(connection)
+        _mark_restored(connection, pins_sandboxes=pins_sandboxes, is_paused=is_paused)
     with (partial / DATABASE).open("rb") as file:
         os.fsync(file.fileno())
 

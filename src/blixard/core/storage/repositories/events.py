@@ -11,6 +11,7 @@ from blixard.core.storage.database import Params, Row
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_optional_text, as_text, encode
 from blixard.core.storage.statements import Repository
 from blixard.domain.event import EventType, SandboxEvent
+from blixard.domain.rules.event_range import EventRange
 from blixard.domain.rules.namespaces import is_default
 from blixard.protocol.events import StreamEvent
 
@@ -44,21 +45,24 @@ def _event_from_row(row: Row) -> StreamEvent:
 class EventRepository(Repository):
     async def list_after(self, namespace: str, after: int, limit: int) -> OutboxPage:
         """Return the next events of a namespace after a position."""
-        oldest, newest = await self.get_bounds()  # read first, so that events stored meanwhile fall into the next page
-        last = min(newest, max(after, oldest - 1) + MAX_SCANNED_EVENTS) if is_default(namespace) else newest
+        stored = await self.get_range()  # read first, so that events stored meanwhile fall into the next page
+        start = max(after, stored.oldest - 1)
+        last = stored.move(start, MAX_SCANNED_EVENTS) if is_default(namespace) else stored.newest
         if last <= after:
             return OutboxPage([], after, more=False)
         params: Params = {"namespace": namespace, "after": after, "last": last, "limit": limit}
         events = [_event_from_row(row) for row in await self._database.read(self._sql["list_events_behind"], params)]
         position = events[-1].seq if len(events) == limit else last
-        return OutboxPage(events, position, more=position < newest)
+        return OutboxPage(events, position, more=position < stored.newest)
 
     async def position_before(self, namespace: str, last: int, limit: int) -> int:
         """Return the position from which reading up to ``last`` yields the namespace's last ``limit`` events.
 
         If there are fewer, return the start of the scanned range.
         """
-        after = max(0, last - MAX_SCANNED_EVENTS) if is_default(namespace) else 0
+        stored = await self.get_range()
+        is_bounded = is_default(namespace) and stored.count(stored.oldest - 1, last) > MAX_SCANNED_EVENTS
+        after = stored.move(last, -MAX_SCANNED_EVENTS) if is_bounded else 0
         params: Params = {"namespace": namespace, "after": after, "last": last, "limit": limit}
         count, oldest = (await self._database.read(self._sql["find_events_before"], params))[0]
         return as_int(oldest) - 1 if count == limit else after
@@ -75,7 +79,12 @@ class EventRepository(Repository):
         rows = [(event.namespace, event.id, event.name, event.type, event.at, event.reason) for event in events]
         await self._database.write(self._sql["add_events_of_sandboxes"], {"events": encode(rows)})
 
-    async def get_bounds(self) -> tuple[int, int]:
-        """Return the oldest and the newest position; (1, 0) for an empty outbox."""
-        oldest, newest = (await self._database.read(self._sql["find_event_bounds"]))[0]
-        return as_optional_int(oldest) or 1, as_optional_int(newest) or 0
+    async def get_range(self, *, local: bool = False) -> EventRange:
+        """Return the stored positions: from 1 to 0 if there are none. With ``local``, a node reads its own replica."""
+        statement = self._sql["find_event_bounds"]
+        first, newest, text = (await self._database.read(statement.local_read() if local else statement))[0]
+        gaps = sorted(msgspec.json.decode(as_text(text), type=list[tuple[int, int]]))
+        oldest = as_optional_int(first) or 1
+        if gaps and gaps[0][1] == oldest:  # A reader at the start of this gap has missed nothing.
+            oldest = gaps[0][0] + 1
+        return EventRange(oldest, as_optional_int(newest) or 0, gaps)

@@ -8,8 +8,10 @@ from typing import cast
 import msgspec
 
 from blixard.core.storage.database import Params, Statement
+from blixard.core.storage.repositories.events import EventRepository
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode
 from blixard.core.storage.statements import Repository
+from blixard.domain.rules.event_range import EventRange
 from blixard.domain.rules.history import HOURS_KEPT, MINUTES_KEPT, Measure
 
 HOUR = 60
@@ -36,6 +38,10 @@ class HistoryRepository(Repository):
         """Return the positions of the last aggregated event and of the newest event."""
         position, newest = (await self._database.read(self._sql["find_history_place"]))[0]
         return as_int(position), as_optional_int(newest) or 0
+
+    async def get_event_range(self) -> EventRange:
+        """Return the positions of the events in the local replica."""
+        return await EventRepository(self._database, self._sql).get_range(local=True)
 
     async def get_event_minute(self, event: int) -> int:
         """Return the minute of an event, or of the next stored one."""

@@ -60,6 +60,9 @@ INSERT INTO events (namespace, job, type, attempt, at, job_id, name, reason)
 SELECT value ->> 0, 0, value ->> 3, 0, value ->> 4, value ->> 1, value ->> 2, value ->> 5 FROM json_each(:events);
 
 -- name: find_event_bounds
--- The oldest and the newest event that are kept.
+-- The oldest and the newest event that are kept, and the gaps. Each restore ends its gap with an event that has the gap's start as its attempt.
 -- quick
-SELECT (SELECT min(seq) FROM events), (SELECT max(seq) FROM events);
+SELECT (SELECT min(seq) FROM events), (SELECT max(seq) FROM events), (
+    SELECT json_group_array(json_array(attempt, seq)) FROM events INDEXED BY events_of_namespaces
+    WHERE namespace = '(restore)' AND namespace <> 'default'
+);

@@ -1,9 +1,3 @@
--- name: find_local_event_bounds
--- The oldest and the newest event in this node's replica.
--- quick
--- local
-SELECT (SELECT min(seq) FROM events), (SELECT max(seq) FROM events);
-
 -- name: list_logs_of_events
 -- The logs of the attempts that ended in a range of events, and their jobs' input. Only a completed or failed attempt reports whether it had output.
 -- local

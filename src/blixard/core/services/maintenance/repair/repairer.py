@@ -41,13 +41,13 @@ class Repairer:
 
     async def run_once(self) -> dict[str, int]:
         """Check all new events, and return the numbers of blobs and logs copied."""
-        oldest, newest = await self._repository.get_event_bounds()
-        if self._cursor is None or self._cursor > newest:  # The store may have been replaced by an older one.
-            self._cursor = newest - INITIAL_EVENTS
-        self._cursor = max(self._cursor, oldest - 1)
+        stored = await self._repository.get_event_range()
+        if self._cursor is None or self._cursor > stored.newest:  # The store may have been replaced by an older one.
+            self._cursor = stored.move(stored.newest, -INITIAL_EVENTS)
+        self._cursor = max(self._cursor, stored.oldest - 1)
         counts: Counter[str] = Counter()
-        while self._cursor < newest:
-            last = min(newest, self._cursor + EVENTS_PER_STEP)
+        while self._cursor < stored.newest:
+            last = stored.move(self._cursor, EVENTS_PER_STEP)
             try:
                 counts["logs_brought"] += await self._repair_logs(self._cursor, last)
                 counts["blobs_brought"] += await self._repair_blobs(self._cursor, last)

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from blixard.core.storage.files.logs import LogKey
-from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode, first_column
+from blixard.core.storage.repositories.events import EventRepository
+from blixard.core.storage.repositories.rows import as_int, as_text, encode, first_column
 from blixard.core.storage.statements import Repository
 from blixard.domain.job_io.standard_input import INPUT_LOG
+from blixard.domain.rules.event_range import EventRange
 
 
 class RepairRepository(Repository):
-    async def get_event_bounds(self) -> tuple[int, int]:
-        """Return the positions of the oldest and the newest event in the local replica, or (1, 0) if it has none."""
-        oldest, newest = (await self._database.read(self._sql["find_local_event_bounds"]))[0]
-        return as_optional_int(oldest) or 1, as_optional_int(newest) or 0
+    async def get_event_range(self) -> EventRange:
+        """Return the positions of the events in the local replica."""
+        return await EventRepository(self._database, self._sql).get_range(local=True)
 
     async def list_logs(self, after: int, last: int) -> list[LogKey]:
         """Return the logs that may exist for the attempts that ended with the events in (after, last]."""

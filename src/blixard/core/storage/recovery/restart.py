@@ -1,0 +1,84 @@
+"""Prepare a restored database for workers and clients that have seen later states of it, and count what may repeat.
+
+The database may be of any release.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from pathlib import Path
+
+import apsw
+import msgspec
+
+from blixard.core.storage.recovery.origin import put_fact
+from blixard.core.storage.repositories.maintenance.store_facts import HOLD
+from blixard.core.storage.sqlite.migrator import load_migrations, migrate
+from blixard.domain.identifiers.ids import LOCAL_SESSION, RUNS_NAMESPACE
+from blixard.domain.rules.event_range import choose_gap_end
+
+_GAP_MIGRATION = 86
+_ADD_GAP = """
+INSERT INTO events (seq, namespace, job, type, attempt, at) VALUES (:end, '(restore)', 0, 'restored', :start, :at)
+"""
+_END_SESSIONS = f"""
+UPDATE sessions SET state = 'dead', ended_at = :now WHERE state IN ('online', 'draining') AND id <> '{LOCAL_SESSION}'
+"""
+_AT_MOST_ONCE = "spec_id IN (SELECT id FROM specs WHERE body ->> '$.at_most_once')"
+_ASSUME_STARTED = f"""
+UPDATE jobs SET state = 'in_progress', started_at = updated_at WHERE state = 'claimed' AND {_AT_MOST_ONCE}
+"""
+"""A worker was about to start these jobs, so they must fail with their session instead of running again."""
+_UNFINISHED = f"state NOT IN ('completed', 'failed', 'cancelled') AND namespace <> '{RUNS_NAMESPACE}'"
+
+
+class Repeats(msgspec.Struct, frozen=True, kw_only=True):
+    """What takes effect again in a restored store, in all namespaces, and whether the store is ``paused``."""
+
+    unfinished_jobs: int
+    at_most_once_jobs: int
+    schedules: int
+    webhooks: int
+    valid_tokens: int
+    paused: bool
+
+
+def hold_store(connection: apsw.Connection) -> None:
+    """Set the hold. This migrates the database, so that a release that would ignore the hold refuses the store."""
+    migrations = load_migrations(Path(__file__).parents[1] / "migrations")
+    migrate(connection, migrations, applied_at=time.time_ns() // 1_000)
+    put_fact(connection, HOLD, True)
+
+
+def disown_later_history(connection: apsw.Connection) -> None:
+    """End all worker sessions, and leave a gap for the event numbers that readers may have seen since."""
+    now = time.time_ns() // 1_000
+    with connection:
+        connection.execute(_ASSUME_STARTED)
+        connection.execute(_END_SESSIONS, {"now": now})
+        newest = int(str(connection.execute("SELECT coalesce(max(seq), 0) FROM events").get))
+        end = choose_gap_end(newest, now, random.SystemRandom().random())
+        gap = {"start": newest, "end": end, "at": now}
+        if _count(connection, "schema_migrations", f"number = {_GAP_MIGRATION}"):
+            connection.execute(_ADD_GAP, gap)
+        else:  # This may be a rollback, and earlier releases cannot cross a gap. The migration adds it.
+            put_fact(connection, "event_gap", gap)
+
+
+def count_repeats(connection: apsw.Connection) -> Repeats:
+    now = time.time_ns() // 1_000
+    return Repeats(
+        unfinished_jobs=_count(connection, "jobs", _UNFINISHED),
+        at_most_once_jobs=_count(connection, "jobs", f"{_UNFINISHED} AND {_AT_MOST_ONCE}"),
+        schedules=_count(connection, "schedules", "next_at IS NOT NULL"),
+        webhooks=_count(connection, "webhooks", "state = 'active'"),
+        valid_tokens=_count(connection, "tokens", f"revoked_at IS NULL AND coalesce(expires_at > {now}, true)"),
+        paused=bool(_count(connection, "store_facts", f"name = '{HOLD}'")),
+    )
+
+
+def _count(connection: apsw.Connection, table: str, condition: str) -> int:
+    if not connection.table_exists("main", table):
+        return 0
+    return int(str(connection.execute(f"SELECT count(*) FROM {table} WHERE {condition}").get))

@@ -26,6 +26,11 @@ server:
     requests: {cpu: 250m, memory: 512Mi}
   nodeSelector: {}
   tolerations: []
+  backup:
+    claim: ""  # an existing PersistentVolumeClaim, which enables a daily backup; ReadWriteMany for a cluster
+    keep: 7  # for each server
+    resources:
+      requests: {cpu: 10m, memory: 64Mi}
   # Merged into the pod template (metadata and spec) and into its container. Lists are appended to the chart's own.
   pod: {}
   container: {}

@@ -44,6 +44,21 @@ groups:
         annotations:
           summary: "An application's jobs are not leaving its outbox"
           description: "`blixard status` names the app and the cause."
+      - alert: BlixardBackupMissing
+        # One node's backup covers a cluster. A time in the future comes from a wrong clock, and must not hide a gap.
+        expr: min by (job) (abs(time() - blixard_last_backup_timestamp_seconds)) > 26 * 3600
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "There is no complete backup from the last day"
+          description: "Check `journalctl -u blixard-backup`, or the log of the pod's backup container."
+      - alert: BlixardCertificateExpires
+        expr: blixard_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than a week left"
+          description: "Clients and workers cannot connect after it expires."
       - alert: BlixardWorkersDie
         expr: sum(rate(blixard_leases_rescued_total[10m])) > 0
         for: 10m

@@ -47,5 +47,10 @@ spec:
   {{- end }}
   selector: {matchLabels: {{ $labels }}}
   template:
-    {{- include "blixard.customize" (list (include "blixard.serverPod" .) $server) | nindent 4 }}
+    {{- $pod := include "blixard.customize" (list (include "blixard.serverPod" .) $server) | fromYaml }}
+    {{- if ($server.backup).claim }}
+    {{- $additions := include "blixard.backupPod" (list (first $pod.spec.containers) $server.backup) | fromYaml }}
+    {{- include "blixard.merge" (list $pod $additions) }}
+    {{- end }}
+    {{- toYaml $pod | nindent 4 }}
   {{- include "blixard.claim" $server | nindent 2 }}

@@ -7,6 +7,7 @@ Each step ends with a rename, so a backup without a suffix is always complete an
 from __future__ import annotations
 
 import contextlib
+import datetime as dt
 import fcntl
 import os
 import re
@@ -17,7 +18,6 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.core.services.views import to_datetime
 from blixard.core.storage.recovery.backup import (
     BLOBS,
     DATABASE,
@@ -78,7 +78,8 @@ async def add_backup(
             for leftover in _find(series, directory, suffix):
                 shutil.rmtree(leftover, ignore_errors=True)
         series.count += 1
-        name = f"{to_datetime(now):%Y-%m-%d-%H%M%S}-{series.id}-{series.count}"
+        made_at = dt.datetime.fromtimestamp(now / 1e6, dt.UTC)
+        name = f"{made_at:%Y-%m-%d-%H%M%S}-{series.id}-{series.count}"
         series.names = [*series.names, name][-MAX_NAMES:]
         write_record(data_dir / SERIES, series)  # If this fails, the next run starts a new series.
         path, manifest = await _make_verified(make, directory / name)

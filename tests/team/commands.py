@@ -54,6 +54,7 @@ LINES = [
     "secret set SECRET_A --file words.txt",
     "secret rekey",
     "store resume",
+    "store takeover",
     f"webhook add http://127.0.0.1:9/{SECRET} --name {SECRET}",
     *(f"webhook {act} hook" for act in ("resume", "deliveries")),
     "namespace set default --restricted",

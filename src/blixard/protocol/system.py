@@ -136,3 +136,21 @@ RESUME_STORE = Route(
     reply=ResumeStoreReply,
     scopes=OWNER_SCOPE,
 )
+
+
+class TakeOverStoreReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
+    """Store IDs. ``owner`` is None without ``storage.blob_url``, and ``previous_owner`` if none was recorded."""
+
+    owner: str | None
+    previous_owner: str | None
+
+
+TAKE_OVER_STORE = Route(
+    name="take_over_store",
+    summary="Make this store the only one that deletes blobs from its object store",
+    method="POST",
+    path="/store/takeover",
+    request=NOTHING,
+    reply=TakeOverStoreReply,
+    scopes=OWNER_SCOPE,
+)

@@ -31,6 +31,11 @@ OBJECT_STORE_SILENT = "object_store_silent"
 UPLOAD_STUCK = "upload_stuck"
 WRONG_STORE = "wrong_store"
 TWO_STORES = "two_stores"
+BLOBS_NOT_OWNED = "blobs_not_owned"
+BLOBS_CONTESTED = "blobs_contested"
+BLOBS_CLAIM_PENDING = "blobs_claim_pending"
+BLOB_MARKER_FAILS = "blob_marker_fails"
+BLOB_GUARD_CODES = (BLOBS_NOT_OWNED, BLOBS_CONTESTED, BLOBS_CLAIM_PENDING, BLOB_MARKER_FAILS)
 NO_MAJORITY = "no_majority"
 NODE_LAGS = "node_lags"
 NODE_UNREACHABLE = "node_unreachable"
@@ -45,6 +50,7 @@ FAILURES = (
     WORKER_UNHEALTHY,
     OBJECT_STORE_SILENT,
     UPLOAD_STUCK,
+    *BLOB_GUARD_CODES,
     WRONG_STORE,
     TWO_STORES,
     "jobs_fail",

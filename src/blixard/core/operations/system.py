@@ -72,6 +72,12 @@ async def resume_store(call: Call[None]) -> routes.ResumeStoreReply:
     return routes.ResumeStoreReply(was_paused=await call.plane.hold.resume())
 
 
+async def take_over_store(call: Call[None]) -> routes.TakeOverStoreReply:
+    if call.plane.blob_guard is None:
+        return routes.TakeOverStoreReply(owner=None, previous_owner=None)
+    return await call.plane.blob_guard.take_over()
+
+
 async def whoami(call: Call[None]) -> routes.Identity:
     """Return the identity used in embedded mode, where anyone who can open the store has full access."""
     return routes.Identity(
@@ -102,4 +108,5 @@ OPERATIONS = (
     Operation(routes.RESUME_STORE, resume_store),
     Operation(routes.PRUNE, prune),
     Operation(routes.PLAN_PRUNE, plan_prune),
+    Operation(routes.TAKE_OVER_STORE, take_over_store),
 )

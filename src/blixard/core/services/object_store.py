@@ -9,22 +9,31 @@ from blixard.core.storage.files.object_blobs import ObjectBlobStore, move_blobs
 from blixard.errors import StoreUnavailable
 from blixard.telemetry import Logger
 
+_UNAVAILABLE = "the blob store is currently unavailable"
 _log = Logger("server")
 
 
-async def prepare_blobs(blobs: BlobStore, local: Path) -> None:
-    """Check that the object store is usable, and migrate the blobs in the directory ``local`` to it.
+async def check_blobs(blobs: BlobStore) -> ObjectBlobStore | None:
+    """Return the blob store if it is a usable object store.
 
-    Does nothing for other blob stores. Raises ``ConfigError``. An unreachable object store is only logged, so it does
-    not prevent the server from starting.
+    Raises ``ConfigError``. An unreachable object store is only logged, so it does not prevent the server from starting.
     """
     if not isinstance(blobs, ObjectBlobStore):
-        return
+        return None
     try:
         await blobs.check()
+    except StoreUnavailable as error:
+        _log.warning(_UNAVAILABLE, reason=error.message)
+        return None
+    return blobs
+
+
+async def migrate_blobs(blobs: ObjectBlobStore, local: Path) -> None:
+    """Move the blobs in the directory ``local``. The database must be open, so that the prefix is claimed first."""
+    try:
         moved = await move_blobs(local, blobs)
     except StoreUnavailable as error:
-        _log.warning("the blob store is currently unavailable", reason=error.message)
+        _log.warning(_UNAVAILABLE, reason=error.message)
         return
     if moved:
         _log.info("moved blobs to the object store and renamed the old directory", count=moved)

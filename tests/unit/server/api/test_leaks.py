@@ -171,7 +171,7 @@ async def test_no_route_opens_another_namespace(
 
 async def test_what_concerns_the_whole_server_is_closed_to_admins_of_a_namespace(api: Api) -> None:
     admin = await _stranger(api, Scope.ADMIN)
-    of_owners = {"prune", "create_join_token", "remove_node", "rekey_secrets", "resume_store"}
+    of_owners = {"prune", "create_join_token", "remove_node", "rekey_secrets", "resume_store", "take_over_store"}
     for route in (route for route in routes.ROUTES if route.name in of_owners):
         path = re.sub(r"\{\w+\}", "2", route.path)
         answer = await _ask(api, route, path, admin, _body(route, {"digest": DIGEST}))

@@ -16,6 +16,7 @@ from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import Forbidden, InvalidRequest, JobNotFound
 from blixard.protocol.bulk import BulkAction
 from blixard.protocol.jobs import JobView
+from blixard.protocol.troubles import BLOB_GUARD_CODES, Trouble
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -33,6 +34,7 @@ class _Removal(msgspec.Struct, frozen=True):
     counts: dict[str, int]
     problems: list[str]
     samples: list[JobView]
+    alerts: list[Trouble] = []
 
 
 @app.command(
@@ -89,7 +91,8 @@ def prune(
                 raise
             return removal
         counts = {**pruned, **removal.counts, "jobs": pruned["jobs"] + removal.counts["jobs"]}
-        return msgspec.structs.replace(removal, counts=counts)
+        alerts = await client.troubles() if counts.get("kept_blobs") else []
+        return msgspec.structs.replace(removal, counts=counts, alerts=alerts)
 
     removal = ctx.obj.call(run_with_client)
     if removal is None:
@@ -114,9 +117,20 @@ def prune(
     if counts.get("young_blobs") and not ctx.obj.quiet:
         when = "a minute after upload" if unused else "a day after upload, or after a minute with --unused"
         note(f"{format_size(counts['young_blob_bytes'])} of unused blobs can be removed {when}")
+    if counts.get("kept_blobs"):
+        _explain_kept_blobs(counts["kept_blobs"], removal.alerts, dry_run=dry_run)
     for problem in problems:
         note(problem)
     return 1 if problems else 0
+
+
+def _explain_kept_blobs(count: int, alerts: list[Trouble], *, dry_run: bool) -> None:
+    from blixard.cli.views.overview import describe_alert
+
+    note(f"{'would keep' if dry_run else 'kept'} {plural(count, 'blob')} that this store does not reference")
+    for alert in alerts:
+        if alert.code in BLOB_GUARD_CODES:
+            note(describe_alert(alert))
 
 
 async def _remove_named(client: AsyncClient, job_refs: list[str], *, children: bool, dry_run: bool) -> _Removal:

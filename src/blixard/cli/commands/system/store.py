@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from blixard.cli.output import print_result
-from blixard.cli.parsing.grammar import CommandGroup, Context, Json, examples
+import sys
+from typing import Annotated
+
+from blixard.cli.output import print_result, prompt
+from blixard.cli.parsing.grammar import CommandGroup, Context, Json, examples, option
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Put a restored or moved store into service.")
@@ -19,4 +22,24 @@ app.add_group(group, "store")
 def resume(ctx: Context, as_json: Json = False) -> int:
     reply = ctx.obj.call(lambda client: client.store.resume())
     print_result(reply, "resumed the store" if reply.was_paused else "the store is not paused", as_json=as_json)
+    return 0
+
+
+@group.command(
+    help="Make this store the owner of storage.blob_url after a restore, move or rollback. Only the owner deletes "
+    "blobs there, and it deletes all that it does not reference. Never run this on a copy that shares the URL with "
+    "its original. In a terminal, it requires confirmation. Without storage.blob_url, it does nothing.",
+    epilog=examples("store takeover", "--data-dir /srv/blixard store takeover --yes"),
+)
+def takeover(
+    ctx: Context,
+    yes: Annotated[bool, option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    as_json: Json = False,
+) -> int:
+    question = "Any other store that uses the same storage.blob_url will lose its blobs. Take over? [y/N]"
+    if not yes and sys.stdin.isatty() and sys.stderr.isatty() and prompt(question) not in {"y", "yes"}:
+        return 1
+    reply = ctx.obj.call(lambda client: client.store.takeover())
+    text = f"this store ({reply.owner}) now owns storage.blob_url"
+    print_result(reply, text if reply.owner else "nothing to take over: storage.blob_url is not set", as_json=as_json)
     return 0

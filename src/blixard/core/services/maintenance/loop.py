@@ -324,6 +324,7 @@ def _summarize_blobs(blobs: UnusedBlobs) -> dict[str, int]:
         "blob_bytes": blobs.removed_bytes,
         "young_blobs": blobs.young,
         "young_blob_bytes": blobs.young_bytes,
+        **({"kept_blobs": blobs.kept} if blobs.kept else {}),
     }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -16,6 +17,9 @@ from blixard.core.storage.repositories.maintenance import DeletedJob, FinishCurs
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.standard_input import INPUT_LOG, PROGRESS_LOG
 from blixard.errors import BlobNotFound
+
+if TYPE_CHECKING:
+    from blixard.core.services.guards.blobs.guard import BlobGuard, DeletionPermit
 
 DAY = 24 * 3600.0
 BLOB_GRACE_SECONDS = 1 * DAY
@@ -43,6 +47,8 @@ class UnusedBlobs(msgspec.Struct):
     removed_bytes: int = 0
     young: int = 0
     young_bytes: int = 0
+    kept: int = 0
+    """Blobs of any age that stay because this store may not delete from the object store."""
 
 
 class Pruner:
@@ -53,9 +59,11 @@ class Pruner:
         logs: LogStore,
         clock: Clock,
         config: PrunerConfig,
+        blob_guard: BlobGuard | None = None,
     ) -> None:
         self._maintenance = maintenance
         self._blobs = blobs
+        self._blob_guard = blob_guard
         self._logs = logs
         self._clock = clock
         self._config = config
@@ -192,31 +200,43 @@ class Pruner:
         return counts
 
     async def prune_blobs(self, grace: float = BLOB_GRACE_SECONDS, *, dry_run: bool = False) -> UnusedBlobs:
-        """Delete unreferenced blobs older than ``grace`` seconds. Scans the whole blob store."""
+        """Delete unreferenced blobs older than ``grace`` seconds. Scans the whole blob store.
+
+        No other code may delete from an object store, because other stores may share it.
+        """
         before = self._clock.now() - int(grace * 1e6)
         while not dry_run and await self._maintenance.delete_unused_directory(before):
             pass  # Each directory gets its own commit, because it can have thousands of rows.
+        permit = await self._blob_guard.start_pass(dry_run=dry_run) if self._blob_guard else None
         found, batch = UnusedBlobs(), []
         async for digest in self._blobs.list_digests():
             batch.append(digest)
             if len(batch) == BLOB_BATCH_SIZE:
-                await self._prune_blob_step(batch, grace, found, dry_run=dry_run)
+                await self._prune_blob_step(batch, before, found, permit, dry_run=dry_run)
                 batch = []
         if batch:
-            await self._prune_blob_step(batch, grace, found, dry_run=dry_run)
-        if not dry_run:
+            await self._prune_blob_step(batch, before, found, permit, dry_run=dry_run)
+        if not dry_run and (permit is None or await permit.covers_leftovers()):
             await self._blobs.remove_leftovers(BLOB_GRACE_SECONDS)
         return found
 
-    async def _prune_blob_step(self, digests: list[str], grace: float, found: UnusedBlobs, *, dry_run: bool) -> None:
-        before = self._clock.now() - int(grace * 1e6)
+    async def _prune_blob_step(
+        self, digests: list[str], before: int, found: UnusedBlobs, permit: DeletionPermit | None, *, dry_run: bool
+    ) -> None:
         referenced = await self._maintenance.referenced_blobs(digests)
         for digest in set(digests) - referenced:
+            if permit and not permit.is_valid:
+                found.kept += 1
+                continue
             try:
                 blob = await self._blobs.stat(digest)
+                if permit and not dry_run and blob.stored_at < before and await permit.renew():
+                    blob = await self._blobs.stat(digest)  # It may have been uploaded again meanwhile.
             except BlobNotFound:  # Another process deleted the blob after it was listed.
                 continue
-            if blob.stored_at >= before:
+            if permit and not permit.is_valid:
+                found.kept += 1
+            elif blob.stored_at >= before:
                 found.young += 1
                 found.young_bytes += blob.size
             # Check again: a job may have referenced this blob while earlier ones were being deleted.

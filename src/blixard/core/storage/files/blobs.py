@@ -87,6 +87,9 @@ class BlobStore(Protocol):
 class RemoteBlobStore(Protocol):
     """The additional methods of a ``BlobStore`` that is another service."""
 
+    shared_url: str | None
+    """The URL under which other stores could reach the same blobs, or None if they are in memory."""
+
     async def find_outage(self) -> StoreUnavailable | None:
         """Return the error that requests get if the service has stopped responding. This can take a few seconds."""
 

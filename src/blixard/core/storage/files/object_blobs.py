@@ -11,13 +11,13 @@ import re
 import secrets
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
 import obstore
 from obstore.exceptions import BaseError, NotFoundError, PermissionDeniedError, UnauthenticatedError
-from obstore.store import AzureStore, GCSStore, ObjectStore, S3Store, from_url
+from obstore.store import AzureStore, GCSStore, MemoryStore, ObjectStore, S3Store, from_url
 
 from blixard.core.storage.files.blobs import (
     DIGEST,
@@ -92,13 +92,13 @@ def open_object_store(url: str) -> ObjectBlobStore:
     try:
         store = from_url(url, retry_config=_retry_config(_RETRY_SECONDS))
         if (prefix := _ENVIRONMENT_PREFIXES.get(type(store))) is None:
-            return ObjectBlobStore(store)
+            return ObjectBlobStore(store, shared_url=None if isinstance(store, MemoryStore) else url)
         variables = {name: os.environ.get(f"{prefix}_{name.upper()}") for name in _CLIENT_OPTIONS}
         options = _LARGE_OPTIONS | {name: value for name, value in variables.items() if value is not None}
         for_large = from_url(
             url, client_options=cast("ClientConfig", options), retry_config=_retry_config(_LARGE_RETRY_SECONDS)
         )
-        return ObjectBlobStore(store, for_large=for_large)
+        return ObjectBlobStore(store, for_large=for_large, shared_url=url)
     except (BaseError, ValueError) as error:
         if "No CA certificates" in str(error):
             message = "the client for object stores needs CA certificates, even for plain HTTP, and this host has none"
@@ -120,9 +120,17 @@ class ObjectBlobStore:
     """Store blobs in S3, GCS, Azure or memory. The service guarantees that writes are atomic and durable."""
 
     def __init__(
-        self, store: ObjectStore, *, for_large: ObjectStore | None = None, max_bytes: int = MAX_BLOB_BYTES
+        self,
+        store: ObjectStore,
+        *,
+        for_large: ObjectStore | None = None,
+        max_bytes: int = MAX_BLOB_BYTES,
+        shared_url: str | None = None,
     ) -> None:
         """``for_large`` is a client of the same store with a longer timeout, for large uploads."""
+        self.shared_url = shared_url
+        self.track_use: Callable[[], contextlib.AbstractAsyncContextManager[None]] = contextlib.nullcontext
+        """Surrounds each upload and each call of ``ensure``."""
         self._store = store
         self._for_large = for_large or store
         self._max_bytes = max_bytes
@@ -153,6 +161,24 @@ class ObjectBlobStore:
             raise (
                 _config_error(error) if _PERMANENT_ERROR.search(str(error)) else _unreachable_error(error)
             ) from error
+
+    async def read_marker(self, key: str) -> bytes | None:
+        """Return a small object that is not a blob, or None if it does not exist."""
+        with contextlib.suppress(BlobNotFound), _translate_errors(key):
+            response = await self._watch(obstore.get_async(self._store, key))
+            return bytes(await self._watch(response.bytes_async()))
+        return None
+
+    async def write_marker(self, key: str, content: bytes) -> None:
+        try:
+            await self._watch(obstore.put_async(self._store, key, content))
+        except (BaseError, FileNotFoundError) as error:  # see _put
+            raise _unreachable_error(error) from error
+
+    async def is_empty(self) -> bool:
+        """Return whether there are no blobs. Those under a nested prefix do not count."""
+        async with contextlib.aclosing(self.list_digests()) as digests:
+            return await anext(digests, None) is None
 
     async def put(self, source: BlobSource) -> str:
         if isinstance(source, bytes):
@@ -235,6 +261,10 @@ class ObjectBlobStore:
         return BlobInfo(digest=digest, size=found["size"], stored_at=int(stored.timestamp() * 1_000_000))
 
     async def ensure(self, digest: str) -> BlobInfo:
+        async with self.track_use():
+            return await self._renew(digest)
+
+    async def _renew(self, digest: str) -> BlobInfo:
         found = await self.stat(digest)
         if not _needs_renewal(dt.datetime.fromtimestamp(found.stored_at / 1_000_000, dt.UTC)):
             return found
@@ -247,7 +277,7 @@ class ObjectBlobStore:
             with contextlib.suppress(BlobNotFound), _translate_errors(digest):
                 await self._watch(obstore.delete_async(self._store, key))
 
-    async def list_digests(self) -> AsyncIterator[str]:
+    async def list_digests(self) -> AsyncGenerator[str, None]:
         try:
             async for entries in obstore.list(self._store):
                 for entry in entries:
@@ -260,15 +290,20 @@ class ObjectBlobStore:
     async def remove_leftovers(self, older_than: float) -> int:
         """Delete expired quarantined blobs and return 0. The bucket's lifecycle rule removes incomplete uploads."""
         del older_than
+        for key in await self.list_leftovers():
+            with contextlib.suppress(BlobNotFound), _translate_errors(key):
+                await self._watch(obstore.delete_async(self._store, key))
+        return 0
+
+    async def list_leftovers(self) -> list[str]:
+        """Return the keys of the quarantined blobs that have expired."""
         before = time.time() - MAX_QUARANTINE_SECONDS
         try:
-            async for entries in obstore.list(self._store, prefix=QUARANTINE):
-                old = [entry["path"] for entry in entries if entry["last_modified"].timestamp() < before]
-                if old:
-                    await obstore.delete_async(self._store, old)
+            entries = await obstore.list(self._store, prefix=QUARANTINE).collect_async()
         except (BaseError, FileNotFoundError) as error:  # see _put
             raise _unreachable_error(error) from error
-        return 0
+        old = [entry["path"] for entry in entries if entry["last_modified"].timestamp() < before]
+        return [key for key in old if DIGEST.fullmatch(key.removeprefix(f"{QUARANTINE}/"))]
 
     def _digest_file(self, source: Path) -> tuple[str, int]:
         with open_source(source) as file:
@@ -278,17 +313,18 @@ class ObjectBlobStore:
 
     async def _put(self, digest: str, size: int, source: bytes | Path) -> str:
         try:
-            if size > LARGE_BYTES:
-                await self._uploads.run(digest, lambda: self._put_large(digest, size, source))
-            else:
-                await self._watch(obstore.put_async(self._store, _object_key(digest), source))
+            async with self.track_use():
+                if size > LARGE_BYTES:
+                    await self._uploads.run(digest, lambda: self._put_large(digest, size, source))
+                else:
+                    await self._watch(obstore.put_async(self._store, _object_key(digest), source))
         except (BaseError, FileNotFoundError) as error:  # a deleted bucket is reported as "not found"
             raise _unreachable_error(error) from error
         return digest
 
     async def _put_large(self, digest: str, size: int, source: bytes | Path) -> None:
         with contextlib.suppress(BlobNotFound):  # A sender that timed out may be repeating an upload that succeeded.
-            if (await self.ensure(digest)).size == size:
+            if (await self._renew(digest)).size == size:
                 return
         async with self._multipart_uploads if size > _PART_BYTES else contextlib.nullcontext():
             request = obstore.put_async(self._for_large, _object_key(digest), source, chunk_size=_PART_BYTES)

@@ -156,6 +156,27 @@ async def test_recover_from_lost_majority(site, nodes, source):
 
 
 @pytest.mark.release
+async def test_change_all_addresses(site, nodes):
+    assert 'expiry_timestamp_seconds{certificate="cluster"}' in await nodes[0].run(
+        "python -c \"import httpx; socket = httpx.HTTPTransport(uds='/var/lib/blixard/server.sock'); "
+        "print(httpx.Client(transport=socket).get('http://localhost/metrics').text)\""
+    )
+    await nodes[0].blixard("artifacts old report --output -")
+    await asyncio.gather(*(node.shut_down() for node in nodes))
+    moved = [await site.add() for _ in nodes]
+    first = moved[0]
+    nodes[0].data_dir.replace(first.data_dir)
+    _, _, error = await first.attempt("blixard --data-dir /var/lib/blixard serve")
+    assert "Change the nodes' addresses" in error
+
+    recovery = section("Recover from losing the majority")
+    printed = await first.follow(recovery.blocks[0], {"10.0.0.1": first.address})
+    first.unit.update([first.locate(recovery.inline(DATA_DIR)).split("=")])
+    await site.complete_cluster(moved, printed)
+    await site.restart_and_check()
+
+
+@pytest.mark.release
 async def test_rotate_key(site, nodes):
     ((add, restart, rekey, drop),) = Section("secrets.md", "Rotate the key").blocks
     first, *others = nodes

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import sys
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -60,6 +61,8 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
     programs = install("prometheus") / "usr/bin"
     directory = tmp_path_factory.mktemp("prometheus")
     with running(directory / "data") as server, hold_ports() as port:
+        backup = [sys.executable, "-m", "blixard", "--data-dir", directory / "data", "backup", directory / "backup"]
+        subprocess.run(backup, check=True)
         config = directory / "prometheus.yml"
         config.write_text(CONFIG % (MONITORING / "alerts.yaml", urllib.parse.urlsplit(server.url).netloc))
         address = f"127.0.0.1:{port}"

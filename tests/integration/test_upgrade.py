@@ -23,6 +23,7 @@ from blixard.protocol.route import Route
 from blixard.protocol.routes import JOB, PAUSE_SANDBOX, PREFIX, ROUTES, WORKERS
 from blixard.server.dashboard.templates import MENU
 from blixard.upgrade_guard import RESTART
+from tests.integration.mistakes.late_import import import_late
 from tests.integration.sdk_jobs import add
 from tests.waiting import PATIENCE, until
 
@@ -113,6 +114,32 @@ def test_a_server_whose_files_are_replaced_answers_and_loses_no_job(installed: I
         assert waiting.result() == 5
         job = client.get(PREFIX + JOB.path.format(job_id=waiting.id)).json()
     assert (job["failures"], job["lost"]) == (0, 0)
+
+
+def test_a_worker_is_unhealthy_while_other_code_is_installed(installed: Installed, tmp_path: Path) -> None:
+    def reinstall(addition: str) -> None:
+        (tmp_path / "new").write_text((PACKAGE / "__init__.py").read_text() + addition)
+        (tmp_path / "new").replace(installed.package / "__init__.py")
+
+    def list_remedies() -> list[str]:
+        alerts = httpx.get(f"{installed.url}{PREFIX}/troubles").json()
+        return [alert["unblock"] for alert in alerts if alert["code"] == "worker_unhealthy"]
+
+    app = blixard.App("upgrade", server=installed.url)
+    started = tmp_path / "started"
+    gate = tmp_path / "gate"
+    os.mkfifo(gate)
+
+    job = app.job(isolation="minimal")(import_late).submit(started, gate)
+    until(started.exists)
+    reinstall("# another version\n")
+    gate.write_text("")
+    until(lambda: app.client.job(job.id).lost == 1, "the failure is not blamed on the job")
+    until(list_remedies)
+    assert "restart the worker" in list_remedies()[0]
+    reinstall("")
+    assert job.result() == "done"
+    assert list_remedies() == []
 
 
 @pytest.mark.parametrize("module", ["backends.zygote.launch", "backends.wasm.zygote", "boxes.process"])

@@ -5,9 +5,10 @@ import subprocess
 
 
 @contextlib.contextmanager
-def small_disk(path, mebibytes):
+def small_disk(path, mebibytes, *, inodes=None):
     path.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m,mode=0700", "none", path], check=True)
+    options = f"size={mebibytes}m,mode=0700" + (f",nr_inodes={inodes}" if inodes else "")
+    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "none", path], check=True)
     try:
         yield
     finally:

@@ -86,7 +86,7 @@ def test_a_cluster_keeps_its_secrets_when_it_grows(kubernetes):
 def test_only_sandboxes_exceed_the_restricted_standard(kubernetes):
     kubernetes.create_namespace("restricted")
     app = "workers.shop.app=shop:app,workers.shop.tokenSecret=shop"
-    kubernetes.install(f"workers.trusted.sandboxes=false,workers.trusted.replicas=3,{app}")
+    kubernetes.install(f"workers.trusted.sandboxes=false,workers.trusted.replicas=3,server.backup.claim=backups,{app}")
     until(lambda: "procMount" in kubernetes.kubectl("get events"), "the default group is rejected")
     kubernetes.wait_for_pods("server", 1)
     kubernetes.wait_for_pods("worker-trusted", 3)

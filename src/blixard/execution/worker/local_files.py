@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import os
 import secrets
+import time
 from collections import OrderedDict
 from collections.abc import Iterable
 from pathlib import Path
@@ -26,10 +27,12 @@ MAX_MEMBERS = 100_000
 """Limits the files of cached directories, which do not count toward ``MAX_ENTRIES``."""
 MAX_FETCHES_PER_JOB = 64
 """Concurrent fetches of one job, so that its thousands of input files do not hold up the other jobs."""
+RECHECK_SECONDS_PER_FILE = 0.0005
+"""An entry that was found complete is trusted this long per file, so that checks take under 1% of the time."""
 
 
 class _LocalFile:
-    __slots__ = ("members", "path", "pins", "size", "task")
+    __slots__ = ("contents", "members", "path", "pins", "size", "task", "trusted_until")
 
     def __init__(self) -> None:
         self.task: asyncio.Task[None] | None = None
@@ -38,6 +41,18 @@ class _LocalFile:
         self.pins = 0
         self.members: tuple[str, ...] = ()
         """The blobs that an input directory consists of. It pins them until it is evicted."""
+        self.contents: tuple[str, ...] = ()
+        """The suffixes that lead from ``path`` to each of its files. Empty until the first fetch has finished."""
+        self.trusted_until = 0.0
+
+    def is_complete(self) -> bool:
+        """Return whether all files still exist. Tools such as systemd-tmpfiles delete old files one by one."""
+        now = time.monotonic()
+        if now >= self.trusted_until:
+            if not all(os.access(f"{self.path}{suffix}", os.F_OK) for suffix in self.contents):
+                return False
+            self.trusted_until = now + len(self.contents) * RECHECK_SECONDS_PER_FILE
+        return True
 
 
 class LocalFiles:
@@ -82,7 +97,7 @@ class LocalFiles:
         found = {}
         for digest in digests:
             file = self._files.get(digest)
-            if file is None or file.path is None:
+            if file is None or file.path is None or not file.is_complete():
                 return None
             found[digest] = file.path
         for digest in found:
@@ -135,6 +150,9 @@ class LocalFiles:
         file = self._files.get(digest)
         if file is None:
             file = self._files[digest] = _LocalFile()
+        elif file.path is not None and not file.is_complete():
+            self._reset(file)
+        if file.path is None and (file.task is None or file.task.done()):
             is_directory = digest.endswith("/")
             fetch = self._build(file, digest[:-1]) if is_directory else self._fetch(file, digest, unpacked=unpacked)
             file.task = asyncio.create_task(fetch, name=f"fetch {digest}")
@@ -143,9 +161,23 @@ class LocalFiles:
         self._files.move_to_end(digest)
         return file
 
+    def _reset(self, file: _LocalFile) -> None:
+        """Prepare an incomplete entry to be fetched again. Running jobs keep their pins and the remaining files."""
+        assert file.path is not None
+        if file.members and not file.pins:
+            _delete(file.path)
+        self._release_members(file)
+        self._size -= file.size
+        file.size = 0
+        file.path = None
+
     def _on_fetched(self, digest: str, file: _LocalFile, task: asyncio.Task[None]) -> None:
-        if task.cancelled() or task.exception() is not None:
-            self._files.pop(digest, None)  # the entry keeps its task, so that waiting jobs get the error
+        has_failed = task.cancelled() or task.exception() is not None
+        if file.task is not task:  # Another fetch has already started.
+            return
+        if has_failed:
+            if not file.contents:  # Otherwise, running jobs may have pins on it.
+                self._files.pop(digest, None)  # the entry keeps its task, so that waiting jobs get the error
             self._release_members(file)
         else:
             file.task = None
@@ -167,15 +199,14 @@ class LocalFiles:
     async def _fetch(self, file: _LocalFile, digest: str, *, unpacked: bool) -> None:
         path = await self._download(digest)
         if unpacked:
-            from blixard.execution.bundling.archive import unpack  # imported lazily: command jobs do not need it
-
             target = self._directory / "bundles" / digest
-            await asyncio.to_thread(unpack, path, target)
+            await asyncio.to_thread(_unpack_missing, path, target)
             if self._is_own(path):
                 path.unlink()
             path = target
         if self._is_own(path):
             file.size = await asyncio.to_thread(_get_size, path) if unpacked else path.stat().st_size
+        file.contents = await asyncio.to_thread(_list_contents, path) if unpacked else ("",)
         self._size += file.size
         file.path = path
 
@@ -194,6 +225,7 @@ class LocalFiles:
         except OSError:
             await asyncio.to_thread(_delete, target)
             raise
+        file.contents = ("", *(f"/{member.path}" for member in manifest.files))
         self._size += file.size
         file.path = target
 
@@ -237,6 +269,28 @@ class LocalFiles:
         self._release_members(file)
         if self._is_own(file.path):
             _delete(file.path)
+
+
+def _unpack_missing(archive: Path, target: Path) -> None:
+    """Unpack a bundle, or restore its missing files in place, since warm processes import from that directory."""
+    from blixard.execution.bundling.archive import unpack  # imported lazily: command jobs do not need it
+
+    if not target.is_dir():
+        unpack(archive, target)
+        return
+    fresh = target.with_name(f".{secrets.token_hex(8)}")
+    try:
+        unpack(archive, fresh)
+        for suffix in _list_contents(fresh):
+            if not Path(f"{target}{suffix}").exists():
+                Path(f"{fresh}{suffix}").rename(f"{target}{suffix}")
+    finally:
+        _delete(fresh)
+
+
+def _list_contents(directory: Path) -> tuple[str, ...]:
+    """Return the suffixes of the paths in a directory, parents first."""
+    return ("", *sorted(f"/{path.relative_to(directory)}" for path in directory.rglob("*")))
 
 
 def _delete(path: Path) -> None:

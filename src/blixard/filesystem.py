@@ -139,7 +139,7 @@ def make_private_directory(path: Path) -> None:
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         raise StoreUnavailable(
             f"the data directory {path} cannot be written",
-            hint="make the directory writable by this user, or set BLIXARD_STORAGE__DATA_DIR",
+            hint="make the directory writable by this user (chown or chmod), or set BLIXARD_STORAGE__DATA_DIR",
         )
 
 
@@ -173,9 +173,10 @@ def translate_os_errors(directory: Path, what: str) -> Iterator[None]:
     except OSError as error:
         if is_disk_full(error):
             raise StoreFull(f"the disk is full: {directory} could not be written", hint="free up disk space") from error
-        raise StoreUnavailable(
-            f"{what} in {directory} cannot be used: {error}", hint="check the disk and the permissions"
-        ) from error
+        hint = "check the disk and the permissions"
+        if isinstance(error, PermissionError):
+            hint += "; if root has used the data directory, run `chown -R --from=root USER: DIR` on it"
+        raise StoreUnavailable(f"{what} in {directory} cannot be used: {error}", hint=hint) from error
 
 
 def write_all(file: IO[bytes], data: bytes) -> None:

@@ -153,11 +153,18 @@ def _check(merged: Mapping[str, SettingEntry]) -> tuple[Settings | None, list[st
     tree: dict[str, dict[str, object]] = {}
     for key, entry in merged.items():
         section, name = key.split(".")
-        tree.setdefault(section, {})[name] = entry.value
+        if not _repeats_default(entry):
+            tree.setdefault(section, {})[name] = entry.value
     try:
         return Settings.model_validate(tree), []
     except InvalidSettings as error:
         return None, [_format_problem(problem, merged) for problem in error.problems]
+
+
+def _repeats_default(entry: SettingEntry) -> bool:
+    """Return whether an entry is an unchanged string of ``config/default.toml``, and so not an explicit choice."""
+    setting = all_keys()[entry.key]
+    return "config/default.toml:" in entry.source and f'"{entry.value}"' == setting.show(setting.default)
 
 
 def _format_problem(problem: Problem, merged: Mapping[str, SettingEntry]) -> str:

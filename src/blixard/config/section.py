@@ -73,6 +73,7 @@ class Section:
         cls.fields = {name: value for name, value in vars(cls).items() if isinstance(value, SectionField)}
 
     def __init__(self, **values: object) -> None:
+        self.__dict__["_explicit"] = frozenset(values)
         problems: list[Problem] = []
         for name, field in self.fields.items():
             try:
@@ -86,6 +87,13 @@ class Section:
             problems.append(((), conflict))
         if problems:
             raise InvalidSettings(problems)
+
+    def is_explicit(self, name: str) -> bool:
+        """Return whether a value was supplied for a field, even if it equals the default."""
+        return name in self.__dict__["_explicit"]
+
+    def _get_values(self) -> dict[str, Any]:
+        return {name: self.__dict__[name] for name in self.fields}
 
     def find_conflict(self) -> str:
         """Return an error message if individually valid values conflict, or else an empty string."""
@@ -103,12 +111,12 @@ class Section:
     def model_copy(self, *, update: Mapping[str, object] = MappingProxyType({})) -> Self:
         """Return a copy with some values replaced, without validating them."""
         copy = object.__new__(type(self))
-        copy.__dict__.update(self.__dict__, **update)
+        copy.__dict__.update(self.__dict__, **update, _explicit=self.__dict__["_explicit"].union(update))
         return copy
 
     def model_dump(self, *, exclude_none: bool = False) -> dict[str, Any]:
         """Return the values as a dict. With ``exclude_none``, ``model_validate`` accepts the result."""
-        values = {k: v for k, v in self.__dict__.items() if not (exclude_none and v is None)}
+        values = {k: v for k, v in self._get_values().items() if not (exclude_none and v is None)}
         return {k: v.model_dump(exclude_none=exclude_none) if isinstance(v, Section) else v for k, v in values.items()}
 
     def model_dump_json(self, *, exclude_none: bool = False) -> str:
@@ -116,7 +124,7 @@ class Section:
         return msgspec.json.encode(self.model_dump(exclude_none=exclude_none), enc_hook=str).decode()
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is type(self) and other.__dict__ == self.__dict__
+        return type(other) is type(self) and other._get_values() == self._get_values()
 
     __hash__ = None  # type: ignore[assignment]  # some values are dicts
 
@@ -130,7 +138,7 @@ class Section:
     def __repr__(self) -> str:
         shown = (
             f"{name}={value!r}"
-            for name, value in self.__dict__.items()
+            for name, value in self._get_values().items()
             if not getattr(self.fields[name].kind, "secret", False)
         )
         return f"{type(self).__name__}({', '.join(shown)})"

@@ -39,6 +39,8 @@ EXIT_CODE = "ExitCode"
 """Error type for a process that exited with a nonzero code."""
 GRANT_REFUSALS = ("GrantRefused", "GrantMissing")
 """Error types for a job whose granted paths a worker cannot provide. Another host may have them."""
+KEY_MISSING_ERROR = "KeyMissing"
+"""Error type for a job that was postponed, because the server lacks the encryption key of its secrets."""
 FILES_NOT_WRITTEN = "FilesNotWritten"
 """Error type for a job that completed, but whose files the worker could not save."""
 

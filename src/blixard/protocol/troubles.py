@@ -21,6 +21,9 @@ FUNCTION_PAUSED = "function_paused"
 CERTIFICATE_EXPIRES = "certificate_expires"
 CERTIFICATE_EXPIRED = "certificate_expired"
 STORE_PAUSED = StorePaused.code
+KEY_MISSING = "key_missing"
+"""The code of the alert for a missing encryption key, and of the reason why jobs wait for it."""
+WRITES_LOST = "writes_lost"
 DISK_LOW = "disk_low"
 DISK_FULL = "disk_full"
 SANDBOX_STRANDED = "sandbox_stranded"
@@ -45,6 +48,8 @@ FAILURES = (
     STORE_PAUSED,
     DISK_LOW,
     DISK_FULL,
+    KEY_MISSING,
+    WRITES_LOST,
     CERTIFICATE_EXPIRES,
     CERTIFICATE_EXPIRED,
     WORKER_UNHEALTHY,

@@ -14,7 +14,7 @@ import hmac
 import os
 import secrets
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from blixard.errors import ConfigError
@@ -38,6 +38,10 @@ class KeyRing:
         self._keys = {key_id(key): key for key in keys}
         self.current = key_id(keys[0])
         """Id of the current key. It does not reveal the key."""
+
+    @property
+    def ids(self) -> Collection[str]:
+        return self._keys.keys()
 
     def seal(self, value: bytes, purpose: str) -> str:
         """Encrypt a value with a random nonce. ``purpose`` identifies the value, as in ``secret:default:API_KEY``."""
@@ -77,7 +81,7 @@ class KeyRing:
 
 
 class KeySource:
-    """Load keys on first use, from ``text`` or else from a file, which is created with mode 0600 if missing.
+    """Load keys on first use, from ``text`` or else from a file, which is created with mode 0600 to encrypt.
 
     With neither ``text`` nor ``path``, a random key is generated; in-memory stores use this.
     """
@@ -89,12 +93,36 @@ class KeySource:
         self._lock = threading.Lock()
         self._ring: KeyRing | None = None
 
-    def ring(self) -> KeyRing:
+    def ring(self, *, create: bool = True) -> KeyRing:
         """Return the key ring, loading it if necessary. Raises ``ConfigError``; the message never contains a key."""
         with self._lock:
             if self._ring is None:
-                self._ring = KeyRing(self._load())
+                self._ring = KeyRing(self._load(create=create))
             return self._ring
+
+    def ring_for(self, sealed: str) -> KeyRing:
+        """Return a ring with the key of a sealed value, or raise ``ConfigError``.
+
+        This never creates a key, and picks up a key file that was put back.
+        """
+        name = sealed.partition(".")[0]
+        if name not in self.ring(create=False).ids and name in self.read_ids():
+            with self._lock:
+                self._ring = KeyRing(self._load(create=False))
+        ring = self.ring(create=False)
+        ring.check(name)
+        return ring
+
+    def open(self, sealed: str, purpose: str) -> bytes:
+        """Decrypt a value. Raises the errors of ``ring_for`` and ``KeyRing.open``."""
+        return self.ring_for(sealed).open(sealed, purpose)
+
+    def read_ids(self) -> Collection[str]:
+        """Return the ids of the keys that a new process would load, which are none if the source is unusable."""
+        try:
+            return self.ring().ids if self._path is None else KeyRing(self._load(create=False)).ids
+        except ConfigError:
+            return ()
 
     def check_unchanged(self) -> None:
         """Raise ``ConfigError`` if the file's first key is no longer the one that this process encrypts with."""
@@ -107,12 +135,12 @@ class KeySource:
                 hint="keep the old key in the file, restart the server, and run this command again",
             )
 
-    def _load(self) -> list[bytes]:
+    def _load(self, *, create: bool) -> list[bytes]:
         if self._text:
             return _read_keys(self._text, "secrets.key")
         if self._path is None:
             return [secrets.token_bytes(KEY_BYTES)]
-        if self._may_create and not (self._path.exists() and self._path.stat().st_size):
+        if create and self._may_create and not (self._path.exists() and self._path.stat().st_size):
             create_key_file(self._path)
         elif self._may_create:
             remove_group_access(self._path)

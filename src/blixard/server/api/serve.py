@@ -76,6 +76,7 @@ async def _run(server: Server, on_ready: Callable[[BoundAddresses], None], stop:
             tasks += broken, asyncio.create_task(preload_modules(PRELOADED_MODULES), name="preload modules")
             await asyncio.wait({stopped, broken}, return_when=asyncio.FIRST_COMPLETED)
             if broken.done():
+                await server.stop()
                 broken.result()
         await server.stop()
     finally:

@@ -19,6 +19,7 @@ from blixard.errors import ConfigError, InvalidRequest, StoreDamaged
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
+    from blixard.core.storage.files.blobs import BlobStore
     from blixard.core.storage.recovery.restart import Repeats
     from blixard.sandboxes.records import SandboxRecord
 
@@ -84,11 +85,10 @@ def backup(
     from blixard.core.storage.recovery.backup import make_backup
     from blixard.core.storage.recovery.backup_records import LAST_BACKUP, write_record
     from blixard.core.storage.recovery.rotation import add_backup
-    from blixard.infrastructure import open_blob_store
 
     settings = _local_settings(invocation)
     database, _ = find_database(settings.storage.data_dir)
-    blobs = open_blob_store(settings.storage.blob_url or settings.storage.data_dir / "blobs")
+    blobs = _open_blobs(settings.storage.data_dir, settings)
     now = SystemClock().now()
     logs = settings.storage.data_dir / "logs"
     make = functools.partial(make_backup, database, blobs, now=now, version=__version__, logs=logs)
@@ -322,12 +322,11 @@ def _print_next_step(verdict: VerifyResult) -> None:
 
 def _rescue(invocation: Invocation, settings: Settings, places: list[Path], target: Path, *, as_json: bool) -> int:
     from blixard.core.storage.recovery.rescue import rescue
-    from blixard.infrastructure import open_blob_store
 
     if len(places) > 1:
         raise InvalidRequest("--rescue takes one data directory", field="--rescue")
     database, _ = find_database(places[0])
-    blobs = open_blob_store(settings.storage.blob_url or places[0] / "blobs")
+    blobs = _open_blobs(places[0], settings)
     result = invocation.run(rescue(database, blobs, places[0], target.absolute()))
     if as_json:
         print_json({"data_dir": str(target), "jobs": result.jobs, "blobs": result.blobs, "lost": result.lost})
@@ -336,6 +335,14 @@ def _rescue(invocation: Invocation, settings: Settings, places: list[Path], targ
         for loss in result.lost:
             print_line(f"  {loss}")
     return 1 if result.lost else 0
+
+
+def _open_blobs(data_dir: Path, settings: Settings) -> BlobStore:
+    from blixard.core.services.guards.blob_location import check_url_not_missing
+    from blixard.infrastructure import open_blob_store
+
+    check_url_not_missing(data_dir, settings.storage.blob_url)
+    return open_blob_store(settings.storage.blob_url or data_dir / "blobs")
 
 
 def _summarize(problems: list[str]) -> str:
@@ -357,12 +364,14 @@ def find_database(data_dir: Path) -> tuple[Path, str]:
     """
     from blixard.core.cluster.identity import STORE_NAME, load_identity
     from blixard.core.storage.sqlite.existing import check_not_lost
+    from blixard.core.storage.sqlite.file_guard import check_wal_belongs
 
     if load_identity(data_dir) is not None:
         path, kind = data_dir / STORE_NAME / "state_machine" / "db" / "hiqlite.db", "node"
     else:
         path, kind = data_dir / "blixard.db", "machine"
         check_not_lost(path)
+        check_wal_belongs(path)
     if not path.is_file():
         raise ConfigError(f"{data_dir} has no Blixard database", hint="specify a data directory with --data-dir")
     return path, kind
@@ -386,8 +395,8 @@ async def _verify(place: Path, settings: Settings) -> VerifyResult:
         list_blob_references,
         verify_backup,
     )
+    from blixard.core.storage.sqlite.lost_wal import LOSS, REMEDY, has_lost_writes
     from blixard.core.storage.sqlite.wal import check_wal
-    from blixard.infrastructure import open_blob_store
 
     if (place / MANIFEST).exists():
         return VerifyResult(str(place), "backup", await verify_backup(place))
@@ -399,7 +408,7 @@ async def _verify(place: Path, settings: Settings) -> VerifyResult:
     problems = await asyncio.to_thread(check_database, path)
     if kind == "machine" and not problems:  # A node may lack logs that other nodes hold.
         problems = await asyncio.to_thread(check_outputs, path, place / "logs")
-    blobs = open_blob_store(settings.storage.blob_url or place / "blobs")
+    blobs = _open_blobs(place, settings)
     try:
         digests = await asyncio.to_thread(list_blob_references, path)
     except StoreDamaged:  # already reported by check_database
@@ -409,7 +418,25 @@ async def _verify(place: Path, settings: Settings) -> VerifyResult:
         if fault := await check_blob(blobs, digest):
             problems.append(fault)
     problems += await asyncio.to_thread(lambda: list(check_logs(place / "logs")))
+    if has_lost_writes(path):
+        problems.append(f"{LOSS}; {REMEDY}")
+    problems += await asyncio.to_thread(_check_keys, place, path, settings)
     return VerifyResult(str(place), kind, problems)
+
+
+def _check_keys(data_dir: Path, database: Path, settings: Settings) -> list[str]:
+    from blixard.config.recorded import has_external_key, read_recorded
+    from blixard.core.services.guards.keys import REMEDY, describe_missing_keys, find_missing_keys
+    from blixard.core.storage.recovery.key_check import count_sealed
+    from blixard.infrastructure import ProductionInfrastructureFactory
+
+    if read_recorded(data_dir).has_external_key and not has_external_key(settings):
+        note("the encryption key was not checked: set the server's secrets.key or secrets.key_file for this command")
+        return []
+    storage = settings.storage.model_copy(update={"data_dir": data_dir})
+    keys = ProductionInfrastructureFactory(settings.model_copy(update={"storage": storage})).create_key_source()
+    missing = find_missing_keys(count_sealed(database), keys)
+    return [f"{describe_missing_keys(missing)}; {REMEDY}"] if missing else []
 
 
 def _compare(databases: list[Path]) -> list[str]:

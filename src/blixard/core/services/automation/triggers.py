@@ -289,7 +289,10 @@ class TriggerService:
 
         An unknown trigger takes as long as a known one, so timing does not reveal which triggers exist.
         """
-        ring = self._keys.ring()
+        try:
+            ring = self._keys.ring(create=False) if found is None else self._keys.ring_for(found.secret)
+        except ConfigError as error:  # for example, after a restore without the key file
+            return error.message
         if self._dummy_trigger is None:
             sealed = ring.seal(_new_secret().encode(), _encryption_context(""))
             self._dummy_trigger = StoredTrigger(
@@ -305,7 +308,7 @@ class TriggerService:
         stored = found or self._dummy_trigger
         try:
             current = ring.open(stored.secret, _encryption_context(stored.id)).decode()
-        except ConfigError as error:  # for example, after a restore without the key file
+        except ConfigError as error:
             return error.message
         candidates = [current, current]
         if stored.old_secret:

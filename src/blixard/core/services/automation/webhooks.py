@@ -126,6 +126,10 @@ class WebhookService:
         await self._webhooks.record_delivery(found.id, delivery)
         return delivery
 
+    async def check_key(self, webhook: StoredWebhook) -> None:
+        """Raise ``ConfigError`` if this process lacks the key that the webhook's secret is encrypted with."""
+        await asyncio.to_thread(self._keys.ring_for, webhook.secret)
+
     async def send_event(self, webhook: StoredWebhook, event: StreamEvent) -> tuple[DeliveryView, float]:
         """Send one event with ``send``. Retries use the same message id."""
         message = f"{webhook.id}.{event.seq}"
@@ -153,7 +157,7 @@ class WebhookService:
         now = self._clock.now()
         body = _encoder.encode({"type": kind, "timestamp": at or to_datetime(now), "data": data})
         try:
-            ring = await asyncio.to_thread(self._keys.ring)
+            ring = await asyncio.to_thread(self._keys.ring_for, webhook.secret)
             secret = encode_secret(ring.open(webhook.secret, _encryption_context(webhook.id)))
         # This can happen after a restore without the key file. Report it as a failed delivery.
         except ConfigError as error:

@@ -20,7 +20,7 @@ from blixard.domain.identifiers.ids import RUN_LABEL
 from blixard.domain.image import BUILDING_IMAGE
 from blixard.domain.job import Job
 from blixard.domain.job_limits import PREFER_SECONDS
-from blixard.domain.outcome import OutcomeKind, describe_cancellation
+from blixard.domain.outcome import KEY_MISSING_ERROR, OutcomeKind, describe_cancellation
 from blixard.domain.payload import Runtime
 from blixard.domain.quota import Use, find_exceeded, format_amount, job_usage
 from blixard.domain.requirements import ANY_VALUE, WITHOUT_SANDBOX
@@ -41,7 +41,7 @@ from blixard.domain.step import StepKind
 from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.worker import APP_LABEL, SessionState, WorkerSession
 from blixard.protocol.jobs import BacklogReason, Reason, WhyView
-from blixard.protocol.troubles import FUNCTION_PAUSED, STORE_PAUSED
+from blixard.protocol.troubles import FUNCTION_PAUSED, KEY_MISSING, STORE_PAUSED
 from blixard.upgrade_guard import OUTDATED
 
 MAX_COUNTED_AHEAD = 10_000
@@ -185,6 +185,8 @@ class WhyService:
                 "the build is retried for ten minutes",
             )
             reasons = [Reason(code="image_unavailable", text=text, unblock=job.error.hint or unblock)]
+        if reasons and job.error is not None and job.error.type == KEY_MISSING_ERROR:
+            reasons = [Reason(code=KEY_MISSING, text=job.error.message, unblock=job.error.hint or "")]
         if reasons and job.outcome is OutcomeKind.SUSPENDED:
             reasons = [_suspension_reason(job, step) for step in await self._steps.list_pending(job.namespace, job.id)]
         if await self._hold.is_held():

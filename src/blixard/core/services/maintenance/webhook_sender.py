@@ -15,7 +15,7 @@ from blixard.core.services.automation.webhooks import WebhookService
 from blixard.core.storage.repositories.events import EventRepository
 from blixard.core.storage.repositories.webhooks import StoredWebhook, WebhookRepository
 from blixard.domain.clock import Clock
-from blixard.errors import BlixardError
+from blixard.errors import BlixardError, ConfigError
 from blixard.protocol.events import StreamEvent
 from blixard.protocol.webhooks import DeliveryView
 from blixard.telemetry import Logger
@@ -28,6 +28,8 @@ MAX_RETRY_AFTER_SECONDS = 24 * 3600.0
 GIVE_UP_SECONDS = 3 * 24 * 3600.0
 """A webhook that fails for this long is marked dead."""
 GONE = 410
+KEY_WAIT_SECONDS = 10
+"""Interval at which a webhook checks whether its encryption key is back."""
 
 
 class WebhookSenderConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +129,8 @@ class WebhookSender:
     async def _deliver(self, webhook: StoredWebhook, cursor: int, event: StreamEvent) -> bool:
         """Send one event and record the result. Return whether to continue with the next."""
         delivery, retry_after = await self._service.send_event(webhook, event)
+        if not delivery.is_good and await self._postpone_without_key(webhook):
+            return False
         await self._webhooks.record_delivery(webhook.id, delivery)
         now = self._clock.now()
         if delivery.is_good:
@@ -144,6 +148,15 @@ class WebhookSender:
         self._log.warning(
             "webhook delivery failed", webhook=webhook.name, problem=_describe_failure(delivery), dead=is_dead
         )
+        return False
+
+    async def _postpone_without_key(self, webhook: StoredWebhook) -> bool:
+        """Return whether the encryption key is missing. That is not the receiver's fault, so the webhook only waits."""
+        try:
+            await self._service.check_key(webhook)
+        except ConfigError as error:
+            await self._webhooks.postpone(webhook.id, self._clock.now() + KEY_WAIT_SECONDS * 1_000_000, error.message)
+            return True
         return False
 
     def _backoff(self, failures: int) -> int:

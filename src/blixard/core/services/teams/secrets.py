@@ -32,11 +32,10 @@ class SecretService:
         check_secret_name(name)
         data = check_secret_value(name, request.value)
         target = None if request.host is None else check_key(name, request.value, request.host, request.header)
-        ring = await asyncio.to_thread(self._keys.ring)
         others = await self._secrets.list_all(namespace)
         if all(other.name != name for other in others):  # an existing secret can be replaced even if its key was lost
-            for other in others:
-                ring.check(other.key_id)
+            await self._require_keys(other.key_id for other in others)
+        ring = await asyncio.to_thread(self._keys.ring)
         sealed = await asyncio.to_thread(ring.seal, data, _encryption_context(namespace, name))
         stored = await self._secrets.set(
             namespace, name, sealed, ring.current, target, max_count=MAX_SECRETS, now=self._clock.now()
@@ -60,6 +59,7 @@ class SecretService:
         Safe to repeat after an interruption. Raises ``ConfigError``.
         """
         del namespace
+        await self._require_keys(await self._secrets.count_sealed())
         # Success tells the operator that every key but the first can be deleted from the file.
         await asyncio.to_thread(self._keys.check_unchanged)
         ring = await asyncio.to_thread(self._keys.ring)
@@ -75,6 +75,19 @@ class SecretService:
                 sealed = ring.seal(ring.open(old_ciphertext, purpose), purpose)
                 resealed += await self._secrets.reseal_signing_key(purpose, old_ciphertext, sealed)
         return RekeyReply(key=ring.current, resealed=resealed)
+
+    async def _require_keys(self, ids: Iterable[str]) -> None:
+        for name in frozenset(ids):
+            await asyncio.to_thread(self._keys.ring_for, name)
+
+    async def find_locked(self, namespace: str, names: Iterable[str]) -> str | None:
+        """Return the first of the secrets whose key this process lacks."""
+        for stored in await self._secrets.find(namespace, names):
+            try:
+                await self._require_keys([stored.key_id])
+            except ConfigError:
+                return stored.name
+        return None
 
     def sign(self, namespace: str, text: str) -> str:
         """Return a signature that changes with the secrets' key."""
@@ -118,7 +131,7 @@ class SecretService:
         values, problems, keys = {}, {}, {}
         for stored in await self._secrets.find(namespace, names):
             try:
-                ring = await asyncio.to_thread(self._keys.ring)
+                ring = await asyncio.to_thread(self._keys.ring_for, stored.sealed)
                 value = ring.open(stored.sealed, _encryption_context(namespace, stored.name)).decode()
             except ConfigError as error:
                 problems[stored.name] = error.message

@@ -20,7 +20,7 @@ from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.hiqlite.batching import RequestBatcher
 from blixard.core.storage.hiqlite.contact import POLL_SECONDS, LeaderMonitor
 from blixard.core.storage.hiqlite.crash_marker import CrashMarker
-from blixard.core.storage.hiqlite.disk import LOG_BYTES, DiskSpace, delete_stale_snapshots, measure_disk
+from blixard.core.storage.hiqlite.disk import LOG_BYTES, DiskSpace, NodeFiles, delete_stale_snapshots, measure_disk
 from blixard.core.storage.hiqlite.log import ReplicatedLog
 from blixard.core.storage.hiqlite.membership import find_members, remove_member, set_voters
 from blixard.core.storage.hiqlite.operations import (
@@ -172,6 +172,10 @@ class HiqliteDatabase:
         without_leader = self._require_running().contact.seconds_without_leader()
         return without_leader + detection if without_leader else detection / self._settings.timeout_factor
 
+    def check_files(self) -> None:
+        if self._running is not None:
+            self._running.files.check()
+
     def corruption(self) -> None:
         """Return None, since the engine does not distinguish corruption from other errors."""
 
@@ -218,6 +222,10 @@ class HiqliteDatabase:
                 await asyncio.sleep(START_RETRY_SECONDS)
 
     async def _check_health(self) -> None:
+        try:
+            self.check_files()
+        except StoreUnavailable:  # The server is about to stop. Rejoining would write to another store's directory.
+            return
         disk = await asyncio.to_thread(measure_disk, self._settings.data_dir)
         if self._running is not None:
             reason = _find_failure(self._running, disk)
@@ -348,6 +356,7 @@ class _RunningNode:
 
     def __init__(self, node: Node, settings: NodeSettings) -> None:
         self.node = node
+        self.files = NodeFiles(settings.data_dir)
         self.log = ReplicatedLog(node, settings)
         self.writes = RequestBatcher(self.log.write, name="blixard-cluster-writes")
         self.leader_reads = RequestBatcher(self.log.read_from_leader, name="blixard-cluster-leader-reads")

@@ -1,4 +1,4 @@
-"""The disk space that a node's log and snapshots need. All functions do blocking I/O, and none needs the binding."""
+"""A node's files, and the disk space that they need. All functions do blocking I/O, and none needs the binding."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 
+from blixard.core.storage.held_files import HeldFiles, lost_file_error
 from blixard.core.storage.hiqlite.settings import LOG_FILE_BYTES
 
 LOG_BYTES = 2 * LOG_FILE_BYTES
@@ -55,6 +56,27 @@ class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
         # The WAL and a second log file come and go. They are what ``LOG_BYTES`` is kept for.
         log_in_use = min(self.wal, LOG_FILE_BYTES) + (LOG_FILE_BYTES if self.log_files > 1 else 0)
         return LOG_BYTES + max(reserve, self.database + snapshot_growth - log_in_use) - self.transient
+
+
+class NodeFiles:
+    """The files of a running engine. It keeps its database open even while it installs a snapshot."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self._logs = data_dir / "logs"
+        paths = (data_dir / DATABASE, data_dir / f"{DATABASE}-wal", self._logs / "lock.hql")
+        self._held = HeldFiles(path for path in paths if path.exists())
+        self._no_log_since: float | None = None
+
+    def check(self) -> None:
+        """Raise ``StoreUnavailable`` if the database or the log was deleted or replaced."""
+        self._held.check()
+        with contextlib.suppress(OSError):  # The engine reports a failing disk.
+            if any(path.suffix == ".wal" for path in self._logs.iterdir()):
+                self._no_log_since = None
+            elif self._no_log_since is None:  # The engine itself replaces log files.
+                self._no_log_since = time.monotonic()
+            elif time.monotonic() - self._no_log_since > SETTLE_SECONDS:
+                raise lost_file_error(self._logs, "emptied")
 
 
 def measure_disk(data_dir: Path) -> DiskSpace:

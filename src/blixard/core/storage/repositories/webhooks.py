@@ -149,6 +149,11 @@ class WebhookRepository(Repository):
         }
         return bool(await self._database.write(self._sql["fail_webhook"], params))
 
+    async def postpone(self, webhook: str, next_at: int, problem: str) -> None:
+        await self._database.write(
+            self._sql["postpone_webhook"], {"id": webhook, "next_at": next_at, "problem": problem}
+        )
+
     async def record_delivery(self, webhook: str, delivery: DeliveryView) -> None:
         params: Params = {
             "webhook": webhook,

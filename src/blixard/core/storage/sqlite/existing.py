@@ -10,7 +10,7 @@ import apsw
 
 from blixard.errors import ConfigError, StoreUnavailable
 
-_PAGE = 4096
+PAGE = 4096
 _BUSY_MILLISECONDS = 5_000
 
 
@@ -49,7 +49,7 @@ def check_not_lost(path: Path) -> None:
     if not _is_empty(path):
         return
     wal = path.with_name(f"{path.name}-wal")
-    leftovers = [*find_data_directories(path.parent), *([wal.name] if _get_file_size(wal) else [])]
+    leftovers = [*find_data_directories(path.parent), *([wal.name] if get_file_size(wal) else [])]
     if leftovers and _is_empty(path):  # check again: another process may have just created everything
         state = "empty" if path.exists() else "missing"
         raise StoreUnavailable(
@@ -63,11 +63,11 @@ def check_not_lost(path: Path) -> None:
 
 
 def _is_empty(path: Path) -> bool:
-    size = _get_file_size(path)
-    return not size or (size <= _PAGE and not _get_file_size(path.with_name(f"{path.name}-wal")))
+    size = get_file_size(path)
+    return not size or (size <= PAGE and not get_file_size(path.with_name(f"{path.name}-wal")))
 
 
-def _get_file_size(path: Path) -> int:
+def get_file_size(path: Path) -> int:
     try:
         return path.stat().st_size
     except OSError:

@@ -14,6 +14,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+HEADER_BYTES = 100
 _LOCK_RANGES = (("", 0x40000002, 510), ("-shm", 128, 1))
 """The byte ranges that each user of a WAL database read-locks: file suffix, offset, length (see SQLite's os_unix.c)."""
 
@@ -32,7 +33,7 @@ class _Locks:
     def take(self, path: Path) -> None:
         for suffix, start, length in _LOCK_RANGES:
             with suppress(OSError):  # without OFD lock support, rely on SQLite's own locks
-                _lock(self._open(path, suffix), fcntl.F_RDLCK, start, length)
+                _lock(self.open(path, suffix), fcntl.F_RDLCK, start, length)
 
     def free(self) -> None:
         for suffix, start, length in _LOCK_RANGES:
@@ -43,7 +44,7 @@ class _Locks:
         while self.descriptors:
             os.close(self.descriptors.popitem()[1])
 
-    def _open(self, path: Path, suffix: str) -> int:
+    def open(self, path: Path, suffix: str) -> int:
         known = self.descriptors.get(suffix)
         if known is not None:
             if os.fstat(known).st_nlink:
@@ -76,6 +77,12 @@ class UsageLock:
             self._is_held = True
             self._locks.holders += 1
             self._locks.take(self._path)
+
+    def read_header(self) -> bytes:
+        """Return the header of the database file. Opening the file elsewhere would release the locks on closing it."""
+        with _registry_lock:
+            descriptor = self._locks.descriptors.get("") or self._locks.open(self._path, "")
+        return os.pread(descriptor, HEADER_BYTES, 0)
 
     def release(self) -> None:
         """Release the locks, if any. Call this before closing the connections, so SQLite can detect the last user."""

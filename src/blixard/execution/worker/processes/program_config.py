@@ -56,6 +56,10 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
 
 def build_program_config(settings: Settings, **fields: object) -> WorkerProgramConfig:
     """Return the configuration for a worker with these settings."""
+    if not (fields.get("server") or fields.get("socket")):
+        from blixard.config.recorded import inherit_retention
+
+        settings = inherit_retention(settings)  # The worker prunes the store, and cannot tell which values were unset.
     raw = msgspec.Raw(settings.model_dump_json(exclude_none=True).encode())
     ca_file = str(settings.server.ca_file or "")
     if fields.get("server") and settings.server.token_file:

@@ -25,8 +25,8 @@ async def seal(plane: ControlPlane, value: msgspec.Struct, purpose: str) -> str:
 
 async def unseal(plane: ControlPlane, text: str, kind: type[T], purpose: str) -> T | None:
     """Decrypt a value. Return None unless it was sealed for this purpose with a known key."""
-    ring = await asyncio.to_thread(plane.keys.ring)
     try:
-        return msgspec.json.decode(ring.open(base64.urlsafe_b64decode(text).decode(), purpose), type=kind)
+        content = await asyncio.to_thread(plane.keys.open, base64.urlsafe_b64decode(text).decode(), purpose)
+        return msgspec.json.decode(content, type=kind)
     except (ConfigError, binascii.Error, UnicodeError, ValueError, msgspec.DecodeError):
         return None

@@ -85,9 +85,9 @@ class PortLinks:
 
         Raises ``Unauthenticated`` if it is invalid, expired, revoked or for another target.
         """
-        ring = await asyncio.to_thread(self._plane.keys.ring)
         try:
-            record = msgspec.json.decode(ring.open(proof, _PURPOSE), type=LinkRecord)
+            content = await asyncio.to_thread(self._plane.keys.open, proof, _PURPOSE)
+            record = msgspec.json.decode(content, type=LinkRecord)
         except (ConfigError, msgspec.DecodeError):
             record = None
         if record is None or record.target != target:

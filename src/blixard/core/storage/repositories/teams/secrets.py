@@ -9,6 +9,7 @@ import msgspec
 from blixard.core.storage.database import Params, Row
 from blixard.core.storage.repositories.rows import as_int, as_text, encode, first_column
 from blixard.core.storage.statements import Repository
+from blixard.domain.outcome import KEY_MISSING_ERROR
 from blixard.domain.secret import KeyTarget
 
 
@@ -79,6 +80,18 @@ class SecretRepository(Repository):
         params: Params = {"purpose": purpose, "before": before, "sealed": sealed}
         statements = ("reseal_webhook_key", "reseal_trigger_key", "reseal_sandbox_key")
         return any(await self._database.transaction([(self._sql[name], params) for name in statements]))
+
+    async def count_sealed(self) -> dict[str, int]:
+        """Return the number of encrypted values by the id of their key."""
+        return {as_text(row[0]): as_int(row[1]) for row in await self._database.read(self._sql["count_sealed_values"])}
+
+    async def wake_jobs(self, now: int, until: int, step: int) -> None:
+        """Make the jobs due that wait for a key until ``until`` at the latest, ``step`` of them per write."""
+        params: Params = {"type": KEY_MISSING_ERROR, "now": now}
+        rows = await self._database.read(self._sql["list_jobs_awaiting_key"], {**params, "until": until})
+        for start in range(0, len(rows), step):
+            seqs = encode([row[0] for row in rows[start : start + step]])
+            await self._database.write(self._sql["wake_jobs_awaiting_key"], {**params, "seqs": seqs})
 
     async def namespaces(self) -> list[str]:
         """Return the namespaces that have secrets."""

@@ -1,0 +1,64 @@
+"""The settings that a server records in its data directory, for commands that run without its environment."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from pathlib import Path
+
+import msgspec
+
+from blixard.config.settings import Settings
+from blixard.filesystem import translate_os_errors, write_private
+
+RECORD_NAME = "server-settings.json"
+_RETENTIONS = ("completed_retention", "failed_retention", "events_retention", "audit_retention")
+_log = logging.getLogger(__name__)
+
+
+class RecordedSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of the last server. This is stored data, so fields can only be added."""
+
+    blob_url: str = ""
+    retentions: dict[str, float] = {}
+    has_external_key: bool = False
+
+
+def record_settings(settings: Settings) -> None:
+    """Record a server's settings if they have changed. A failure, such as a full disk, is only logged."""
+    storage = settings.storage
+    record = RecordedSettings(
+        blob_url="" if storage.blob_url.startswith("memory://") else storage.blob_url,
+        retentions={name: getattr(storage, name) for name in _RETENTIONS},
+        has_external_key=has_external_key(settings),
+    )
+    path = storage.data_dir / RECORD_NAME
+    try:
+        if record != read_recorded(storage.data_dir):
+            write_private(path, msgspec.json.encode(record))
+    except OSError as error:
+        _log.warning("the settings were not recorded in %s for other commands: %s", path, error.strerror)
+
+
+def read_recorded(data_dir: Path) -> RecordedSettings:
+    """Return the record, or an empty one if it is missing or corrupt. Raises ``StoreUnavailable``."""
+    path = data_dir / RECORD_NAME
+    if os.access(path, os.F_OK):
+        with translate_os_errors(data_dir, "the server's settings"), contextlib.suppress(msgspec.DecodeError):
+            return msgspec.json.decode(path.read_bytes(), type=RecordedSettings)
+    return RecordedSettings()
+
+
+def inherit_retention(settings: Settings) -> Settings:
+    """Return the settings with each retention period that was left unset raised to the last server's."""
+    storage = settings.storage
+    recorded = read_recorded(storage.data_dir).retentions
+    periods = {name: max(getattr(storage, name), recorded.get(name, 0)) for name in _RETENTIONS}
+    unset = {name: period for name, period in periods.items() if not storage.is_explicit(name)}
+    return settings.model_copy(update={"storage": storage.model_copy(update=unset)})
+
+
+def has_external_key(settings: Settings) -> bool:
+    """Return whether the encryption key comes from a setting instead of the data directory."""
+    return bool(settings.secrets.key or settings.secrets.key_file)

@@ -1,0 +1,65 @@
+"""Refuse a ``storage.blob_url`` that differs from the last server's, unless the blobs have been copied."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+from blixard.config.recorded import RECORD_NAME, read_recorded
+from blixard.core.cluster.identity import STORE_NAME, load_identity
+from blixard.core.storage.files.blobs import BlobStore
+from blixard.errors import BlobNotFound, ConfigError, StoreDamaged, StoreUnavailable
+
+SAMPLE_SIZE = 20
+"""How many blobs are looked up at a new URL."""
+
+
+def check_url_not_missing(data_dir: Path, url: str) -> None:
+    """Raise ``ConfigError`` if ``url`` is empty although the store needs blobs that are in an object store."""
+    if url or not (recorded := read_recorded(data_dir).blob_url):
+        return
+    with suppress(StoreDamaged):  # A rescue needs the URL too.
+        if not _list_remote_blobs(data_dir):
+            return
+    raise ConfigError(
+        f"storage.blob_url is not set, but the blobs of {data_dir} are in {recorded}",
+        hint=_make_hint(data_dir, recorded, str(data_dir / "blobs")),
+    )
+
+
+async def check_new_url(data_dir: Path, url: str, blobs: BlobStore) -> None:
+    """Raise ``ConfigError`` if ``url`` has changed to a location without the store's blobs."""
+    recorded = read_recorded(data_dir).blob_url
+    if not url or recorded in {"", url}:
+        return
+    try:
+        digests = await asyncio.to_thread(_list_remote_blobs, data_dir)
+        for digest in digests[:SAMPLE_SIZE]:
+            await blobs.stat(digest)
+    except StoreUnavailable:  # An outage does not keep a server from starting.
+        return
+    except BlobNotFound as error:
+        raise ConfigError(
+            f"storage.blob_url is {url}, but the blobs of {data_dir} are in {recorded}",
+            hint=_make_hint(data_dir, recorded, url),
+        ) from error
+
+
+def _list_remote_blobs(data_dir: Path) -> list[str]:
+    """Return the digests of the referenced blobs that the data directory lacks."""
+    # Imported lazily: every embedded command imports this module.
+    from blixard.core.storage.hiqlite.disk import DATABASE as NODE_DATABASE
+    from blixard.core.storage.recovery.backup import BLOBS, DATABASE, list_blob_references
+
+    database = data_dir / DATABASE if load_identity(data_dir) is None else data_dir / STORE_NAME / NODE_DATABASE
+    digests = list_blob_references(database) if database.exists() else []
+    local = {path.name for path in (data_dir / BLOBS).glob("??/*")}
+    return [digest for digest in digests if digest not in local]
+
+
+def _make_hint(data_dir: Path, recorded: str, target: str) -> str:
+    return (
+        f"set BLIXARD_STORAGE__BLOB_URL={recorded} and its credentials, or copy the objects to {target}. If they are "
+        f"lost, delete {data_dir / RECORD_NAME}"
+    )

@@ -157,6 +157,11 @@ class WorkingCopies:
             self.path(record.id).rename(target)
         return target, until
 
+    def set_aside_foreign(self, record: SandboxRecord) -> Path:
+        """Move another store's files to where no run uses them and nothing deletes them. Return that directory."""
+        with translate_os_errors(self._directory, "the sandboxes"):
+            return self.path(record.id).rename(self._directory / f"foreign_{record.id}_{time.time_ns()}")
+
     def delete_expired(self) -> None:
         """Delete the expired directories of ``set_aside``."""
         with self._cleanup_lock:  # The thread of a cancelled call may still be deleting them.

@@ -91,6 +91,8 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Rises with each move between workers. A working copy from an earlier epoch is obsolete."""
     stamp: int = 0
     """In a label, the time in microseconds of the copy's latest run or checkpoint, or 0 if it is unknown."""
+    store: str = ""
+    """In a remote worker's label, the ID of the store that last ran the copy. No other store may delete it."""
 
     @classmethod
     def new(cls, namespace: str, request: CreateSandboxRequest) -> SandboxRecord:

@@ -7,6 +7,7 @@ import contextlib
 import datetime as dt
 import functools
 import logging
+import shlex
 import socket
 import weakref
 from collections.abc import AsyncIterator, Callable
@@ -32,7 +33,7 @@ from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
 from blixard.sandboxes.fleet.link import Stream, Tasks, race
 from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, from_stamp, to_stamp
-from blixard.sandboxes.fleet.worker_calls import WorkerCalls
+from blixard.sandboxes.fleet.worker_calls import Copies, WorkerCalls
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import EVICT, FORGET_ALL, HostCall, HostReply, PortCall, decode_request
 from blixard.sandboxes.messages import encode
@@ -58,6 +59,8 @@ class Holder(SandboxHost):
     """Takes MiB from those that the worker offers to jobs, or returns them if negative."""
     is_draining = True
     has_offline_grace = False
+    store_id = ""
+    """The ID of the server's store. It is empty for a server before 0.7, and in the store's own data directory."""
 
     @functools.cached_property
     def _may_outlive_lease(self) -> weakref.WeakSet[SandboxRun]:
@@ -126,6 +129,8 @@ class Holder(SandboxHost):
 
     async def remove(self, sandbox_id: str) -> None:
         if (record := self.records.find_by_id(sandbox_id)) is not None:
+            if self._is_foreign(record):
+                return
             self._images.cancel(record)
         async with self._gate(sandbox_id):
             await self._discard(sandbox_id)
@@ -181,6 +186,7 @@ class Holder(SandboxHost):
     async def _begin_run(self, record: SandboxRecord) -> str | None:
         row = await self.job_store.call(WorkerCalls.begin_run, record.id, record.epoch)
         record.epoch = row.record.epoch
+        record.store = self.store_id
         record.advance_stamp(row.stamp)
         return row.job
 
@@ -338,10 +344,11 @@ class Holder(SandboxHost):
 
     async def _restore(self, row: SandboxRow) -> None:
         copy = self.records.find_by_id(row.id)
-        if copy is not None and copy.epoch != row.record.epoch:
-            await self._keep_if_newer(copy, row.get_disposable(row.holder))
-        elif copy is not None and not copy.stamp:  # Release 0.4 labeled it, so it may be damaged or newer.
-            await self._set_aside(copy)
+        if copy is not None and not self._is_foreign(copy):
+            if copy.epoch != row.record.epoch:
+                await self._keep_if_newer(copy, row.get_disposable(row.holder))
+            elif not copy.stamp:  # Release 0.4 labeled it, so it may be damaged or newer.
+                await self._set_aside(copy)
         await self._discard(row.id)
         if (saved := row.checkpoint) is not None:
             key = await self.job_store.call(WorkerCalls.get_key, row.id) if saved.is_encrypted else None
@@ -354,7 +361,7 @@ class Holder(SandboxHost):
                     await asyncio.to_thread(sync_path, partial.rename(self.records.path(row.id)).parent)
                 finally:
                     await asyncio.to_thread(remove_tree, str(partial))
-        self.records.save(self.records.add(msgspec.structs.replace(row.record, stamp=row.stamp)))
+        self.records.save(self.records.add(msgspec.structs.replace(row.record, stamp=row.stamp, store=self.store_id)))
 
     async def _keep_if_newer(self, copy: SandboxRecord, disposable: tuple[int, int]) -> None:
         """Set an obsolete copy aside if it has changes that the store neither saved nor gave up on request."""
@@ -422,6 +429,8 @@ class Holder(SandboxHost):
         self._unsaved.discard(sandbox_id)
         self._unknown.pop(sandbox_id, None)
         if (record := self.records.find_by_id(sandbox_id)) is not None:
+            if self._is_foreign(record) and self.records.path(sandbox_id).exists():
+                _log_foreign(record, self.records.set_aside_foreign(record))
             await self.end(record, "on request")
         else:
             await self.records.delete(sandbox_id)
@@ -439,8 +448,10 @@ class Holder(SandboxHost):
         for sandbox_id in (*copies.dirty, *returned, *newer):
             if not (self.is_draining or self._is_running(sandbox_id) or self._gate(sandbox_id).locked()):
                 self.tasks.start(self._try_upload(sandbox_id))
-        expired = [key for key in copies.unknown if not await self._keeps_unknown(records[key])]
-        for sandbox_id in (*copies.obsolete, *expired):
+        self._claim_unowned([*copies.dirty, *copies.stamps])
+        foreign = await self._keep_foreign(records, copies)
+        expired = [key for key in set(copies.unknown) - foreign if not await self._keeps_unknown(records[key])]
+        for sandbox_id in {*copies.obsolete, *expired} - foreign:
             async with self._gate(sandbox_id):
                 if self.records.find_by_id(sandbox_id) is records.get(sandbox_id) and not self._is_creating(sandbox_id):
                     if sandbox_id in copies.disposable:
@@ -470,7 +481,7 @@ class Holder(SandboxHost):
         return {}
 
     async def _keeps_unknown(self, copy: SandboxRecord) -> bool:
-        """Return whether to keep a copy that belongs to another server, or that a restored one has not heard of."""
+        """Return whether to keep a copy that its own store does not know, as after a rollback of its disk."""
         if self._is_running(copy.id) or self._is_creating(copy.id) or copy.ended_at is not None:
             return True
         now = dt.datetime.now(dt.UTC)
@@ -482,6 +493,44 @@ class Holder(SandboxHost):
             if now < until:
                 _log_kept(copy, self.records.path(copy.id), until)
         return now < max(self._unknown[copy.id], copy.expires_at)
+
+    # -- other stores' copies ----------------------------------------------------------------------------------------
+
+    def _is_foreign(self, copy: SandboxRecord) -> bool:
+        return bool(copy.store and self.store_id) and copy.store != self.store_id
+
+    def _claim_unowned(self, held: list[str]) -> None:
+        """Add the store's ID to labels from before release 0.7, once the store has confirmed that it uses them."""
+        for copy in filter(None, map(self.records.find_by_id, held)):
+            if self.store_id and copy.epoch and not copy.store:
+                copy.store = self.store_id
+                self.records.save(copy)
+
+    @functools.cached_property
+    def _reported_foreign(self) -> set[str]:
+        return set()
+
+    async def _keep_foreign(self, records: dict[str, SandboxRecord], copies: Copies) -> set[str]:
+        """Return the copies that this store has no use for but may not delete, and report each of them once."""
+        foreign = {key for key in copies.obsolete if self._is_foreign(records[key])}
+        foreign |= {key for key in copies.unknown if records[key].store != self.store_id and not self._is_creating(key)}
+        self._reported_foreign.intersection_update(foreign)
+        for sandbox_id in foreign - self._reported_foreign:
+            copy = records[sandbox_id]
+            _log_foreign(copy, self.records.path(sandbox_id))
+            self._reported_foreign.add(sandbox_id)
+            if (copy.epoch, copy.stamp) > copies.disposable.get(sandbox_id, (0, 0)):
+                await self._report_kept(copy, copy.get_unsaved_expiry(dt.datetime.now(dt.UTC)))
+        return foreign
+
+
+def _log_foreign(copy: SandboxRecord, path: Path) -> None:
+    logger.warning(
+        "this worker keeps files of sandbox %s for %s; if that store is gone, stop the worker and run `rm -r %s`",
+        copy.asked.name or copy.id,
+        copy.store or "an unknown store",
+        shlex.quote(str(path)),
+    )
 
 
 def _log_kept(copy: SandboxRecord, path: Path, until: dt.datetime) -> None:

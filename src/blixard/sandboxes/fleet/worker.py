@@ -10,6 +10,8 @@ import os
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
+import msgspec
+
 from blixard.core.services.clock import SystemClock
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.requirements import Isolation
@@ -118,7 +120,7 @@ class SandboxWorker:
         offer = self._create_offer()
         with contextlib.closing(link.open()) as stream:
             await stream.send((WorkerCalls.register.__name__, (self._secret, offer)))
-            await stream.receive_reply()
+            self._host.store_id = msgspec.msgpack.decode(await stream.receive_reply()) or ""
         return offer
 
     def _create_offer(self) -> SandboxOffer:

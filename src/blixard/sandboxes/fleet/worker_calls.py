@@ -112,11 +112,15 @@ class WorkerCalls:
         return row
 
     @remote
-    async def register(self, secret: bytes, offer: SandboxOffer) -> None:
-        """Identify the worker's directory by a secret, so that no other worker can pose as its holder."""
+    async def register(self, secret: bytes, offer: SandboxOffer) -> str:
+        """Identify the worker's directory by a secret, so that no other worker can pose as its holder.
+
+        Returns the store's ID. A server before 0.7 returns None.
+        """
         self._holder = hashlib.sha256(secret).hexdigest()[:32]
         encoded = msgspec.json.encode(offer).decode()
         await self._plane.sandbox_rows.put_worker(self._holder, self._session, self._node, encoded)
+        return self._plane.identity.id
 
     @remote
     async def compare_copies(self, epochs: dict[str, int]) -> Copies:

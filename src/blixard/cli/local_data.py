@@ -1,13 +1,12 @@
 """Find and remove the data that Blixard keeps on this host.
 
-A directory is removed only if it contains a file that only Blixard creates and has no foreign files at its top level.
+A directory is removed only if it contains a file that only Blixard creates and has no foreign files.
 The user may have configured a directory of their own, in which `logs` or `images` could be theirs.
 """
 
 from __future__ import annotations
 
 import contextlib
-import fnmatch
 import os
 import shutil
 from pathlib import Path
@@ -17,6 +16,7 @@ import msgspec
 
 from blixard.cli.invocation import Invocation
 from blixard.cli.local_vms import vm_directory
+from blixard.cli.own_files import IN_VMS, find_strangers
 from blixard.config.locations import user_config_file
 from blixard.core.cluster.binding import find_cache
 from blixard.core.cluster.directory import OWNER_LOCK, check_not_used
@@ -30,7 +30,10 @@ from blixard.locks import FileLock, is_free
 
 IN_DATA = (
     *(
-        "blixard.db*",
+        "blixard.db",
+        "blixard.db-*",
+        "blixard.db.before-cluster*",
+        "blixard.probe",
         "ballast",
         "blobs",
         "boxes",
@@ -42,7 +45,18 @@ IN_DATA = (
         "maintenance.lock",
         OWNER_LOCK,
     ),
-    *("probe", "scratch", "secret.key", "server.sock", "sessions", "store", "store.founded", "submitters", "tls", "vm"),
+    *(
+        "images",
+        "scratch",
+        "secret.key",
+        "server.sock",
+        "sessions",
+        "store",
+        "store.founded",
+        "submitters",
+        "tls",
+        "vm",
+    ),
     "backup.series",
     "backup.time",
     "repair.cursor",
@@ -50,7 +64,6 @@ IN_DATA = (
     "wasm-cache",
     "worker-cache",
 )
-IN_VMS = ("images", "kvm.json", "run", "scratch", "templates")
 IN_CACHE = (".cargo", "lock", "patched", "source", "target", "wheels")
 _DATA_MARKER = "known-host"
 _FIRST = ("blixard.db", "cluster.json")
@@ -80,7 +93,9 @@ def find_local_data(invocation: Invocation) -> list[LocalData]:
             IN_DATA,
             (*_FIRST, _DATA_MARKER),
         ),
-        None if vms.is_relative_to(data) else _inspect(vms, "VM images", IN_VMS, ("kvm.json", f"images/{NAMES}")),
+        None
+        if vms.is_relative_to(data)
+        else _inspect(vms, "VM images", IN_VMS, ("kvm.json", f"images/{NAMES}"), "vm/"),
         _inspect(find_cache(), "cluster build cache", IN_CACHE, ("wheels",)),
     ]
     file = user_config_file(os.environ)
@@ -89,14 +104,15 @@ def find_local_data(invocation: Invocation) -> list[LocalData]:
     return [location for location in found if location is not None]
 
 
-def _inspect(directory: Path, what: str, known: tuple[str, ...], markers: tuple[str, ...]) -> LocalData | None:
+def _inspect(
+    directory: Path, what: str, known: tuple[str, ...], markers: tuple[str, ...], prefix: str = ""
+) -> LocalData | None:
     """Describe ``directory``, or return None if it does not exist.
 
     Every directory that Blixard has used contains one of ``markers``. Without one, all entries count as foreign.
     """
     if not directory.is_dir():
         return None
-    names = sorted(entry.name for entry in directory.iterdir())
     if not any((directory / marker).exists() for marker in markers):
         known = ()
     return LocalData(
@@ -104,13 +120,8 @@ def _inspect(directory: Path, what: str, known: tuple[str, ...], markers: tuple[
         what=what,
         bytes=total_size(directory.rglob("*")),
         unfinished_jobs=_count_unfinished(directory),
-        strangers=tuple(name for name in names if not _is_known(name, known)),
+        strangers=tuple(find_strangers(directory, known, prefix)),
     )
-
-
-def _is_known(name: str, known: tuple[str, ...]) -> bool:
-    """Return whether a file is Blixard's, including hidden temporary files such as `.cluster.json.1f3a`."""
-    return any(fnmatch.fnmatchcase(name, pattern) or fnmatch.fnmatchcase(name, f".{pattern}.*") for pattern in known)
 
 
 def _count_unfinished(directory: Path) -> int:

@@ -13,7 +13,7 @@ from blixard.errors import StoreUnavailable
 from blixard.filesystem import translate_os_errors, write_private
 
 CHECK_SECONDS = 5.0
-PROBE_NAME = "probe"
+PROBE_NAME = "blixard.probe"
 PROBE_BYTES = 1024 * 1024
 """Free space that the store needs, which is the most output that a worker sends in one call."""
 

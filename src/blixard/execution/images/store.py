@@ -28,6 +28,7 @@ UV = "uv"
 LAYERS = "layers"
 """The OCI layout of a namespace that holds the blobs of its bases, including incomplete ones."""
 _RECORD, _LOCK = "image.json", "lock"
+_BUILD_LOCK = "build.lock"
 _MIN_FILE_BYTES = 4096
 """The size that every file counts for at least, so that a size limit also limits the number of files."""
 
@@ -94,7 +95,7 @@ class ImageDirectory:
         """Return the lock for a namespace's builds and uv cache, or None if another build holds it."""
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
-            return FileLock.acquire(self.path / namespace / "build.lock", tries=1)
+            return FileLock.acquire(self.path / namespace / _BUILD_LOCK, tries=1)
         except Conflict:
             return None
 
@@ -133,7 +134,7 @@ class ImageDirectory:
 
     def prune(self, limit: int = 0) -> tuple[BuiltImage, ...]:
         """Remove unused images and layers, oldest first, and then uv's caches, until at most ``limit`` bytes remain."""
-        for leftover in self.path.glob("*/removed-*"):
+        for leftover in self.path.glob("*/removed-" + "[0-9a-f]" * 16):
             with contextlib.suppress(OSError):  # Another process is removing the image.
                 remove_tree(str(leftover))
         images, removed = self.list(), []
@@ -160,7 +161,7 @@ class ImageDirectory:
         return tuple(removed)
 
     def list_blobs(self) -> Iterator[CachedBlob]:
-        for namespace in self.path.glob("*/"):
+        for namespace in self._list_namespaces():
             for path in namespace.glob(f"{LAYERS}/blobs/sha256/*"):
                 with contextlib.suppress(FileNotFoundError):
                     found = path.stat()
@@ -180,8 +181,12 @@ class ImageDirectory:
             lock.release()
         return True
 
+    def _list_namespaces(self) -> Iterator[Path]:
+        """Yield the directories that a build has used. The data directory may also have a user's own images."""
+        return (lock.parent for lock in self.path.glob(f"*/{_BUILD_LOCK}"))
+
     def _measure_caches(self) -> dict[Path, int]:
-        return {namespace: measure_tree(namespace / UV, shared=False) for namespace in self.path.glob("*/")}
+        return {namespace: measure_tree(namespace / UV, shared=False) for namespace in self._list_namespaces()}
 
     def _remove(self, directory: Path) -> bool:
         """Remove an image unless a job uses it. It is renamed first, so that no job finds a part of it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import secrets
 import shutil
 import time
@@ -16,6 +17,7 @@ LOCK = "lock"
 CONTROL = "control.sock"
 CREATION_GRACE_SECONDS = 60.0
 """Grace period before a directory that still has its temporary name is considered abandoned."""
+_NAME = re.compile(r"\.?[0-9a-f]{12}")
 logger = logging.getLogger(__name__)
 
 
@@ -44,9 +46,14 @@ class OwnerDirectory:
         self._lock.release()
 
 
+def _list_owners(run: Path) -> list[Path]:
+    """Return only managers' directories, because ``vm.directory`` may have a ``run`` of other programs."""
+    return sorted(path for path in run.glob("*/") if _NAME.fullmatch(path.name) and not path.is_symlink())
+
+
 def live_owners(run: Path) -> list[Path]:
     """Return the directories of the running managers."""
-    return [path for path in sorted(run.glob("*")) if (path / LOCK).exists() and not is_free(path / LOCK)]
+    return [path for path in _list_owners(run) if (path / LOCK).exists() and not is_free(path / LOCK)]
 
 
 def _is_being_created(path: Path) -> bool:
@@ -60,7 +67,7 @@ def _is_being_created(path: Path) -> bool:
 def clean_up_dead_owners(run: Path, hypervisor: Hypervisor) -> int:
     """Kill the VMs of dead managers and remove their directories. Return the number of such managers."""
     count = 0
-    for path in sorted(run.glob("*")):
+    for path in _list_owners(run):
         if not is_free(path / LOCK) or _is_being_created(path):
             continue
         try:

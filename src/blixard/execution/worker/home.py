@@ -84,7 +84,7 @@ def _remove(directory: Path) -> None:
 def remove_leftovers(scratch: Path) -> int:
     """Remove the directories of workers that have exited along with all their jobs, and return the count."""
     removed = 0
-    for path in scratch.glob("home_*.lock"):
+    for path in scratch.glob(f"home_{'[0-9a-z]' * 26}.lock"):
         if not is_free(path):
             continue
         try:

@@ -137,7 +137,7 @@ async def test_a_blob_and_its_name_are_synced_before_it_is_acknowledged(
 async def test_leftovers_of_a_crash_are_removed_when_they_are_old(tmp_path: Path) -> None:
     blobs = LocalBlobStore(tmp_path)
     digest = await blobs.put(b"content")
-    leftover = tmp_path / "tmp" / "half"
+    leftover = tmp_path / "tmp" / "tmph4lf_000"
     leftover.write_bytes(b"x")
     assert await blobs.remove_leftovers(older_than=3_600) == 0
     os.utime(leftover, (0, 0))

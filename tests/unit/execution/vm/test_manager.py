@@ -551,7 +551,7 @@ async def test_shutdown_while_machines_start(tmp_path: Path) -> None:
 
 async def test_the_next_manager_removes_what_a_dead_one_left(tmp_path: Path) -> None:
     run = tmp_path / "vm" / "run"
-    dead, alive = run / "dead", run / "alive"
+    dead, alive = run / ("d" * 12), run / ("a" * 12)
     for directory in (dead / "vm_1", alive / "vm_2"):
         directory.mkdir(parents=True)
     (dead / LOCK).touch()

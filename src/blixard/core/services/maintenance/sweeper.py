@@ -24,14 +24,14 @@ class Sweeper:
             return {}
         # List the locks before reading the store: once its lock is free, a process can no longer register.
         sessions, submitters = find_free(self._data_dir / "sessions"), find_free(self._data_dir / "submitters")
-        removed = _remove(sessions, (watched.id for watched in await self._sessions.list_watched()))
-        removed += _remove(submitters, await self._placement.list_closed_submitters())
+        removed = _remove(sessions, "session_", (watched.id for watched in await self._sessions.list_watched()))
+        removed += _remove(submitters, "submitter_", await self._placement.list_closed_submitters())
         self._data_dir = None
         return {"locks_removed": removed}
 
 
-def _remove(free: dict[str, Path], tracked: Iterable[str]) -> int:
-    orphaned = free.keys() - set(tracked)
+def _remove(free: dict[str, Path], prefix: str, tracked: Iterable[str]) -> int:
+    orphaned = {name for name in free if name.startswith(prefix)} - set(tracked)
     for name in orphaned:
         free[name].unlink(missing_ok=True)
     return len(orphaned)

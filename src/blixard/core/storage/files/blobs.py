@@ -25,6 +25,8 @@ READ_BYTES = 256 * KIB
 DIGEST = re.compile(r"[0-9a-f]{64}")
 QUARANTINE = "quarantine"
 _TEMPORARY = "tmp"
+TEMPORARY_PATTERN = "tmp" + "[a-z0-9_]" * 8
+"""Matches the names that ``tempfile.mkstemp`` chooses."""
 
 BlobSource = bytes | Path | AsyncIterator[bytes]
 
@@ -381,7 +383,8 @@ def _remove_older_than(directory: Path, before: float) -> int:
     if directory.is_dir():
         for entry in directory.iterdir():
             with contextlib.suppress(FileNotFoundError):  # its writer may have finished in the meantime
-                if entry.stat().st_mtime < before:
+                is_own = entry.match(TEMPORARY_PATTERN) or DIGEST.fullmatch(entry.name)
+                if is_own and entry.stat().st_mtime < before:
                     entry.unlink()
                     removed += 1
     return removed

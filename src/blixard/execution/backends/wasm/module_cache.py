@@ -46,6 +46,7 @@ MAX_COMPILES = 2
 """Maximum number of concurrent compilations, each of which uses all CPUs."""
 LOCK_POLL_SECONDS = 0.05
 STALE_PART_SECONDS = 3600.0
+_KEY_PATTERN = "[0-9a-f]" * 64
 _BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 _MAGIC = b"\0asm"
 _CORE_VERSION = b"\x01\0\0\0"
@@ -243,7 +244,7 @@ class ModuleCache:
     def _evict(self, keep: str) -> None:
         """Delete the least recently used entries until the cache is within its size limit."""
         entries = []
-        for path in self._directory.glob("*.cwasm"):
+        for path in self._directory.glob(f"{_KEY_PATTERN}.cwasm"):
             seal = self._checksum_path(path.stem)
             with contextlib.suppress(FileNotFoundError):  # another process may be evicting concurrently
                 used = seal.stat().st_mtime if seal.exists() else 0.0
@@ -303,7 +304,7 @@ def _ensure_private_directory(directory: Path) -> None:
     if not found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         return
     directory.chmod(0o700)
-    for path in directory.iterdir():
+    for path in [*directory.glob(f"{_KEY_PATTERN}.*"), *directory.glob("new-*.part")]:
         if found.st_mode & _BY_OTHERS or path.lstat().st_mode & _BY_OTHERS or path.lstat().st_uid != os.geteuid():
             path.unlink()
 

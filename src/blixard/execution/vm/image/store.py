@@ -218,7 +218,7 @@ class ImageStore:
     def _list_digests(self) -> list[str]:
         if not self.directory.is_dir():
             return []
-        return sorted(path.name for path in self.directory.iterdir() if is_digest(path.name))
+        return sorted(path.name for path in self.directory.iterdir() if is_digest(path.name) and path.is_dir())
 
     def _list_manifests(self) -> list[ImageManifest]:
         return [manifest for digest in self._list_digests() if (manifest := self.manifest(digest))]
@@ -233,7 +233,7 @@ class ImageStore:
     def _remove_unused_parts(self) -> None:
         used = {key for manifest in self._list_manifests() for key in manifest.inputs.values()}
         for path in (self.directory / PARTS).glob("*"):
-            if path.name not in used:
+            if is_digest(path.name) and path.name not in used:
                 self._remove(path)
 
     def _remove(self, path: Path) -> None:

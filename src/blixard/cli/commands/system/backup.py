@@ -81,12 +81,13 @@ def backup(
 ) -> int:
     invocation = ctx.obj
     from blixard.core.services.clock import SystemClock
-    from blixard.core.services.guards.store_id import find_store_id
+    from blixard.core.services.guards.store_id import check_store_id, find_store_id
     from blixard.core.storage.recovery.backup import make_backup
     from blixard.core.storage.recovery.backup_records import LAST_BACKUP, write_record
     from blixard.core.storage.recovery.rotation import add_backup
 
     settings = _local_settings(invocation)
+    check_store_id(settings.storage.data_dir, settings.storage.id)
     database, _ = find_database(settings.storage.data_dir)
     blobs = _open_blobs(settings.storage.data_dir, settings)
     now = SystemClock().now()

@@ -325,6 +325,12 @@ class MaintenanceSettings(Section):
     batch: int = setting(
         Integer(1, 10_000), default=1000, description="Maximum number of rows changed per maintenance batch."
     )
+    time_guard: bool = setting(
+        Flag(),
+        default=True,
+        description="Whether to distrust a clock that jumps or is implausible, and to delay pruning after a retention "
+        "period is shortened. Turn it off only in tests.",
+    )
 
 
 class SandboxSettings(Section):

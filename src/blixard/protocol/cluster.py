@@ -101,6 +101,8 @@ class Greeting(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     authority: str
     removed: tuple[int, ...] = ()
     """Ids of permanently removed nodes."""
+    doubts_time: bool = False
+    """Whether ``now`` results from a step of the system's clock that the node has not accepted."""
 
 
 class NodeAddresses(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -62,6 +62,7 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "cluster.heartbeat": ('"500ms"', "500ms", 0.5),
     "leases.duration": ("3", "3s", 3.0),
     "maintenance.interval": ('"100ms"', "0.1", 0.1),
+    "maintenance.time_guard": ("false", "false", False),
     "maintenance.prune_interval": ('"10m"', "10m", 600.0),
     "maintenance.batch": ("50", "50", 50),
     "sandbox.minimum_isolation": ('"standard"', "Standard", "standard"),

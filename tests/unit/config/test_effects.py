@@ -121,6 +121,7 @@ REACHED = {
     "worker.grace": 0.5,
     "leases.duration": 3.0,
     "maintenance.interval": 0.1,
+    "maintenance.time_guard": False,
     "maintenance.prune_interval": 600.0,
     "maintenance.batch": 50,
     "sandbox.memory": 32 * MIB,
@@ -220,6 +221,10 @@ def test_the_services_are_told_leases_maintenance_and_retention(config: ControlP
     assert config.disk_reserve == REACHED["storage.reserve"]
     assert config.audit_retention == REACHED["storage.audit_retention"]
     assert config.pruner.events_retention == REACHED["storage.events_retention"]
+
+
+def test_the_time_guard_can_be_turned_off(factory: Recording) -> None:
+    assert factory.create_control_plane().clock_guard is None
 
 
 def test_the_backends_are_told_slots_and_limits(factory: Recording, tmp_path: Path) -> None:

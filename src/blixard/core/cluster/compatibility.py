@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import datetime as dt
 
+from blixard.core.services.guards.clock_skew import MAX_CLOCK_DIFFERENCE_SECONDS
 from blixard.domain.rules.features import parse_release
 from blixard.errors import Conflict
-
-MAX_CLOCK_DIFFERENCE_SECONDS = 10.0
-"""Maximum clock skew. Leases do not use wall clocks, but due times, schedules, token expiry and displayed times do."""
 
 
 def check_same_version(ours: str, theirs: str) -> None:

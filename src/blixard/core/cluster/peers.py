@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import datetime as dt
 from collections.abc import Mapping, Sequence
-from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -91,15 +89,7 @@ async def _query_report(client: ShortHttpClient, settings: NodeSettings, address
         state=metrics.state.lower(),
         last_log=metrics.last_log_index or 0,
         last_applied=applied,
-        clock=_parse_date(response.headers.get("Date", "")),
     )
-
-
-def _parse_date(text: str) -> dt.datetime | None:
-    try:
-        return parsedate_to_datetime(text)
-    except ValueError:
-        return None
 
 
 class NodeDatabase(Database, Protocol):
@@ -113,6 +103,9 @@ class NodeDatabase(Database, Protocol):
 
     async def set_voters(self, voters: Sequence[int]) -> None:
         """Atomically make exactly these members the voters."""
+
+    def step_down(self, reason: str) -> None:
+        """Make the other nodes elect a leader."""
 
 
 class LeaderTopics:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import datetime as dt
 import hmac
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -15,6 +16,7 @@ import msgspec
 from blixard import __version__
 from blixard.core.cluster.addresses import all_loopback, certificate_hosts, check_node
 from blixard.core.cluster.certificates import Authority, derive_secret, fingerprint, key_digest, sign_node
+from blixard.core.cluster.clocks import measure_clocks
 from blixard.core.cluster.compatibility import check_clocks, check_same_version
 from blixard.core.cluster.identity import STORE_NAME, ClusterIdentity, save_identity, store_settings
 from blixard.core.cluster.join_token import JoinToken, hash_secret, make_secret, parse_token
@@ -29,6 +31,8 @@ from blixard.core.cluster.status import (
     quorum_size,
 )
 from blixard.core.services.cluster import ClusterService, disk_warnings, total_size
+from blixard.core.services.guards.clock_skew import ClockComparison
+from blixard.core.services.guards.guarded_clock import get_system_clock, is_in_doubt
 from blixard.core.services.health import CHECK_SECONDS
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.database import Statement
@@ -87,7 +91,9 @@ class NodeClusterService(ClusterService):
         self._identity = identity
         self._directory = data_dir
         self._database = database
-        self._clock = clock
+        self._clock = get_system_clock(clock)
+        self._job_clock = clock
+        self._comparing = asyncio.Lock()
         self._is_unattended = is_unattended
         self._version = version or __version__
         self._registry = ClusterRepository(database, STATEMENTS)
@@ -129,6 +135,16 @@ class NodeClusterService(ClusterService):
             return {}
         await self._database.set_voters(voters)
         return {"votes_given": len(ready)}
+
+    async def compare_clocks(self) -> ClockComparison:
+        async with self._comparing:  # An older result must not replace a newer one.
+            status = await self._database.status()
+            votes = {member: is_voter for member, _, _, is_voter in status["members"]}
+            self.clocks = await measure_clocks(self._identity, self._directory, votes, self._clock)
+        return self.clocks
+
+    def step_down(self, reason: str) -> None:
+        self._database.step_down(reason)
 
     def get_reserved_bytes(self, reserve: int) -> int:
         return measure_disk(self._directory / STORE_NAME).get_reserved_bytes(reserve)
@@ -200,6 +216,10 @@ class NodeClusterService(ClusterService):
         reports = await self._query_reports(status, members)
         silent = members - set(reports)
         urls = {node.id: self._identity.get_node_url(node.addresses) for node in nodes if node.id in silent}
+        now = to_datetime(self._clock.now())
+        for peer in self.clocks.peers:
+            if report := reports.get(peer.node):
+                reports[peer.node] = msgspec.structs.replace(report, clock=now + dt.timedelta(seconds=peer.skew))
         return ClusterSnapshot(
             cluster_id=self._identity.cluster_id,
             name=self._identity.cluster_name,
@@ -211,7 +231,7 @@ class NodeClusterService(ClusterService):
             reports=reports,
             errors=await query_errors(settings, urls) if urls else {},
             disk_warnings=await asyncio.to_thread(disk_warnings, self._directory),
-            now=to_datetime(self._clock.now()),
+            now=now,
             stalled=await self._find_stalled(reports, status["leader"]),
         )
 
@@ -247,6 +267,7 @@ class NodeClusterService(ClusterService):
             now=to_datetime(self._clock.now()),
             authority=self._read("authority") if self._identity.tls else "",
             removed=await self._registry.list_removed_ids(),
+            doubts_time=is_in_doubt(self._job_clock),
         )
 
     async def admit(self, request: routes.JoinRequest) -> routes.JoinReply:

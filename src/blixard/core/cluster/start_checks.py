@@ -8,9 +8,10 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.core.cluster.compatibility import MAX_CLOCK_DIFFERENCE_SECONDS, check_compatible
+from blixard.core.cluster.compatibility import check_compatible
 from blixard.core.cluster.identity import STORE_NAME, ClusterIdentity, store_settings
 from blixard.core.cluster.peers import query_peers
+from blixard.core.services.guards.clock_skew import MAX_CLOCK_DIFFERENCE_SECONDS
 from blixard.errors import Conflict, StoreUnavailable
 from blixard.protocol import routes
 from blixard.protocol.cluster import Greeting, NodeAddresses
@@ -62,11 +63,15 @@ async def _check_not_running(identity: ClusterIdentity, data_dir: Path) -> None:
 async def _fetch_greetings(
     identity: ClusterIdentity, data_dir: Path, others: list[NodeAddresses]
 ) -> list[tuple[NodeAddresses, Greeting]]:
-    tls = identity.tls
-    verify = True if tls is None else make_ssl_context(data_dir / tls.authority)
-    async with ShortHttpClient(REQUEST_TIMEOUT, verify) as client:
+    async with open_greeting_client(identity, data_dir) as client:
         greetings = await asyncio.gather(*(fetch_greeting(client, identity.get_node_url(node)) for node in others))
     return [(node, greeting) for node, greeting in zip(others, greetings, strict=True) if greeting is not None]
+
+
+def open_greeting_client(identity: ClusterIdentity, data_dir: Path) -> ShortHttpClient:
+    tls = identity.tls
+    verify = True if tls is None else make_ssl_context(data_dir / tls.authority)
+    return ShortHttpClient(REQUEST_TIMEOUT, verify)
 
 
 async def fetch_greeting(client: ShortHttpClient, url: str) -> Greeting | None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from blixard.core.cluster.compatibility import MAX_CLOCK_DIFFERENCE_SECONDS
+from blixard.core.services.guards.clock_skew import MAX_CLOCK_DIFFERENCE_SECONDS
 from blixard.core.storage.repositories.cluster import StoredNode
 from blixard.protocol.cluster import ClusterView, NodeState, NodeView
 from blixard.protocol.troubles import NO_MAJORITY, NODE_LAGS, NODE_UNREACHABLE, Trouble
@@ -28,7 +28,7 @@ _STATES = {
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's report about itself. ``clock`` is its time when it responded, to the second."""
+    """A node's report about itself. ``clock`` is its time at the snapshot's ``now``, if that is known."""
 
     state: str
     last_log: int

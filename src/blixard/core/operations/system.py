@@ -61,6 +61,8 @@ async def prune(call: Call[None]) -> dict[str, int]:
     await call.plane.disk.release_ballast()
     counts = await call.plane.maintenance.prune_now(unused=call.parse_query(routes.PruneQuery).unused)
     await call.plane.disk.shrink_now()
+    if call.plane.clock_guard is not None:
+        await call.plane.clock_guard.delay.end()
     return counts
 
 

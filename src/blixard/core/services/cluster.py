@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from blixard import __version__
+from blixard.core.services.guards.clock_skew import ClockComparison
 from blixard.domain.rules.features import Feature, has_feature
 from blixard.domain.text.quantities import format_size
 from blixard.errors import Conflict, NotSupportedHere
@@ -34,6 +35,8 @@ class ClusterService:
     def __init__(self, data_dir: Path | None = None) -> None:
         """Create the service. ``data_dir`` is None for an in-memory store."""
         self._data_dir = data_dir
+        self.clocks = ClockComparison()
+        """The last result of ``compare_clocks``."""
 
     async def check_start(self) -> None:
         """Raise ``Conflict`` or ``StoreUnavailable`` if this node must not run. Called before the store is opened."""
@@ -48,6 +51,13 @@ class ClusterService:
     async def save_nodes(self) -> dict[str, int]:
         """Save the membership outside the store and return counters. Every node calls this periodically."""
         return {}
+
+    async def compare_clocks(self) -> ClockComparison:
+        """Measure the other nodes' clocks. Every node calls this periodically."""
+        return self.clocks
+
+    def step_down(self, reason: str) -> None:
+        """Start handing the leadership to another node."""
 
     async def is_synced(self) -> bool:
         """Return whether this node has copied all job files that existed when it joined."""

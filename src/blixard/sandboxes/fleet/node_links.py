@@ -41,7 +41,7 @@ class NodeLinks:
 
     async def is_revoked(self, session: str) -> bool:
         """Return whether a worker's token is no longer valid. Its session outlives the token by up to a lease."""
-        return await self._plane.sandbox_rows.is_revoked(session, self._plane.clock.now())
+        return await self._plane.sandbox_rows.is_revoked(session, self._plane.system_clock.now())
 
     async def reach(self, worker: FleetWorker) -> Link | None:
         """Return a link to the worker, or None if there is none at the moment."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
+from blixard.core.services.guards.clock_skew import ClockComparison
 from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.state_machine import LEASED, JobState, count_jobs
 from blixard.domain.vm import VmState
@@ -57,6 +58,16 @@ def render_host(last_backup: float, expiries: Mapping[str, dt.datetime]) -> byte
     )
     for name, end in expiries.items():
         expiry.labels(name).set(end.timestamp())
+    return generate_latest(registry)
+
+
+def render_skews(clocks: ClockComparison) -> bytes:
+    """Render the skew of each other node that responds."""
+    registry = CollectorRegistry()
+    description = "Seconds by which another node's clock is ahead of this node's"
+    skews = Gauge("blixard_clock_skew_seconds", description, ["node"], registry=registry)
+    for peer in clocks.peers:
+        skews.labels(str(peer.node)).set(peer.skew)
     return generate_latest(registry)
 
 

@@ -20,7 +20,7 @@ from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, Identi
 from blixard.protocol.troubles import NO_MAJORITY, TRIGGER_FAILURE, WEBHOOK_FAILURES, Trouble
 from blixard.server.api.auth.access import has_required_scopes
 from blixard.server.api.http.response import Response
-from blixard.server.api.metrics import CONTENT_TYPE, ApiMetrics, render_apps, render_host
+from blixard.server.api.metrics import CONTENT_TYPE, ApiMetrics, render_apps, render_host, render_skews
 from blixard.server.api.operation import ApiContext, Endpoint, HttpCall
 
 
@@ -60,6 +60,7 @@ async def metrics(call: HttpCall[None]) -> Response:
         )
     machines = await count_machines(call.context.vm_directory) if call.context.vm_directory else {}
     text = call.context.metrics.render(numbers, demand, alerts, call.plane.maintenance.counts, machines, now)
+    text += render_skews(call.plane.cluster.clocks)
     return Response(200, text + apps + _render_host(call.context), content_type=CONTENT_TYPE)
 
 

@@ -41,12 +41,12 @@ class Logins:
     async def begin(self, secret: str) -> tuple[Access, str]:
         """Authenticate a token, and return its permissions and a cookie value. Raises ``Unauthenticated``."""
         access = access_from_permissions(await self._plane.tokens.authenticate(secret))
-        now = self._plane.clock.now()
+        now = self._plane.system_clock.now()
         return access, await seal(self._plane, LoginRecord(self._plane.tokens.hash_token(secret), now, now), _PURPOSE)
 
     async def resume(self, value: str) -> tuple[Access, str | None]:
         """Return a cookie's permissions, and a new value if it is due for renewal. Raises ``Unauthenticated``."""
-        record, now = await unseal(self._plane, value, LoginRecord, _PURPOSE), self._plane.clock.now()
+        record, now = await unseal(self._plane, value, LoginRecord, _PURPOSE), self._plane.system_clock.now()
         if record is None:
             raise Unauthenticated("the login is no longer valid", hint="log in again with a token")
         if now - record.began > MAX_SECONDS * 1e6 or now - record.seen > IDLE_SECONDS * 1e6:

@@ -70,7 +70,7 @@ class SignIn:
         try:
             value = get_cookie(request.scope, cookie_name(request.scope, _COOKIE)) or ""
             state = await unseal(plane, value, SignInState, _PURPOSE)
-            if state is None or plane.clock.now() - state.at > STATE_TTL_SECONDS * 1e6:
+            if state is None or plane.system_clock.now() - state.at > STATE_TTL_SECONDS * 1e6:
                 raise LoginFailed("login expired or was started in another browser", hint="sign in again")
             params = {name: values[0] for name, values in request.query.items()}
             if provider.has_refused_optional_scope(params, state.begun):
@@ -98,7 +98,7 @@ async def _redirect(
 ) -> Response:
     plane = request.context.plane
     address, begun = await _get_provider(request).begin(redirect_uri, with_optional_scope=with_optional_scope)
-    state = SignInState(begun=begun, at=plane.clock.now(), wanted=next_page)
+    state = SignInState(begun=begun, at=plane.system_clock.now(), wanted=next_page)
     cookie = _state_cookie(request.scope, await seal(plane, state, _PURPOSE))
     return Response(303, headers=[(b"location", address.encode()), (b"cache-control", b"no-store"), cookie])
 

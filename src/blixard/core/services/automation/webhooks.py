@@ -9,6 +9,7 @@ import secrets
 import msgspec
 
 from blixard.core.services.automation.webhook_transport import WebhookTransport
+from blixard.core.services.guards.guarded_clock import get_system_clock
 from blixard.core.services.views import check_page_limit, to_datetime, to_optional_datetime
 from blixard.core.storage.repositories.schedules import ScheduleRepository
 from blixard.core.storage.repositories.webhooks import StoredWebhook, WebhookRepository
@@ -154,7 +155,7 @@ class WebhookService:
 
         Return the delivery and the retry delay in seconds that the receiver requested.
         """
-        now = self._clock.now()
+        now = get_system_clock(self._clock).now()
         body = _encoder.encode({"type": kind, "timestamp": at or to_datetime(now), "data": data})
         try:
             ring = await asyncio.to_thread(self._keys.ring_for, webhook.secret)

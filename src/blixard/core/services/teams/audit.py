@@ -49,7 +49,7 @@ class AuditService:
 
     async def delete_expired(self) -> dict[str, int]:
         """Delete entries that had expired by the time of the newest entry, oldest first."""
-        return {"audit": await self._repositories.audit.delete_old(BATCH_SIZE)}
+        return {"audit": await self._repositories.audit.delete_old(self._clock.now(), BATCH_SIZE)}
 
     async def entries(
         self, namespace: str, *, after: int | None = None, before: int | None = None, limit: int = 100

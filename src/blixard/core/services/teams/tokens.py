@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from blixard.core.services.guards.guarded_clock import get_earliest_time, get_system_clock
 from blixard.core.services.views import token_view
 from blixard.core.storage.repositories.teams.tokens import StoredToken, TokenRepository
 from blixard.domain.clock import Clock
@@ -34,6 +35,8 @@ LAST_USE_INTERVAL = 60_000_000
 SESSION_SECONDS = 12 * 3600.0
 """Lifetime of a browser session after signing in through an identity provider."""
 MAX_LIFETIME_SECONDS = 10 * 365 * 24 * 3600.0
+WORKING_SCOPES = frozenset({Scope.WORKER, Scope.ADMIN, Scope.OWNER})
+"""The scopes with which a worker can run."""
 _log = Logger("blixard.tokens")
 
 
@@ -61,7 +64,8 @@ class TokenService:
         """Create the service. ``people`` returns the user service; it may be None if no user logins are checked."""
         self._people = people
         self._tokens = tokens
-        self._clock = clock
+        self._clock = get_system_clock(clock)
+        self._job_clock = clock
 
     async def create(
         self, namespace: str, request: CreateTokenRequest, *, made_by: int | None = None
@@ -223,6 +227,12 @@ class TokenService:
         if token.expires_at is not None and token.expires_at <= self._clock.now():
             if token.login_of is not None:
                 raise Unauthenticated("the sign-in has expired", hint="sign in again")
+            if WORKING_SCOPES.intersection(token.scopes) and token.expires_at > get_earliest_time(self._job_clock):
+                # Workers retry after this error, but exit after the next.
+                raise Unavailable(
+                    "the token has expired by the server's clock, which has just jumped ahead",
+                    hint="correct that clock; if it is right, create a new token with `blixard token create`",
+                )
             raise Unauthenticated("the token has expired", hint="create a new one with `blixard token create`")
         return token
 

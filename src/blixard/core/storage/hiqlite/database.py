@@ -78,6 +78,7 @@ class HiqliteDatabase:
         self._monitor_task: asyncio.Task[None] | None = None
         self._unavailable_reason: StoreUnavailable | None = None
         """Why the node is temporarily not running although the database is open."""
+        self._step_down_reason = ""
 
     async def open(self) -> None:
         """Start the node, wait for the cluster and apply migrations. Idempotent; the database can be reopened.
@@ -199,6 +200,10 @@ class HiqliteDatabase:
         """Atomically set the voting members. Raises ``StoreUnavailable`` if there is no leader."""
         await set_voters(self._settings, await self.status(), voters)
 
+    def step_down(self, reason: str) -> None:
+        """Leave the cluster for the length of an election, since the engine cannot transfer its leadership."""
+        self._step_down_reason = reason
+
     def _require_running(self) -> _RunningNode:
         if self._running is None:
             raise self._unavailable_reason or StoreUnavailable(f"the database {self._settings.data_dir} is not open")
@@ -231,6 +236,8 @@ class HiqliteDatabase:
             reason = _find_failure(self._running, disk)
             if reason is not None:
                 await self._leave(reason)
+            elif self._step_down_reason:
+                await self._sit_out_election()
         elif disk.free + disk.transient >= disk.needed_to_rejoin:
             await self._rejoin()
 
@@ -245,6 +252,15 @@ class HiqliteDatabase:
                 await asyncio.to_thread(self._mark.require_rebuild)
         async with self._lifecycle_lock:
             await self._abandon()
+
+    async def _sit_out_election(self) -> None:
+        message = f"node {self._settings.node_id} steps down as the leader, because {self._step_down_reason}"
+        self._step_down_reason = ""
+        _log.warning("%s", message)
+        self._unavailable_reason = StoreUnavailable(message, hint="retry, or use another node")
+        async with self._lifecycle_lock:
+            await self._abandon()
+        await asyncio.sleep(2 * self._settings.leader_loss_seconds)  # The first election may be split.
 
     async def _rejoin(self) -> None:
         async with self._lifecycle_lock:

@@ -1,14 +1,34 @@
-"""Stored times that a clock which was ahead has left in the future."""
+"""Stored times that a step of the clock has left in the future or the past."""
 
 from __future__ import annotations
 
 from blixard.core.storage.database import Params
-from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_text
+from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_text, encode
 from blixard.core.storage.statements import Repository
 from blixard.domain.job_limits import LimitRule, token_bucket
 
+JOBS_PER_WRITE = 1_000
+
 
 class ClockRepository(Repository):
+    async def find_last_write(self) -> int:
+        """Return when a job last changed or a worker last left, or 0."""
+        return as_int((await self._database.read(self._sql["find_last_write"]))[0][0])
+
+    async def move_times(self, since: int, until: int, size: int) -> None:
+        """Add ``size`` to the times of jobs within a period, and to the ends of the delays that began in it.
+
+        Reads all jobs. Idempotent if the period is shorter than ``size``.
+        """
+        period = {"since": since, "until": until}
+        page = {**period, "after": 0, "limit": JOBS_PER_WRITE}
+        while rows := await self._database.read(self._sql["list_jobs_changed_in_doubt"], page):
+            jobs = [as_int(seq) for (seq,) in rows]
+            params: Params = {**period, "size": size, "seqs": encode(jobs)}
+            writes = [(self._sql["move_job_times"], params), (self._sql["move_step_times"], params)]
+            await self._database.transaction(writes)
+            page["after"] = jobs[-1]
+
     async def clamp_buckets(self, now: int, latest: int) -> None:
         """Make the token buckets of limits and quotas empty at ``now`` if they would be overdrawn at ``latest``."""
         for (limit_id,) in await self._database.read(self._sql["list_overdrawn_limits"], {"latest": latest}):

@@ -51,6 +51,6 @@ class AuditRepository(Repository):
     async def _list(self, statement: str, params: Params) -> list[AuditRecord]:
         return [_entry_from_row(row) for row in await self._database.read(self._sql[statement], params)]
 
-    async def delete_old(self, limit: int) -> int:
+    async def delete_old(self, now: int, limit: int) -> int:
         """Delete up to ``limit`` expired entries, and return how many."""
-        return len(await self._database.write(self._sql["delete_old_audit"], {"limit": limit}))
+        return len(await self._database.write(self._sql["delete_old_audit"], {"now": now, "limit": limit}))

@@ -30,7 +30,7 @@ SELECT {entry} FROM audit WHERE namespace = :namespace AND seq > :after AND at >
 SELECT {entry} FROM audit WHERE namespace = :namespace AND seq < :before AND at >= :since ORDER BY seq DESC LIMIT :limit;
 
 -- name: delete_old_audit
--- Remove the oldest entries whose time was over when the newest was made.
+-- Remove the oldest entries whose time was over when the newest was made. :now guards against one from a wrong clock.
 DELETE FROM audit WHERE seq IN (SELECT seq FROM audit ORDER BY seq LIMIT :limit)
-    AND kept_until <= (SELECT at FROM audit ORDER BY seq DESC LIMIT 1)
+    AND kept_until <= :now AND kept_until <= (SELECT at FROM audit ORDER BY seq DESC LIMIT 1)
 RETURNING seq;

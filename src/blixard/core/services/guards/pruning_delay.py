@@ -1,0 +1,209 @@
+"""Delay automatic pruning after the time has leapt ahead or a retention period has become shorter."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import msgspec
+from msgspec.structs import replace
+
+from blixard.core.services.core import ControlPlaneConfig, Core
+from blixard.core.services.guards.guarded_clock import LARGE_STEP, MIN_STEP, SECOND, ClockStep, GuardedClock
+from blixard.core.services.views import to_datetime
+from blixard.core.storage.repositories.maintenance import Retention
+from blixard.domain.text.quantities import format_duration, plural
+from blixard.errors import Unavailable
+from blixard.protocol.troubles import PRUNING_DELAYED, Trouble
+
+FACT = "pruning"
+DELAY = 3600 * SECOND
+HEARTBEAT = 3600 * SECOND
+"""Interval at which an idle store is written, so that a restart is not mistaken for a long outage."""
+UPDATE_SECONDS = 60.0
+Periods = dict[str, float]
+"""Retention periods in seconds, by the name of their setting."""
+
+
+class Delay(msgspec.Struct, frozen=True):
+    """``periods`` are the shorter periods that apply afterwards, if those are the reason."""
+
+    until: int
+    reason: str
+    periods: Periods = {}
+
+    def is_from_future(self, now: int) -> bool:
+        """Return whether the clock has been set back since the delay began."""
+        return self.until > now + DELAY + MIN_STEP
+
+
+class PruningRecord(msgspec.Struct, frozen=True):
+    """The stored fact. ``periods`` are those last applied."""
+
+    periods: Periods
+    written_at: int = 0
+    for_time: Delay | None = None
+    for_retention: Delay | None = None
+
+
+class PruningDelay:
+    """The process that prunes jobs maintains the record. The others only read it, because their settings may differ."""
+
+    def __init__(self, core: Core, clock: GuardedClock) -> None:
+        self._core = core
+        self._clock = clock
+        self._repositories = core.repositories
+        self._periods = _get_periods(core.config)
+        self._lock = asyncio.Lock()
+        self._next_update = 0.0
+        self._new_delay: Delay | None = None
+        """A delay that this process has begun, until it leads and can put it in the record."""
+        self._unsaved: PruningRecord | None = None
+        """The record while it cannot be stored, so that a delay also ends on a full disk."""
+
+    async def start(self, *, is_server: bool) -> None:
+        """Check the store before this process runs jobs. Long breaks are normal in embedded mode, and delay nothing."""
+        with contextlib.suppress(Unavailable):
+            record = await self._load()
+            # Pruning gets a turn after each delay, or a server that runs briefly every week would never prune.
+            if is_server and (record is None or record.for_time is None):
+                await self._check_downtime(record)
+            is_standalone = self._core.database.staleness() is None
+            if is_standalone and (is_server or record is None):
+                await self.update()
+
+    async def _check_downtime(self, record: PruningRecord | None) -> None:
+        written_at = max(await self._repositories.clock.find_last_write(), record.written_at if record else 0)
+        now = self._clock.now()
+        if written_at and now - written_at > LARGE_STEP:
+            downtime = format_duration((now - written_at) / SECOND)
+            self._new_delay = Delay(now + DELAY, f"the server started {downtime} after the store's last write")
+            self._clock.may_be_ahead = True
+
+    def begin_after_step(self, step: ClockStep) -> None:
+        """Begin a delay for an accepted step. One that is shorter than an hour delays pruning by its own length."""
+        if step.size > 0:
+            reason = f"the clock has jumped ahead by {format_duration(step.size / SECOND)}"
+            self._new_delay = Delay(self._clock.now() + min(step.size, DELAY), reason)
+
+    async def update_if_due(self) -> None:
+        if self._clock.monotonic() >= self._next_update:
+            await self.update()
+
+    async def update(self) -> None:
+        """Begin and end delays in the record."""
+        async with self._lock:
+            stored = await self._load()
+            now = self._clock.now()
+            record = await self._check_retention(stored or await self._make_first_record(now), now)
+            delays = _select_active(self._clock.now(), record.for_time, self._new_delay)
+            record = replace(record, for_time=max(delays, key=lambda delay: delay.until, default=None))
+            if record != stored or self._unsaved or abs(now - record.written_at) > HEARTBEAT:
+                await self._save(replace(record, written_at=now))
+            self._new_delay = None
+            self._report(record)
+        self._next_update = self._clock.monotonic() + UPDATE_SECONDS
+
+    async def _make_first_record(self, now: int) -> PruningRecord:
+        """Assume that the defaults applied so far if the store has jobs that these periods would not have left.
+
+        Periods under an hour are probably mistakes, so for them any finished job counts.
+        """
+        defaults = _get_periods(ControlPlaneConfig())
+        if not self._list_shorter(defaults):
+            return PruningRecord(self._periods)
+        is_brief = min(self._periods.values()) * SECOND < DELAY
+        at = now + DELAY if is_brief else await self._repositories.clock.find_last_write() - DELAY
+        return PruningRecord(defaults if await self._count_expired(self._periods, at) else self._periods)
+
+    async def _check_retention(self, record: PruningRecord, now: int) -> PruningRecord:
+        delay = record.for_retention
+        if self._list_shorter(record.periods):
+            if delay is None or self._list_shorter(delay.periods) or delay.is_from_future(now):
+                reason = await self._describe_change(record.periods, now + DELAY)
+                return replace(record, for_retention=Delay(now + DELAY, reason, self._periods))
+            if now < delay.until:
+                return record
+        return replace(record, periods=self._periods, for_retention=None)
+
+    def _list_shorter(self, previous: Periods) -> list[str]:
+        return [name for name, seconds in self._periods.items() if seconds < previous.get(name, 0)]
+
+    async def _describe_change(self, previous: Periods, at: int) -> str:
+        shorter = {name: self._periods[name] for name in self._list_shorter(previous)}
+        count = await self._count_expired(previous | shorter, at) - await self._count_expired(previous, at)
+        changes = " and ".join(
+            f"storage.{name} went from {format_duration(previous[name])} to {format_duration(seconds)}"
+            for name, seconds in shorter.items()
+        )
+        return f"{changes}, which will delete {plural(count, 'more job')}"
+
+    async def _count_expired(self, periods: Periods, at: int) -> int:
+        retention = Retention(
+            completed_before=at - int(periods["completed_retention"] * SECOND),
+            failed_before=at - int(periods["failed_retention"] * SECOND),
+            now=at,
+        )
+        return await self._repositories.maintenance.count_expired(retention)
+
+    async def end(self) -> None:
+        """End the delays after an explicit ``prune``, except that of periods which it has not applied."""
+        async with self._lock:
+            self._new_delay = None
+            if (stored := await self._load()) is None:
+                return
+            record = replace(stored, for_time=None)
+            delay = record.for_retention
+            if delay is not None and all(self._periods.get(name, 0) <= kept for name, kept in delay.periods.items()):
+                record = replace(record, periods=delay.periods, for_retention=None)
+            if record != stored:
+                await self._save(record)
+
+    async def is_active(self) -> bool:
+        """Return whether pruning is delayed, and update the alert."""
+        async with self._lock:
+            record = await self._load(local=True)
+            return record is not None and self._report(record)
+
+    def _report(self, record: PruningRecord) -> bool:
+        now = self._clock.now()
+        delays = _select_active(now, record.for_time)
+        if record.for_retention is not None and now < record.for_retention.until:
+            delays.append(record.for_retention)
+        if not delays:
+            self._core.guard_alerts.clear(PRUNING_DELAYED)
+            return False
+        until = to_datetime(max(delay.until for delay in delays))
+        reasons = ", and ".join(delay.reason for delay in delays)
+        alert = Trouble(
+            code=PRUNING_DELAYED,
+            text=f"Automatic pruning waits until {until:%Y-%m-%d %H:%M} UTC, because {reasons}",
+            unblock="correct the clock or the setting if it is wrong; otherwise wait, or run `blixard prune`",
+        )
+        self._core.guard_alerts.report(alert)
+        return True
+
+    async def _load(self, *, local: bool = False) -> PruningRecord | None:
+        return self._unsaved or await self._repositories.store_facts.find(FACT, PruningRecord, local=local)
+
+    async def _save(self, record: PruningRecord) -> None:
+        try:
+            await self._repositories.store_facts.put(FACT, record)
+            self._unsaved = None
+        except Unavailable:
+            if self._core.database.staleness() is not None:  # Another node may write the record meanwhile.
+                raise
+            self._unsaved = record
+
+
+def _select_active(now: int, *delays: Delay | None) -> list[Delay]:
+    return [delay for delay in delays if delay is not None and now < delay.until and not delay.is_from_future(now)]
+
+
+def _get_periods(config: ControlPlaneConfig) -> Periods:
+    return {
+        "completed_retention": config.pruner.completed_retention,
+        "failed_retention": config.pruner.failed_retention,
+        "events_retention": config.pruner.events_retention,
+        "audit_retention": config.audit_retention,  # It also applies to ended tokens.
+    }

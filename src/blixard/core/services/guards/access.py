@@ -14,7 +14,7 @@ _WRITTEN = (
     *("blixard.db", "blixard.db-wal", "blixard.db-shm", "blixard.db-turn", "owner.lock", "maintenance.lock"),
     *("blobs", "blobs/tmp", "blobs/quarantine", f"blobs/{_SHARD}", "logs", "logs/*/", f"logs/*/{_SHARD}"),
     *("scratch", "scratch/home_*.lock", "sessions", "sessions/*.lock", "submitters", "submitters/*.lock"),
-    *("boxes", "images", "wasm-cache", "store/state_machine/db/hiqlite.db*"),
+    *("boxes", "images", "store/state_machine/db/hiqlite.db*"),
 )
 """Patterns of entries, parents first. They omit each job's own files, which are too many, and the contents of sandboxes
 and images, which belong to other user IDs."""

@@ -151,6 +151,7 @@ async def test_recover_from_lost_majority(site, nodes, source):
     three.unit.update([three.locate(recovery.inline(DATA_DIR)).split("=")])
     three.node_id = 1
     await site.complete_cluster([three, await site.add(instead_of=one), await site.add(instead_of=two)], printed)
+    await three.run(recovery.inline("blixard store takeover"))
     await site.restart_and_check(has_output=source == "survivor")
     await check_client(site)
 

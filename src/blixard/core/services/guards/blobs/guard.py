@@ -92,6 +92,8 @@ class BlobGuard:
 
     async def refresh_alert(self) -> None:
         """Update the alert without writing anything, unless a server's polling does so."""
+        if self._reason is alerts.UNVERIFIED:
+            return  # A successful read would not show that writes work again.
         if not (self._is_server and self._has_checked):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TIMEOUT_SECONDS):

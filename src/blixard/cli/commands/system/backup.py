@@ -231,6 +231,10 @@ def _print_repeats(repeats: Repeats, age: int | None) -> None:
     note(f"{subject} lacks all later changes:")
     jobs = f"{plural(repeats.unfinished_jobs, 'unfinished job')} ({repeats.at_most_once_jobs:,} with at_most_once)"
     note(f"  {jobs} may run again, even if finished or cancelled since")
+    for job in repeats.at_most_once[:MAX_PRINTED]:
+        note(f"    at_most_once: {job.id} in namespace {job.namespace}")
+    if repeats.at_most_once_jobs > MAX_PRINTED:
+        note(f"    and {repeats.at_most_once_jobs - MAX_PRINTED:,} more, which --json lists")
     note(f"  {plural(repeats.schedules, 'schedule')} and {plural(repeats.webhooks, 'webhook')} may fire again")
     note(f"  {plural(repeats.valid_tokens, 'valid token')} will be accepted, even if revoked since")
 

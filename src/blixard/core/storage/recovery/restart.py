@@ -33,11 +33,17 @@ UPDATE jobs SET state = 'in_progress', started_at = updated_at WHERE state = 'cl
 _UNFINISHED = f"state NOT IN ('completed', 'failed', 'cancelled') AND namespace <> '{RUNS_NAMESPACE}'"
 
 
+class JobRef(msgspec.Struct, frozen=True):
+    namespace: str
+    id: str
+
+
 class Repeats(msgspec.Struct, frozen=True, kw_only=True):
     """What takes effect again in a restored store, in all namespaces, and whether the store is ``paused``."""
 
     unfinished_jobs: int
     at_most_once_jobs: int
+    at_most_once: list[JobRef]
     schedules: int
     webhooks: int
     valid_tokens: int
@@ -68,9 +74,11 @@ def disown_later_history(connection: apsw.Connection) -> None:
 
 def count_repeats(connection: apsw.Connection) -> Repeats:
     now = time.time_ns() // 1_000
+    once = connection.execute(f"SELECT namespace, id FROM jobs WHERE {_UNFINISHED} AND {_AT_MOST_ONCE}").fetchall()
     return Repeats(
         unfinished_jobs=_count(connection, "jobs", _UNFINISHED),
-        at_most_once_jobs=_count(connection, "jobs", f"{_UNFINISHED} AND {_AT_MOST_ONCE}"),
+        at_most_once_jobs=len(once),
+        at_most_once=[JobRef(str(namespace), str(job)) for namespace, job in once],
         schedules=_count(connection, "schedules", "next_at IS NOT NULL"),
         webhooks=_count(connection, "webhooks", "state = 'active'"),
         valid_tokens=_count(connection, "tokens", f"revoked_at IS NULL AND coalesce(expires_at > {now}, true)"),

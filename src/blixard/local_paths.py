@@ -12,8 +12,8 @@ from pathlib import Path
 from blixard.errors import InvalidRequest
 
 _URL = r"[A-Za-z][A-Za-z0-9+.-]+://"  # A single letter is a Windows drive.
-_REMOTE = r"\w[\w+.-]+:[/\\]|[\w.-]+@[A-Za-z][\w.-]*:|[\w.-]+@[\d.]+:/"
-"""``host:/path`` and ``user@host:path`` as for scp. ``Path`` also reduces a URL to the first form."""
+_REMOTE = r"(?:s3|gs|sftp):|\w[\w+.-]+:[/\\]|[\w.-]+@[A-Za-z][\w.-]*:|[\w.-]+@[\d.]+:/"
+"""``s3:bucket`` as for restic, and ``host:/path`` or ``user@host:path`` as for scp. ``Path`` reduces ``://`` too."""
 
 
 def is_url(text: str) -> bool:

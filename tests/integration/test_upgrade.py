@@ -130,7 +130,7 @@ def test_a_worker_is_unhealthy_while_other_code_is_installed(installed: Installe
     gate = tmp_path / "gate"
     os.mkfifo(gate)
 
-    job = app.job(isolation="minimal")(import_late).submit(started, gate)
+    job = app.job(isolation="minimal", encoding="typed")(import_late).submit(started, gate)
     until(started.exists)
     reinstall("# another version\n")
     gate.write_text("")

@@ -133,7 +133,6 @@ class ApiContext:
     worker: LocalWorker | None = None
     ports: PortLinks | None = None
     vm_directory: Path | None = None
-    data_dir: Path | None = None
     certificates: dict[str, Certificate] = dataclasses.field(default_factory=dict)
     agents: Handler | None = None
     """Handler for ``/mcp``, or None to omit the route."""

@@ -9,7 +9,6 @@ import msgspec
 
 from blixard import __version__
 from blixard.core.operations import system
-from blixard.core.storage.recovery.backup_records import LAST_BACKUP, read_record
 from blixard.domain.rules.namespaces import is_default
 from blixard.errors import Forbidden, Unavailable
 from blixard.execution.vm.service import count_machines
@@ -65,7 +64,7 @@ async def metrics(call: HttpCall[None]) -> Response:
 
 
 def _render_host(context: ApiContext) -> bytes:
-    last_backup = read_record(context.data_dir / LAST_BACKUP, int) if context.data_dir else None
+    last_backup = context.plane.find_last_backup()
     expiries = {name: each.validity.end for name, each in context.certificates.items() if each.validity}
     return render_host((last_backup or 0) / 1e6, expiries)
 

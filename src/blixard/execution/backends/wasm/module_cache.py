@@ -187,6 +187,7 @@ class ModuleCache:
     async def _load_or_compile(self, digest: str, module: Path) -> CompiledModule:
         key = hashlib.sha256(f"{digest} {self._build_id}".encode()).hexdigest()
         _check_header(module)
+        _ensure_private_directory(self._directory)  # A cleaner may have deleted it.
         async with self._compiles, _DirectoryLock(self._directory / f"{key}.lock"):
             seal = await asyncio.to_thread(self._read_entry, key)
             if seal is None:

@@ -12,6 +12,7 @@ from blixard.config.layers import COMMAND_LINE, Layer, SettingEntry, read_layers
 from blixard.config.schema import all_keys
 from blixard.config.section import InvalidSettings, Problem
 from blixard.config.settings import Settings
+from blixard.config.units import explain_ambiguous_period
 from blixard.errors import ConfigError
 
 BUILT_IN = "built-in"
@@ -41,12 +42,14 @@ class AppConfig(msgspec.Struct, frozen=True):
     - ``origins``: the source of each key that some layer sets.
     - ``found``: keys that are set only by files discovered in the working directory.
     - ``skipped``: files in that directory that were skipped because they belong to another program.
+    - ``warnings``: values that are valid, but probably do not mean what was intended.
     """
 
     settings: Settings
     origins: Mapping[str, str]
     found: frozenset[str] = frozenset()
     skipped: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @classmethod
     def load_with_layers(
@@ -83,7 +86,7 @@ class AppConfig(msgspec.Struct, frozen=True):
             if token:
                 settings = settings.model_copy(update={"server": server.model_copy(update={"token": token})})
                 origins["server.token"] = LOGIN
-        return cls(settings, origins, found, skipped)
+        return cls(settings, origins, found, skipped, _list_warnings(merged.values()))
 
     def check_token(self) -> None:
         """Raise ``ConfigError`` if the user's token would go to a server set only by a working-directory file."""
@@ -136,6 +139,14 @@ class AppConfig(msgspec.Struct, frozen=True):
 def describe_sources(config: AppConfig) -> list[SettingSource]:
     """Return the output of `blixard config show --sources`."""
     return config.sources()
+
+
+def _list_warnings(entries: Iterable[SettingEntry]) -> tuple[str, ...]:
+    return tuple(
+        f"{entry.source}: {entry.key}: {explanation}"
+        for entry in entries
+        if entry.key.endswith("_retention") and (explanation := explain_ambiguous_period(entry.value))
+    )
 
 
 def _discovered_keys(layers: Iterable[Layer], merged: Mapping[str, SettingEntry]) -> frozenset[str]:

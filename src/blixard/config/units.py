@@ -29,12 +29,27 @@ SIZE_UNITS: Mapping[str, Decimal] = {
 }
 _SHORT_SIZES = {prefix + suffix: SIZE_UNITS[f"{prefix}iB"] for suffix in ("", "i") for prefix in "KMGT"}
 """Short unit names as in Docker, systemd and Kubernetes. They are accepted as input but never printed."""
+_MAX_DAYS = 3650
+"""The longest retention period. A larger bare number cannot have been meant as days."""
 _QUANTITY = re.compile(r"([0-9]{1,30}(?:\.[0-9]{1,30})?)\s*([A-Za-z]*)")
 
 
 def parse_duration(value: object) -> float:
     """Parse a duration into seconds, the default unit. Raises ``ValueError``, listing the valid units."""
     return float(_parse(value, DURATION_UNITS, "a duration such as 10s", bare="seconds"))
+
+
+def explain_ambiguous_period(value: object) -> str:
+    """Return how a duration is read if it may have been meant as days or months, or else an empty string."""
+    match = _QUANTITY.fullmatch(str(value).strip())
+    if match is None:
+        return ""
+    number, unit = match.groups()
+    if unit == "M":
+        return f"{number}M is in minutes, not months; write {Decimal(number) * 30}d or {number}m"
+    if not unit and 0 < Decimal(number) <= _MAX_DAYS:
+        return f"{number} is in seconds, not days; write {number}d or {number}s"
+    return ""
 
 
 def parse_size(value: object, *, bare: str = "bytes") -> int:

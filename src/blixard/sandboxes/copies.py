@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import logging
+import math
 import os
 import re
 import stat
@@ -162,12 +163,12 @@ class WorkingCopies:
         with translate_os_errors(self._directory, "the sandboxes"):
             return self.path(record.id).rename(self._directory / f"foreign_{record.id}_{time.time_ns()}")
 
-    def delete_expired(self) -> None:
-        """Delete the expired directories of ``set_aside``."""
+    def delete_expired(self, latest: float = math.inf) -> None:
+        """Delete the directories of ``set_aside`` that have expired both now and at the Unix time ``latest``."""
         with self._cleanup_lock:  # The thread of a cancelled call may still be deleting them.
             for path in self._directory.glob("kept_box_*"):
                 until = path.name.rpartition("_")[2]
-                if until.isdecimal() and int(until) < time.time():
+                if until.isdecimal() and int(until) < min(time.time(), latest):
                     remove_tree(str(path))
 
 

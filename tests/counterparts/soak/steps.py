@@ -51,6 +51,7 @@ def upgrade_node(site, index, retention):
     node = site.nodes[index]
     for name in ("COMPLETED", "FAILED", "EVENTS"):
         node.variables[f"BLIXARD_STORAGE__{name}_RETENTION"] = f"{retention:.0f}s"
+    node.variables["BLIXARD_MAINTENANCE__TIME_GUARD"] = "false"  # It would delay pruning for most of the run.
     site.python = sys.executable
     site.stop(node)
     log = site.records.logs / node.name

@@ -7,8 +7,10 @@ import contextlib
 import datetime as dt
 import functools
 import logging
+import math
 import shlex
 import socket
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -450,14 +452,15 @@ class Holder(SandboxHost):
                 self.tasks.start(self._try_upload(sandbox_id))
         self._claim_unowned([*copies.dirty, *copies.stamps])
         foreign = await self._keep_foreign(records, copies)
-        expired = [key for key in set(copies.unknown) - foreign if not await self._keeps_unknown(records[key])]
+        latest = math.inf if copies.expired_before is None else copies.expired_before
+        expired = [key for key in set(copies.unknown) - foreign if not await self._keeps_unknown(records[key], latest)]
         for sandbox_id in {*copies.obsolete, *expired} - foreign:
             async with self._gate(sandbox_id):
                 if self.records.find_by_id(sandbox_id) is records.get(sandbox_id) and not self._is_creating(sandbox_id):
                     if sandbox_id in copies.disposable:
                         await self._keep_if_newer(records[sandbox_id], copies.disposable[sandbox_id])
                     await self._discard(sandbox_id)
-        await asyncio.to_thread(self.records.delete_expired)
+        await asyncio.to_thread(self.records.delete_expired, latest)
 
     async def _has_returned(self, copy: SandboxRecord) -> bool:
         """Return whether this is the copy that was missing. Reporting an older one again would delay the expiry."""
@@ -480,11 +483,11 @@ class Holder(SandboxHost):
         """When each unknown copy that has been reported expires."""
         return {}
 
-    async def _keeps_unknown(self, copy: SandboxRecord) -> bool:
+    async def _keeps_unknown(self, copy: SandboxRecord, latest: float) -> bool:
         """Return whether to keep a copy that its own store does not know, as after a rollback of its disk."""
         if self._is_running(copy.id) or self._is_creating(copy.id) or copy.ended_at is not None:
             return True
-        now = dt.datetime.now(dt.UTC)
+        now = dt.datetime.fromtimestamp(min(time.time(), latest), dt.UTC)
         if copy.id not in self._unknown:
             until = copy.get_unsaved_expiry(copy.used_at)
             if until < now or not await self._report_kept(copy, until):

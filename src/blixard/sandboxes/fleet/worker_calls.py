@@ -56,6 +56,8 @@ class Copies(msgspec.Struct, frozen=True):
     """The epoch and stamp up to which each obsolete copy may be deleted."""
     missing: list[str] = []
     """The sandboxes whose latest files were reported missing, but of which the worker has some copy."""
+    expired_before: float | None = None
+    """The server's Unix time, or 0 while it prunes nothing. A copy expires only if both clocks say so."""
 
 
 class WorkerCalls:
@@ -144,8 +146,10 @@ class WorkerCalls:
         disposable = {row.id: row.get_disposable(self._holder) for row in rows if row.id in obsolete}
         missing = [row.id for row in rows if row.id in held and row.id in epochs and row.is_missing]
         if await self._plane.hold.is_held():  # The worker would delete obsolete and unknown copies.
-            return Copies(dirty, [], [], stamps, {}, missing)
-        return Copies(dirty, list(obsolete), list(epochs.keys() - held - obsolete), stamps, disposable, missing)
+            return Copies(dirty, [], [], stamps, {}, missing, expired_before=0)
+        unknown = list(epochs.keys() - held - obsolete)
+        expired_before = now.timestamp() if await self._plane.pruning_gate.is_open() else 0
+        return Copies(dirty, list(obsolete), unknown, stamps, disposable, missing, expired_before)
 
     @remote
     async def mark_dirty(self, sandbox_id: str, epoch: int) -> None:

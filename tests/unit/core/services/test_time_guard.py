@@ -1,0 +1,319 @@
+"""A time or retention period that has just changed deletes nothing and starts nothing early."""
+
+from unittest import mock
+
+import msgspec
+import pytest
+
+from blixard.config import AppConfig
+from blixard.core.services.cluster import ClusterService
+from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
+from blixard.core.services.guards.clock_guard import EARLIEST_TIME
+from blixard.core.services.guards.clock_skew import ClockComparison, PeerClock
+from blixard.core.services.guards.guarded_clock import DOUBT_SECONDS, SECOND, GuardedClock
+from blixard.core.services.maintenance.config import DAY, PrunerConfig
+from blixard.core.storage.files.blobs import LocalBlobStore
+from blixard.core.storage.files.logs import LocalLogStore
+from blixard.core.storage.repositories.maintenance.store_facts import StoreFactRepository
+from blixard.domain.audit import AuditRecord
+from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.domain.retry import RetryPolicy
+from blixard.errors import StoreFull, Unauthenticated, Unavailable
+from blixard.protocol.route import Scope
+from blixard.protocol.tokens import CreateTokenRequest
+from blixard.protocol.workers import JobCallRequest
+from blixard.testing.clock import FakeClock
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
+from tests.migrated_store import RecycledDatabase
+
+HOUR = 3600
+YEAR = 366 * DAY
+
+
+class Host:
+    """One store and one system clock, with a new control plane for each start."""
+
+    def __init__(self, directory):
+        self.clock = FakeClock(now=EARLIEST_TIME + int(2 * YEAR) * SECOND)
+        self.database = RecycledDatabase(":memory:")
+        self.cluster = ClusterService()
+        self.cluster.step_down = mock.Mock()
+        self._files = LocalBlobStore(directory / "blobs"), LocalLogStore(directory / "logs")
+
+    def build(self, **periods):
+        config = ControlPlaneConfig(pruner=PrunerConfig(**periods), lease_seconds=10 * YEAR)
+        return build_control_plane(self.database, *self._files, config, GuardedClock(self.clock), self.cluster)
+
+    async def start(self, *, is_server=True, **periods):
+        self.plane = self.build(**periods)
+        await self.plane.clock_guard.delay.start(is_server=is_server)
+        await self.wait(0)
+
+    async def wait(self, seconds):
+        self.clock.advance(seconds)
+        if leads := await self.plane.clock_guard.check_leadership():
+            await self.plane.maintenance.run_once()
+        return leads
+
+    async def jump(self, seconds):
+        self.clock.advance(1)
+        self.clock.jump(seconds)
+        await self.wait(0)
+
+    async def connect(self):
+        worker = ScriptedWorker(self.plane, f"session_{self.clock.now()}")
+        await worker.register()
+        return worker
+
+    async def claim(self):
+        return {job.ref.job_id for job in await (await self.connect()).claim(10)}
+
+    async def run_job(self, outcome=None, **options):
+        (job,) = await submit(self.plane, **options)
+        worker = await self.connect()
+        await worker.finish(await worker.claim_one(), outcome)
+        self.clock.advance(1)
+        return job
+
+    async def prunes(self):
+        return await self.plane.pruning_gate.is_open()
+
+    async def list_alerts(self):
+        return {alert.code: alert.text for alert in await self.plane.alerts.find(NAMESPACE)}
+
+
+@pytest.fixture
+async def host(tmp_path):
+    host = Host(tmp_path)
+    await host.database.open()
+    await host.start()
+    yield host
+    await host.database.close()
+
+
+def compare(*skews, is_in_doubt=False, quorum=2):
+    peers = (PeerClock(node=node, skew=skew, is_in_doubt=is_in_doubt) for node, skew in enumerate(skews, 2))
+    return ClockComparison(node=1, quorum=quorum, peers=tuple(peers))
+
+
+@pytest.mark.parametrize("step", [YEAR, -YEAR])
+async def test_a_reverted_step_leaves_no_trace(host, step):
+    await submit(host.plane, delay=30 * DAY)
+    await host.jump(step)
+    assert list(await host.list_alerts()) == ["clock_jumped"]
+    assert not await host.prunes()
+    assert not await host.build().pruning_gate.is_open(), "nor does a process that starts meanwhile"
+    await host.jump(-step)
+    assert await host.claim() == set()
+    assert await host.prunes()
+    assert await host.list_alerts() == {}
+
+
+@pytest.mark.parametrize("step", [2 * DAY, YEAR, -YEAR])
+@pytest.mark.parametrize("end", ["reverted", "lasts", "restart", "reverted while stopped"])
+@pytest.mark.parametrize("delay", [HOUR + 0.25, 20 * DAY + 0.25])
+async def test_delays_keep_their_length(host, step, end, delay):
+    await host.jump(step)
+    (job,) = await submit(host.plane, delay=delay, spec=make_spec(expires=60, total_timeout=delay + 60))
+    await submit(host.plane, delay=delay + 10)
+    if "reverted" in end:
+        host.clock.jump(-step)
+    if end in {"restart", "reverted while stopped"}:
+        await host.start()
+    await host.wait(DOUBT_SECONDS)
+    assert host.plane.clock.now() == host.clock.now()
+    await host.wait(delay - DOUBT_SECONDS - 1)
+    assert await host.claim() == set()
+    await host.wait(2)
+    assert await host.claim() == {job}
+
+
+async def test_retries_and_sleeps_keep_their_length(host):
+    await host.jump(YEAR)
+    retried = await host.run_job(
+        failed(), spec=make_spec(retry=RetryPolicy(retries=1, delay=HOUR, max_delay=HOUR, jitter=0))
+    )
+    (sleeping,) = await submit(host.plane)
+    worker = await host.connect()
+    ref = await worker.claim_one()
+    pause = msgspec.Raw(b'{"position": 0, "name": "sleep", "seconds": 3600}')
+    await host.plane.workers.call(
+        NAMESPACE, worker.session, JobCallRequest(ref=ref, number=1, kind="sleep", payload=pause)
+    )
+    await worker.finish(ref, Outcome(kind=OutcomeKind.SUSPENDED, started_at=1, finished_at=2, exit_code=0))
+    await host.wait(HOUR - 10)
+    assert await host.claim() == set()
+    await host.wait(10)
+    assert await host.claim() == {retried, sleeping}
+
+
+async def test_a_resumed_vm_catches_up(host):
+    (earlier,) = await submit(host.plane, delay=DAY)
+    await host.jump(10 * DAY)
+    await host.run_job()
+    (named,) = await submit(host.plane, run_at=host.clock.now() + HOUR * SECOND + 1)
+    await host.wait(DOUBT_SECONDS)
+    assert await host.claim() == {earlier}
+    assert not await host.prunes()
+    await host.wait(HOUR)
+    assert await host.claim() == {named}
+    assert await host.prunes()
+    assert (await host.plane.maintenance.prune_now())["jobs"] == 0
+
+
+async def test_a_second_step_restarts_the_doubt(host):
+    await host.jump(2 * DAY)
+    await host.wait(DOUBT_SECONDS - 10)
+    await host.jump(YEAR)
+    await host.wait(20)
+    assert "clock_jumped" in await host.list_alerts()
+
+
+async def test_1970_is_never_accepted(host):
+    await host.jump(-host.clock.now() / SECOND)
+    await host.wait(DAY)
+    assert host.plane.clock.now() > EARLIEST_TIME
+
+
+@pytest.mark.parametrize(("step", "delay"), [(120, 120), (12 * HOUR, HOUR)])
+async def test_a_small_step_delays_only_pruning(host, step, delay):
+    await host.jump(step)
+    assert host.plane.clock.now() == host.clock.now()
+    await host.wait(delay - 1)
+    assert not await host.prunes()
+    await host.wait(1)
+    assert await host.prunes()
+
+
+async def test_a_process_without_maintenance_follows_the_system_but_deletes_nothing(host):
+    other = host.build()
+    host.clock.jump(YEAR)
+    assert other.clock.now() == host.clock.now()
+    assert not await other.pruning_gate.is_open()
+    host.clock.advance(DOUBT_SECONDS)
+    assert await other.pruning_gate.is_open()
+
+
+@pytest.mark.parametrize("step", [2 * HOUR, YEAR])
+@pytest.mark.parametrize(("scope", "error"), [(Scope.READ, Unauthenticated), (Scope.WORKER, Unavailable)])
+async def test_tokens_expire_by_the_system_time(host, step, scope, error):
+    tokens = host.plane.tokens
+    token = await tokens.create(NAMESPACE, CreateTokenRequest(name="t", scopes=(scope,), expires_in=HOUR))
+    await host.jump(step)
+    with pytest.raises(error):
+        await tokens.authenticate(token.secret)
+    await host.wait(DOUBT_SECONDS)
+    with pytest.raises(Unauthenticated):
+        await tokens.authenticate(token.secret)
+
+
+async def test_an_audit_entry_from_the_future_expires_no_other(host):
+    entry = AuditRecord(
+        at=0, namespace=NAMESPACE, actor="a", token="", role="owner", action="x", subject="", address=""
+    )
+    await host.plane.audit.record(entry)
+    host.clock.jump(YEAR)
+    await host.build().audit.record(entry)
+    host.clock.jump(-YEAR)
+    assert await host.plane.audit.delete_expired() == {"audit": 0}
+
+
+@pytest.mark.parametrize(("downtime", "periods"), [(2 * DAY, {}), (0, {"completed_retention": 7})])
+@pytest.mark.parametrize("rest", [1, 2 * DAY])
+async def test_restarts_never_extend_a_delay(host, downtime, periods, rest):
+    host.clock.advance(downtime)
+    await host.start(**periods)
+    host.clock.advance(HOUR - 1)
+    await host.start(**periods)
+    assert not await host.prunes()
+    host.clock.advance(rest)
+    await host.start(**periods)
+    is_first_outage = rest > DAY and not downtime
+    assert await host.prunes() != is_first_outage
+
+
+async def test_an_idle_server_restarts_without_a_delay(host):
+    await host.run_job()
+    await host.wait(30 * DAY)
+    await host.start()
+    assert await host.prunes()
+
+
+async def test_embedded_mode_prunes_after_a_break(host):
+    host.clock.advance(30 * DAY)
+    await host.start(is_server=False)
+    assert await host.prunes()
+
+
+async def test_correcting_a_wrong_start_ends_its_delay(host):
+    host.clock.jump(YEAR)
+    await host.start()
+    await host.jump(-YEAR)
+    assert await host.prunes()
+
+
+@pytest.mark.parametrize("is_server", [False, True])
+async def test_a_shorter_retention_is_announced_and_can_be_undone(host, is_server):
+    await host.run_job()
+    await host.start(is_server=is_server, completed_retention=7)
+    assert "from 7 d to 7 s, which will delete 1 more job" in (await host.list_alerts())["pruning_delayed"]
+    await host.build().clock_guard.delay.end()  # A prune with the defaults does not apply the shorter period.
+    assert not await host.prunes()
+    await host.start(is_server=is_server)
+    assert await host.prunes()
+
+
+@pytest.mark.parametrize(("age", "retention", "prunes"), [(DAY, DAY, True), (3 * DAY, DAY, False), (0, 7, False)])
+async def test_an_upgrade_infers_whether_the_retention_changed(host, age, retention, prunes):
+    await host.run_job()
+    host.clock.advance(age)
+    await host.run_job()
+    await host.plane._core.repositories.store_facts.delete("pruning")
+    await host.start(completed_retention=retention)
+    assert await host.prunes() == prunes
+
+
+async def test_a_delay_ends_on_a_full_disk(host):
+    with mock.patch.object(StoreFactRepository, "put", side_effect=StoreFull("full")):
+        await host.start(failed_retention=DAY)
+        assert not await host.prunes()
+        assert await host.wait(HOUR)
+        assert await host.prunes()
+
+
+@pytest.mark.parametrize(
+    ("clocks", "error"),
+    [
+        (compare(-300, -302), 301),
+        (compare(61, 61), -61),
+        (compare(59, 59), 0),
+        (compare(300), 0),
+        (compare(300, 0), 0),
+        (compare(300, 900), 0),
+        (compare(YEAR, YEAR, is_in_doubt=True), 0),
+        (compare(0, 300, 300, 300, quorum=3), -300),
+        (compare(0, 300, 300, quorum=3), 0),
+    ],
+)
+async def test_only_an_agreeing_majority_overrules_a_leader(host, clocks, error):
+    host.cluster.clocks = clocks
+    for _ in range(3):
+        assert await host.wait(1) == (not error)
+    assert host.cluster.step_down.call_count == bool(error)
+    await host.wait(DAY)
+    assert host.plane.clock.now() == host.clock.now() - error * SECOND
+
+
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+async def test_nodes_that_did_not_jump_confirm_a_step(host, is_in_doubt):
+    host.cluster.clocks = compare(0, 0, is_in_doubt=is_in_doubt)
+    await host.jump(2 * DAY)
+    assert ("clock_jumped" in await host.list_alerts()) == is_in_doubt
+
+
+@pytest.mark.parametrize(
+    ("value", "advice"), [(7, "7d or 7s"), ("7", "7d or 7s"), ("1M", "30d or 1m"), ("1m", ""), (0, ""), (86400, "")]
+)
+def test_an_ambiguous_retention_warns(tmp_path, value, advice):
+    config = AppConfig.load_with_layers({"storage.failed_retention": value}, environment={}, directory=tmp_path)
+    assert [warning.partition("write ")[2] for warning in config.warnings] == ([advice] if advice else [])

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from blixard import errors
+from blixard.core.storage.recovery.restart import hold_store
 from blixard.domain.job_limits import Limit, LimitRule
 from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
@@ -340,3 +341,16 @@ async def test_a_worker_advertises_a_changed_hypervisor(fleet):
         worker.host.tasks.start(fleet_worker._watch_hypervisor(worker.host, factory))
         offer = await until_async(find_offer)
     assert [offer.compatibility, *offer.resumable] == list(map(describe_compatibility, hosts))
+
+
+async def test_a_paused_store_starts_and_expires_no_sandbox(fleet, box):
+    hold_store(fleet.plane.database._connections[0])
+    fleet.plane.hold._is_released = False  # as after a restart
+    with pytest.raises(errors.StorePaused):
+        await fleet.resume(box)
+    with pytest.raises(errors.StorePaused):
+        await fleet.create()
+    fleet.clock.advance(400 * DAY)
+    await fleet.rows.clean_up(lambda _: True)
+    await fleet.plane.hold.resume()
+    assert list_intact(await fleet.resume(box)) == {"old", "new"}

@@ -16,6 +16,7 @@ from blixard.core.services.maintenance.repair.repairer import MAX_TRIES, SAVE_SE
 from blixard.core.services.maintenance.repair.scrubber import RETRY_SECONDS, Scrubber
 from blixard.core.services.replication import Replication
 from blixard.core.storage.files.logs import LogAppend
+from blixard.core.storage.recovery.restart import disown_later_history
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.repositories.maintenance.repair import RepairRepository
 from blixard.domain.artifact import Artifact
@@ -254,3 +255,11 @@ async def test_failed_step_is_retried_then_skipped(plane, nodes, start_repairer,
         await repairer.run_once()
     nodes[0].is_cut = False
     assert (await repairer.run_once())["logs_brought"] == copied
+
+
+async def test_repair_crosses_a_restore(plane, nodes, start_repairer):
+    nodes[2].is_cut = True
+    await submit(plane, "before", await nodes[0].blobs.put(b"before"))
+    disown_later_history(plane.database._connections[0])
+    await submit(plane, "after", await nodes[0].blobs.put(b"after"))
+    assert (await start_repairer().run_once())["blobs_brought"] == 2

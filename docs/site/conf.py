@@ -25,7 +25,8 @@ NAVIGATION = {
     ),
     "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms"),
     "Operations": how_to(
-        "production data-directory dashboard workers tokens-and-tls teams sign-in service containers proxies cluster backup upgrade"
+        "production data-directory dashboard workers tokens-and-tls teams sign-in service containers proxies "
+        "cluster backup upgrade"
     ),
     "Integrations": how_to(
         "django fastapi-and-flask installed-apps "

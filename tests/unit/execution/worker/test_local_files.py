@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from pathlib import Path
 
 import msgspec
@@ -72,6 +73,23 @@ async def test_entries_of_files_used_in_place_are_limited(tmp_path, monkeypatch)
 def add_directory(gateway, **contents):
     files = tuple(ManifestFile(name, gateway.add_blob(content), name == "run") for name, content in contents.items())
     return gateway.add_blob(msgspec.json.encode(Manifest(files))) + "/"
+
+
+async def test_deleted_files_are_fetched_again(tmp_path):
+    gateway = FakeGateway()
+    key = add_directory(gateway, a=b"first", b=b"second")
+    files = LocalFiles(gateway, tmp_path / "files", limit=1)
+    running = await files.pin([key], None)
+    (running[key] / "a").unlink()
+    shutil.rmtree(tmp_path / "files/blobs")
+    assert files.pin_ready([key]) is None
+    found = await files.pin([key], None)
+    assert (found[key] / "a").read_bytes() == b"first"
+    assert (running[key] / "b").read_bytes() == b"second"
+    files.unpin(running)
+    assert found[key].exists()
+    files.unpin(found)
+    assert not found[key].exists()
 
 
 async def test_a_directory_is_built_once_and_evicted_with_its_files(tmp_path):

@@ -296,15 +296,21 @@ class EventsGone(CallerError):
 
     code = "events_gone"
 
-    def __init__(self, after: int, oldest: int, *, is_restored: bool = False) -> None:
+    def __init__(self, after: int, oldest: int) -> None:
         super().__init__(
-            f"the store was restored from a backup that does not have event {after}"
-            if is_restored
-            else f"the events from {after + 1} to {oldest - 1} are no longer kept",
+            f"the events from {after + 1} to {oldest - 1} are no longer kept",
             hint=f"continue after {oldest - 1}; query the jobs for their current state",
         )
         self.after = after
         self.oldest = oldest
+
+    @classmethod
+    def by_restore(cls, after: int, oldest: int) -> EventsGone:
+        """Return the error for a position that a restore has undone."""
+        error = cls(after, oldest)
+        error.message = f"the store was restored from a backup that does not have event {after}"
+        error.args = (error.message,)
+        return error
 
 
 class Conflict(CallerError):

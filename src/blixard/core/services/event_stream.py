@@ -114,7 +114,7 @@ def _check_position(stored: EventRange, after: int) -> None:
     if 0 < after < stored.oldest - 1:
         raise EventsGone(after, stored.oldest)
     if (restored_at := stored.find_restore(after)) is not None:
-        raise EventsGone(after, restored_at + 1, is_restored=True)
+        raise EventsGone.by_restore(after, restored_at + 1)
 
 
 def _check_filter(where: EventFilter) -> None:

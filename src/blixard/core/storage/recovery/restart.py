@@ -18,7 +18,7 @@ from blixard.core.storage.sqlite.migrator import load_migrations, migrate
 from blixard.domain.identifiers.ids import LOCAL_SESSION, RUNS_NAMESPACE
 from blixard.domain.rules.event_range import choose_gap_end
 
-_GAP_MIGRATION = 86
+_GAP_MIGRATION = 85
 _ADD_GAP = """
 INSERT INTO events (seq, namespace, job, type, attempt, at) VALUES (:end, '(restore)', 0, 'restored', :start, :at)
 """

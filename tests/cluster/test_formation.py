@@ -47,20 +47,21 @@ class Peers:
         self.nodes = [Machine(directory, name) for name in "abc"]
         self.hosts = [node.host for node in self.nodes]
         self.shared = {"peers": ",".join(self.hosts), "names": "jobs.test", **write_authority(directory / "ca")}
+        self.store_id = ""
         self.token = directory / "token"
         self.token.write_text(new_secret())
         self.trust = ssl.create_default_context(cafile=self.shared["ca_certificate"])
 
-    def formation(self, node, **changes):
+    def formation(self, node, store_id="", **changes):
         node.data_dir.mkdir(exist_ok=True)
         cluster = {**self.shared, "address": node.host, **changes}
-        return Formation(Settings(cluster=cluster, storage={"data_dir": node.data_dir}), SystemClock())
+        return Formation(Settings(cluster=cluster, storage={"data_dir": node.data_dir, "id": store_id}), SystemClock())
 
     def environment(self, node):
         declared = f'[{{"name": "owner", "role": "owner", "file": "{self.token}"}}]'
         cluster = {f"BLIXARD_CLUSTER__{key.upper()}": str(value) for key, value in self.shared.items()}
         own = {"BLIXARD_CLUSTER__ADDRESS": node.host, "BLIXARD_SERVER__DECLARED_TOKENS": declared}
-        return os.environ | cluster | own
+        return os.environ | cluster | own | {"BLIXARD_STORAGE__ID": self.store_id}
 
     async def start(self, *nodes):
         for node in nodes:
@@ -109,6 +110,8 @@ async def test_form_and_replace_a_lost_volume(peers, is_long_outage):
     first, second, third = peers.nodes
     await peers.start(*peers.nodes)
     cluster, _ = await peers.wait_until_healthy()
+    peers.store_id = cluster
+    assert f"belongs to {cluster}" in await peers.formation(first, "cluster_other").try_once()
     assert (await peers.call(first, "/jobs", {"spec": SPEC, "jobs": [{}]})).status_code == 201
     for node in peers.nodes:
         await node.kill()
@@ -151,6 +154,7 @@ async def test_creation_needs_proof_from_every_peer(peers, tmp_path):
             assert f"waiting for {first.host}" in await peers.formation(third).try_once()
         assert load_identity(first.data_dir) is None
         async with waiting(peers.formation(third)):
+            assert "storage.id is set" in await peers.formation(first, "cluster_lost").try_once()
             await formation.run()
             (first.data_dir / "cluster.json").unlink()
             with pytest.raises(Conflict, match="exists without"):

@@ -40,14 +40,17 @@ def make_command(directory: Path, sites: str, user: str) -> list[str | Path]:
 
 
 @contextmanager
-def nginx(sites: Mapping[str, str], *, user: str = "nobody nogroup") -> Iterator[dict[str, int]]:
-    """Serve each site, which is the inside of its `server` block, and yield their ports by name. As root only."""
+def nginx(sites: Mapping[str, str], *, user: str = "nobody nogroup", shared: str = "") -> Iterator[dict[str, int]]:
+    """Serve each site, which is the inside of its `server` block, and yield their ports by name. As root only.
+
+    ``shared`` goes into the `http` block.
+    """
     with hold_ports() as first, tempfile.TemporaryDirectory(prefix="nginx-") as place:
         ports = {name: first + number for number, name in enumerate(sites)}
         blocks = "".join(f"server {{ listen 127.0.0.1:{ports[name]}; {inside} }}\n" for name, inside in sites.items())
         directory = Path(place)
         directory.chmod(0o755)
-        with subprocess.Popen(make_command(directory, blocks, user), stderr=subprocess.PIPE) as process:
+        with subprocess.Popen(make_command(directory, shared + blocks, user), stderr=subprocess.PIPE) as process:
             try:
                 _wait_for(ports.values(), process)
                 yield ports

@@ -4,6 +4,8 @@ import json
 import os
 import shutil
 import subprocess
+import sys
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -73,7 +75,9 @@ def test_uninstall_leaves_a_users_files(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("archive", RELEASED, ids=lambda path: path.name)
 def test_uninstall_knows_released_directories(tmp_path, archive):
-    subprocess.run(["tar", "xf", archive, "-C", tmp_path], check=True)
+    with tarfile.open(archive) as files:
+        files.extraction_filter = lambda member, _: member
+        files.extractall(tmp_path)
     markers = [*tmp_path.glob("*/blixard.db"), *tmp_path.glob("*/*/cluster.json")]
     assert markers
     for marker in markers:
@@ -85,7 +89,8 @@ def test_the_vm_sweep_kills_only_its_own_orphans(tmp_path):
     machine = FileLock.acquire(owner.path / "vm_1/lock")
     copy = shutil.copytree(tmp_path / "original", tmp_path / "run")
     service = FileLock.acquire(copy / "postgres/main/lock")
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=(machine.fd, service.fd)) as process:
+    command = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=(machine.fd, service.fd)) as process:
         machine.release()
         service.release()
         assert clean_up_dead_owners(copy, orphans) == 1

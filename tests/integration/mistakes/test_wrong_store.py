@@ -1,11 +1,20 @@
 """A server starts on an unmounted volume, a copy or a restored backup."""
 
+import contextlib
 import shutil
+from unittest import mock
 
 import httpx
 import pytest
 
-from blixard.errors import Unavailable
+from blixard.domain.lease import SyncRequest
+from blixard.domain.requirements import Isolation, WorkerType
+from blixard.domain.worker import Registration, WorkerOffer
+from blixard.errors import SessionExpired, Unavailable
+from blixard.execution.worker.gateways.backoff import Backoff
+from blixard.execution.worker.gateways.http_gateway import HttpGateway
+from tests.integration.serve_rig import running
+from tests.ports import hold_ports
 from tests.support.fleet import connect
 from tests.support.stores import read_store_id, run, site
 from tests.waiting import PATIENCE, until
@@ -22,7 +31,7 @@ def test_a_server_refuses_another_directory(tmp_path):
     store_id = read_store_id(tmp_path / "data")
     shutil.copytree(tmp_path / "data", tmp_path / "copy")
     for name in ("empty", "copy"):
-        for command in (("serve", "--port", "0"), ("prune",)):
+        for command in (("serve", "--port", "0"), ("prune",), ("backup", tmp_path / "backup")):
             refused = run(tmp_path / name, *command, store_id=store_id)
             assert refused.returncode == 2
             assert f"storage.id is {store_id}" in refused.stderr
@@ -74,6 +83,34 @@ def test_a_rejected_token_names_the_empty_store(site):
     assert "new or empty store" in worker.log
 
 
+@pytest.mark.release
+def test_a_workers_sandbox_outlasts_an_empty_store(site, monkeypatch):
+    monkeypatch.setenv("BLIXARD_SANDBOX__LOCAL", "false")
+    server = site.serve("server")
+    store_id = read_store_id(server.data_dir)
+    options = ("--server", server.url, "--sandboxes", "1")
+    worker = site.start("worker", "worker", *options, ready="accepting up to", env={"BLIXARD_TOKEN": site.token})
+    assert run(server.data_dir, "sandbox", "create", "work", "--keep", "1s").returncode == 0
+    assert run(server.data_dir, "sandbox", "exec", "work", "--", "touch", "unsaved").returncode == 0
+    unmount(server)
+    server.start()
+    until(lambda: f"keeps files of sandbox work for {store_id}" in worker.log)
+    assert list(worker.data_dir.glob("worker-boxes/box_*/work/unsaved"))
+
+
+@pytest.mark.cluster
+def test_an_unmounted_node_does_not_become_a_single_server(site, tmp_path):
+    with hold_ports() as port:
+        assert run(tmp_path / "node", "cluster", "init", "--address", "127.0.0.1", "--port", str(port)).returncode == 0
+        node = site.start("node", "serve", "--no-worker", ready="press Ctrl-C", env={})
+        cluster_id = read_store_id(node.data_dir)
+        unmount(node)
+        refused = run(node.data_dir, "serve", "--port", str(port), store_id=cluster_id)
+    assert refused.returncode == 2
+    assert f"storage.id is {cluster_id}, but {node.data_dir} has no store" in refused.stderr
+
+
+@pytest.mark.release
 def test_a_worker_follows_a_restore(site, tmp_path):
     server = site.serve("server")
     before = read_store_id(server.data_dir)
@@ -86,3 +123,15 @@ def test_a_worker_follows_a_restore(site, tmp_path):
     server.start()
     assert run(server.data_dir, "run", "--isolation", "minimal", "--", "echo", "done").stdout == "done\n"
     assert f"changed from {before} to {read_store_id(server.data_dir)}" in worker.log
+
+
+async def test_a_lost_session_delays_the_next(tmp_path, monkeypatch):
+    monkeypatch.setattr(Backoff, "pause", mock.AsyncMock())
+    registration = Registration(name="w", offer=WorkerOffer(capabilities={WorkerType.PROCESS: (Isolation.MINIMAL,)}))
+    with running(tmp_path / "data") as server:
+        async with contextlib.aclosing(HttpGateway(server.url)) as gateway:
+            await gateway.register(registration)
+            with pytest.raises(SessionExpired):
+                await gateway.sync(SyncRequest(session="session_elsewhere", number=1))
+            await gateway.register(registration)
+    assert Backoff.pause.await_count == 1

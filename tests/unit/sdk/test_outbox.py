@@ -14,7 +14,8 @@ from sqlalchemy.orm import Session, declarative_base, scoped_session, sessionmak
 import blixard
 from blixard.core.services import disk_space
 from blixard.core.services.dispatch import placement
-from blixard.errors import LimitExceeded, StoreFull
+from blixard.core.services.guards.store_id import find_store_id
+from blixard.errors import LimitExceeded, StoreFull, Unavailable
 from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.sdk.installed import outbox, relay_monitoring
 from blixard.sqlalchemy import Outbox
@@ -393,3 +394,20 @@ def test_a_handle_leaves_the_pool_alone(tmp_path, pool):
         session.commit()
     assert rows(shop).keys() == {first, second}
     engine.dispose()
+
+
+@pytest.mark.integration
+def test_rows_wait_for_the_pinned_store(shop, tmp_path, monkeypatch):
+    (job_id,) = commit(shop, shop.echo.call(1))
+
+    def flush(store_id):
+        monkeypatch.setenv("BLIXARD_STORAGE__ID", store_id)
+        with blixard.Client(lambda: blixard.open_client(server=server.url)) as client, shop.app.using(client):
+            shop.box.flush()
+
+    with running(tmp_path / "data") as server:
+        with pytest.raises(Unavailable, match="store_other"):
+            flush("store_other")
+        assert rows(shop) == {job_id: None}
+        flush(find_store_id(tmp_path / "data"))
+    assert rows(shop) == {}

@@ -134,10 +134,10 @@ class Formation:
             if running := {peer: found.cluster_id for peer, found in zip(others, greetings, strict=True) if found}:
                 return await self._join(running)
             reasons = await asyncio.gather(*(self._find_objection(client, peer) for peer in others))
-        if self._store_id:
-            return f"no peer is running, and storage.id is set; mount the volumes of {self._store_id}, or unset it"
         if any(reasons):
             return f"no peer is running, and not all are known to be empty: {'; '.join(filter(None, reasons))}"
+        if self._store_id:
+            return f"all peers are empty, but storage.id is set; mount the volumes of {self._store_id}, or unset it"
         return await self._create() if own == first else f"waiting for {first} to create the cluster"
 
     async def _find_objection(self, client: ShortHttpClient, peer: str) -> str:

@@ -161,7 +161,7 @@ class ImageDirectory:
         return tuple(removed)
 
     def list_blobs(self) -> Iterator[CachedBlob]:
-        for namespace in self._list_namespaces():
+        for namespace in self.path.glob("*/"):
             for path in namespace.glob(f"{LAYERS}/blobs/sha256/*"):
                 with contextlib.suppress(FileNotFoundError):
                     found = path.stat()
@@ -181,12 +181,10 @@ class ImageDirectory:
             lock.release()
         return True
 
-    def _list_namespaces(self) -> Iterator[Path]:
-        """Yield the directories that a build has used. The data directory may also have a user's own images."""
-        return (lock.parent for lock in self.path.glob(f"*/{_BUILD_LOCK}"))
-
     def _measure_caches(self) -> dict[Path, int]:
-        return {namespace: measure_tree(namespace / UV, shared=False) for namespace in self._list_namespaces()}
+        # A directory that no build has used may hold a user's own images.
+        namespaces = (lock.parent for lock in self.path.glob(f"*/{_BUILD_LOCK}"))
+        return {namespace: measure_tree(namespace / UV, shared=False) for namespace in namespaces}
 
     def _remove(self, directory: Path) -> bool:
         """Remove an image unless a job uses it. It is renamed first, so that no job finds a part of it."""

@@ -190,8 +190,8 @@ async def test_locks_of_killed_processes_do_not_stay(plane: ControlPlane, clock:
     """Also where the store has never heard of them, or has heard of their end."""
     worker = ScriptedWorker(plane, "session_awaited")
     await worker.register()
-    living = [FileLock.create(tmp_path / place / "living.lock") for place in ("sessions", "submitters")]
-    killed = [tmp_path / place / "killed.lock" for place in ("sessions", "submitters")]
+    living = [FileLock.create(tmp_path / f"{kind}s/{kind}_living.lock") for kind in ("session", "submitter")]
+    killed = [tmp_path / f"{kind}s/{kind}_killed.lock" for kind in ("session", "submitter")]
     awaited = tmp_path / "sessions" / "session_awaited.lock"  # whose leases the rescuer takes back by it
     for path in (*killed, awaited):
         FileLock.create(path).release()

@@ -12,7 +12,17 @@ from blixard.local_paths import parse_local_path
 
 @pytest.mark.parametrize(
     "value",
-    ["s3://a/b", "GS://a", "s3:a/b", "file:///a", Path("s3://a/b"), "nas:/a", "10.0.0.1:/a", "me@nas:a", "me@10.0.0.1:/a"],
+    [
+        "s3://a/b",
+        "GS://a",
+        "s3:a/b",
+        "file:///a",
+        Path("s3://a/b"),
+        "nas:/a",
+        "10.0.0.1:/a",
+        "me@nas:a",
+        "me@10.0.0.1:/a",
+    ],
 )
 def test_remote_locations_are_refused(value):
     with pytest.raises(InvalidRequest, match="local path"):

@@ -226,14 +226,16 @@ class OperatorCalls(Calls):
         query = routes.RemoveNamespaceQuery(cancel=cancel)
         return await self._link.call(routes.REMOVE_NAMESPACE, query=query, wait=PRUNE_SECONDS, name=check_id(name))
 
-    async def prune(self, *, unused: bool = False, dry_run: bool = False) -> dict[str, int]:
+    async def prune(self, *, unused: bool = False, dry_run: bool = False, unless_held: bool = False) -> dict[str, int]:
         """Delete all data whose retention period has expired, and return counts by type and the blob bytes freed.
 
-        ``unused`` also deletes unreferenced blobs that are less than a day old. ``dry_run`` only counts.
+        ``unused`` also deletes unreferenced blobs that are less than a day old. ``dry_run`` only counts. With
+        ``unless_held``, only unreferenced blobs are deleted while a guard holds back automatic pruning.
         """
         # A dry run has its own route, so that an older server cannot ignore the flag and delete data.
         route = routes.PLAN_PRUNE if dry_run else routes.PRUNE
-        return await self._link.call(route, query=routes.PruneQuery(unused=unused), wait=PRUNE_SECONDS)
+        query = routes.PruneQuery(unused=unused, unless_held=unless_held)
+        return await self._link.call(route, query=query, wait=PRUNE_SECONDS)
 
     async def remove_jobs(self, job_ids: Sequence[str], *, dry_run: bool = False) -> list[str]:
         """Delete finished jobs before their retention period expires, and return the deleted ids.

@@ -61,10 +61,14 @@ SERVER_FEATURES = Route(
 )
 
 
-class PruneQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """``unused`` also deletes unreferenced blobs that are less than a day old."""
+class PruneQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """``unused`` also deletes unreferenced blobs that are less than a day old.
+
+    With ``unless_held``, only unreferenced blobs are deleted while a guard holds back automatic pruning.
+    """
 
     unused: bool = False
+    unless_held: bool = False
 
 
 class RemoveJobsRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -8,7 +8,7 @@ import pytest
 from blixard import JobFilter
 from tests.integration.serve_rig import running
 from tests.support.shell import run
-from tests.waiting import PATIENCE
+from tests.waiting import PATIENCE, until
 
 PAST, FUTURE = "2001-01-01T00:00:00Z", "2999-01-01T00:00:00Z"
 TEXTS = ("name", "tag", "queue", "batch", "schedule", "error", "parent", "key", "actor", "contains")
@@ -53,6 +53,19 @@ def test_prune_refuses_two_tags(home, http):
     assert done.returncode == 2
     assert "--tag takes one value" in done.stderr
     assert count_exports(http) == 2
+
+
+def test_pruning_named_jobs_does_not_apply_a_new_retention(tmp_path, monkeypatch):
+    for tag in ("customer:77", "customer:78"):
+        run(tmp_path, "run", "--tag", tag, "--", "true")
+    monkeypatch.setenv("BLIXARD_STORAGE__COMPLETED_RETENTION", "1s")
+    until(lambda: "2 jobs" in run(tmp_path, "prune", "--dry-run").stdout, "both jobs have expired")
+    assert run(tmp_path, "prune", "--tag", "customer:77", "--unused").stdout == "removed 1 job\n"
+    assert run(tmp_path, "prune").stdout == "removed 1 job\n"
+
+
+def test_the_prune_route_refuses_a_filter(http):
+    assert http.post("/api/v1/prune?tag=customer:77").status_code == 400
 
 
 def test_a_listing_warns(home, http):

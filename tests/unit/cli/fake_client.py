@@ -502,7 +502,7 @@ class FakeClient(AsyncClient):
         self.store.tokens[token_id] = revoked
         return revoked
 
-    async def prune(self, *, unused: bool = False, dry_run: bool = False) -> dict[str, int]:
+    async def prune(self, *, unused: bool = False, dry_run: bool = False, unless_held: bool = False) -> dict[str, int]:
         del dry_run
         young = 0 if unused else 5 << 20
         return {"jobs": 3, "blobs": 0, "blob_bytes": 0, "young_blobs": int(young > 0), "young_blob_bytes": young}

@@ -58,16 +58,31 @@ async def server_features(call: Call[None]) -> routes.ServerFeatures:
 
 
 async def prune(call: Call[None]) -> dict[str, int]:
+    query = call.parse_query(routes.PruneQuery)
     await call.plane.disk.release_ballast()
-    counts = await call.plane.maintenance.prune_now(unused=call.parse_query(routes.PruneQuery).unused)
+    if query.unless_held and await _is_pruning_held(call):
+        counts = await call.plane.maintenance.prune_only_blobs(unused=query.unused)
+    else:
+        counts = await call.plane.maintenance.prune_now(unused=query.unused)
+        if call.plane.clock_guard is not None:
+            await call.plane.clock_guard.delay.end()
     await call.plane.disk.shrink_now()
-    if call.plane.clock_guard is not None:
-        await call.plane.clock_guard.delay.end()
     return counts
 
 
 async def plan_prune(call: Call[None]) -> dict[str, int]:
-    return await call.plane.maintenance.plan_pruning(unused=call.parse_query(routes.PruneQuery).unused)
+    query = call.parse_query(routes.PruneQuery)
+    if query.unless_held and await _is_pruning_held(call):
+        return await call.plane.maintenance.prune_only_blobs(unused=query.unused, dry_run=True)
+    return await call.plane.maintenance.plan_pruning(unused=query.unused)
+
+
+async def _is_pruning_held(call: Call[None]) -> bool:
+    guard = call.plane.clock_guard
+    # In embedded mode, no maintenance may have seen the new retention yet.
+    if guard is not None and await guard.delay.has_shorter_periods():
+        return True
+    return not await call.plane.pruning_gate.is_open()
 
 
 async def resume_store(call: Call[None]) -> routes.ResumeStoreReply:

@@ -16,7 +16,7 @@ from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import Forbidden, InvalidRequest, JobNotFound
 from blixard.protocol.bulk import BulkAction
 from blixard.protocol.jobs import JobView
-from blixard.protocol.troubles import BLOB_GUARD_CODES, PRUNING_DELAYED, Trouble
+from blixard.protocol.troubles import BLOB_GUARD_CODES, Trouble
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -85,11 +85,8 @@ def prune(
         if removal is None:
             return None
         try:
-            if is_selective and not unused and any(alert.code == PRUNING_DELAYED for alert in await client.troubles()):
-                # Naming some jobs does not confirm a new time or retention period for all others.
-                pruned = dict.fromkeys(await client.prune(dry_run=True), 0)
-            else:
-                pruned = await client.prune(unused=unused, dry_run=dry_run)
+            # Naming some jobs does not confirm a new time or retention period for all others.
+            pruned = await client.prune(unused=unused, dry_run=dry_run, unless_held=is_selective)
         except Forbidden:  # A namespace admin may remove its jobs, but not prune the whole server.
             if not is_selective:
                 raise

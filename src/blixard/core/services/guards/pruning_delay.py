@@ -159,6 +159,11 @@ class PruningDelay:
             if record != stored:
                 await self._save(record)
 
+    async def has_shorter_periods(self) -> bool:
+        """Return whether this process has a shorter retention period than the one that was last applied."""
+        record = await self._load()
+        return record is not None and bool(self._list_shorter(record.periods))
+
     async def is_active(self) -> bool:
         """Return whether pruning is delayed, and update the alert."""
         async with self._lock:

@@ -306,6 +306,11 @@ class Maintenance:
         counts, blobs = await self._pruner.plan(_get_grace_period(unused))
         return counts | _summarize_blobs(blobs)
 
+    async def prune_only_blobs(self, *, unused: bool, dry_run: bool = False) -> dict[str, int]:
+        """Delete unreferenced blobs but no expired records, and return the same counts as ``plan_pruning``."""
+        blobs = await self._pruner.prune_blobs(_get_grace_period(unused), dry_run=dry_run)
+        return {"jobs": 0, "events": 0} | _summarize_blobs(blobs)
+
     async def _prune_blobs(self) -> dict[str, int]:
         return {"blobs": (await self._pruner.prune_blobs()).removed}
 

@@ -47,7 +47,8 @@ def translate_error(error: BaseException, *, path: str, statement: str) -> Blixa
         return ConstraintFailed(f"{statement}: {error}")
     if isinstance(error, apsw.FullError) or (isinstance(error, STORE_BROKEN) and is_full(Path(path).parent)):
         return StoreFull(
-            f"the disk is full: {path} could not be written", hint="free up disk space or inodes; no acknowledged write is lost"
+            f"the disk is full: {path} could not be written",
+            hint="free up disk space or inodes; no acknowledged write is lost",
         )
     if isinstance(error, STORE_BROKEN):
         return _unavailable_error(error, path)

@@ -197,6 +197,26 @@ async def test_a_late_worker_keeps_its_newer_files_for_a_week(fleet, box, holder
         assert list_intact(kept / "work") == files
 
 
+async def test_kept_files_expire_only_by_both_clocks(fleet, holder):
+    kept = holder.directory / f"kept_box_old_1_{int(time.time()) + DAY}"
+    kept.mkdir()
+    with mock.patch("time.time", return_value=time.time() + 2 * DAY):
+        await holder.host.reconcile()
+        assert kept.exists()
+        fleet.clock.jump(2 * DAY)
+        await holder.host.reconcile()
+    assert not kept.exists()
+
+
+async def test_no_sandbox_expires_while_pruning_waits(fleet, box):
+    fleet.clock.jump(366 * DAY)
+    for is_open in (False, True):
+        with mock.patch.object(fleet.plane.pruning_gate, "is_open", return_value=is_open):
+            await fleet.router.clean_up()
+        (row,) = await fleet.router.fleet.rows.list_all(NAMESPACE)
+        assert (row.record.ended_at is not None) == is_open
+
+
 async def test_overlapping_cleanups(holder):
     kept = holder.directory / "kept_box_expired_1_1"
     for number in range(200):

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from blixard.config import AppConfig
+from blixard.core.services.automation.webhook_transport import HttpWebhookTransport
 from blixard.core.services.cluster import ClusterService
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.services.guards.clock_guard import EARLIEST_TIME
@@ -25,6 +26,7 @@ from blixard.protocol.workers import JobCallRequest
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
 from tests.migrated_store import RecycledDatabase
+from tests.support import webhooks
 
 HOUR = 3600
 YEAR = 366 * DAY
@@ -41,7 +43,9 @@ class Host:
         self._files = LocalBlobStore(directory / "blobs"), LocalLogStore(directory / "logs")
 
     def build(self, **periods):
-        config = ControlPlaneConfig(pruner=PrunerConfig(**periods), lease_seconds=10 * YEAR)
+        config = ControlPlaneConfig(
+            pruner=PrunerConfig(**periods), lease_seconds=10 * YEAR, allow_private_webhooks=True
+        )
         return build_control_plane(self.database, *self._files, config, GuardedClock(self.clock), self.cluster)
 
     async def start(self, *, is_server=True, **periods):
@@ -205,6 +209,15 @@ async def test_tokens_expire_by_the_system_time(host, step, scope, error):
     await host.wait(DOUBT_SECONDS)
     with pytest.raises(Unauthenticated):
         await tokens.authenticate(token.secret)
+
+
+async def test_webhooks_are_signed_with_the_system_time(host):
+    await webhooks.add(host.plane, "http://127.0.0.1/hook")
+    await host.jump(YEAR)
+    result = mock.Mock(status=200, error=None, seconds=0, retry_after=0)
+    with mock.patch.object(HttpWebhookTransport, "post", return_value=result) as post:
+        await host.plane.webhooks.test(NAMESPACE, "hook")
+    assert post.call_args.args[1]["webhook-timestamp"] == str(host.clock.now() // SECOND)
 
 
 async def test_an_audit_entry_from_the_future_expires_no_other(host):

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import traceback
 import types
 from collections.abc import AsyncIterator
@@ -76,6 +77,13 @@ async def test_a_module_is_compiled_once_for_all_time(tmp_path: Path, cache: Mod
     assert await cache.get(module) == first
     assert await open_cache(tmp_path, compiler).get(module) == first
     assert compiler.runs == 1
+
+
+async def test_deleted_cache_is_recreated(tmp_path, cache):
+    module = write_module(tmp_path)
+    await cache.get(module)
+    shutil.rmtree(tmp_path / "cache")
+    assert (await cache.get(module)).artefact.exists()
 
 
 async def test_callers_at_the_same_time_share_one_compile(

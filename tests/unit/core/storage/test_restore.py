@@ -4,9 +4,11 @@ import asyncio
 import contextlib
 import itertools
 import tarfile
+from types import SimpleNamespace
 
 import pytest
 
+from blixard.core.operations.system import resume_store
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.services.maintenance.config import DAY, MaintenanceConfig
 from blixard.core.storage.files.blobs import LocalBlobStore
@@ -200,6 +202,15 @@ async def test_a_hold_delays_maintenance_and_loses_nothing(stores, original):
         finally:
             stop.set()
             await running
+
+
+async def test_a_job_that_expired_during_the_hold_does_not_start(stores, original):
+    await submit(original, spec=make_spec(expires=60))
+    plane = await stores.restore(original, is_paused=True)
+    worker = await connect(plane)
+    stores.clock.advance(61)
+    assert (await resume_store(SimpleNamespace(plane=plane))).was_paused
+    assert await worker.claim() == []
 
 
 async def test_a_hold_survives_a_backup(stores, original):

@@ -15,6 +15,7 @@ import msgspec
 from blixard.core.services.changes import ChangeNotifier
 from blixard.core.services.guards.pruning_gate import PruningGate
 from blixard.core.services.maintenance.config import MaintenanceConfig
+from blixard.core.services.maintenance.expirer import Expirer
 from blixard.core.services.maintenance.history_aggregator import HistoryAggregator
 from blixard.core.services.maintenance.problem_finder import ProblemFinder
 from blixard.core.services.maintenance.pruner import BLOB_GRACE_SECONDS, UNUSED_GRACE_SECONDS, Pruner, UnusedBlobs
@@ -286,6 +287,12 @@ class Maintenance:
             if task_pass.before_claims and await task_pass.may_run():
                 counts.update(await task_pass.work.run_once())
         return counts
+
+    async def expire_now(self) -> None:
+        """Expire all overdue jobs, even while the store is paused."""
+        expirer = self.find(Expirer)
+        while any((await expirer.run_once()).values()):
+            pass
 
     async def update_history(self) -> None:
         """Update the history and the problem groups now, without waiting for their passes."""

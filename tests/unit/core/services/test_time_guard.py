@@ -132,7 +132,8 @@ async def test_delays_keep_their_length(host, step, end, delay):
     assert await host.claim() == {job}
 
 
-async def test_retries_and_sleeps_keep_their_length(host):
+async def test_retries_and_sleeps_keep_their_length(host, monkeypatch):
+    monkeypatch.setattr("blixard.core.storage.repositories.maintenance.clock.STRETCH", 1)
     await host.jump(YEAR)
     retried = await host.run_job(
         failed(), spec=make_spec(retry=RetryPolicy(retries=1, delay=HOUR, max_delay=HOUR, jitter=0))

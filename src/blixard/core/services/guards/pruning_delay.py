@@ -131,11 +131,14 @@ class PruningDelay:
 
     async def _describe_change(self, previous: Periods, at: int) -> str:
         shorter = {name: self._periods[name] for name in self._list_shorter(previous)}
-        count = await self._count_expired(previous | shorter, at) - await self._count_expired(previous, at)
         changes = " and ".join(
             f"storage.{name} went from {format_duration(previous[name])} to {format_duration(seconds)}"
             for name, seconds in shorter.items()
         )
+        try:
+            count = await self._count_expired(previous | shorter, at) - await self._count_expired(previous, at)
+        except Unavailable:  # The count can time out in a large store, and maintenance waits for this delay.
+            return changes
         return f"{changes}, which will delete {plural(count, 'more job')}"
 
     async def _count_expired(self, periods: Periods, at: int) -> int:

@@ -7,7 +7,8 @@ from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_
 from blixard.core.storage.statements import Repository
 from blixard.domain.job_limits import LimitRule, token_bucket
 
-JOBS_PER_WRITE = 1_000
+STRETCH = 5_000
+"""The jobs that one statement reads."""
 
 
 class ClockRepository(Repository):
@@ -21,13 +22,17 @@ class ClockRepository(Repository):
         Reads all jobs. Idempotent if the period is shorter than ``size``.
         """
         period = {"since": since, "until": until}
-        page = {**period, "after": 0, "limit": JOBS_PER_WRITE}
-        while rows := await self._database.read(self._sql["list_jobs_changed_in_doubt"], page):
-            jobs = [as_int(seq) for (seq,) in rows]
-            params: Params = {**period, "size": size, "seqs": encode(jobs)}
-            writes = [(self._sql["move_job_times"], params), (self._sql["move_step_times"], params)]
-            await self._database.transaction(writes)
-            page["after"] = jobs[-1]
+        after = 0
+        while ends := await self._database.read(self._sql["end_of_job_stretch"], {"after": after, "limit": STRETCH}):
+            last = as_int(ends[0][0])
+            stretch = {**period, "after": after, "last": last}
+            if rows := await self._database.read(self._sql["list_jobs_changed_in_doubt"], stretch):
+                params: Params = {**period, "size": size, "seqs": encode([seq for (seq,) in rows])}
+                writes = [(self._sql["move_job_times"], params), (self._sql["move_step_times"], params)]
+                await self._database.transaction(writes)
+            if last - after < STRETCH:  # New jobs must not keep the loop going.
+                return
+            after = last
 
     async def clamp_buckets(self, now: int, latest: int) -> None:
         """Make the token buckets of limits and quotas empty at ``now`` if they would be overdrawn at ``latest``."""

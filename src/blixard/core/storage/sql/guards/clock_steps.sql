@@ -9,14 +9,17 @@ SELECT max(
 -- The times that the clock gave while it doubted a step.
 BETWEEN :since AND :until
 
+-- name: end_of_job_stretch
+-- The last of the next :limit jobs; no row after the last one.
+SELECT seq FROM (SELECT seq FROM jobs WHERE seq > :after ORDER BY seq LIMIT :limit) ORDER BY seq DESC LIMIT 1;
+
 -- name: list_jobs_changed_in_doubt
--- The next jobs that have such a time.
+-- The jobs of one stretch that have such a time.
 SELECT seq FROM jobs
-WHERE seq > :after AND (
+WHERE seq > :after AND seq <= :last AND (
     created_at {in_doubt} OR updated_at {in_doubt}
     OR (finished_at IS NULL AND EXISTS (SELECT 1 FROM steps AS s WHERE s.job = jobs.seq AND s.ended_at IS NULL AND s.started_at {in_doubt}))
-)
-ORDER BY seq LIMIT :limit;
+);
 
 -- list: is_relative
 -- Whether a job's run_at was computed from such a time. A time that the submitter named must stay. It lies beyond the step,

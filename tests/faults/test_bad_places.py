@@ -116,6 +116,7 @@ def test_what_cannot_be_written_is_verified_or_the_reason_told(tmp_path: Path) -
 
 FULL = """
 mount -t tmpfs -o size=3m none "$1" && "$2" --data-dir "$1" submit code1.py:f 1 >"$3" || exit 97
+rm -f "$1/ballast"  # Releasing it would make room to open the store for writing.
 dd if=/dev/zero of="$1/filling" bs=1k 2>/dev/null
 "$2" --data-dir "$1" submit code1.py:f 2; code=$?
 "$2" --data-dir "$1" jobs --json >"$4.full" 2>"$4.told" || exit 96

@@ -85,9 +85,7 @@ def retry(
     invocation = ctx.obj
     if job_ids and len(job_ids) == 1 and is_batch_id(job_ids[0]):
         if selection.batch not in {None, job_ids[0]}:
-            raise InvalidRequest(
-                "the id and --batch name different maps", field="--batch", hint="pass only one of them"
-            )
+            raise InvalidRequest("the id and --batch name different maps", field="--batch", hint="pass only one")
         selection = msgspec.structs.replace(selection, batch=job_ids[0])
         job_ids = None
     if failed:

@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+from blixard.core.storage.sealing import KEY_FILE
 from blixard.errors import StoreUnavailable
 
 _SHARD = "[0-9a-f][0-9a-f]"
@@ -21,9 +22,9 @@ and images, which belong to other user IDs."""
 _READ = ("cluster.json", "tls", "vm")
 
 
-def check_access(data_dir: Path, key_file: Path | None) -> None:
+def check_access(data_dir: Path, *, has_own_key: bool) -> None:
     """Raise ``StoreUnavailable`` if this process lacks a permission that it needs. Owners do not matter."""
-    for path, mode in _list_entries(data_dir, key_file):
+    for path, mode in _list_entries(data_dir, (*_READ, KEY_FILE) if has_own_key else _READ):
         try:
             if os.access(path, mode | (os.X_OK if path.is_dir() else 0), effective_ids=True):
                 continue
@@ -35,15 +36,13 @@ def check_access(data_dir: Path, key_file: Path | None) -> None:
             raise _no_access_error(data_dir, path, owner, "written" if mode & os.W_OK else "read")
 
 
-def _list_entries(data_dir: Path, key_file: Path | None) -> Iterator[tuple[Path, int]]:
+def _list_entries(data_dir: Path, read: tuple[str, ...]) -> Iterator[tuple[Path, int]]:
     yield data_dir, os.R_OK | os.W_OK
     if not os.access(data_dir, os.R_OK | os.X_OK, effective_ids=True):
         return
     for pattern in _WRITTEN:
         yield from ((path, os.R_OK | os.W_OK) for path in data_dir.glob(pattern))
-    yield from ((data_dir / name, os.R_OK) for name in _READ)
-    if key_file is not None:
-        yield key_file, os.R_OK
+    yield from ((data_dir / name, os.R_OK) for name in read)
 
 
 def _no_access_error(data_dir: Path, path: Path, owner: int, action: str) -> StoreUnavailable:

@@ -7,7 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from blixard.config.recorded import RECORD_NAME, read_recorded
-from blixard.core.cluster.identity import STORE_NAME, load_identity
 from blixard.core.storage.files.blobs import BlobStore
 from blixard.errors import BlobNotFound, ConfigError, StoreDamaged, StoreUnavailable
 
@@ -52,8 +51,8 @@ def _list_remote_blobs(data_dir: Path) -> list[str]:
     from blixard.core.storage.hiqlite.disk import DATABASE as NODE_DATABASE
     from blixard.core.storage.recovery.backup import BLOBS, DATABASE, list_blob_references
 
-    database = data_dir / DATABASE if load_identity(data_dir) is None else data_dir / STORE_NAME / NODE_DATABASE
-    digests = list_blob_references(database) if database.exists() else []
+    database = next(filter(Path.exists, (data_dir / "store" / NODE_DATABASE, data_dir / DATABASE)), None)
+    digests = [] if database is None else list_blob_references(database)
     local = {path.name for path in (data_dir / BLOBS).glob("??/*")}
     return [digest for digest in digests if digest not in local]
 

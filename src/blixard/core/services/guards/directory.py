@@ -8,9 +8,9 @@ from pathlib import Path
 
 from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.storage.database import Database, FileDatabase
-from blixard.core.storage.held_files import HeldFiles
 from blixard.core.storage.sqlite.lost_wal import LOSS, REMEDY, has_lost_writes
 from blixard.errors import StoreUnavailable
+from blixard.held_files import HeldFiles
 from blixard.protocol.troubles import WRITES_LOST, Trouble
 
 CHECK_SECONDS = 1.0

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.core.storage.held_files import HeldFiles, lost_file_error
 from blixard.core.storage.hiqlite.settings import LOG_FILE_BYTES
+from blixard.held_files import HeldFiles, lost_file_error
 
 LOG_BYTES = 2 * LOG_FILE_BYTES
 """Free space that a running node needs for its log."""

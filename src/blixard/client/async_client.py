@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
@@ -88,7 +89,7 @@ class AsyncClient(JobCalls, SingleJobCalls, OperatorCalls):
 
         return SecretCalls(self._link)
 
-    @property
+    @cached_property  # Unlike a property, this lets subclasses have their own attribute with this common name.
     def store(self) -> StoreCalls:
         from blixard.client.store import StoreCalls
 

@@ -48,6 +48,7 @@ SUBCOMMANDS = [
     *(["function", n] for n in ("pause", "resume", "paused")),
     *(["workers", n] for n in ("drain", "cordon", "uncordon")),
     *(["namespace", n] for n in ("add", "list", "set", "remove")),
+    *(["store", "resume"], ["store", "takeover"]),
     *(["quota", "set"], ["quota", "list"]),
     *(["member", n] for n in ("add", "list", "remove")),
     *(["person", n] for n in ("list", "disable", "enable")),
@@ -67,7 +68,7 @@ SUBCOMMANDS = [
             if name
             not in {
                 *("token", "config", "image", "vm", "schedule", "webhook", "cluster", "limit", "queue", "secret"),
-                *("sandbox", "namespace", "quota", "trigger", "member", "person", "function"),
+                *("sandbox", "namespace", "quota", "trigger", "member", "person", "function", "store"),
             }
         ),
         *SUBCOMMANDS,

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import re
 from pathlib import Path
 from typing import get_type_hints
 
 import blixard.client
-from blixard.client import functions, images, limits, sandboxes, schedules, secrets, topics, triggers, webhooks
+from blixard.client import functions, images, limits, sandboxes, schedules, secrets, store, topics, triggers, webhooks
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client
 from blixard.protocol import routes
@@ -27,7 +28,7 @@ ONLY_BLOCKING = {"ask", "begin", "call", "call_async", "close", "finish", "start
 """How a blocking client lends its event loop."""
 CALLS = {
     name: kind
-    for module in (functions, images, sandboxes, limits, schedules, secrets, topics, triggers, webhooks)
+    for module in (functions, images, sandboxes, limits, schedules, secrets, store, topics, triggers, webhooks)
     for name, kind in vars(module).items()
 }
 
@@ -38,8 +39,9 @@ def public_methods(kind: type) -> set[str]:
 
 def groups(kind: type) -> dict[str, type]:
     """Return what its properties give: ``client.secrets`` and the like."""
-    found = inspect.getmembers(kind, lambda member: isinstance(member, property))
-    return {name: get_type_hints(member.fget, localns=CALLS)["return"] for name, member in found}
+    found = inspect.getmembers(kind, lambda member: isinstance(member, property | functools.cached_property))
+    getters = {name: member.fget if isinstance(member, property) else member.func for name, member in found}
+    return {name: get_type_hints(getter, localns=CALLS)["return"] for name, getter in getters.items()}
 
 
 def parameters(kind: type, method: str) -> list[str]:

@@ -47,7 +47,7 @@ groups:
       - alert: BlixardBackupMissing
         # One node's backup covers a cluster. A time in the future comes from a wrong clock, and must not hide a gap.
         expr: min by (job) (abs(time() - blixard_last_backup_timestamp_seconds)) > 26 * 3600
-        for: 2h
+        for: 120m
         labels: {severity: warning}
         annotations:
           summary: "There is no complete backup from the last day"

@@ -1,4 +1,4 @@
-"""A cluster whose nodes run this release and an earlier one."""
+"""A cluster whose nodes run this release and the previous one."""
 
 import asyncio
 
@@ -7,36 +7,25 @@ import pytest
 from blixard import __version__
 from tests.cluster.operator import Machine, program
 from tests.support import previous_release
-from tests.support.processes import run
 
 pytestmark = pytest.mark.timeout(400)
-NEW_FILTERS = ("--contains 4711", "--key acme", "--actor ci", "--ended-until 1h")
-
-
-async def refuse(node, command):
-    code, out, err = await run(program(node.data_dir, *command.split()))
-    assert code, (command, out)
-    return " ".join(err.split())
 
 
 async def check_mixed_nodes(*, old, new):
-    """No node pauses or moves, and a node that does not know a filter refuses it. The three orders are waiting."""
-    for command in ("function pause ship", "move --name ship --to other"):
-        for node in (old, new):
-            assert "upgrade" in await refuse(node, command)
-    for option in NEW_FILTERS:
-        assert "upgrade the server" in await refuse(old, f"cancel --name ship {option}")
-        await new.call("cancel", "--name", "ship", *option.split())
+    """The old node serves a new client, apart from a takeover. The three orders are waiting."""
+    assert "upgrade" in await old.call("store", "takeover", code=2)
+    await new.call("store", "takeover")
+    await old.call("cancel", "--name", "ship", "--contains", "4711")
     jobs = [await new.ask("job", order) for order in ("1", "2", "4711")]
     assert [job["state"] for job in jobs] == ["pending", "pending", "cancelled"]
-    assert {job["queue"] for job in jobs} == {"default"}
+    assert (await old.ask("prune", "4711"))["jobs"] == 1
 
 
 @pytest.mark.release
 async def test_sandboxes_and_new_operations_during_a_rolling_upgrade(tmp_path, monkeypatch):
     (tmp_path / "old").mkdir()
     # That release's own environment lacks the cluster store.
-    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv("0.5.0").glob("lib/*/site-packages/blixard")))
+    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv().glob("lib/*/site-packages/blixard")))
     monkeypatch.setattr("tests.support.processes.ROOT", tmp_path)  # That release would reject config/default.toml.
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "old"))
     monkeypatch.chdir(tmp_path)

@@ -52,6 +52,7 @@ async def test_alerts_are_few_and_expire(plane, worker, clock):
 async def test_a_silent_object_store_is_named(plane, worker):
     plane.blobs.find_outage = AsyncMock(return_value=StoreUnavailable("the object store is unreachable"))
     plane.blobs.close = AsyncMock()
+    plane.blobs.shared_url = None
     await submit(plane)
     ref = await worker.claim_one()
     assert await get_codes(plane, ref) == (["object_store_silent"], ["object_store_silent"])

@@ -57,8 +57,8 @@ def test_a_namespace_is_added_used_changed_and_removed(say: Say, monkeypatch: py
 def test_an_admin_of_a_namespace_removes_jobs_without_cleaning_up_for_all(
     say: Say, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refuse(self: AsyncClient, *, unused: bool, dry_run: bool) -> dict[str, int]:
-        del self, unused, dry_run
+    async def refuse(self: AsyncClient, *, unused: bool, dry_run: bool, unless_held: bool) -> dict[str, int]:
+        del self, unused, dry_run, unless_held
         raise Forbidden("this requires a token with the scope `owner`")
 
     job = say("submit", "--", "true")[1].strip()

@@ -12,9 +12,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, declarative_base, scoped_session, sessionmaker
 
 import blixard
+from blixard.core.cluster.store_lookup import find_store_id
 from blixard.core.services import disk_space
 from blixard.core.services.dispatch import placement
-from blixard.core.services.guards.store_id import find_store_id
 from blixard.errors import LimitExceeded, StoreFull, Unavailable
 from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.sdk.installed import outbox, relay_monitoring

@@ -102,6 +102,9 @@ class NodeClusterService(ClusterService):
         self._recent_view: routes.ClusterView | None = None
         self._viewed_at = 0.0
 
+    def find_store_id(self) -> str:
+        return self._identity.cluster_id
+
     async def check_start(self) -> None:
         await check_start(self._identity, self._directory, self._version, to_datetime(self._clock.now()))
 

@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from blixard import __version__
 from blixard.core.services.guards.clock_skew import ClockComparison
+from blixard.core.services.guards.store_id import find_standalone_id
 from blixard.domain.rules.features import Feature, has_feature
 from blixard.domain.text.quantities import format_size
 from blixard.errors import Conflict, NotSupportedHere
@@ -37,6 +38,10 @@ class ClusterService:
         self._data_dir = data_dir
         self.clocks = ClockComparison()
         """The last result of ``compare_clocks``."""
+
+    def find_store_id(self) -> str | None:
+        """Return the store's ID, or None for a store in memory or if the ID cannot be assigned yet."""
+        return None if self._data_dir is None else find_standalone_id(self._data_dir)
 
     async def check_start(self) -> None:
         """Raise ``Conflict`` or ``StoreUnavailable`` if this node must not run. Called before the store is opened."""

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
+from blixard.core.cluster.store_lookup import find_store_id
 from blixard.core.services.guards import store_identity
-from blixard.core.services.guards.store_id import find_store_id
 from blixard.errors import ConfigError
 from blixard.execution.worker.gateways import backoff
 from blixard.protocol.route import STORE_HEADER

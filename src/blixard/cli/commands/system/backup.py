@@ -80,8 +80,8 @@ def backup(
     as_json: Json = False,
 ) -> int:
     invocation = ctx.obj
+    from blixard.core.cluster.store_lookup import check_store_id, find_store_id
     from blixard.core.services.clock import SystemClock
-    from blixard.core.services.guards.store_id import check_store_id, find_store_id
     from blixard.core.storage.recovery.backup import make_backup
     from blixard.core.storage.recovery.backup_records import LAST_BACKUP, write_record
     from blixard.core.storage.recovery.rotation import add_backup

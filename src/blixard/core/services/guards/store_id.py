@@ -12,25 +12,19 @@ import os
 import secrets
 from pathlib import Path
 
-from blixard.core.cluster.identity import load_identity
-from blixard.errors import ConfigError
 from blixard.filesystem import identify_file, write_private
 
 SEED_FILE = "store.id"
-_DATABASE = "blixard.db"
+DATABASE = "blixard.db"
 
 
-def find_store_id(data_dir: Path | None) -> str | None:
-    """Return the ID of the store in a data directory, and assign one if it has none.
+def find_standalone_id(data_dir: Path) -> str | None:
+    """Return the ID of a standalone host's store, and assign one if it has none.
 
     Returns None if there is no database file, or if the first ID cannot be written, as on a full disk. A caller must
     treat that as doubt, and may ask again later.
     """
-    if data_dir is None:
-        return None
-    if (node := load_identity(data_dir)) is not None:
-        return node.cluster_id
-    database = data_dir / _DATABASE
+    database = data_dir / DATABASE
     try:
         file_identity = identify_file(database)
         seed = _load_seed(data_dir / SEED_FILE, database)
@@ -38,26 +32,6 @@ def find_store_id(data_dir: Path | None) -> str | None:
         return None
     digest = hashlib.sha256(seed + file_identity.encode()).hexdigest()
     return f"store_{digest[:20]}"
-
-
-def has_store(data_dir: Path) -> bool:
-    return (data_dir / _DATABASE).exists() or load_identity(data_dir) is not None
-
-
-def check_store_id(data_dir: Path, expected: str) -> None:
-    """Raise ``ConfigError`` if ``storage.id`` is set and the directory has no store or another one."""
-    if not expected or (found := find_store_id(data_dir)) == expected:
-        return
-    hint = "check that the volume is mounted and that storage.data_dir is correct"
-    if found is None:
-        raise ConfigError(
-            f"storage.id is {expected}, but {data_dir} has no store that this user can identify",
-            hint=f"{hint}; to create a new store, unset storage.id",
-        )
-    raise ConfigError(
-        f"storage.id is {expected}, but {data_dir} has {found}",
-        hint=f"{hint}; after a restore or a move, set BLIXARD_STORAGE__ID={found} here and on the workers",
-    )
 
 
 def _load_seed(path: Path, database: Path) -> bytes:

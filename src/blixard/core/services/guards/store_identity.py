@@ -5,8 +5,6 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from blixard.core.services.guards.store_id import find_store_id
-
 if TYPE_CHECKING:
     from blixard.core.services.core import Core
     from blixard.protocol.troubles import Trouble
@@ -23,7 +21,7 @@ class StoreIdentity:
     @cached_property
     def id(self) -> str:
         """The ID of the open store. It is empty for a store in memory, or if the disk was too full to assign it."""
-        return find_store_id(self._core.config.data_dir) or ""
+        return self._core.cluster.find_store_id() or ""
 
     def report(self, alert: Trouble) -> None:
         """Raise an alert that ends unless it is reported again."""

@@ -107,7 +107,7 @@ def during_wait(action):
 
 @pytest.fixture
 async def site(tmp_path, monkeypatch):
-    monkeypatch.setattr(ownership, "find_store_id", lambda directory: directory.name)
+    monkeypatch.setattr("blixard.core.services.cluster.find_standalone_id", lambda directory: directory.name)
     monkeypatch.setattr(guard, "WAIT_SECONDS", 0)
     monkeypatch.setattr(guard, "POLL_SECONDS", 0.02)
     monkeypatch.setattr(guard, "TIMEOUT_SECONDS", PATIENCE)

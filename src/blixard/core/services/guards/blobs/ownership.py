@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from blixard.core.services.core import Core
 from blixard.core.services.guards.blobs import alerts
-from blixard.core.services.guards.store_id import find_store_id
 from blixard.core.services.maintenance.config import DAY
 from blixard.core.storage.files.object_blobs import ObjectBlobStore
 from blixard.core.storage.repositories.all import STATEMENTS
@@ -50,13 +49,13 @@ class Ownership:
         self._claims = BlobClaimRepository(core.database, STATEMENTS)
         self._blobs = blobs
         self._clock = core.clock
-        self._data_dir = core.config.data_dir
+        self._cluster = core.cluster
         self._location = hashlib.sha256(url.rstrip("/").encode()).hexdigest()[:16]
         self._store_id: str | None = None
         self._first_references: list[str] | None = None
 
     def get_store_id(self) -> str:
-        self._store_id = self._store_id or find_store_id(self._data_dir)
+        self._store_id = self._store_id or self._cluster.find_store_id()
         if self._store_id is None:
             raise StoreUnavailable(
                 "the store's ID cannot be read or written", hint="check the data directory's permissions and free space"

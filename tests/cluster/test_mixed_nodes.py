@@ -7,14 +7,17 @@ import pytest
 from blixard import __version__
 from tests.cluster.operator import Machine, program
 from tests.support import previous_release
+from tests.support.processes import run
 
 pytestmark = pytest.mark.timeout(400)
 
 
 async def check_mixed_nodes(*, old, new):
-    """The old node serves a new client, apart from a takeover. The three orders are waiting."""
-    assert "upgrade" in await old.call("store", "takeover", code=2)
-    await new.call("store", "takeover")
+    """A takeover waits for all nodes, and the old one serves a new client. The three orders are waiting."""
+    for node in (old, new):
+        code, _, err = await run(program(node.data_dir, "store", "takeover"))
+        assert code
+        assert "upgrade" in err
     await old.call("cancel", "--name", "ship", "--contains", "4711")
     jobs = [await new.ask("job", order) for order in ("1", "2", "4711")]
     assert [job["state"] for job in jobs] == ["pending", "pending", "cancelled"]
@@ -48,6 +51,7 @@ async def test_sandboxes_and_new_operations_during_a_rolling_upgrade(tmp_path, m
             await first.see(lambda view, n=number: view["nodes"][n - 1]["version"] == __version__, "cluster", "status")
             if number == 2:
                 await check_mixed_nodes(old=nodes[2], new=first)
+        await first.call("store", "takeover")
         await first.call("function", "pause", "ship")
         assert (await nodes[2].ask("move", "--contains", "echo 1", "--to", "other"))["changed"] == 1
         assert await nodes[2].call("sandbox", "exec", "report", "--", "cat", "file") == "kept\n"

@@ -24,6 +24,8 @@ class Feature(enum.StrEnum):
     """Jobs can have this option. An older node could not read their specs."""
     TOPICS = "topics"
     """Topics carry Celery's commands and events. An older leader could not keep them."""
+    STORE_GUARDS = "store_guards"
+    """A store can be paused, and owns its blobs. An older node would delete them whichever store is the owner."""
 
 
 FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
@@ -35,6 +37,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.BULK_CHANGES: (0, 6),
     Feature.WAIT_FOR_QUOTA: (0, 6),
     Feature.TOPICS: (0, 6),
+    Feature.STORE_GUARDS: (0, 7),
 }
 """The major and minor version that introduced each feature."""
 

@@ -56,7 +56,8 @@ async def exposed(api: Api) -> tuple[set[str], str]:
 
 
 async def test_the_alerts_name_metrics_that_exist(api: Api) -> None:
-    names, _ = await exposed(api)
+    names, text = await exposed(api)
+    names |= set(re.findall(r"^# TYPE (blixard_certificate_\w+)", text, re.MULTILINE))  # It has no sample without TLS.
     rules = msgspec.yaml.decode((MONITORING / "alerts.yaml").read_bytes(), type=RuleFile).groups[0].rules
     assert len(rules) > 3
     for rule in rules:

@@ -2193,7 +2193,7 @@ WHERE j.cancel_requested_at IS NOT NULL AND NOT k.is_cancelled_by_parent
     );
 
 -- From 0085_store_facts.sql
--- What the store knows about itself, such as the time of its last backup. The code defines a fixed set of names.
+-- What the store knows about itself, such as whether it is paused. The code defines a fixed set of names.
 -- A restore may already have created this table.
 CREATE TABLE store_facts (
     name TEXT NOT NULL PRIMARY KEY,

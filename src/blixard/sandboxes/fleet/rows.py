@@ -486,8 +486,6 @@ class SandboxRows:
 
     async def clean_up(self, select: Callable[[SandboxRow], bool]) -> None:
         """Delete old rows. Among the selected sandboxes, record lost runs, warn before expiry, and end expired ones."""
-        if await self._plane.hold.is_held():  # The sandbox host also calls this, outside the maintenance loop.
-            return
         if not await self._plane.pruning_gate.is_open():  # The local holder calls this outside of maintenance.
             return
         for namespace in await self._table.list_namespaces():

@@ -40,5 +40,5 @@ def _load_seed(path: Path, database: Path) -> bytes:
             write_private(path, secrets.token_bytes(16), replace=False)
         owner = database.stat()
         with contextlib.suppress(OSError):  # A command run by root must not lock the service out.
-            os.chown(path, owner.st_uid, owner.st_gid)
+            os.lchown(path, owner.st_uid, owner.st_gid)
     return path.read_bytes()

@@ -73,6 +73,12 @@ def test_uninstall_leaves_a_users_files(tmp_path, monkeypatch):
     assert not list(data.iterdir())
 
 
+def test_uninstall_knows_a_servers_files(site, tmp_path):
+    data = site.serve("server").data_dir
+    assert run(data, "backup", "--keep", "1", str(tmp_path / "backups")).returncode == 0
+    assert list(find_strangers(data, IN_DATA)) == []
+
+
 @pytest.mark.parametrize("archive", RELEASED, ids=lambda path: path.name)
 def test_uninstall_knows_released_directories(tmp_path, archive):
     with tarfile.open(archive) as files:

@@ -86,7 +86,7 @@ async def _is_pruning_held(call: Call[None]) -> bool:
 
 
 async def resume_store(call: Call[None]) -> routes.ResumeStoreReply:
-    if await call.plane.hold.is_held():  # A waiting worker would claim the overdue jobs before the next pass.
+    if await call.plane.hold.exists():  # A waiting worker would claim the overdue jobs before the next pass.
         await call.plane.maintenance.expire_now()
     return routes.ResumeStoreReply(was_paused=await call.plane.hold.resume())
 

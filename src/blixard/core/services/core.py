@@ -140,7 +140,7 @@ def make_core(
         replication=replication,
         changes=ChangeNotifier(database),
         disk=DiskSpaceService(database, cluster, config.data_dir, config.disk_reserve),
-        hold=StoreHold(repositories.store_facts, guard_alerts),
+        hold=StoreHold(repositories.store_facts, guard_alerts, clock, config.pruner),
         placement=placement,
         limits=LimitService(repositories.limits, repositories.jobs, placement, clock, config.unsized_mb),
         dependency_resolver=DependencyResolver(repositories.dependencies, clock),

@@ -244,3 +244,21 @@ async def test_backups_of_earlier_releases(stores, tmp_path, archive, is_paused)
     assert await plane.hold.is_held() == is_paused
     with pytest.raises(EventsGone):
         await read(plane, 1_000_000)
+
+
+@pytest.mark.parametrize("is_sent", [True, False])
+async def test_pruning_waits_for_webhooks_after_a_long_hold(stores, original, is_sent):
+    async with Receiver() as receiver:
+        await add(original, receiver.url, events=["submitted"])
+        await submit(original, 2)
+        restored = await stores.restore(original, is_paused=True)
+        stores.clock.advance(100 * DAY)
+        await resume_store(SimpleNamespace(plane=restored))
+        restarted = await stores.open(stores.paths[restored])
+        assert not await restarted.pruning_gate.is_open()
+        if is_sent:
+            await send(restarted)
+            assert len(receiver.messages) == 2
+        else:
+            stores.clock.advance(4 * DAY)
+        assert await restarted.pruning_gate.is_open()

@@ -3,24 +3,35 @@
 from __future__ import annotations
 
 from blixard.core.services.guards.alerts import GuardAlerts
-from blixard.core.storage.repositories.maintenance.store_facts import HOLD, StoreFactRepository
+from blixard.core.services.maintenance.config import DAY, PrunerConfig
+from blixard.core.storage.repositories.maintenance.store_facts import HOLD, RESUMED_AT, StoreFactRepository
+from blixard.domain.clock import Clock
 from blixard.errors import StorePaused
 
 PAUSED = "store is paused after a restore"
 RESUME = "review its jobs, schedules, webhooks and tokens, and then run `blixard store resume` as an owner"
+CATCH_UP = int(3 * DAY * 1e6)
+"""The longest that pruning waits for webhooks after a hold. A webhook that fails for this long is dead."""
 
 
 class StoreHold:
     """A hold starts only while no process uses the store. A store without one is therefore read only once."""
 
-    def __init__(self, facts: StoreFactRepository, alerts: GuardAlerts) -> None:
+    def __init__(self, facts: StoreFactRepository, alerts: GuardAlerts, clock: Clock, pruner: PrunerConfig) -> None:
         self._facts = facts
         self._alerts = alerts
+        self._clock = clock
+        self._retention = int(min(pruner.completed_retention, pruner.failed_retention, pruner.events_retention) * 1e6)
         self._is_released = False
+        self._has_caught_up = False
+
+    async def exists(self) -> bool:
+        """Return whether the store is paused, without raising the alert."""
+        return await self._facts.find(HOLD, bool) is not None
 
     async def is_held(self) -> bool:
         """Return whether the store is paused, and update the alert. Raises ``StoreUnavailable``."""
-        if not self._is_released and await self._facts.find(HOLD, bool) is None:
+        if not self._is_released and not await self.exists():
             self._is_released = True
             self._alerts.clear(StorePaused.code)
         if self._is_released:
@@ -31,6 +42,21 @@ class StoreHold:
         self._alerts.report(Trouble(code=StorePaused.code, text=text, unblock=RESUME))
         return True
 
+    async def holds_pruning(self) -> bool:
+        """Return whether the store is paused, or webhooks have yet to send events that have aged during a hold."""
+        if await self.is_held():
+            return True
+        if not self._has_caught_up:
+            self._has_caught_up = not await self._are_webhooks_behind()
+        return not self._has_caught_up
+
+    async def _are_webhooks_behind(self) -> bool:
+        resumed_at = await self._facts.find(RESUMED_AT, int)
+        if resumed_at is None or abs(self._clock.now() - resumed_at) > CATCH_UP:
+            return False
+        expiring_until = resumed_at + CATCH_UP - self._retention
+        return await self._facts.has_unsent_events(min(resumed_at, expiring_until))
+
     async def refuse(self, consequence: str) -> None:
         """Raise ``StorePaused`` if the store is paused."""
         if await self.is_held():
@@ -38,4 +64,6 @@ class StoreHold:
 
     async def resume(self) -> bool:
         """End the hold for all namespaces, and return whether there was one."""
+        if await self.exists():
+            await self._facts.put(RESUMED_AT, self._clock.now())
         return await self._facts.delete(HOLD)

@@ -15,6 +15,8 @@ ORIGIN = "origin"
 """The name of the fact ``Origin``. A store that was never copied by a command does not have it."""
 HOLD = "hold"
 """The name of the fact that is true from ``restore --paused`` until ``store resume``."""
+RESUMED_AT = "resumed_at"
+"""The name of the fact with the time at which the last hold ended."""
 
 
 class Origin(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,3 +43,7 @@ class StoreFactRepository(Repository):
     async def delete(self, name: str) -> bool:
         """Delete a fact, and return whether it was set."""
         return bool(await self._database.write(self._sql["delete_store_fact"], {"name": name}))
+
+    async def has_unsent_events(self, until: int) -> bool:
+        """Return whether an active webhook has yet to pass an event from this time or earlier."""
+        return bool(await self._database.read(self._sql["find_lagging_webhook"], {"until": until}))

@@ -24,7 +24,7 @@ class GuardAlerts:
     def report(self, alert: Trouble) -> None:
         """Raise an alert, or update its text without logging it again."""
         if alert.code not in self._active:
-            logger.warning("%s; %s", alert.text, alert.unblock)
+            logger.warning("%s; %s", alert.text, alert.unblock, extra={"is_alert": True})
         self._active[alert.code] = alert
 
     def clear(self, code: str) -> None:

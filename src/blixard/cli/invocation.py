@@ -108,6 +108,9 @@ class Invocation:
         from blixard.client.opening import create_client
         from blixard.telemetry import defer_logging_setup
 
+        is_server_implicit = self.is_remote and not self.overrides.get("server.url")
+        if is_server_implicit and self.overrides.get("storage.data_dir") and not self.is_completing:
+            note("warning: server.url is set, so this acts on that server; to use --data-dir, set BLIXARD_SERVER=''")
         log = self.config.settings.log
         # Commands print their own messages, so only warnings and errors are logged by default.
         defer_logging_setup("debug" if self.verbose else "warning", log.format)

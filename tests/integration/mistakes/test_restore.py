@@ -134,7 +134,7 @@ async def test_review_before_resuming(host, url):
 @pytest.mark.parametrize("source", ["directory", pytest.param("backup", marks=pytest.mark.release)])
 async def test_staging_copy(host, url, source):
     host.unit["BLIXARD_WEBHOOKS__ALLOW_PRIVATE"] = host.variables["BLIXARD_WEBHOOKS__ALLOW_PRIVATE"] = "true"
-    (export, from_backup), (in_place,), defuse = Section("backup.md", "Make a staging copy").blocks
+    (*exports, from_backup), (in_place,), defuse = Section("backup.md", "Make a staging copy").blocks
     staging = host.locate("/srv/staging")
     async with Receiver() as receiver:
         await host.run(
@@ -142,7 +142,7 @@ async def test_staging_copy(host, url, source):
         )
         await host.run("blixard submit --id charge --at-most-once -- true")
         await host.run(f"cp -a {host.data_dir} /srv/staging" if source == "directory" else "blixard backup monday")
-        await host.follow([export, in_place if source == "directory" else from_backup])
+        await host.follow([*exports, in_place if source == "directory" else from_backup])
         host.unit[DATA_DIR] = staging
         await host.start()
         async with httpx.AsyncClient(base_url=url, timeout=PATIENCE) as http:

@@ -168,13 +168,13 @@ def restore(
     invocation = ctx.obj
     from blixard.core.storage.recovery.backup import (
         DATABASE,
-        MANIFEST,
         count_encrypted,
         list_blob_references,
         read_repeats,
         restore_backup,
     )
     from blixard.core.storage.sealing import KEY_FILE
+    from blixard.core.storage.sqlite.existing import MANIFEST
 
     settings = _local_settings(invocation)
     data_dir = settings.storage.data_dir.expanduser().absolute()
@@ -189,6 +189,8 @@ def restore(
         blobs = len(manifest.blobs)
         age = max(0, round(time.time() - manifest.made_at / 1e6))
     repeats = read_repeats(database)
+    if invocation.is_remote:
+        note("warning: server.url is set, so other commands act on that server; for this store, set BLIXARD_SERVER=''")
     if not (settings.secrets.key or settings.secrets.key_file or (data_dir / KEY_FILE).exists()):
         _warn_missing_key(data_dir, count_encrypted(database))
     if as_json:
@@ -221,9 +223,25 @@ def _pause_in_place(data_dir: Path, *, pins_sandboxes: bool) -> int:
             hint=f"run `blixard --data-dir {data_dir} backup DIR`, and restore that backup with --paused",
         )
     check_not_used(data_dir)
+    _check_links(database)
     jobs = pause_copy(database, pins_sandboxes=pins_sandboxes)
     (data_dir / SEED_FILE).unlink(missing_ok=True)  # A disk snapshot has its original's ID.
     return jobs
+
+
+def _check_links(database: Path) -> None:
+    """Refuse a database that a copy may share with its original, and warn of such directories."""
+    if database.is_symlink() or database.stat().st_nlink > 1:
+        raise ConfigError(
+            f"{database} is a link, so this could pause the original too",
+            hint=f"run `blixard --data-dir {database.parent} backup DIR`, and restore that backup with --paused",
+        )
+    for path in map(database.with_name, ("blobs", "logs", "boxes")):
+        if path.is_symlink():
+            note(
+                f"warning: {path} is a link to {path.resolve()}; if the original uses that directory, replace the link "
+                "with a copy, or each store will delete the other's files"
+            )
 
 
 def _print_repeats(repeats: Repeats, age: int | None) -> None:
@@ -344,10 +362,10 @@ def _rescue(invocation: Invocation, settings: Settings, places: list[Path], targ
 
 def _open_blobs(data_dir: Path, settings: Settings) -> BlobStore:
     from blixard.core.services.guards.blob_location import check_url_not_missing
-    from blixard.infrastructure import open_blob_store
+    from blixard.infrastructure import open_store_blobs
 
     check_url_not_missing(data_dir, settings.storage.blob_url)
-    return open_blob_store(settings.storage.blob_url or data_dir / "blobs")
+    return open_store_blobs(data_dir, settings.storage.blob_url)
 
 
 def _summarize(problems: list[str]) -> str:
@@ -393,13 +411,13 @@ async def _verify_all(places: list[Path], settings: Settings) -> list[VerifyResu
 async def _verify(place: Path, settings: Settings) -> VerifyResult:
     from blixard.core.storage.files.logs import check_logs
     from blixard.core.storage.recovery.backup import (
-        MANIFEST,
         check_blob,
         check_database,
         check_outputs,
         list_blob_references,
         verify_backup,
     )
+    from blixard.core.storage.sqlite.existing import MANIFEST
     from blixard.core.storage.sqlite.lost_wal import LOSS, REMEDY, has_lost_writes
     from blixard.core.storage.sqlite.wal import check_wal
 

@@ -131,6 +131,8 @@ class ObjectBlobStore:
         self.shared_url = shared_url
         self.track_use: Callable[[], contextlib.AbstractAsyncContextManager[None]] = contextlib.nullcontext
         """Surrounds each upload and each call of ``ensure``."""
+        self.unmoved: LocalBlobStore | None = None
+        """Serves the blobs that no server has moved here yet, as after a restore."""
         self._store = store
         self._for_large = for_large or store
         self._max_bytes = max_bytes
@@ -200,6 +202,10 @@ class ObjectBlobStore:
         return b"".join([chunk async for chunk in self.read(digest)])
 
     async def read(self, digest: str, part: range | None = None) -> AsyncIterator[bytes]:
+        if self.unmoved is not None and await self._stat_unmoved(digest):
+            async for chunk in self.unmoved.read(digest, part):
+                yield chunk
+            return
         if part is not None:
             async for chunk in self._read_chunks(digest, part):
                 yield chunk
@@ -251,6 +257,20 @@ class ObjectBlobStore:
         return await self.open_path(digest)
 
     async def stat(self, digest: str) -> BlobInfo:
+        try:
+            return await self.stat_object(digest)
+        except BlobNotFound:
+            if found := await self._stat_unmoved(digest):
+                return found
+            raise
+
+    async def _stat_unmoved(self, digest: str) -> BlobInfo | None:
+        with contextlib.suppress(BlobNotFound, StoreUnavailable):
+            return await self.unmoved.stat(digest) if self.unmoved else None
+        return None
+
+    async def stat_object(self, digest: str) -> BlobInfo:
+        """Return a blob's size and time. Raises ``BlobNotFound`` unless it is in the object store itself."""
         with _translate_errors(digest):
             found = await self._watch(obstore.head_async(self._store, _object_key(digest)))
         stored = found["last_modified"]
@@ -265,12 +285,12 @@ class ObjectBlobStore:
             return await self._renew(digest)
 
     async def _renew(self, digest: str) -> BlobInfo:
-        found = await self.stat(digest)
+        found = await self.stat_object(digest)
         if not _needs_renewal(dt.datetime.fromtimestamp(found.stored_at / 1_000_000, dt.UTC)):
             return found
         with _translate_errors(digest):
             await self._watch(obstore.put_async(self._store, f"{_RENEWED}/{digest}", b""))
-        return await self.stat(digest)  # The blob may have just been garbage-collected.
+        return await self.stat_object(digest)  # The blob may have just been garbage-collected.
 
     async def delete(self, digest: str) -> None:
         for key in (_object_key(digest), f"{_RENEWED}/{digest}"):
@@ -358,7 +378,7 @@ async def move_blobs(directory: Path, store: ObjectBlobStore) -> int:
     local, count = LocalBlobStore(directory), 0
     async for digest in local.list_digests():
         try:
-            await store.stat(digest)
+            await store.stat_object(digest)
         except BlobNotFound:
             await store.put(await local.get(digest))
         count += 1

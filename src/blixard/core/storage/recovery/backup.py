@@ -26,7 +26,7 @@ from blixard.core.storage.recovery.restart import Repeats, count_repeats, disown
 from blixard.core.storage.recovery.table_digests import digest_tables
 from blixard.core.storage.sealing import KEY_FILE
 from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake, omit_local_sandboxes
-from blixard.core.storage.sqlite.existing import open_existing
+from blixard.core.storage.sqlite.existing import MANIFEST, MANIFEST_CHECKSUM, open_existing
 from blixard.core.storage.sqlite.sqlite_errors import translate_error
 from blixard.domain.job_io.standard_input import INPUT_LOG
 from blixard.errors import (
@@ -47,8 +47,6 @@ FORMAT = 1
 DATABASE = "blixard.db"
 BLOBS = "blobs"
 LOGS = "logs"
-MANIFEST = "manifest.json"
-MANIFEST_CHECKSUM = "manifest.sha256"
 PARTIAL = ".partial"
 _OWN_PREFIXES = (DATABASE, BLOBS, LOGS, MANIFEST, MANIFEST_CHECKSUM, KEY_FILE)
 """Prefixes of the file names in an unfinished backup or data directory."""
@@ -325,9 +323,11 @@ def read_manifest(backup: Path) -> BackupManifest:
             raise ConfigError(
                 f"{error.filename} cannot be read: {error.strerror}", hint=recovery_hint(backup)
             ) from error
-        raise ConfigError(
-            f"{backup} is not a backup: {error.strerror}", hint="specify a directory created by `blixard backup`"
-        ) from error
+        hint = "specify a directory created by `blixard backup`"
+        with suppress(OSError):
+            if inside := [path.parent for path in backup.glob(f"*/{MANIFEST_CHECKSUM}") if not path.parent.suffix]:
+                hint += f", such as {max(inside)}"
+        raise ConfigError(f"{backup} is not a backup: {error.strerror}", hint=hint) from error
     if seal != [hashlib.sha256(text).hexdigest()]:
         raise ConfigError(
             f"{backup / MANIFEST} is corrupt: its digest does not match {MANIFEST_CHECKSUM}",

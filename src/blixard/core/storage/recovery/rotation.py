@@ -22,13 +22,12 @@ from blixard.core.storage.recovery.backup import (
     BLOBS,
     DATABASE,
     LOGS,
-    MANIFEST,
-    MANIFEST_CHECKSUM,
     PARTIAL,
     BackupManifest,
     verify_backup,
 )
 from blixard.core.storage.recovery.backup_records import SERIES, read_record, write_record
+from blixard.core.storage.sqlite.existing import MANIFEST, MANIFEST_CHECKSUM
 from blixard.errors import Conflict, StoreDamaged
 from blixard.filesystem import sync_path, translate_os_errors
 

@@ -11,6 +11,8 @@ import apsw
 from blixard.errors import ConfigError, StoreUnavailable
 
 PAGE = 4096
+MANIFEST = "manifest.json"
+MANIFEST_CHECKSUM = "manifest.sha256"
 _BUSY_MILLISECONDS = 5_000
 
 
@@ -59,6 +61,16 @@ def check_not_lost(path: Path) -> None:
                 "`blixard --data-dir NEW restore BACKUP`. To start without the old data, use another data directory, "
                 "or move this one aside"
             ),
+        )
+
+
+def check_not_backup(path: Path) -> None:
+    """Raise ``ConfigError`` if the database belongs to a backup that has never been opened as a store."""
+    is_backup = all(os.path.lexists(path.with_name(name)) for name in (MANIFEST, MANIFEST_CHECKSUM, path.name))
+    if is_backup and not path.with_name(f"{path.name}-turn").exists():
+        raise ConfigError(
+            f"{path.parent} is a backup, and could no longer be restored if it were used as a data directory",
+            hint=f"use a copy: blixard --data-dir NEW restore --paused {path.parent}",
         )
 
 

@@ -132,7 +132,7 @@ class Ownership:
             return True
         for digest in self._first_references:
             with contextlib.suppress(BlobNotFound):
-                await self._blobs.stat(digest)
+                await self._blobs.stat_object(digest)
                 return True
         return False
 

@@ -1,0 +1,77 @@
+"""Drills, staging copies and backups that still lead to their original."""
+
+import json
+
+import pytest
+
+from tests.support.manual import Section
+from tests.support.runbooks import DATA_DIR, open_site
+
+
+@pytest.fixture
+async def host(tmp_path_factory):
+    async with open_site(tmp_path_factory) as site:
+        host = await site.add()
+        host.variables[DATA_DIR] = str(host.data_dir)
+        await host.run("mkdir code && cd code && echo 'print(1)' > job.py && blixard submit --id kept job.py")
+        await host.run("blixard backup monday")
+        yield host
+
+
+async def test_staging_in_a_shell_that_is_set_up_for_production(host, port):
+    host.unit["BLIXARD_SERVER__PORT"] = str(port)
+    await host.start()
+    await host.run("blixard submit --id later --delay 1h -- true")
+    store_id = json.loads(await host.run("blixard status --json"))["cluster"]["store_id"]
+    production = {"BLIXARD_SERVER": f"http://127.0.0.1:{port}", "BLIXARD_STORAGE__ID": store_id}
+    host.variables |= production
+    await host.follow([*Section("backup.md", "Make a staging copy").blocks[0], "blixard cancel --all --yes"])
+    host.variables |= production
+    assert "later" in await host.run("blixard jobs --state waiting")
+    for command in ("restore --paused monday", "jobs"):
+        assert "server.url is set" in (await host.attempt(f"blixard --data-dir drill {command}"))[2]
+
+
+async def test_a_backup_is_not_opened_as_a_store(host):
+    _, _, error = await host.attempt("blixard --data-dir monday jobs")
+    await host.run("blixard verify monday")
+    assert "restore --paused" in error
+    # Earlier releases opened it, and it may have been in service since.
+    await host.run(f"cp monday/manifest.* {host.data_dir} && blixard jobs")
+
+
+async def test_restored_blobs_are_readable_before_a_server_uploads_them(host, port):
+    host.variables[DATA_DIR] = str(host.home / "new")
+    host.variables["BLIXARD_STORAGE__BLOB_URL"] = f"file://{host.home}/bucket"
+    await host.run("mkdir bucket && blixard restore monday")
+    await host.run("blixard verify && blixard backup tuesday && blixard wait kept")
+    host.unit |= host.variables | {"BLIXARD_SERVER__PORT": str(port)}
+    await host.start()
+    await host.run("rm -r new/blobs.moved-* && blixard verify")
+
+
+@pytest.mark.parametrize("option", ["--link", "--symbolic-link"])
+async def test_a_linked_database_is_not_paused(host, option):
+    await host.run(f"cp -a {option} {host.data_dir} copy")
+    _, _, error = await host.attempt("blixard --data-dir copy restore --paused copy")
+    assert "paused" not in await host.run("blixard why kept")
+    assert "is a link" in error
+
+
+async def test_linked_blobs_are_reported(host):
+    await host.run(f"cp -a {host.data_dir} copy && rm -r copy/blobs && ln -s {host.data_dir}/blobs copy")
+    code, _, error = await host.attempt("blixard --data-dir copy restore --paused copy")
+    assert code == 0
+    assert "copy/blobs is a link" in error
+
+
+async def test_a_directory_of_backups_names_one(host):
+    assert "such as monday" in (await host.attempt("blixard --data-dir new restore ."))[2]
+
+
+async def test_commands_print_alerts_as_text(host):
+    await host.run(f"blixard restore --paused {host.data_dir}")
+    assert (await host.attempt("blixard why kept"))[2].startswith("warning: The store is paused")
+    _, _, error = await host.attempt("BLIXARD_LOG__FORMAT=json blixard why kept")
+    assert json.loads(error)["level"] == "warning"
+    assert await host.attempt("blixard store resume") == (0, "resumed the store\n", "")

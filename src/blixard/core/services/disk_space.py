@@ -30,7 +30,10 @@ FREE_PAGES_FRACTION = 4
 """Maintenance shrinks the database if more than its size divided by this is unused. New jobs soon reuse less."""
 SHRINK_SECONDS = 10.0
 """How long a request to prune shrinks the database. Maintenance does the rest."""
-REMEDY = "delete finished jobs with `blixard prune --unused ID`, shorten their retention, or free up disk space"
+REMEDY = (
+    "delete finished jobs with `blixard prune --unused ID`, shorten their retention and run `blixard prune`, or free "
+    "up disk space"
+)
 RESERVED_INODES = 1_000
 LOW_INODES = 10_000
 INODE_REMEDY = "delete other files on that disk (see `df -i`), or finished jobs with `blixard prune --unused ID`"

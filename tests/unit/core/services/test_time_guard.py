@@ -246,6 +246,28 @@ async def test_restarts_never_extend_a_delay(host, downtime, periods, rest):
     assert await host.prunes() != is_first_outage
 
 
+@pytest.mark.parametrize(("downtime", "step"), [(2 * DAY, 0), (0, 2 * HOUR)])
+async def test_an_unfinished_delay_does_not_excuse_a_wrong_start(host, downtime, step):
+    host.clock.advance(downtime)
+    await host.start()
+    await host.jump(step)
+    host.clock.jump(20 * DAY)
+    await host.start()
+    assert not await host.prunes()
+
+
+async def test_a_write_with_the_wrong_time_does_not_excuse_a_wrong_start(host):
+    host.clock.jump(YEAR)
+    await submit(host.build())
+    for _ in range(2):
+        await host.start()
+        assert not await host.prunes()
+        await host.run_job()
+        await host.jump(-YEAR)
+        await host.wait(2 * HOUR)
+        host.clock.jump(YEAR)
+
+
 async def test_an_idle_server_restarts_without_a_delay(host):
     await host.run_job()
     await host.wait(30 * DAY)

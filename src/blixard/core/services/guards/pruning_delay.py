@@ -26,11 +26,12 @@ Periods = dict[str, float]
 
 
 class Delay(msgspec.Struct, frozen=True):
-    """``periods`` are the shorter periods that apply afterwards, if those are the reason."""
+    """Depending on the reason, ``periods`` are the shorter periods that apply afterwards, or ``downtime`` is set."""
 
     until: int
     reason: str
     periods: Periods = {}
+    downtime: int = 0
 
     def is_from_future(self, now: int) -> bool:
         """Return whether the clock has been set back since the delay began."""
@@ -65,19 +66,22 @@ class PruningDelay:
         """Check the store before this process runs jobs. Long breaks are normal in embedded mode, and delay nothing."""
         with contextlib.suppress(Unavailable):
             record = await self._load()
-            # Pruning gets a turn after each delay, or a server that runs briefly every week would never prune.
-            if is_server and (record is None or record.for_time is None):
+            if is_server:
                 await self._check_downtime(record)
             is_standalone = self._core.database.staleness() is None
             if is_standalone and (is_server or record is None):
                 await self.update()
 
     async def _check_downtime(self, record: PruningRecord | None) -> None:
-        written_at = max(await self._repositories.clock.find_last_write(), record.written_at if record else 0)
+        # Jobs and sessions may have been written with the same wrong time, whereas the record follows a correction.
+        written_at = record.written_at if record else await self._repositories.clock.find_last_write()
         now = self._clock.now()
-        if written_at and now - written_at > LARGE_STEP:
-            downtime = format_duration((now - written_at) / SECOND)
-            self._new_delay = Delay(now + DELAY, f"the server started {downtime} after the store's last write")
+        downtime = now - written_at
+        # A similar break does not renew an unfinished delay, or a server run briefly every week would never prune.
+        previous = record.for_time.downtime if record and record.for_time else 0
+        if written_at and downtime > max(LARGE_STEP, 2 * previous):
+            reason = f"the server started {format_duration(downtime / SECOND)} after the store's last write"
+            self._new_delay = Delay(now + DELAY, reason, downtime=downtime)
             self._clock.may_be_ahead = True
 
     def begin_after_step(self, step: ClockStep) -> None:

@@ -223,6 +223,7 @@ class DirectoryLink(Link):
         has_worker = has_preforked()  # preforked for this process's only job
         return self._injected_factory or ProductionInfrastructureFactory(
             self._settings,
+            is_client=True,
             is_brief=has_worker or self._mode is ClientMode.BLOCKING,
             # The child worker opens the store too, so no process may lock it exclusively.
             reads_full_disk=self._mode is not ClientMode.LONG_LIVED and not has_worker,
@@ -278,9 +279,10 @@ class DirectoryLink(Link):
         config = build_program_config(self._settings, submitter=submitter.id, namespace=self._namespace)
         grace = self._settings.server.shutdown_grace
         self._child = child = ChildWorker(config, stop_seconds=grace + STOP_MARGIN_SECONDS)
-        supervisor = EmbeddedJobSupervisor(plane, self._namespace, submitter, child, self._data_dir / "blixard.db")
+        supervisor = EmbeddedJobSupervisor(plane, self._namespace, submitter, child, self._settings.storage)
         self._opened.push_async_callback(self._stop, child, plane, submitter, supervisor)
         if has_preforked():  # Let the worker start up while the job is being submitted.
+            supervisor.check_blobs()
             submitter.acquire()
             child.start()
         self._watching = asyncio.create_task(self._watch_for_server(submitter), name="watch for a server")

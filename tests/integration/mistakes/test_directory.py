@@ -13,6 +13,7 @@ import pytest
 
 from blixard.client.embedded import EmbeddedClient
 from blixard.config.settings import Settings
+from blixard.errors import ConfigError
 from tests.integration import serve_rig
 from tests.migrated_store import prepare_data_dir
 from tests.support.processes import run
@@ -159,10 +160,10 @@ async def test_jobs_wait_for_the_key(host, is_wrong):
     await host.run("mv $D/secret.key kept.key")
     if is_wrong:
         await host.run("umask 077 && head -c 32 /dev/urandom | base64 > $D/secret.key")
+    await host.start()
     code, out, _ = await host.attempt("blixard verify")
     assert code == 1
     assert "secret.key" in out
-    await host.start()
     await host.blixard("submit --id waits --secret API_KEY job.py")
 
     async def is_waiting():
@@ -174,6 +175,21 @@ async def test_jobs_wait_for_the_key(host, is_wrong):
     assert (host.data_dir / "secret.key").exists() == is_wrong
     await host.run("mv kept.key $D/secret.key && blixard wait waits")
     assert await list_alerts(host) == []
+
+
+async def test_verify_only_warns_if_the_key_may_be_external(host):
+    await host.run("blixard secret set API_KEY <<< desserts && rm $D/secret.key")
+    code, _, err = await host.attempt("blixard verify")
+    assert code == 0
+    assert "secret.key" in err
+
+
+async def test_embedded_wait_ends_without_the_key(host):
+    await host.run("blixard secret set API_KEY <<< desserts && mv $D/secret.key kept.key")
+    await host.blixard("submit --id waits --secret API_KEY job.py")
+    _, _, err = await host.attempt("blixard wait waits --timeout 40")
+    assert "cannot run here: the encryption key" in err
+    await host.run("mv kept.key $D/secret.key && blixard wait waits")
 
 
 async def test_prune_inherits_the_retention(host):
@@ -200,6 +216,12 @@ async def test_missing_blob_url(host):
         code, _, err = await host.attempt(command)
         assert code != 0
         assert f"{BLOB_URL}={host.unit[BLOB_URL]}" in err
+    await host.run("blixard status && blixard token list && blixard submit --id later job.py")
+    assert (await host.attempt("blixard run --id refused job.py"))[0] == 2
+    assert sorted(list_jobs(host.data_dir)) == ["later", "waits"]
+    async with EmbeddedClient(Settings.model_validate({"storage": {"data_dir": str(host.data_dir)}})) as client:
+        with pytest.raises(ConfigError, match="blob_url"):
+            await client.wait(["later"], wait=30)
     await host.run("cp -rT bucket $D/blobs")
     del host.unit[BLOB_URL]
     await host.start()

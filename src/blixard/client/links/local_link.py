@@ -19,6 +19,7 @@ from blixard.errors import InvalidRequest, NotSupportedHere
 from blixard.protocol.events import EVENT_STREAM, EventFilter, StreamEvent
 from blixard.protocol.jobs import GraphRequest, SubmitRequest, WhyView
 from blixard.protocol.transport.decoding import round_trip_request
+from blixard.protocol.troubles import KEY_MISSING
 
 if TYPE_CHECKING:
     from blixard.protocol.transport.port_streams import ClientStream
@@ -165,8 +166,19 @@ class LocalLink(Link):
             if found.has_news or seconds <= 0:
                 return found
             if (job_id := await self._plane.queries.find_first(self._namespace, ids)) is not None:
-                _check_runnable(await self._plane.queries.why(self._namespace, job_id))
+                view = await self._plane.queries.why(self._namespace, job_id)
+                _check_runnable(view)
+                await self._check_key(view)
             step *= 2  # On a busy host, the worker may not have reported its capabilities yet.
+
+    async def _check_key(self, view: WhyView) -> None:
+        """End a wait for a missing key, since no server reports it to an operator."""
+        reason = next((reason for reason in view.reasons if reason.code == KEY_MISSING), None)
+        if reason is None:
+            return
+        await self._plane.check_directory()  # The key may be back since the job's last attempt.
+        if any(alert.code == KEY_MISSING for alert in self._plane.guard_alerts.list_active()):
+            raise NotSupportedHere(f"job {view.id} cannot run here: {reason.text}", hint=reason.unblock)
 
 
 def _get_submissions(body: msgspec.Struct) -> Sequence[SubmitRequest]:

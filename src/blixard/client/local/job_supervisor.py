@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from blixard.client.local.submitter import Submitter
+from blixard.config.settings import StorageSettings
 from blixard.core.services.control_plane import ControlPlane
-from blixard.errors import StoreGone
+from blixard.core.services.guards.blob_location import check_url_not_missing
+from blixard.errors import BlixardError, StoreGone
 from blixard.execution.worker.processes.child import ChildWorker
 
 ADOPT_INTERVAL_SECONDS = 1.0
@@ -19,20 +21,19 @@ R = TypeVar("R")
 
 
 class EmbeddedJobSupervisor:
-    """Keeps the child worker alive while the client waits, and adopts jobs that no other worker would run.
-
-    ``store`` is the database file, which could be deleted while it is open.
-    """
+    """Keeps the child worker alive while the client waits, and adopts jobs that no other worker would run."""
 
     def __init__(
-        self, plane: ControlPlane, namespace: str, submitter: Submitter, child: ChildWorker, store: Path
+        self, plane: ControlPlane, namespace: str, submitter: Submitter, child: ChildWorker, storage: StorageSettings
     ) -> None:
         self._plane = plane
         self._namespace = namespace
         self._submitter = submitter
         self._child = child
-        self._store = store
-        self._file_identity = _file_identity(store)
+        self._storage = storage
+        self._has_blobs = False
+        self._store = storage.data_dir / "blixard.db"
+        self._file_identity = _file_identity(self._store)
         self._last_adopted: tuple[Sequence[str], float] = ((), 0.0)
         """The most recently checked jobs or batches, and the monotonic time of their next check."""
 
@@ -41,6 +42,11 @@ class EmbeddedJobSupervisor:
 
         Raises ``StoreGone`` if the data directory is deleted, and ``WorkerError`` if no worker can be kept alive.
         """
+        try:
+            self.check_blobs()
+        except BlixardError:
+            waiting.close()
+            raise
         task = asyncio.create_task(self._child.supervise(waiting), name="wait for jobs")
         adopting = asyncio.create_task(self._adopt_orphans(ids), name="care for jobs")
         try:
@@ -62,6 +68,12 @@ class EmbeddedJobSupervisor:
             await self._plane.adoption.adopt(self._namespace, ids, self._submitter.acquire())
             self._last_adopted = (ids, time.monotonic() + ADOPT_INTERVAL_SECONDS)
             await asyncio.sleep(ADOPT_INTERVAL_SECONDS)
+
+    def check_blobs(self) -> None:
+        """Raise ``ConfigError`` if jobs would fail because the server's ``storage.blob_url`` is not set."""
+        if not self._has_blobs:
+            check_url_not_missing(self._storage.data_dir, self._storage.blob_url)
+            self._has_blobs = True
 
     def check_store(self) -> None:
         """Raise ``StoreGone`` if the data directory is not the one that was opened."""

@@ -448,9 +448,10 @@ async def _verify(place: Path, settings: Settings) -> VerifyResult:
 
 
 def _check_keys(data_dir: Path, database: Path, settings: Settings) -> list[str]:
-    from blixard.config.recorded import has_external_key, read_recorded
+    from blixard.config.recorded import RECORD_NAME, has_external_key, read_recorded
     from blixard.core.services.guards.keys import REMEDY, describe_missing_keys, find_missing_keys
     from blixard.core.storage.recovery.key_check import count_sealed
+    from blixard.core.storage.sealing import KEY_FILE
     from blixard.infrastructure import ProductionInfrastructureFactory
 
     if read_recorded(data_dir).has_external_key and not has_external_key(settings):
@@ -459,7 +460,13 @@ def _check_keys(data_dir: Path, database: Path, settings: Settings) -> list[str]
     storage = settings.storage.model_copy(update={"data_dir": data_dir})
     keys = ProductionInfrastructureFactory(settings.model_copy(update={"storage": storage})).create_key_source()
     missing = find_missing_keys(count_sealed(database), keys)
-    return [f"{describe_missing_keys(missing)}; {REMEDY}"] if missing else []
+    if not missing:
+        return []
+    problem = f"{describe_missing_keys(missing)}; {REMEDY}"
+    if has_external_key(settings) or (data_dir / KEY_FILE).exists() or (data_dir / RECORD_NAME).exists():
+        return [problem]
+    note(problem)  # After a restore or an upgrade, nothing says whether the server has its key in a setting.
+    return []
 
 
 def _compare(databases: list[Path]) -> list[str]:

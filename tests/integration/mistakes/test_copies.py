@@ -36,6 +36,9 @@ async def test_a_backup_is_not_opened_as_a_store(host):
     _, _, error = await host.attempt("blixard --data-dir monday jobs")
     await host.run("blixard verify monday")
     assert "restore --paused" in error
+    code, _, warning = await host.attempt("cp -r monday copy && blixard --data-dir copy job kept")
+    assert code == 0
+    assert "was a backup" in warning
     # Earlier releases opened it, and it may have been in service since.
     await host.run(f"cp monday/manifest.* {host.data_dir} && blixard jobs")
 

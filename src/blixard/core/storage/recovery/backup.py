@@ -40,7 +40,7 @@ from blixard.errors import (
     StoreUnavailable,
     is_disk_full,
 )
-from blixard.filesystem import make_private_directory, sync_path, sync_tree
+from blixard.filesystem import identify_file, make_private_directory, sync_path, sync_tree
 from blixard.locks import is_free
 
 FORMAT = 1
@@ -85,6 +85,7 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     - ``commit``: the last commit that the cluster node had applied, or None for a single host.
     - ``missing``: referenced blobs that could not be copied.
     - ``inputs``: empty in backups made by earlier releases.
+    - ``file_identity``: tells the database file from its copies. Empty before release 0.7.
     """
 
     format: int
@@ -99,6 +100,7 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     blobs: list[BlobRecord]
     missing: list[str]
     inputs: list[InputRecord] = []
+    file_identity: str = ""
 
 
 async def make_backup(
@@ -136,6 +138,7 @@ async def _write_backup(
         blobs=records,
         missing=missing,
         inputs=inputs,
+        file_identity=identify_file(partial / DATABASE),
     )
     await asyncio.to_thread(_finalize_backup, partial, manifest, target)
     return manifest

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from pathlib import Path
 
 import apsw
+import msgspec
 
 from blixard.errors import ConfigError, StoreUnavailable
+from blixard.filesystem import identify_file
 
+_log = logging.getLogger(__name__)
 PAGE = 4096
 MANIFEST = "manifest.json"
 MANIFEST_CHECKSUM = "manifest.sha256"
@@ -65,13 +69,21 @@ def check_not_lost(path: Path) -> None:
 
 
 def check_not_backup(path: Path) -> None:
-    """Raise ``ConfigError`` if the database belongs to a backup that has never been opened as a store."""
+    """Raise ``ConfigError`` if the database belongs to a backup that has never been opened as a store.
+
+    A copy of a backup only causes a warning, because a recovery script may use it as a data directory.
+    """
     is_backup = all(os.path.lexists(path.with_name(name)) for name in (MANIFEST, MANIFEST_CHECKSUM, path.name))
-    if is_backup and not path.with_name(f"{path.name}-turn").exists():
-        raise ConfigError(
-            f"{path.parent} is a backup, and could no longer be restored if it were used as a data directory",
-            hint=f"use a copy: blixard --data-dir NEW restore --paused {path.parent}",
-        )
+    if not is_backup or path.with_name(f"{path.name}-turn").exists():
+        return
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        manifest = msgspec.json.decode(path.with_name(MANIFEST).read_bytes(), type=dict)
+        if manifest.get("file_identity") == identify_file(path):
+            raise ConfigError(
+                f"{path.parent} is a backup, and could no longer be restored if it were used as a data directory",
+                hint=f"use a copy: blixard --data-dir NEW restore --paused {path.parent}",
+            )
+    _log.warning("%s was a backup, and is now a data directory that `blixard restore` refuses", path.parent)
 
 
 def _is_empty(path: Path) -> bool:

@@ -255,6 +255,7 @@ async def test_pruning_waits_for_webhooks_after_a_long_hold(stores, original, is
         stores.clock.advance(100 * DAY)
         await resume_store(SimpleNamespace(plane=restored))
         restarted = await stores.open(stores.paths[restored])
+        assert "pruning_awaits_webhooks" in [alert.code for alert in await restarted.alerts.find("default")]
         assert not await restarted.pruning_gate.is_open()
         if is_sent:
             await send(restarted)
@@ -262,3 +263,4 @@ async def test_pruning_waits_for_webhooks_after_a_long_hold(stores, original, is
         else:
             stores.clock.advance(4 * DAY)
         assert await restarted.pruning_gate.is_open()
+        assert restarted.guard_alerts.list_active() == []

@@ -48,7 +48,18 @@ class StoreHold:
             return True
         if not self._has_caught_up:
             self._has_caught_up = not await self._are_webhooks_behind()
+            self._report_catch_up()
         return not self._has_caught_up
+
+    def _report_catch_up(self) -> None:
+        from blixard.protocol.troubles import PRUNING_AWAITS_WEBHOOKS, Trouble
+
+        if self._has_caught_up:
+            self._alerts.clear(PRUNING_AWAITS_WEBHOOKS)
+            return
+        text = "Automatic pruning waits up to three days for webhooks to send the events of the store's pause"
+        unblock = "wait, or find the failing one with `blixard webhook list` and run `blixard webhook remove NAME`"
+        self._alerts.report(Trouble(code=PRUNING_AWAITS_WEBHOOKS, text=text, unblock=unblock))
 
     async def _are_webhooks_behind(self) -> bool:
         resumed_at = await self._facts.find(RESUMED_AT, int)

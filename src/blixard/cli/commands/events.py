@@ -32,6 +32,7 @@ app = CommandGroup()
         "events --job job_01jd…",
         "events -f --sandboxes",
     ),
+    is_listing=True,
 )
 def events(
     ctx: Context,

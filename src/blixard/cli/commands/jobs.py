@@ -67,6 +67,7 @@ QueueFilter = Annotated[str | None, option(metavar="NAME", help="Filter by queue
         "jobs --tag nightly --all",
     ),
     shape=Shape.SECTIONED,
+    is_listing=True,
 )
 def jobs(
     ctx: Context,

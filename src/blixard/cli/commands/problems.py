@@ -27,6 +27,7 @@ BARS = " ▁▂▃▄▅▆▇█"
     help="List failed jobs grouped by error, most recent first. A group (a problem) contains jobs with the same name, "
     "error type and message, ignoring numbers and quoted text.",
     epilog=examples("problems", "problems --search PermissionError", "problems --ignored --json", "problems ignore 12"),
+    is_listing=True,
 )
 def problems(
     ctx: Context,

@@ -279,7 +279,12 @@ def _report_exit(program: ProgramView) -> int:
     return 1 if program.state is ProgramState.LOST or program.exit_code is None else program.exit_code
 
 
-@group.command(name="list", help="List sandboxes, newest first.", epilog=examples("sandbox list", "sandbox list --all"))
+@group.command(
+    name="list",
+    help="List sandboxes, newest first.",
+    epilog=examples("sandbox list", "sandbox list --all"),
+    is_listing=True,
+)
 def list_sandboxes(
     ctx: Context,
     everything: Annotated[bool, option("--all", "-a", help="Include recently deleted sandboxes.")] = False,

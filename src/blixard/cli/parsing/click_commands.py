@@ -188,10 +188,12 @@ def find_command(group: CommandGroup, name: str) -> click.Command | None:
 def build_command(name: str, declared: Command) -> click.Command:
     """Build a command for ``run_command``."""
     command = _CLASSES[declared.shape](name, **bind_function(declared.function), **declared.click_kwargs)
-    if declared.shape is not Shape.WORDS:  # A wrapper script's options for a job are commonly overridden by later ones.
-        for param in command.params:
-            if isinstance(param, Option) and not (param.multiple or param.is_flag):
-                param.on_conflict = _refuse_conflict if param.name in declared.filters else _warn_of_conflict
+    for param in command.params:
+        if isinstance(param, Option) and not (param.multiple or param.is_flag):
+            if param.name in declared.filters:
+                param.on_conflict = _refuse_conflict
+            elif declared.is_listing:
+                param.on_conflict = _warn_of_conflict
     return command
 
 

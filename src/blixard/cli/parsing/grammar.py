@@ -94,6 +94,8 @@ class Command(msgspec.Struct):
     click_kwargs: dict[str, Any]
     filters: tuple[str, ...] = ()
     """The parameters that select what the command changes. Conflicting values for one of them are an error."""
+    is_listing: bool = False
+    """Whether conflicting values cause a warning. Elsewhere, a later option overrides that of a wrapper script."""
 
 
 class CommandGroup:
@@ -107,12 +109,18 @@ class CommandGroup:
         """Callback that runs before each command in the group."""
 
     def command(
-        self, name: str | None = None, *, shape: Shape = Shape.PLAIN, filters: tuple[str, ...] = (), **click_kwargs: Any
+        self,
+        name: str | None = None,
+        *,
+        shape: Shape = Shape.PLAIN,
+        filters: tuple[str, ...] = (),
+        is_listing: bool = False,
+        **click_kwargs: Any,
     ) -> Callable[[F], F]:
         """Declare a command."""
 
         def register(function: F) -> F:
-            self.commands.append(Command(function, name, shape, click_kwargs, filters))
+            self.commands.append(Command(function, name, shape, click_kwargs, filters, is_listing))
             return function
 
         return register

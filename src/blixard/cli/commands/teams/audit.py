@@ -28,6 +28,7 @@ OWN_USER = "the server's user"
     "Logging starts when the first token is created. Each entry is written before the change is made and cannot be "
     "edited. Submissions are not logged, because each job records its submitter.",
     epilog=examples("audit", "audit --since 7d", "--namespace '*' audit -f --json", "audit --after 1200 --json"),
+    is_listing=True,
 )
 def audit(
     ctx: Context,

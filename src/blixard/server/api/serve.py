@@ -28,6 +28,7 @@ PRELOADED_MODULES = (
     "blixard.sandboxes.fleet.service",
     "blixard.sandboxes.request",
     "blixard.core.services",
+    "blixard.core.storage.recovery.backup_records",
     "blixard.core.storage.repositories",
     "blixard.execution.vm.control",
     "blixard.execution.vm.owner",

@@ -43,4 +43,5 @@ TRIED: dict[str, tuple[str, ...]] = {
     "audit": ("audit", "audit --after 0 --json"),
     "whoami": ("whoami",),
     "prune": ("prune",),
+    "store": ("store resume", "store takeover --yes"),
 }

@@ -23,8 +23,8 @@ from tests.year.rules import REST_DAYS, RULES
 from tests.year.simulation import DAYS, Year
 from tests.year.traffic import DAILY
 
-ALWAYS_EMPTY = {"intake"}
-"""Only earlier releases write to it."""
+ALWAYS_EMPTY = {"intake", "store_facts"}
+"""Only earlier releases write to the first. The second has one row for each of a few fixed names."""
 MAY_GROW = {
     "table queues": DAYS + 10,  # Pausing an unknown queue is an error, so names are kept.
     "table webhook_deliveries": 200,  # Each webhook keeps 100.

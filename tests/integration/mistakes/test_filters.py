@@ -72,6 +72,7 @@ def test_a_listing_warns(home, http):
     done = run(home, "jobs", "--json", "--tag", "customer:77", "--tag", "export")
     assert len(json.loads(done.stdout)) == 2
     assert "only the last one applies" in done.stderr
+    assert "only the last one applies" in run(home, "problems", "--search", "a", "--search", "b").stderr
 
 
 @pytest.mark.parametrize(("path", "action"), [("manage", "delete"), ("bulk", "cancel")])

@@ -148,6 +148,8 @@ class DeclaredGroup(BaseGroup):
             settings = settings | callback.click_kwargs | bind_function(callback.function)
         super().__init__(name, **settings)
         self._declared = declared
+        if callback is not None:
+            _watch_conflicts(self, callback)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         names = [command.name or command_name(command.function) for command in self._declared.commands]
@@ -188,13 +190,17 @@ def find_command(group: CommandGroup, name: str) -> click.Command | None:
 def build_command(name: str, declared: Command) -> click.Command:
     """Build a command for ``run_command``."""
     command = _CLASSES[declared.shape](name, **bind_function(declared.function), **declared.click_kwargs)
+    _watch_conflicts(command, declared)
+    return command
+
+
+def _watch_conflicts(command: click.Command, declared: Command) -> None:
     for param in command.params:
         if isinstance(param, Option) and not (param.multiple or param.is_flag):
             if param.name in declared.filters:
                 param.on_conflict = _refuse_conflict
             elif declared.is_listing:
                 param.on_conflict = _warn_of_conflict
-    return command
 
 
 def _refuse_conflict(flag: str) -> None:

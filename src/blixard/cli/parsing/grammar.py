@@ -125,11 +125,11 @@ class CommandGroup:
 
         return register
 
-    def callback(self, **click_kwargs: Any) -> Callable[[F], F]:
+    def callback(self, *, is_listing: bool = False, **click_kwargs: Any) -> Callable[[F], F]:
         """Declare the function that runs before each command."""
 
         def register(function: F) -> F:
-            self.group_callback = Command(function, None, Shape.PLAIN, click_kwargs)
+            self.group_callback = Command(function, None, Shape.PLAIN, click_kwargs, is_listing=is_listing)
             return function
 
         return register

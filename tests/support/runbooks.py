@@ -69,10 +69,10 @@ class Host(Daemon):
         for script in (self.venv / "bin/blixard", self.venv / "bin/pip"):
             script.write_text(script.read_text().replace(str(previous_release.venv()), str(self.venv)))
 
-    async def start(self, command: str = "") -> None:
+    async def start(self, command: str = "", *, options: str = "") -> None:
         """Start the server and wait until it listens, or start another command as the service."""
         variables, ready = (self.variables, "") if command else (self.unit, "listening on")
-        arguments = [*self._enter, *(command or self._serve).split()]
+        arguments = [*self._enter, *(command or self._serve).split(), *options.split()]
         await self.spawn(arguments, ready=ready, cwd=self.home, env=self._environment | variables)
 
     async def shut_down(self) -> None:

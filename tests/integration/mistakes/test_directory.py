@@ -90,7 +90,7 @@ async def test_server_stops_without_loss(host, mistake):
     ],
 )
 async def test_restore_under_a_server(host, mistake):
-    await host.start()
+    await host.start(options="--no-worker")  # A worker that is still starting would recreate the directory.
     await submit(host, "old")
     await host.blixard("backup backup")
     await submit(host, "new")
@@ -102,7 +102,7 @@ async def test_restore_under_a_server(host, mistake):
 
 @release
 async def test_directory_renamed_under_a_server(host):
-    await host.start()
+    await host.start(options="--no-worker")  # A worker that is still starting would recreate the directory.
     await submit(host, "kept")
     await host.run("mv $D moved")
     await wait_until_stopped(host)

@@ -3,12 +3,12 @@
 import asyncio
 import re
 import time
-from pathlib import Path
 
 import aiohttp
 import pytest
 
 from tests.cluster.operator import Machine, form_cluster, program
+from tests.counterparts.mistakes.fake_time import preload_faketime
 from tests.support.processes import run
 from tests.waiting import PATIENCE, until_async
 
@@ -32,10 +32,8 @@ class Host(Machine):
         draft.replace(self._offset_file)
 
     def build_command(self, *words):
-        (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
         return [
-            *("env", f"LD_PRELOAD={library}", f"FAKETIME_TIMESTAMP_FILE={self._offset_file}"),
-            *("FAKETIME_NO_CACHE=1", "FAKETIME_DONT_FAKE_MONOTONIC=1", "NO_FAKE_STAT=1"),
+            *preload_faketime(f"FAKETIME_TIMESTAMP_FILE={self._offset_file}", "FAKETIME_NO_CACHE=1"),
             *(f"BLIXARD_{name}={value}" for name, value in self.settings.items()),
             *program(self.data_dir, *words),
         ]

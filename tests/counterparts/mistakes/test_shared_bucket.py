@@ -14,6 +14,7 @@ import pytest
 
 from tests.cluster.operator import Machine, form_cluster
 from tests.counterparts import seaweed
+from tests.counterparts.mistakes.fake_time import preload_faketime
 from tests.integration.own_network import own_network
 from tests.support import previous_release
 from tests.support.processes import run
@@ -22,7 +23,7 @@ from tests.waiting import until, until_async
 __all__ = ["own_network"]
 pytestmark = pytest.mark.timeout(300)
 
-LATER = ("faketime", "--exclude-monotonic", "-m", "-f", "+2m")
+LATER = "FAKETIME=+2m"
 """Makes every blob old enough for ``prune --unused``."""
 AS_SNAPSHOT = """
 import pathlib, runpy, sys
@@ -88,7 +89,7 @@ async def prune(machine, *options, snapshot_of=None):
     """Return the number of deleted blobs, and the notes."""
     main = ("-c", AS_SNAPSHOT, snapshot_of.data_dir / "blixard.db") if snapshot_of else ("-m", "blixard")
     arguments = ("--data-dir", machine.data_dir, "prune", "--unused", "--json", *options)
-    code, output, notes = await run([*LATER, sys.executable, *main, *arguments])
+    code, output, notes = await run([*preload_faketime(LATER), sys.executable, *main, *arguments])
     assert code == 0, notes
     return json.loads(output)["blobs"], notes
 

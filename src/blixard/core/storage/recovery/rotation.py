@@ -49,7 +49,7 @@ class Series(msgspec.Struct, kw_only=True):
 
 
 class AddedBackup(msgspec.Struct, frozen=True):
-    """A new backup, the backups that it replaced, and the number of others that this store will never delete."""
+    """A new backup, the backups that it replaced, and the number of backups that this store never deletes."""
 
     path: Path
     manifest: BackupManifest
@@ -143,7 +143,7 @@ def _find(series: Series, directory: Path, suffix: str = "") -> list[Path]:
 
 def _is_untouched(backup: Path) -> bool:
     """Return whether nobody has removed a backup's main files or added others, such as the only ``secret.key``."""
-    if not os.access(backup, os.R_OK | os.W_OK | os.X_OK):  # Root made it, or somebody has protected it.
+    if not os.access(backup, os.R_OK | os.W_OK | os.X_OK):  # Root made it, or it is write-protected.
         return False
     return {path.name for path in backup.iterdir()} - {BLOBS, LOGS} == _REQUIRED_ENTRIES
 

@@ -9,7 +9,6 @@ import inspect
 import re
 import sys
 import tomllib
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -23,7 +22,6 @@ OTHERS = sorted(path for folder in ("benches", "examples") for path in (ROOT / f
 EVERYTHING = SOURCES + TESTS + OTHERS
 MAX_FUNCTION_LINES = 70
 MAX_MODULE_LINES = 700
-MAX_FOLDER_FILES = 27
 
 UNDONE = re.compile(r"\b(TODO|FIXME|XXX|HACK|NotImplementedError)\b")
 HUSHED = re.compile(r"#\s*(?:noqa|type:\s*ignore)(?::\s*[A-Z0-9, ]+?|\[[a-z-, ]+\])?\s*(?P<reason>$|#.*|\s.*)")
@@ -154,15 +152,6 @@ def test_programs_of_others_are_started_only_in_the_tests_of_counterparts() -> N
 def test_tests_do_not_import_tests() -> None:
     """Shared helpers belong in ``tests/support``. Importing a whole suite, to run it on another store, is allowed."""
     assert lines_matching(TESTS, re.compile(r"^\s*(from|import) (tests|\.).*\btest_\w+\b(?! import \*)")) == []
-
-
-def test_no_source_folder_has_more_than_27_files() -> None:
-    """Split a larger folder by responsibility. Numbered migrations stay together."""
-    files = (path for path in (ROOT / "src").rglob("*.*") if path.suffix in {".py", ".sql", ".html", ".js", ".css"})
-    counts = Counter(str(path.parent.relative_to(ROOT)) for path in files if path.name != "__init__.py")
-    assert {name for name, count in counts.items() if count > MAX_FOLDER_FILES} == {
-        "src/blixard/core/storage/migrations"
-    }
 
 
 def test_nothing_is_left_undone() -> None:

@@ -20,7 +20,20 @@ from pathlib import Path
 
 import psutil
 
-from benches import celery_apps, images, inference, maps, persistent, queues, server, steps, traffic, vm_sandboxes
+from benches import (
+    celery_apps,
+    images,
+    inference,
+    maps,
+    persistent,
+    queues,
+    runs,
+    server,
+    steps,
+    traffic,
+    transfers,
+    vm_sandboxes,
+)
 from benches.environments import RELEASE, ROOT
 from benches.harness import Bench
 from benches.headline import HEADLINE_SECTIONS, format_headline
@@ -34,6 +47,7 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "queues": queues.measure_queues,
     "apps": queues.measure_apps,
     "celery": celery_apps.measure_celery,
+    "low-rate": traffic.measure_low_rate,
     "steady": traffic.measure_steady,
     "backlogs": traffic.measure_backlogs,
     "cluster": traffic.measure_cluster,
@@ -42,6 +56,9 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "files": maps.measure_files,
     "fits": maps.measure_fits,
     "inference": inference.measure_inference,
+    "transfers": transfers.measure_transfers,
+    "runs": runs.measure_runs,
+    "django-runs": runs.measure_django_runs,
     "workflows": maps.measure_workflows,
     "steps": steps.measure_steps,
     "startup": server.measure_startup,

@@ -64,6 +64,10 @@ def redis() -> Path:
     return _find_server("redis-server", "redis-server=8.8.0")
 
 
+def temporal() -> Path:
+    return _find_server("temporal", "temporalio-cli=1.7.0")
+
+
 def _find_server(program: str, package: str) -> Path:
     """Return the host's program, or else install it from conda-forge."""
     if found := shutil.which(program):
@@ -71,7 +75,7 @@ def _find_server(program: str, package: str) -> Path:
 
     def create(prefix: Path) -> None:
         if not shutil.which("micromamba"):
-            raise RuntimeError(f"{program} is missing: run `sudo make setup-host TIERS=bench`, or install micromamba")
+            raise RuntimeError(f"{program} is missing: install it, or micromamba, which gets it from conda-forge")
         output("micromamba", "create", "-qy", "--prefix", prefix, "--override-channels", "-c", "conda-forge", package)
 
     return create_once(f"conda-{program}", package, create) / "bin" / program

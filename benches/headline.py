@@ -8,6 +8,7 @@ from typing import NamedTuple
 from benches.celery_apps import REFERENCE
 from benches.maps import BWRAP
 from benches.results import Results, format_table
+from benches.runs import RUNS_OF_STEPS
 
 
 class Comparison(NamedTuple):
@@ -22,6 +23,7 @@ class Comparison(NamedTuple):
 QUEUES = Comparison("queues", "Blixard", "PGQueuer", "PGQueuer")
 STEADY = Comparison("steady", "Blixard", "PGQueuer", "PGQueuer")
 CELERY = Comparison("celery", "Blixard default", f"{REFERENCE} default", "Redis")
+RUNS = Comparison("runs", "Blixard", "Temporal", "Temporal")
 SANDBOXES = Comparison("sandboxes", "No grants", BWRAP, "`bwrap` without a queue")
 ROWS = {
     "Jobs that one client submits singly": (QUEUES, "single/s"),
@@ -30,6 +32,7 @@ ROWS = {
     "Jobs finished while four clients submit": (STEADY, "finished/s"),
     "Celery tasks sent with `.delay()`": (CELERY, "delay/s"),
     "Celery tasks drained from a backlog": (CELERY, "drain/s"),
+    "Workflows of three steps": (RUNS, RUNS_OF_STEPS),
     "Jobs in a fresh sandbox each": (SANDBOXES, "jobs/s"),
 }
 HEADLINE_SECTIONS = {comparison.section for comparison, _ in ROWS.values()}

@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from benches import environments
 from benches.harness import TIMEOUT, Bench, free_port
@@ -95,7 +96,7 @@ def install_queues(bench: Bench, queues: Mapping[str, Queue], compared: str) -> 
 
 def run_driver(
     bench: Bench, venv: Path, store: Store, *arguments: object, concurrency: int = 0, timeout: float = TIMEOUT
-) -> Figures:
+) -> dict[str, Any]:
     """Run a program of ``peers/`` against a store, and return the figures that it prints, if any."""
     directory = bench.new_directory()
     env = {

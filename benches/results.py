@@ -30,6 +30,8 @@ class Results:
 
     turns: list[dict[str, Figures]] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
+    latencies: dict[str, list[float]] = field(default_factory=dict)
+    """The milliseconds of each case's jobs in all turns. One turn has too few jobs for a steady p99."""
 
     def measure(self, cases: Mapping[str, Callable[[], Figures | None]], *, turns: int, seconds: float) -> None:
         """Measure the cases in turns, so that changes in the machine's speed affect them alike.
@@ -69,6 +71,16 @@ class Results:
         turns = [turn for turn in self.turns if figure in turn.get(case, {}) and turn.get(baseline, {}).get(figure)]
         ratios = [turn[case][figure] / turn[baseline][figure] for turn in turns]
         return f"{statistic(ratios):.2f}" if ratios else MISSING
+
+    def latency(self, case: str, percent: int) -> str:
+        """Return a percentile of the latencies of all turns."""
+        if case not in self.latencies:
+            return MISSING
+        return f"{format_number(find_percentile(self.latencies[case], percent))} ms"
+
+
+def find_percentile(values: Sequence[float], percent: int) -> float:
+    return statistics.quantiles(values, n=100, method="inclusive")[percent - 1]
 
 
 def format_number(value: float) -> str:

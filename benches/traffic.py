@@ -6,7 +6,7 @@ import contextlib
 import os
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,7 @@ import httpx
 from benches import environments
 from benches.harness import TIMEOUT, Bench
 from benches.queues import QUEUES, Queue, Store, install_queues, run_driver
-from benches.results import PREVIOUS, Figures, format_table
+from benches.results import PREVIOUS, Figures, Results, find_percentile, format_table
 from blixard.core.storage.sqlite.migrator import load_migrations
 from tests.support.environments import create_once
 
@@ -24,6 +24,7 @@ INSTALLED = replace(QUEUES["Blixard"], module="installed")
 KEYS = 10_000
 JOBS_PER_OLD_KEY = 10
 SERVER_RATE = 200
+LOW_RATE = 100
 CLUSTER_RATE = 50
 STEADY_SECONDS = 4
 
@@ -52,11 +53,34 @@ def fill_store(bench: Bench, kind: str, keys: int, jobs_per_key: int) -> Queue:
     return replace(INSTALLED, start_store=start_copy)
 
 
-def run_traffic(bench: Bench, queue: Queue, *, rate: int, singles: int, batched: int = 0) -> Figures:
+def run_traffic(bench: Bench, case: str, queue: Queue, *, rate: int, singles: int, batched: int = 0) -> Figures:
     venv = queue.install()
     counts = [bench.size(count, count // 20) for count in (rate * STEADY_SECONDS, singles, batched)]
     with queue.start_store(bench, venv) as store:
-        return run_driver(bench, venv, store, "traffic.py", f"bench_{queue.module}", store.pid, rate, *counts)
+        figures = run_driver(bench, venv, store, "traffic.py", f"bench_{queue.module}", store.pid, rate, *counts)
+    latencies = figures.pop("latencies")
+    bench.results.latencies.setdefault(case, []).extend(latencies)
+    return {**figures, "median ms": find_percentile(latencies, 50), "p99 ms": find_percentile(latencies, 99)}
+
+
+def format_steady(results: Results, rate: int, names: Iterable[str]) -> str:
+    rows = []
+    for name in names:
+        cpu_times = [results.value(name, figure, "ms") for figure in ("store ms", "total ms")]
+        ratio = results.ratio(name, "PGQueuer", "total ms")
+        rows.append([name, *cpu_times, ratio, results.latency(name, 50), results.latency(name, 99)])
+    header = [f"{rate} jobs/s", "Store's CPU time", "Total CPU time", "Ratio to PGQueuer", "Median latency", "p99"]
+    return format_table(header, *rows)
+
+
+def measure_low_rate(bench: Bench) -> str:
+    queues = {"Blixard": INSTALLED, "PGQueuer": QUEUES["PGQueuer"]}
+    installed = install_queues(bench, queues, "Blixard")
+    cases = {
+        name: partial(run_traffic, bench, name, queue, rate=LOW_RATE, singles=0) for name, queue in installed.items()
+    }
+    results = bench.measure(cases, turns=5, seconds=120)
+    return format_steady(results, LOW_RATE, queues)
 
 
 def measure_steady(bench: Bench) -> str:
@@ -68,21 +92,11 @@ def measure_steady(bench: Bench) -> str:
     }
     installed = install_queues(bench, queues, "Blixard")
     cases = {
-        name: partial(run_traffic, bench, queue, rate=SERVER_RATE, singles=800) for name, queue in installed.items()
+        name: partial(run_traffic, bench, name, queue, rate=SERVER_RATE, singles=800)
+        for name, queue in installed.items()
     }
     results = bench.measure(cases, turns=5, seconds=120)
-    steady = format_table(
-        [f"{SERVER_RATE} jobs/s", "Store's CPU time", "Total CPU time", "Ratio to PGQueuer", "Median latency", "p99"],
-        *(
-            [
-                name,
-                *(results.value(name, figure, "ms") for figure in ("store ms", "total ms")),
-                results.ratio(name, "PGQueuer", "total ms"),
-                *(results.value(name, figure, "ms") for figure in ("median ms", "p99 ms")),
-            ]
-            for name in queues
-        ),
-    )
+    steady = format_steady(results, SERVER_RATE, queues)
     unpaced = format_table(
         ["Four clients without pauses", "Single submissions/s", "Finished jobs/s", "Ratio to PGQueuer"],
         *(
@@ -129,16 +143,13 @@ def measure_cluster(bench: Bench) -> str:
     for name, install in versions.items():
         install()
         queue = replace(INSTALLED, install=install, start_store=start_cluster)
-        cases[name] = partial(run_traffic, bench, queue, rate=CLUSTER_RATE, singles=300, batched=4_000)
+        cases[name] = partial(run_traffic, bench, name, queue, rate=CLUSTER_RATE, singles=300, batched=4_000)
     results = bench.measure(cases, turns=3, seconds=120)
-    rows = {
-        f"Nodes' CPU time per job at {CLUSTER_RATE} jobs/s": ("store ms", "ms"),
-        "Median latency": ("median ms", "ms"),
-        "p99 latency": ("p99 ms", "ms"),
-        "Finished jobs/s, submitted singly by four clients": ("finished/s", ""),
-        "Finished jobs/s, submitted in batches": ("batch finished/s", ""),
-    }
     return format_table(
         ["Cluster of three nodes", "Result"],
-        *([title, results.value("Blixard", figure, unit)] for title, (figure, unit) in rows.items()),
+        [f"Nodes' CPU time per job at {CLUSTER_RATE} jobs/s", results.value("Blixard", "store ms", "ms")],
+        ["Median latency", results.latency("Blixard", 50)],
+        ["p99 latency", results.latency("Blixard", 99)],
+        ["Finished jobs/s, submitted singly by four clients", results.value("Blixard", "finished/s")],
+        ["Finished jobs/s, submitted in batches", results.value("Blixard", "batch finished/s")],
     )

@@ -11,7 +11,6 @@ import importlib
 import json
 import multiprocessing
 import os
-import statistics
 import sys
 import time
 from collections.abc import Sequence
@@ -22,6 +21,7 @@ from driver import BATCH, LOG, Workers, check_runs, list_children, measure_rate,
 
 CLIENTS = 4
 WARM_UP = 40
+SETTLE_SECONDS = 2
 IDLE_SECONDS = 0.25
 IDLE_CPU_MS = 50
 queue = importlib.import_module(sys.argv[1])
@@ -39,6 +39,7 @@ def read_cpu_ms(pid: int) -> float:
 
 def wait_until_idle(store: int) -> None:
     """Wait until the store and all workers have finished starting."""
+    time.sleep(SETTLE_SECONDS)  # Programs defer some of that work.
     previous = 0.0
     while (spent := read_cpu_ms(store) + read_cpu_ms(os.getpid())) > previous + IDLE_CPU_MS:
         previous = spent
@@ -65,7 +66,7 @@ def send(clients: Sequence[ProcessPoolExecutor], due_times: dict[int, float]) ->
 
 def measure_steady(
     clients: Sequence[ProcessPoolExecutor], workers: Workers, store: int, numbers: range, rate: int
-) -> dict[str, float]:
+) -> dict[str, object]:
     """Latency counts from a job's due time, so that a stall also counts for the jobs that it held back."""
     store_before = read_cpu_ms(store)
     others_before = read_cpu_ms(os.getpid())
@@ -80,8 +81,7 @@ def measure_steady(
     return {
         "store ms": store_ms / len(numbers),
         "total ms": (store_ms + others_ms) / len(numbers),
-        "median ms": statistics.median(latencies),
-        "p99 ms": statistics.quantiles(latencies, n=100, method="inclusive")[-1],
+        "latencies": latencies,
     }
 
 

@@ -36,6 +36,12 @@ def test_only_three_turns_run_when_time_is_up():
     assert results.turns == [{"case": {"s": 1}}] * 3
 
 
+def test_latency_percentiles():
+    results = Results(latencies={"ours": list(range(201))})
+    assert [results.latency("ours", percent) for percent in (50, 99)] == ["100 ms", "198 ms"]
+    assert results.latency("other", 99) == MISSING
+
+
 def test_comparison_with_the_previous_release():
     turn = {"ours": {"s": 3, "lost": 0}, "peer": {"s": 1}}
     assert format_comparison(Results([turn]), "0.1") == ""

@@ -74,11 +74,13 @@ blixard.sdk.async_sandbox: AsyncSandbox
 blixard.sdk.batch: Batch
 blixard.sdk.chunk: call_chunk call_typed_chunk
 blixard.sdk.collecting: as_completed as_completed_async gather gather_async
+blixard.sdk.error_classes: rebuild
 blixard.sdk.executor: Executor JobFuture
 blixard.sdk.function: AsyncJobFunction JobFunction
 blixard.sdk.handle: JobHandle
 blixard.sdk.losses: FilesNotKept
 blixard.sdk.new_code: PipelineRetry
+blixard.sdk.replay.child_errors: _rebuild
 blixard.sdk.results: _restore
 blixard.sdk.sandbox: Sandbox
 blixard.sdk.sandbox_requests: CommandResult

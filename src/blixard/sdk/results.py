@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import builtins
 import contextlib
-import functools
 import logging
 from typing import cast
 
@@ -27,6 +25,7 @@ from blixard.errors import (
 )
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.connection import current_workflow
+from blixard.sdk.error_classes import BUILTIN_CLASSES, add_classes, combine, list_classes
 
 EXPLAIN_SECONDS = 2.0
 PARENT_ENDED = "ParentEnded"
@@ -80,44 +79,44 @@ def inline_result(result: JobResult) -> bytes | None:
     return None if result.result is None else bytes(result.result)
 
 
-def _reduce(error: JobFailed) -> tuple[object, ...]:
-    return _restore, (error.error_type, error.args, vars(error))
-
-
 def _restore(kind: str, args: tuple[object, ...], state: dict[str, object]) -> BlixardError:
+    """Restore an error that a release before 0.7 has pickled."""
     return restore(_failure_class(kind), args, state)
 
 
-@functools.lru_cache(maxsize=256)
 def _failure_class(name: str) -> type[JobFailed]:
-    """Return a subclass of both ``JobFailed`` and the named built-in exception, so that ``except ValueError`` works.
-
-    For any other name, return ``JobFailed``: a job must not control what this process imports.
-    """
+    """Return the class for an error's type alone, since only Python jobs record the bases of their exceptions."""
     if name == ChildFailed.__name__:
         return ChildFailed
-    cls = vars(builtins).get(name)
-    if not isinstance(cls, type) or not issubclass(cls, Exception):
+    if name not in BUILTIN_CLASSES or UnicodeError in BUILTIN_CLASSES[name].__bases__:  # These need more arguments.
         return JobFailed
-    if issubclass(cls, StopIteration | StopAsyncIteration):
-        return JobFailed  # These exceptions would be mistaken for the end of an iteration.
-    try:
-        both = type("JobFailed", (JobFailed, cls), {"__module__": JobFailed.__module__, "__reduce__": _reduce})
-        both("", job_id="")
-    except TypeError:
-        return JobFailed  # Some exceptions, such as UnicodeError, need more than a message.
-    return cast("type[JobFailed]", both)
+    return cast("type[JobFailed]", combine((*list_classes(JobFailed), name)))
 
 
 def error_from_result(result: JobResult) -> BlixardError | None:
     """Return the exception that represents a job's failure, or None if the job completed.
 
-    If the job raised a built-in exception, the returned error is also an instance of that class.
+    The error is also an instance of the built-in classes of the job's exception.
     """
     if result.state is JobState.COMPLETED:
         return None
     error, workflow = make_error(result), current_workflow()
-    return error if workflow is None else workflow.receive_error(result, error)
+    if workflow is not None:
+        return workflow.receive_error(result, error)
+    if isinstance(error, JobFailed) and result.error is not None and result.error.classes:
+        return _add_builtin_classes(error, result.error.classes)
+    return error
+
+
+def _add_builtin_classes(error: JobFailed, classes: tuple[str, ...]) -> JobFailed:
+    """Add the built-in ones of an exception's classes. If its own is not among them, say so in the traceback."""
+    error = add_classes(error, [name for name in classes if name in BUILTIN_CLASSES])
+    if not error.hint and classes[0] not in list_classes(type(error)):
+        error.add_note(
+            f"note: `except {classes[0]}` does not match this error; catch blixard.JobFailed and check that its "
+            f"error_type is {error.error_type!r}"
+        )
+    return error
 
 
 def make_error(result: JobResult) -> BlixardError:

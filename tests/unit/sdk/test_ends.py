@@ -68,6 +68,36 @@ def test_any_other_name_is_a_name_alone(name: str) -> None:
     assert error.error_type == name
 
 
+def raised(*classes: str):
+    error = AttemptError(type=classes[0].rpartition(".")[2], message="no", classes=(*classes, "Exception"))
+    return error_from_result(ended(JobState.FAILED, OutcomeKind.FAILED, 1, error))
+
+
+@pytest.mark.parametrize(
+    "classes",
+    [
+        ("json.decoder.JSONDecodeError", "ValueError"),
+        ("UnicodeDecodeError", "UnicodeError", "ValueError"),
+        ("io.UnsupportedOperation", "OSError", "ValueError"),
+        ("shop.TimeoutError", "KeyError", "LookupError"),
+        ("blixard.errors.ChildFailed", "ZeroDivisionError"),
+    ],
+)
+def test_builtin_bases_are_caught(classes: tuple[str, ...]) -> None:
+    error = raised(*classes)
+    for each in (error, pickle.loads(pickle.dumps(error))):
+        assert isinstance(each, JobFailed)
+        assert all(isinstance(each, getattr(builtins, name)) for name in classes if "." not in name)
+        assert (str(each), each.args) == (error.message, (error.message,))
+
+
+def test_other_classes_get_a_note() -> None:
+    error = raised("shop.Busy", "StopIteration", "blixard.errors.WorkerLost")
+    assert type(error) is JobFailed
+    assert "its error_type is 'Busy'" in error.__notes__[0]
+    assert not hasattr(raised("OSError"), "__notes__")
+
+
 def test_no_outcome_is_forgotten_here() -> None:
     tried = {OutcomeKind.FAILED, OutcomeKind.TIMED_OUT, OutcomeKind.EXPIRED, OutcomeKind.LOST}
     tried |= {OutcomeKind.CANCELLED, OutcomeKind.COMPLETED}

@@ -149,6 +149,25 @@ async def test_a_retry_waits_longer_the_more_its_worker_fails(plane, worker, oth
     assert len(await worker.claim()) == 1
 
 
+@pytest.mark.parametrize(("busy_for", "claimed"), [(0, 0), (PREFER_SECONDS, 1)])
+async def test_a_retry_waits_for_a_full_worker_only_while_it_claims(plane, worker, other, clock, busy_for, claimed):
+    await submit(plane, OFFER.slots)
+    await other.claim(OFFER.slots)
+    clock.advance(busy_for)
+    await submit(plane, spec=RETRIED)
+    await end_all(worker, failed())
+    assert len(await worker.claim()) == claimed
+
+
+async def test_a_retry_does_not_wait_until_its_deadline(plane, worker, other, clock):
+    await submit(plane, spec=RETRIED)
+    await submit(plane, spec=msgspec.structs.replace(RETRIED, total_timeout=3))
+    await end_all(worker, failed())
+    assert await worker.claim() == []
+    clock.advance(0.3)
+    assert await end_all(worker, completed()) == 2
+
+
 async def test_a_retry_does_not_wait_on_the_only_worker(plane, worker):
     await submit(plane, spec=RETRIED)
     await end_all(worker, failed())

@@ -29,6 +29,8 @@ REFUSAL_WINDOW = 60_000_000
 """Microseconds after which a worker tries the grants that it refused again."""
 MAX_RESERVED_SECONDS = 30.0
 """A retry waits for another worker for ``PREFER_SECONDS`` per recent failure, but for no longer than this."""
+DEADLINE_PARTS = 10
+"""A retry also waits for at most one of this many parts of the time until its deadline."""
 _GRANTS = "grants:"
 _FUNCTION = "function:"
 _FAILURES = frozenset({OutcomeKind.FAILED, OutcomeKind.TIMED_OUT, OutcomeKind.LOST})
@@ -132,10 +134,17 @@ class AvoidanceService:
             theirs = failures.get((own.key, other.id))
             return theirs is None or 2 * theirs.count / other.offer.slots < own.count / offer.slots
 
-        due_at = await self._avoidance.find_due_time(lane.id) if any(map(is_healthier, others)) else None
-        if due_at is None:
+        healthier = list(filter(is_healthier, others))
+        since = await self._avoidance.find_due_time(lane.id) if healthier else None
+        if since is None:
             return 0
-        return due_at + int(min(PREFER_SECONDS * own.count, MAX_RESERVED_SECONDS) * 1e6)
+        if all(other.leased >= other.offer.slots for other in healthier):
+            # Under a backlog, healthy workers are always full. Only those that keep claiming are worth waiting for.
+            claimed_at = await self._avoidance.find_latest_claim([other.id for other in healthier])
+            since = min(since, claimed_at or since)
+        until = since + int(min(PREFER_SECONDS * own.count, MAX_RESERVED_SECONDS) * 1e6)
+        urgent_at = await self._avoidance.find_urgent_time(lane.id, DEADLINE_PARTS)
+        return min(until, urgent_at or until)
 
 
 def _find_refusal_end(

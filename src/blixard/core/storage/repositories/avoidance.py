@@ -82,6 +82,16 @@ class AvoidanceRepository(Repository):
         rows = await self._database.read(self._sql["find_lane_due_time"], {"lane": lane})
         return as_optional_int(rows[0][0])
 
+    async def find_urgent_time(self, lane: int, parts: int) -> int | None:
+        """Return when one of the lane's next jobs has waited for ``1 / parts`` of the time until its deadline."""
+        rows = await self._database.read(self._sql["find_lane_urgent_time"], {"lane": lane, "parts": parts})
+        return as_optional_int(rows[0][0])
+
+    async def find_latest_claim(self, sessions: list[str]) -> int | None:
+        """Return when these workers claimed the newest of the jobs that they hold."""
+        rows = await self._database.read(self._sql["find_latest_claim"], {"sessions": encode(sessions)})
+        return as_optional_int(rows[0][0])
+
     def build_record(self, failures: WorkerFailures, window: int) -> list[Write]:
         """Build the writes that count a worker's failures, and delete those that are older than ``window``."""
         session = failures.session

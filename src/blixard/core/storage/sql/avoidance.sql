@@ -27,6 +27,21 @@ WHERE f.at >= :since;
 SELECT min((SELECT run_at FROM jobs WHERE class_id = d.class_id AND is_ready = 1 ORDER BY run_at - priority * 600000000, seq LIMIT 1))
 FROM (SELECT class_id FROM due_classes WHERE lane = :lane ORDER BY wake_at, share, place, head LIMIT 64) AS d;
 
+-- name: find_lane_urgent_time
+-- When the first of a lane's first jobs has waited for 1/:parts of the time until its deadline.
+-- local
+SELECT min((
+    SELECT min(run_at + (deadline - run_at) / :parts)
+    FROM (SELECT run_at, deadline FROM jobs WHERE class_id = d.class_id AND is_ready = 1 ORDER BY run_at - priority * 600000000, seq LIMIT 64)
+))
+FROM (SELECT class_id FROM due_classes WHERE lane = :lane ORDER BY wake_at, share, place, head LIMIT 64) AS d;
+
+-- name: find_latest_claim
+-- When these workers claimed the newest of the jobs that they hold.
+-- local
+SELECT max(j.claimed_at) FROM json_each(:sessions) AS wanted
+CROSS JOIN jobs AS j ON j.session = wanted.value AND j.state IN ('claimed', 'in_progress');
+
 -- name: add_worker_failures
 -- Count failures of a worker. The count starts again in each :window.
 INSERT INTO worker_failures (session, key, failures, at) VALUES (:session, :key, :failures, :at)

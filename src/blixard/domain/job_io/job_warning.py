@@ -25,6 +25,9 @@ class WarningTopic(enum.StrEnum):
     """Sent by the worker, like ``STUCK_UPLOAD``. Both apply only to the current attempt, and are shown by ``why``."""
     STUCK_UPLOAD = "stuck_upload"
     UNIQUE_KEY = "unique_key"
+    QUOTA_WAIT = "quota_wait"
+    """The quota that has suspended a workflow's latest attempt. Only ``why`` shows it."""
+    AMBIGUOUS_STEPS = "ambiguous_steps"
 
 
 class JobWarning(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

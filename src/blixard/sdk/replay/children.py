@@ -46,6 +46,8 @@ from blixard.sdk.submitting.arguments import BoundCall
 from blixard.sdk.submitting.option_errors import translate_error_fields
 
 T = TypeVar("T")
+RATE_RECHECK_SECONDS = 60
+"""How soon a workflow first tries a rate quota again, at the latest, because the quota may be raised or removed."""
 MAX_QUOTA_BACKOFF = 300
 """The longest time, in seconds, for which a workflow is suspended before it tries the quota ``waiting`` again."""
 
@@ -161,10 +163,15 @@ class Children:
         if not self._attempt.workflow.wait_for_quota:
             error.hint = f"{error.hint}; with wait_for_quota=True, the workflow waits instead"
             raise error
-        self._attempt.reporter.warn(WarningTopic.LIMIT, f"the workflow has had to wait for the quota {error.quota!r}")
+        reporter = self._attempt.reporter
+        number = self._attempt.number
+        reporter.warn(WarningTopic.LIMIT, f"the workflow has had to wait for the quota {error.quota!r}")
+        reporter.store_warning(WarningTopic.QUOTA_WAIT, f"the quota {error.quota!r}, which stopped attempt {number}")
         # Each try takes an attempt, of which a history has a limited number.
-        backoff = min(self._attempt.number, MAX_QUOTA_BACKOFF) if error.quota == "waiting" else 0
-        self._scheduler.block_for(max(error.retry_after or QUOTA_RETRY_SECONDS, backoff))
+        seconds = min(error.retry_after or QUOTA_RETRY_SECONDS, max(number, RATE_RECHECK_SECONDS))
+        backoff = min(number, MAX_QUOTA_BACKOFF) if error.quota == "waiting" else 0
+        self._scheduler.block_for(max(seconds, backoff))
+        reporter.store_warning(WarningTopic.QUOTA_WAIT, "")  # The workflow has waited in place.
 
     def _count_jobs(self, added: int) -> None:
         self._job_count += added

@@ -247,6 +247,19 @@ async def test_a_quota_rejects_children_by_default(rig, way):
     assert (error.type, "wait_for_quota=True" in error.hint) == ("QuotaExceeded", True)
 
 
+async def test_a_workflow_notices_a_removed_quota(both):
+    root = await both.start(lambda: (echo.submit(1).result(), echo.submit(2), job().sleep(600)), wait_for_quota=True)
+    await both.plane.quotas.set(NAMESPACE, NAMESPACE, Quota(submissions="1/h"))
+    await both.finish(root)
+    for _ in range(2):
+        assert "the quota 'submissions'" in (await both.plane.queries.why(NAMESPACE, root)).summary
+        await both.advance(root, 60)
+    await both.plane.quotas.set(NAMESPACE, NAMESPACE, Quota(submissions=""))
+    await both.advance(root, 60)
+    assert calls == [1, 2]
+    assert "sleeping" in (await both.plane.queries.why(NAMESPACE, root)).summary
+
+
 async def test_a_map_waits_in_place_for_a_rate(rig, monkeypatch):
     monkeypatch.setattr("blixard.sdk.replay.children.time", SimpleNamespace(sleep=rig.clock.advance))
     root = await rig.start(lambda: list(echo.map(range(5))))

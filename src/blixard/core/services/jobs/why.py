@@ -95,6 +95,7 @@ class WhyService:
         if awaited := (await self._tree.count_awaited_children(job.namespace, [job])).get(job.id):
             unblock = f"the job resumes automatically and holds no slot; run `blixard job {job.id}` to list them"
             reasons = [Reason(code="waits_for_children", text=f"it {awaited.describe()}", unblock=unblock)]
+            reasons += await self._quota_wait_reasons(job)
             reasons += await self._child_reasons(job) if with_children else []
         else:
             reasons = await self._collect_reasons(job)
@@ -189,6 +190,7 @@ class WhyService:
             reasons = [Reason(code=KEY_MISSING, text=job.error.message, unblock=job.error.hint or "")]
         if reasons and job.outcome is OutcomeKind.SUSPENDED:
             reasons = [_suspension_reason(job, step) for step in await self._steps.list_pending(job.namespace, job.id)]
+            reasons = await self._quota_wait_reasons(job) + reasons
         if await self._hold.is_held():
             reasons.insert(0, Reason(code=STORE_PAUSED, text=f"the {PAUSED}", unblock=RESUME))
         found = await self._jobs.get_placement_class(job.namespace, job.id)
@@ -205,6 +207,13 @@ class WhyService:
         if placement_class.has_quota:
             reasons += await self._quota_reasons(placement_class)
         return [*reasons, *await self._worker_reasons(job, placement_class, is_held=bool(reasons))]
+
+    async def _quota_wait_reasons(self, job: Job) -> list[Reason]:
+        quota = await self._steps.find_quota_wait(job.namespace, job.id) if job.spec.wait_for_quota else None
+        if quota is None:
+            return []
+        unblock = f"it tries again automatically; an owner can raise the quota with `blixard quota set {job.namespace}`"
+        return [Reason(code="waits_for_quota", text=f"it is waiting for {quota}", unblock=unblock)]
 
     async def _quota_reasons(self, placement_class: PlacementClass) -> list[Reason]:
         size = job_usage(placement_class.cpus, placement_class.memory_mb, self._unsized_mb)

@@ -204,6 +204,11 @@ class StepRepository(Repository):
         rows = await self._database.read(self._sql["list_stuck_uploads"], params)
         return {as_text(job_id): as_text(text) for job_id, text in rows}
 
+    async def find_quota_wait(self, namespace: str, job_id: str) -> str | None:
+        """Return the description of the quota that has suspended a workflow's latest attempt."""
+        rows = await self._database.read(self._sql["find_quota_wait"], {"namespace": namespace, "id": job_id})
+        return as_text(rows[0][0]) if rows else None
+
     async def list_recent_warnings(self, namespace: str, topic: WarningTopic, since: int, limit: int) -> dict[str, str]:
         """Return the latest warnings on a topic by job id, newest first."""
         params: Params = {"namespace": namespace, "topic": topic, "since": since, "limit": limit}

@@ -155,7 +155,7 @@ DELETE FROM job_warnings WHERE job = (SELECT seq FROM jobs WHERE namespace = :na
 -- quick
 -- local
 SELECT w.text FROM jobs CROSS JOIN job_warnings AS w ON w.job = jobs.seq WHERE jobs.namespace = :namespace AND jobs.id = :id
-    AND w.topic NOT IN ('upload', 'stuck_upload') ORDER BY w.topic;
+    AND w.topic NOT IN ('quota_wait', 'upload', 'stuck_upload') ORDER BY w.topic;
 
 -- name: find_upload_reports
 -- What a job's worker has reported about the uploads of the current attempt.
@@ -171,6 +171,13 @@ SELECT j.id, w.text FROM job_warnings AS w CROSS JOIN jobs AS j ON j.seq = w.job
 WHERE w.namespace = :namespace AND w.topic = 'stuck_upload' AND w.at >= :since
     AND j.state IN ('claimed', 'in_progress') AND w.at >= j.claimed_at
 ORDER BY w.at DESC LIMIT :limit;
+
+-- name: find_quota_wait
+-- The quota that a workflow's latest attempt has reported to wait for.
+-- quick
+-- local
+SELECT w.text FROM jobs CROSS JOIN job_warnings AS w ON w.job = jobs.seq
+WHERE jobs.namespace = :namespace AND jobs.id = :id AND w.topic = 'quota_wait' AND w.at >= jobs.claimed_at;
 
 -- name: list_recent_warnings
 -- The latest warnings on a topic since a time, with the ids of their jobs.

@@ -101,7 +101,7 @@ async def test_total_only_warns_by_default(start, place):
     assert (await running).kind is OutcomeKind.CANCELLED
 
 
-@pytest.mark.parametrize(("setting", "limit"), [(128, 872), (32, 32)])
+@pytest.mark.parametrize(("setting", "limit"), [(512, 1256), (128, 872), (32, 32)])
 async def test_default_process_limit_grows(start, setting, limit):
     _, output = await run_command(await start(host_cpus=64, processes=setting), "bash", "-c", "ulimit -u")
     assert int(output.stdout) == limit

@@ -362,9 +362,9 @@ class SandboxSettings(Section):
     )
     processes: int = setting(
         Integer(1, 65536),
-        default=128,
-        description="Maximum number of processes and threads per job. The value 128 grows by 12 for each of the host's "
-        "CPUs beyond two; other values are exact.",
+        default=512,
+        description="Maximum number of processes and threads per job. The values 128 and 512 grow by 12 for each of "
+        "the host's CPUs beyond two; other values are exact.",
     )
     disk: int = setting(
         Size(MIB, 1024 * TIB),

@@ -27,6 +27,7 @@ from blixard.execution.backends.contract import (
     StopReason,
 )
 from blixard.execution.backends.files.workspace import remove_tree
+from blixard.execution.backends.limit_reports import find_limit_reports
 from blixard.execution.backends.outcomes import (
     format_save_error,
     heartbeat_timeout_outcome,
@@ -110,6 +111,7 @@ class Attempt:
 
     __slots__ = (
         "_left",
+        "_limit_reports",
         "_own_bytes",
         "_stderr_tail",
         "ending",
@@ -182,6 +184,7 @@ class Attempt:
         self._own_bytes = 0
         """Number of output bytes written by Blixard rather than by the job."""
         self._stderr_tail = b""
+        self._limit_reports: dict[bytes, bytes] = {}
         """The tail of the job's stderr."""
 
     # -- stopping early -----------------------------------------------------------------------------------------------
@@ -304,7 +307,9 @@ class Attempt:
         if data and not self.is_done:
             self._left -= len(data)
             if stream is OutputStream.STDERR:
-                self._stderr_tail = (self._stderr_tail + data[-STDERR_TAIL_BYTES:])[-STDERR_TAIL_BYTES:]
+                recent = self._stderr_tail + data
+                self._limit_reports |= find_limit_reports(recent)
+                self._stderr_tail = recent[-STDERR_TAIL_BYTES:]
             self.observer.output(now(), stream, data)
 
     def call(self, call: JobCall) -> None:
@@ -366,12 +371,14 @@ class Attempt:
             not_kept = NotKept(self.execution.spec.name, self.stray_files[:MAX_STRAY_FILES])
             self.warn(not_kept.describe())
             outcome = msgspec.structs.replace(outcome, not_kept=not_kept)
-        if outcome.kind is OutcomeKind.FAILED and outcome.error is not None and outcome.error.hint is None:
-            from blixard.execution.backends.sandbox.hints import explain_failure  # Imported lazily: most jobs succeed.
+        if outcome.error is not None and outcome.kind is not OutcomeKind.LOST:
+            from blixard.execution.backends.sandbox import hints  # Imported lazily: most jobs succeed.
 
-            error = explain_failure(
-                outcome.error, self.execution.spec, outcome.exit_code, self._stderr_tail.decode(errors="replace")
-            )
+            spec = self.execution.spec
+            stderr = self._stderr_tail.decode(errors="replace")
+            reports = b"\0".join(self._limit_reports.values()).decode(errors="replace")
+            error = hints.explain_failure(outcome.error, spec, outcome.exit_code, stderr)
+            error = hints.explain_limit(error, spec, reports)
             outcome = msgspec.structs.replace(outcome, error=error)
         self.is_done = True
         if self.exchange is not None:

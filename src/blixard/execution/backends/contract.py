@@ -230,7 +230,10 @@ class LazyBackend(ExecutionBackend, Protocol):
 
 
 DEFAULT_MEMORY_MB = 1024
-DEFAULT_PROCESSES = 128
+DEFAULT_PROCESSES = 512
+"""Enough for a browser with several pages."""
+OLD_DEFAULT_PROCESSES = 128
+"""Configuration files from releases before 0.7 may repeat this default, and rely on its growth."""
 BASE_CPUS = 2
 """The number of CPUs whose threads fit within a job's limits. Libraries start threads for each CPU of the host."""
 THREADS_PER_CPU = 12
@@ -285,7 +288,7 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def process_limit(self) -> int:
         """The number of processes and threads in a sandbox. Only the default grows with the host."""
-        if self.processes != DEFAULT_PROCESSES:
+        if self.processes not in {DEFAULT_PROCESSES, OLD_DEFAULT_PROCESSES}:
             return self.processes
         return self.processes + THREADS_PER_CPU * max(0, self.host_cpus - BASE_CPUS)
 

@@ -10,6 +10,7 @@ import re
 import shlex
 from pathlib import PurePosixPath
 
+from blixard.domain.requirements import Isolation
 from blixard.domain.spec import JobSpec
 from blixard.execution.backends.access import find_home_links
 from blixard.execution.backends.sandbox.layout import is_subpath
@@ -117,7 +118,11 @@ _NOT_IN_GUEST = tuple(
     )
 )
 """Errors about files that a sandbox takes from the host, but a virtual machine from its guest image."""
-_UNKNOWN_ISSUER = re.compile(r"unable to get local issuer|self.signed certificate|unknown authority|UnknownIssuer")
+_UNKNOWN_ISSUER = re.compile(
+    r"unable to get local issuer|self.signed certificate|unknown authority|UnknownIssuer|"
+    r"unable to verify the first certificate|ERR_CERT_AUTHORITY_INVALID|PKIX path building failed"
+)
+_GRANT_AUTHORITY = "grant the authority's certificate with --allow-read FILE, and name it with --env SSL_CERT_FILE=FILE"
 
 
 def variable_hint(text: str, spec: JobSpec) -> str | None:
@@ -152,11 +157,20 @@ def guest_hint(text: str, spec: JobSpec) -> str | None:
     if spec.image is not None and spec.image.base is not None:  # A sandbox would have the same files.
         return None
     if _UNKNOWN_ISSUER.search(text):
-        return (
-            "a virtual machine trusts only public certificate authorities, not the host's own; grant the authority's "
-            "certificate with --allow-read FILE, and name it with --env SSL_CERT_FILE=FILE"
-        )
+        return f"a virtual machine trusts only public certificate authorities, not the host's own; {_GRANT_AUTHORITY}"
     return next((hint for pattern, hint in _NOT_IN_GUEST if pattern.search(text)), None)
+
+
+def authority_hint(text: str, spec: JobSpec) -> str | None:
+    """Suggest passing a private certificate authority to a job that has rejected a server's certificate."""
+    if not _UNKNOWN_ISSUER.search(text):
+        return None
+    is_sandboxed = spec.requirements.isolation is not Isolation.MINIMAL
+    remedy = _GRANT_AUTHORITY if is_sandboxed else "name the authority's certificate with --env SSL_CERT_FILE=FILE"
+    return (
+        f"a job does not inherit a certificate authority from the host's environment; {remedy} (for Requests: "
+        "REQUESTS_CA_BUNDLE; for Node: NODE_EXTRA_CA_CERTS)"
+    )
 
 
 def known_program_hint(text: str) -> str | None:

@@ -14,6 +14,7 @@ from blixard.execution.backends.attempt import Attempt
 from blixard.execution.backends.contract import BackendSettings, Execution
 from blixard.execution.backends.microvm.run import LastPacket, Run
 from blixard.execution.backends.outcomes import (
+    RAISE_MEMORY_LIMIT,
     fail_on_save_error,
     lost_outcome,
     now,
@@ -91,6 +92,9 @@ def _outcome_from_packet(attempt: Attempt, end: GuestExit, settings: BackendSett
 def _add_error_hint(execution: Execution, outcome: Outcome, end: GuestExit, settings: BackendSettings) -> Outcome:
     """Add the exceeded memory limit to the job's error, if it is known."""
     error = outcome.error
+    if error is not None and outcome.kind is OutcomeKind.TIMED_OUT and end.out_of_memory:
+        hint = f"one of the job's processes was killed at the memory limit; {RAISE_MEMORY_LIMIT}"
+        return msgspec.structs.replace(outcome, error=msgspec.structs.replace(error, hint=hint))
     if error is None or outcome.kind is not OutcomeKind.FAILED:
         return outcome
     if error.type == "MemoryError" or (end.out_of_memory and outcome.exit_code in (None, 128 + signal.SIGKILL)):

@@ -104,6 +104,13 @@ class Cgroup:
     def processes(self) -> list[str]:
         return (next(iter(self._directories.values())) / "cgroup.procs").read_text(encoding="ascii").split()
 
+    def count_threads(self) -> int:
+        """Return the number of threads in all processes, or 0 without the pids controller."""
+        for hierarchy, cgroup in self._directories.items():
+            if "pids" in hierarchy.controllers:
+                return sum(_read_limit(cgroup, "pids.current"))
+        return 0
+
     def cpu_seconds(self) -> float:
         """Return the CPU time of the cgroup's running processes and their reaped children."""
         ticks = 0

@@ -21,7 +21,14 @@ from blixard.domain.outcome import EXIT_CODE, AttemptError
 from blixard.domain.payload import CommandPayload, Runtime
 from blixard.domain.requirements import Isolation
 from blixard.domain.spec import JobSpec
-from blixard.execution.backends.files.host_hints import guest_hint, home_hint, known_program_hint, variable_hint
+from blixard.execution.backends.files.host_hints import (
+    authority_hint,
+    guest_hint,
+    home_hint,
+    known_program_hint,
+    variable_hint,
+)
+from blixard.execution.backends.limit_reports import PROCESS_NOTICE
 from blixard.execution.backends.sandbox.layout import is_subpath
 from blixard.execution.backends.sandbox.path_hints import (
     config_file_hint,
@@ -67,26 +74,62 @@ _OUTPUT_HINT = (
 )
 _READ_ONLY_DATABASE = f"files next to the job's code are read-only in a sandbox; {_OUTPUT_HINT}"
 _MEMORY = "the job may have reached its memory limit; raise it with --memory (in Python: memory_mb)"
+_OPEN_FILES = (
+    "sandbox.open_files limits the open files of each process; close some, or set BLIXARD_SANDBOX__OPEN_FILES on the "
+    "worker"
+)
+_DISK = "the worker's sandbox.disk setting limits how much a job can write outside granted paths"
+_LIMITS = (
+    (_NO_FORK, _PROCESSES),
+    (re.compile(re.escape(PROCESS_NOTICE)), _PROCESSES),
+    (re.compile("Too many open files|EMFILE"), _OPEN_FILES),
+    (re.compile("No space left on device|ENOSPC|File size limit exceeded|SIGXFSZ"), _DISK),
+    (re.compile("exceeded the memory limit"), _MEMORY),
+)
+_STOPPED = {"TimedOut", "HeartbeatTimedOut", "KilledBySignal", "ProcessExited"}
+"""The error types of jobs that could not say what went wrong. Their own hints are guesses."""
 _OWN = (WORK, HOME, CODE, "/dev", "/proc")
 
 
 def explain_failure(error: AttemptError, spec: JobSpec, exit_code: int | None = None, stderr: str = "") -> AttemptError:
     """Return the error of a command or Python job with a hint that names the missing grant or limit, if there is one.
 
-    ``stderr`` is the tail of the job's stderr. It is evidence only if a program has exited with an error, because the
+    ``stderr`` is the tail of the job's stderr. It is evidence only if a program has failed or hung, because the
     warnings of a job that then raises an exception are usually unrelated.
     """
-    if error.hint is not None or spec.runtime is Runtime.WASM or spec.requirements.app is not None:
+    is_explained = error.hint is not None and error.type not in _STOPPED
+    if is_explained or spec.runtime is Runtime.WASM or spec.requirements.app is not None:
         return error
     has_failed_child = _FAILED_CHILD.search(error.message) is not None
     text = "" if error.type == EXIT_CODE else f"{error.message}\n{(error.traceback or '')[-2000:]}"
-    if has_failed_child or error.type in {EXIT_CODE, "SystemExit"}:
+    if error.type in _STOPPED:  # Its traceback only shows where it was stopped.
+        text = f"{error.message}\n{stderr}"
+    elif has_failed_child or error.type in {EXIT_CODE, "SystemExit", "TimeoutExpired"}:
         text = f"{text}\n{stderr}"
     is_sandboxed = spec.requirements.isolation is not Isolation.MINIMAL
     hint = _vm_hint(spec, text) if spec.requirements.in_vm else None
     hint = hint or (_sandbox_hint(error, spec, exit_code, text) if is_sandboxed else None)
-    hint = hint or variable_hint(text, spec) or (_child_hint(stderr) if has_failed_child else None)
-    return error if hint is None else msgspec.structs.replace(error, hint=hint)
+    hint = hint or authority_hint(text, spec) or variable_hint(text, spec)
+    return prepend_hint(error, hint or (_child_hint(stderr) if has_failed_child else None))
+
+
+def explain_limit(error: AttemptError, spec: JobSpec, reports: str) -> AttemptError:
+    """Return any error of a job with a hint about the sandbox's limit that these parts of its stderr report."""
+    is_sandboxed = spec.requirements.isolation is not Isolation.MINIMAL and spec.requirements.app is None
+    if not is_sandboxed or spec.runtime is Runtime.WASM or error.type == "MemoryLimit":
+        return error
+    return prepend_hint(error, _limit_hint(reports))
+
+
+def prepend_hint(error: AttemptError, hint: str | None) -> AttemptError:
+    """Return the error with a more likely cause before its own hint."""
+    if hint is None or hint in (error.hint or ""):
+        return error
+    return msgspec.structs.replace(error, hint=f"{hint}; otherwise: {error.hint}" if error.hint else hint)
+
+
+def _limit_hint(text: str) -> str | None:
+    return next((hint for pattern, hint in _LIMITS if pattern.search(text)), None)
 
 
 def _vm_hint(spec: JobSpec, text: str) -> str | None:
@@ -98,9 +141,9 @@ def _vm_hint(spec: JobSpec, text: str) -> str | None:
 def _sandbox_hint(error: AttemptError, spec: JobSpec, exit_code: int | None, text: str) -> str | None:
     grants = spec.grants
     program = spec.payload.argv[0] if isinstance(spec.payload, CommandPayload) else ""
-    is_out_of_processes = _NO_FORK.search(text) or (error.type in _PROCESS_ERRORS and _NO_PROCESS.search(text))
-    hint = _setgid_hint(text, grants) or (_PROCESSES if is_out_of_processes else None) or _path_hint(text, grants)
-    hint = hint or find_symlink_hint(text, grants)
+    is_out_of_processes = error.type in _PROCESS_ERRORS and _NO_PROCESS.search(text)
+    hint = _setgid_hint(text, grants) or (_PROCESSES if is_out_of_processes else None) or _limit_hint(text)
+    hint = hint or _path_hint(text, grants) or find_symlink_hint(text, grants)
     if hint is None and spec.requirements.isolation is Isolation.STANDARD:
         ending = "SIGPIPE" if exit_code == 128 + signal.SIGPIPE else text
         hint = socket_hint(ending, grants) or config_file_hint(program, text, grants)

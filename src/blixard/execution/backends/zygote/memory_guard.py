@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 
 from blixard.domain.rules.limits import KIB, MIB
 from blixard.execution.backends import linux
+from blixard.execution.backends.limit_reports import PROCESS_NOTICE
 from blixard.execution.backends.sandbox.deadlock import DEADLOCK_CHECK_SECONDS, is_deadlocked
 from blixard.execution.backends.zygote.messages import MemoryExceeded, MemoryRule
 
@@ -48,6 +49,7 @@ class MemoryGuard:
         self._next_at = time.monotonic() + self._interval
         self._was_above = False
         self._has_warned = False
+        self._has_reached_processes = False
         self._active_at: float | None = None
         """When a job that has lost a process was last seen not to be deadlocked."""
 
@@ -71,8 +73,15 @@ class MemoryGuard:
             self._check_total(self._rule, usage, allowed)
         if not self._rule.outlives_processes:
             self._check_deadlock(list(usage))
+        self._check_threads(self._rule, list(usage))
         pause = (time.process_time() - cpu_time) / MAX_CPU_SHARE
         self._next_at = time.monotonic() + min(max(self._interval, pause), MAX_INTERVAL)
+
+    def _check_threads(self, rule: MemoryRule, processes: list[int]) -> None:
+        """Warn once at the process limit, since the kernel does not count the calls that RLIMIT_NPROC refuses."""
+        if rule.processes and not self._has_reached_processes and sum(map(_count_threads, processes)) >= rule.processes:
+            self._has_reached_processes = True
+            self._notify(MemoryExceeded(PROCESS_NOTICE))
 
     def _check_total(self, rule: MemoryRule, usage: Mapping[int, Usage], allowed: int) -> None:
         is_above = self._measure_total(usage, allowed) > allowed
@@ -130,6 +139,13 @@ class MemoryGuard:
             for pid in filter(handles.__contains__, self._list_processes()):
                 with contextlib.suppress(OSError):
                     linux.pidfd_send_signal(handles[pid], signal.SIGKILL)
+
+
+def _count_threads(pid: int) -> int:
+    try:
+        return len(os.listdir(f"/proc/{pid}/task"))
+    except OSError:  # The process has exited.
+        return 0
 
 
 def _count_private(usage: Usage) -> int:

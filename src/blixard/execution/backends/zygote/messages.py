@@ -71,6 +71,8 @@ class MemoryRule(msgspec.Struct, frozen=True, array_like=True):
     """Whether to kill a process that exceeds the limit by itself. False if RLIMIT_DATA already prevents that."""
     total: Literal["ignore", "warn", "kill"] = "ignore"
     """What happens if the job's processes and private files exceed the limit together."""
+    processes: int | None = None
+    """The number of processes and threads at which the job gets a warning."""
     outlives_processes: bool = False
 
 

@@ -273,3 +273,21 @@ def test_a_failed_subprocess_points_to_the_output_and_to_input():
 def test_a_variable_that_the_job_has_gets_no_hint():
     error = AttemptError(type="RuntimeError", message="environment variable LEVEL is required to be a number")
     assert explain_failure(error, sandboxed(environment={"LEVEL": "high"})).hint is None
+
+
+@pytest.mark.parametrize("kind", ["ExitCode", "TimedOut", "HeartbeatTimedOut", "KilledBySignal"])
+@pytest.mark.parametrize(
+    ("said", "remedy"),
+    [
+        ("pthread_create: Resource temporarily unavailable (11)", "sandbox.processes"),
+        ("accept: Too many open files", "sandbox.open_files"),
+        ("dd: error writing 'big': No space left on device", "sandbox.disk"),
+        ("Temporary failure in name resolution; retrying", "--allow-net"),
+        ("certificate verify failed: unable to get local issuer certificate", "--env SSL_CERT_FILE=FILE"),
+    ],
+)
+def test_the_cause_is_named_however_the_job_ends(kind, said, remedy):
+    error = AttemptError(type=kind, message="", hint=None if kind == "ExitCode" else "a guess")
+    hint = explain_failure(error, sandboxed(), 1, said).hint
+    assert remedy in hint
+    assert hint.endswith(error.hint or "")

@@ -1,7 +1,7 @@
 """Sphinx configuration of the documentation site, which `make docs` builds.
 
 The source directory is the repository's root, so a relative link works both in the site and in a checkout. The pages
-are plain Markdown; only the navigation is defined here. A page that is missing from it fails the build.
+are plain Markdown; the navigation comes from ``docs/index.md``. A page that is missing from it fails the build.
 """
 
 import re
@@ -11,31 +11,8 @@ from pathlib import Path
 from sphinx.application import Sphinx
 
 LINK = re.compile(r"\[(?P<text>[^\]]+)\]\((?P<target>[^)#:\s]+)\)")
-
-
-def how_to(names: str) -> list[str]:
-    return [f"docs/how-to/{name}" for name in names.split()]
-
-
-NAVIGATION = {
-    "Getting started": ["docs/tutorial", *how_to("choose install troubleshooting"), "docs/comparison"],
-    "Concepts": ["docs/concepts/*"],
-    "Jobs": how_to(
-        "retries incidents schedules unique limits inside-a-job steps workflows long-runs batch-inference testing"
-    ),
-    "Sandboxes and agents": how_to("packages grants secrets sandboxes agents e2b wasm microvms"),
-    "Operations": how_to(
-        "production data-directory dashboard workers tokens-and-tls teams sign-in service containers proxies "
-        "cluster backup upgrade"
-    ),
-    "Integrations": how_to(
-        "django fastapi-and-flask installed-apps "
-        "middleware named-jobs executor from-celery convert-celery triggers webhooks events object-store"
-    ),
-    "Reference": ["docs/reference/*", "CONFIGURATION"],
-    "Project": ["PROMISES", "CHANGELOG", "SECURITY", "CONTRIBUTING", "docs/architecture", "tests/**"],
-    "Design notes": ["src/**"],
-}
+INDEX = "docs/index"
+TOPIC_ROW = re.compile(r"^\| (?P<topic>[^|]+) \| (?P<links>\[.*) \|$", re.MULTILINE)
 
 project = html_title = "Blixard"
 root_doc = "README"
@@ -60,9 +37,21 @@ html_copy_source = False
 html_show_copyright = False
 
 
-def add_navigation(_app: Sphinx, page: str, source: list[str]) -> None:
+def read_navigation(root: Path) -> dict[str, list[str]]:
+    """Return the names of the pages under each caption of the sidebar."""
+    index = root / f"{INDEX}.md"
+    navigation = {}
+    for row in TOPIC_ROW.finditer(index.read_text()):
+        paths = [(index.parent / link["target"]).resolve() for link in LINK.finditer(row["links"])]
+        navigation[row["topic"]] = [str(path.relative_to(root).with_suffix("")) for path in paths if path.is_file()]
+    navigation["Project"] += [INDEX, "tests/**"]
+    navigation["Design notes"] = ["src/**"]
+    return navigation
+
+
+def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
     if page == root_doc:
-        for caption, pages in NAVIGATION.items():
+        for caption, pages in read_navigation(Path(app.srcdir)).items():
             source[0] += "\n".join(
                 ["\n```{toctree}", f":caption: {caption}", ":glob:", ":hidden:", "", *pages, "```\n"]
             )

@@ -36,6 +36,10 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Install system packages
         if: startsWith(matrix.target, 'test-') || matrix.target == 'counterparts'
-        run: sudo make setup-host
+        env:
+          TARGET: ${{ matrix.target }}
+        run: sudo make setup-host TIERS="${TARGET#test-} ${{ matrix.target == 'test-cluster' && 'alone' || '' }}"
+      - run: rustup update stable
+        if: matrix.target == 'test-cluster' || matrix.target == 'counterparts'
       # As root, because some tests switch users or create network namespaces, and CI must not skip them.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" CI=true make ${{ matrix.target }}

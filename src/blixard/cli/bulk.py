@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Annotated
 
 import click
@@ -32,7 +32,7 @@ from blixard.domain.state_machine import StateWord, expand_states
 from blixard.domain.text.quantities import format_duration, plural
 from blixard.domain.text.terminal_text import escape_controls
 from blixard.errors import BlixardError, InvalidRequest
-from blixard.protocol.bulk import BulkAction, BulkReply, BulkRequest
+from blixard.protocol.bulk import BulkAction, BulkReply, BulkRequest, describe_skipped
 from blixard.protocol.jobs import JobFilter
 
 if TYPE_CHECKING:
@@ -186,6 +186,8 @@ def apply_by_filter(
             _print_plan(reply, request, as_json=selection.as_json)
         else:
             _print_outcome(reply, request, as_json=selection.as_json)
+        if not selection.as_json:
+            _print_notices(reply)
         return 0
 
     return invocation.call(run_with_client)
@@ -198,7 +200,7 @@ async def run_confirmed(
     needs_confirmation = _needs_confirmation(selection)
     first = msgspec.structs.replace(request, dry_run=selection.dry_run or needs_confirmation)
     reply = await _run(client, first, quiet=quiet)
-    if not (reply.matched or quiet):
+    if not (reply.matched or reply.skipped or quiet):
         await suggest_schedule_filter(client, selection.name)
     if not needs_confirmation:
         return reply
@@ -208,20 +210,22 @@ async def run_confirmed(
     return await _run(client, request, quiet=quiet)
 
 
-async def select_jobs(client: AsyncClient, action: BulkAction, selection: BulkOptions) -> list[str] | None:
-    """Return the ids of the matching jobs, oldest first, or None if the user declines to change that many."""
-    request = await selection.request(client, action)
+async def select_jobs(client: AsyncClient, selection: BulkOptions, spread: float | None) -> list[str] | None:
+    """Return the ids of the jobs that a retry selects, oldest first, or None if the user declines to change so many."""
+    request = msgspec.structs.replace(await selection.request(client, BulkAction.RETRY), spread=spread)
     planned = await _run(client, msgspec.structs.replace(request, dry_run=True))
     needs_confirmation = _needs_confirmation(selection)
     if needs_confirmation and not _confirm(planned, request):
         note("nothing was changed")
         return None
+    _print_notices(planned)
+    skipped = set(planned.skipped_ids)
     where = msgspec.structs.replace(request.where, states=tuple(planned.matched)) if planned.matched else None
     found: list[str] = []
     cursor: str | None = None
     while where is not None:
         page = await client.jobs(where, cursor=cursor)
-        found += [job.id for job in page.jobs]
+        found += [job.id for job in page.jobs if job.id not in skipped]
         cursor = page.cursor
         if cursor is None:
             break
@@ -272,8 +276,21 @@ def _confirm(planned: BulkReply, request: BulkRequest) -> bool:
     total = sum(planned.matched.values())
     if total <= (0 if request.action is BulkAction.DELETE else CONFIRM_THRESHOLD):
         return True
+    for warning in planned.warnings:
+        note(f"warning: {warning}")
     question = f"{request.action} {plural(total, 'job')} ({_format_counts(planned)}){_format_options(request)}?"
     return click.confirm(escape_controls(question), err=True)
+
+
+def print_skipped(counts: Mapping[str, int]) -> None:
+    for phrase in describe_skipped(counts):
+        note(f"skipped {phrase}")
+
+
+def _print_notices(reply: BulkReply) -> None:
+    print_skipped(reply.skipped)
+    for warning in reply.warnings:
+        note(f"warning: {warning}")
 
 
 def _print_plan(planned: BulkReply, request: BulkRequest, *, as_json: bool) -> None:

@@ -10,6 +10,8 @@ from blixard.domain.rules.limits import MAX_NAME_LENGTH, MAX_UNIQUE_SECONDS
 from blixard.domain.values.json_view import JsonView
 from blixard.errors import InvalidRequest
 
+REPLACED_ERROR = "Replaced"
+"""The error type of a job that was cancelled because a newer one took its key."""
 RELEASED_KEY_WARNING = (
     "a retry does not take the job's unique key again, so a submission with that key creates a second job"
 )

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import datetime as dt
 import enum
+from collections.abc import Mapping
 
 import msgspec
 
 from blixard.domain.grants import InputFile
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
+from blixard.domain.text.quantities import plural
 from blixard.domain.values.json_view import JsonView
 from blixard.protocol.jobs import BatchView, JobFilter, JobView, SearchReport
 from blixard.protocol.route import ADMIN_SCOPE, NOTHING, READ_SCOPE, SUBMIT_SCOPE, Route
@@ -18,6 +20,11 @@ MUST_BE_NEEDED = ("ended_until", "key", "actor", "contains")
 """Filters that a request must list in ``needs``, so that no working request selects more jobs on a 0.5 server."""
 _NEWER_FILTERS = ("schedule", "ended_since", "error", "problem", "parent", "workflows", *MUST_BE_NEEDED)
 _ANY = JobFilter()
+MAX_WARNINGS = 10
+CHORD_WARNING = (
+    "retrying a task of a Celery chord does not run the chord's body if Celery has already failed the chord; "
+    "send the chord again"
+)
 
 
 def list_needs(where: JobFilter) -> tuple[str, ...]:
@@ -32,6 +39,32 @@ class BulkAction(enum.StrEnum):
     DELETE = "delete"
 
 
+class SkipReason(enum.StrEnum):
+    """Why a bulk operation leaves a matching job unchanged."""
+
+    REPLACED = "replaced"
+    REVOKED = "revoked"
+    WORKFLOW_CHILD = "workflow_child"
+    DEPENDENCY = "dependency"
+    CLEANUP = "cleanup"
+    REVOCATION = "revocation"
+
+
+_SKIP_TEXTS: dict[str, str] = {
+    SkipReason.REPLACED: "replaced by a newer submission (to retry: --state cancelled --error Replaced)",
+    SkipReason.REVOKED: "revoked or expired in Celery (to retry: --error TaskRevokedError)",
+    SkipReason.WORKFLOW_CHILD: "submitted by a workflow (retry the workflow, or the job by its id)",
+    SkipReason.DEPENDENCY: "excluded by the outcome of a dependency (to retry both: blixard retry --pipeline ID)",
+    SkipReason.CLEANUP: "submitted by a workflow with cleanup=True (to cancel: blixard cancel ID)",
+    SkipReason.REVOCATION: "holding a Celery revocation, which must stay in its queue",
+}
+
+
+def describe_skipped(counts: Mapping[str, int]) -> list[str]:
+    """Return a phrase for each reason, such as ``4 jobs replaced by a newer submission``."""
+    return [f"{plural(count, 'job')} {_SKIP_TEXTS.get(reason, f'({reason})')}" for reason, count in counts.items()]
+
+
 class BulkRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Apply ``action`` to the next 1,000 jobs that match a filter, newest first. ``dry_run`` only reports them.
 
@@ -40,7 +73,8 @@ class BulkRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     unless ``everything`` is true. Pass the previous response's ``cursor`` to continue.
 
     Unless ``where`` names their parent or batch, a retry skips the children of workflows, and a cancel skips children
-    with ``cleanup``. A retry reopens jobs in dependency order, and keeps the start times that have not come yet.
+    with ``cleanup``. A retry reopens jobs in dependency order, and keeps the start times that have not come yet. It
+    skips replaced jobs and revoked Celery tasks, unless the request names ``Replaced`` or ``TaskRevokedError``.
 
     ``spread`` distributes the starts of a retry over that many seconds. A move puts waiting jobs into ``to_queue``. A
     deletion removes finished jobs, 100 at a time if it includes their ``children`` and later descendants.
@@ -70,6 +104,10 @@ class BulkReply(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaul
 
     ``kept`` counts the jobs that a deletion leaves, because they are unfinished or other jobs need them. ``kept_ids``
     names up to ten. They are not part of ``matched``.
+
+    ``skipped`` counts the jobs that the other actions leave, by reason: ``replaced``, ``revoked``, ``workflow_child``,
+    ``cleanup`` or ``revocation``. These are not part of ``matched`` either, and a dry run lists them in
+    ``skipped_ids``. The reason ``dependency`` counts matched jobs that a retry then could not reopen.
     """
 
     matched: dict[JobState, int]
@@ -80,6 +118,9 @@ class BulkReply(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaul
     """Present if the filter has ``contains`` or ``actor``."""
     kept: int = 0
     kept_ids: list[str] = []
+    skipped: dict[str, int] = {}
+    skipped_ids: list[str] = []
+    warnings: list[str] = []
 
 
 class RerunRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -113,12 +154,16 @@ class NewCodeRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     or maps of a workflow that run again although its code has handled their failures.
 
     The named job runs now, unless ``keep_time`` is set. Other jobs that have never started keep their start time.
+    ``spread`` delays each job by a part of that many seconds. ``skip_replaced`` leaves out replaced jobs and their
+    dependents, as a retry by filter does.
     """
 
     code: dict[str, str] = {}
     dry_run: bool = False
     reopen: list[str] = []
     keep_time: bool = False
+    spread: float | None = None
+    skip_replaced: bool = False
 
 
 class PipelineJobView(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -214,7 +214,7 @@ class JobHandle(Parent, Generic[R_co]):
 
         file = None if new_code is True else Path(new_code)
         retried = self.client.call(
-            lambda client: NewCodeRetrier(client, file, self._function).retry(self.id, reopen=children)
+            lambda client: NewCodeRetrier(client, file, self._function).retry(self.id, NewCodeRequest(reopen=children))
         )
         for warning in retried.warnings:
             logger.warning("%s", warning)

@@ -81,18 +81,18 @@ class NewCodeRetrier:
         self._included: dict[str, dict[str, set[Path] | None]] = {}
         """What ``_find_included`` returned, by the original code's digest and the function."""
 
-    async def retry(
-        self, job_id: str, *, dry_run: bool = False, reopen: Sequence[str] = (), keep_time: bool = False
-    ) -> PipelineRetry:
-        """Requeue a job and the jobs that failed or were cancelled along with it.
+    async def retry(self, job_id: str, request: NewCodeRequest) -> PipelineRetry:
+        """Requeue a job and the jobs that failed or were cancelled along with it. This fills in ``request.code``.
 
         Raises the same errors as ``AsyncClient.retry_with_code``. Raises ``InvalidRequest``, and changes nothing, if
         the code is not found or lacks a function that would be called again.
         """
-        planned = (await self._client.retry_with_code(job_id, NewCodeRequest(dry_run=True, reopen=list(reopen)))).jobs
+        planned = (await self._client.retry_with_code(job_id, msgspec.structs.replace(request, dry_run=True))).jobs
+        if not planned:
+            return PipelineRetry([], {})
         files = await self._find_code(planned, job_id)
         warnings = list(self._compare_options(planned))
-        if dry_run:
+        if request.dry_run:
             return PipelineRetry(planned, files, warnings)
         for old in files.keys() - self._stored.keys():
             current = self._current[old]
@@ -100,9 +100,7 @@ class NewCodeRetrier:
             if current.project is not None and (notice := describe_upload(current.project)):
                 warnings.append(notice)
             self._stored[old] = await self._client.put_blob(current.content)
-        request = NewCodeRequest(
-            code={old: self._stored[old] for old in files}, reopen=list(reopen), keep_time=keep_time
-        )
+        request = msgspec.structs.replace(request, code={old: self._stored[old] for old in files})
         return PipelineRetry((await self._client.retry_with_code(job_id, request)).jobs, files, warnings)
 
     def _compare_options(self, jobs: Sequence[PipelineJobView]) -> Iterator[str]:

@@ -147,7 +147,7 @@ def test_spread_and_move(shell: Shell, asked: list[BulkRequest]) -> None:
     "command",
     [
         "retry job_1 --spread 5m",
-        "retry --all --pipeline --spread 5m",
+        "retry --pipeline --spread 5m",
         "retry --all --spread soon",
         "move --to new",
         "move --all",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,9 +20,9 @@ from blixard.domain.payload import FunctionPayload, ScriptPayload, WasmPayload, 
 from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.state_machine import JobState, StateWord
 from blixard.domain.text.quantities import plural
-from blixard.domain.unique import RELEASED_KEY_WARNING
-from blixard.errors import BlixardError, InvalidRequest, NotFound
-from blixard.protocol.bulk import BulkAction, NewCodeReply, NewCodeRequest, PipelineJobView
+from blixard.domain.unique import RELEASED_KEY_WARNING, REPLACED_ERROR
+from blixard.errors import BlixardError, InvalidRequest, NotFound, NotSupportedHere
+from blixard.protocol.bulk import CHORD_WARNING, BulkAction, NewCodeReply, NewCodeRequest, PipelineJobView, SkipReason
 from blixard.protocol.jobs import JobFilter
 
 if TYPE_CHECKING:
@@ -42,8 +43,9 @@ MAX_SEARCHED = 100
     "--pipeline also runs the jobs that were cancelled because this one failed. Completed jobs keep their results, "
     "and every job keeps its durable steps. --new-code does the same with the current code, taken from FILE or the "
     "current directory. Jobs keep their options. Without an id, these flags apply to the most recent failed job.\n\n"
-    "Without ids, the filters select from failed jobs, or from cancelled jobs with `--state cancelled`. In a "
-    "terminal, retrying more than 10 jobs requires confirmation.",
+    "Without ids, the filters select from failed jobs, or from cancelled jobs with `--state cancelled`. They "
+    "skip and count the children of workflows and, unless --error names them, replaced jobs and revoked Celery tasks. "
+    "In a terminal, retrying more than 10 jobs requires confirmation.",
     epilog=examples(
         "retry job_01jd…",
         "retry --pipeline",
@@ -92,42 +94,40 @@ def retry(
         selection = msgspec.structs.replace(selection, states=[*(selection.states or []), StateWord.FAILED])
     if reopen and (selection.has_filter or sum(not arg.endswith(CODE_SUFFIXES) for arg in job_ids or ()) != 1):
         raise InvalidRequest("--reopen needs the id of one workflow", hint="blixard retry WORKFLOW --reopen CHILD")
-    if spread is not None and (new_code or pipeline or not selection.has_filter):
-        raise InvalidRequest(
-            "--spread needs a filter, and cannot be combined with --pipeline or --new-code",
-            field="--spread",
-            hint="blixard retry --name NAME --spread 30m",
-        )
+    if spread is not None and not selection.has_filter:
+        raise InvalidRequest("--spread needs a filter", field="--spread", hint="blixard retry --name NAME --spread 30m")
+    seconds = None if spread is None else parse_seconds(spread, "--spread")
+    options = NewCodeRequest(dry_run=selection.dry_run, reopen=reopen or [], spread=seconds)
     if new_code:
-        return _retry_with_new_code(invocation, job_ids or [], selection, reopen or [])
+        return _retry_with_new_code(invocation, job_ids or [], selection, options)
     if pipeline or reopen:
-        return _retry_pipelines(invocation, job_ids or [], selection, reopen or [])
+        return _retry_pipelines(invocation, job_ids or [], selection, options)
     bulk.check_selection(job_ids or [], selection, BulkAction.RETRY)
     if selection.has_filter:
-        seconds = None if spread is None else parse_seconds(spread, "--spread")
         return bulk.apply_by_filter(invocation, BulkAction.RETRY, selection, spread=seconds)
     if selection.as_json:
         note("--json is ignored: it applies only with a filter, --pipeline or --new-code")
-
-    async def retry_one(client: AsyncClient, job_ref: str) -> str:
-        job_id = await resolve_id(client, job_ref)
-        related = [] if invocation.quiet else await _find_related(client, job_id)
-        view = await client.retry(job_id)
-        if not invocation.quiet:
-            await _warn_if_code_changed(client, view.id)
-            await _warn_if_key_released(client, view.id)
-            if related:
-                retry_command = f"blixard retry {' '.join(related)}"
-                pipeline_command = f"blixard cancel {view.id} && blixard retry --pipeline {view.id}"
-                note(
-                    f"{plural(len(related), 'job')} that failed or {'was' if len(related) == 1 else 'were'} cancelled "
-                    "with it can also be retried: "
-                    f"{retry_command if len(related) <= MAX_NAMED else pipeline_command}"
-                )
-            note(await describe_next_step(client, invocation, view.id))
-        return f"{view.id}\t{view.state}"
-
+    retry_one = functools.partial(_retry_one, invocation)
     return invocation.call(lambda client: bulk.apply_to_each(client, job_ids or [], retry_one, invocation))
+
+
+async def _retry_one(invocation: Invocation, client: AsyncClient, job_ref: str) -> str:
+    job_id = await resolve_id(client, job_ref)
+    related = [] if invocation.quiet else await _find_related(client, job_id)
+    view = await client.retry(job_id)
+    if not invocation.quiet:
+        await _warn_if_code_changed(client, view.id)
+        await _print_job_warnings(client, view.id)
+        if related:
+            retry_command = f"blixard retry {' '.join(related)}"
+            pipeline_command = f"blixard cancel {view.id} && blixard retry --pipeline {view.id}"
+            note(
+                f"{plural(len(related), 'job')} that failed or {'was' if len(related) == 1 else 'were'} cancelled "
+                "with it can also be retried: "
+                f"{retry_command if len(related) <= MAX_NAMED else pipeline_command}"
+            )
+        note(await describe_next_step(client, invocation, view.id))
+    return f"{view.id}\t{view.state}"
 
 
 async def _find_related(client: AsyncClient, job_id: str) -> list[str]:
@@ -152,7 +152,7 @@ async def _warn_if_code_changed(client: AsyncClient, job_id: str) -> None:
 
 
 def _retry_with_new_code(
-    invocation: Invocation, args: list[str], selection: bulk.BulkOptions, reopen: list[str]
+    invocation: Invocation, args: list[str], selection: bulk.BulkOptions, options: NewCodeRequest
 ) -> int:
     files = [arg for arg in args if arg.endswith(CODE_SUFFIXES)]
     ids = [arg for arg in args if arg not in files]
@@ -165,14 +165,14 @@ def _retry_with_new_code(
     file = Path(files[0]) if files else None
     if file is not None and not file.is_file():
         raise InvalidRequest(f"file not found: {file}", field="--new-code", hint="check the path")
-    return _retry_pipelines(invocation, ids, selection, reopen, file, with_code=True)
+    return _retry_pipelines(invocation, ids, selection, options, file, with_code=True)
 
 
 def _retry_pipelines(
     invocation: Invocation,
     ids: list[str],
     selection: bulk.BulkOptions,
-    reopen: list[str],
+    options: NewCodeRequest,
     file: Path | None = None,
     *,
     with_code: bool = False,
@@ -185,34 +185,42 @@ def _retry_pipelines(
 
     async def run_with_client(client: AsyncClient) -> int:
         if selection.has_filter:
-            selected = await bulk.select_jobs(client, BulkAction.RETRY, selection)
+            selected = await bulk.select_jobs(client, selection, options.spread)
             if selected is None:
                 return 1
         else:
             selected = [await resolve_id(client, job_ref) for job_ref in ids] or [await _find_failed(client, file)]
-        children = [child if is_batch_id(child) else await resolve_id(client, child) for child in reopen]
+        children = [child if is_batch_id(child) else await resolve_id(client, child) for child in options.reopen]
+        skip_replaced = await _should_skip_replaced(client, selection, selected)
+        shared = msgspec.structs.replace(options, reopen=children, skip_replaced=skip_replaced)
         retrier = NewCodeRetrier(client, file)
 
         async def retry_one(job_id: str) -> PipelineRetry:
             # A filter names no job. The field is sent only when it matters, because release 0.5 rejects it.
             keep_time = selection.has_filter and await _is_scheduled(client, job_id)
+            request = msgspec.structs.replace(shared, keep_time=keep_time)
             if with_code:
-                return await retrier.retry(job_id, dry_run=selection.dry_run, reopen=children, keep_time=keep_time)
-            request = NewCodeRequest(dry_run=selection.dry_run, reopen=children, keep_time=keep_time)
+                return await retrier.retry(job_id, request)
             reply = await client.retry_with_code(job_id, request)
             return PipelineRetry(reply.jobs, {})
 
         done: dict[str, PipelineJobView] = {}
+        excluded = 0
         for job_id in selected:
             if job_id not in done:  # The job may already have been retried as part of another pipeline.
                 retried = await retry_one(job_id)
+                if not retried.jobs:
+                    excluded += 1
+                    continue
                 done |= {job.id: job for job in retried.jobs}
                 for warning in retried.warnings:
                     note(warning)
                 if not (invocation.quiet or selection.dry_run):
-                    await _warn_if_key_released(client, job_id)
+                    await _print_job_warnings(client, job_id)
                 if not selection.as_json:
                     _print_retried(retried, invocation, dry_run=selection.dry_run)
+        if excluded:
+            bulk.print_skipped({SkipReason.DEPENDENCY: excluded})
         if selection.as_json:
             print_json(NewCodeReply(jobs=list(done.values())))
         elif done and not (invocation.quiet or selection.dry_run):
@@ -222,17 +230,29 @@ def _retry_pipelines(
     return invocation.call(run_with_client)
 
 
+async def _should_skip_replaced(client: AsyncClient, selection: bulk.BulkOptions, selected: list[str]) -> bool:
+    """Return whether the pipelines leave out replaced jobs. On a server before 0.7, no retry does."""
+    if not (selected and selection.has_filter) or selection.error == REPLACED_ERROR:
+        return False
+    try:
+        await client.retry_with_code(selected[0], NewCodeRequest(dry_run=True, skip_replaced=True))
+    except NotSupportedHere:
+        return False
+    return True
+
+
 async def _is_scheduled(client: AsyncClient, job_id: str) -> bool:
     """Return whether a job failed or was cancelled before its start time."""
     job = await client.job(job_id)
     return job.started_at is None and job.run_at > job.updated_at
 
 
-async def _warn_if_key_released(client: AsyncClient, job_id: str) -> None:
-    """Warn if a retried job no longer holds its unique key. Errors are ignored: the job runs anyway."""
+async def _print_job_warnings(client: AsyncClient, job_id: str) -> None:
+    """Print the warnings that a retry has added to a job. Errors are ignored: the job runs anyway."""
     with contextlib.suppress(BlixardError):
-        if RELEASED_KEY_WARNING in (await client.job(job_id)).warnings:
-            note(f"{job_id}: {RELEASED_KEY_WARNING}")
+        for warning in (await client.job(job_id)).warnings:
+            if warning in {RELEASED_KEY_WARNING, CHORD_WARNING}:
+                note(f"{job_id}: {warning}")
 
 
 def _print_retried(retried: PipelineRetry, invocation: Invocation, *, dry_run: bool) -> None:

@@ -26,6 +26,8 @@ class Feature(enum.StrEnum):
     """Topics carry Celery's commands and events. An older leader could not keep them."""
     STORE_GUARDS = "store_guards"
     """A store can be paused, and owns its blobs. An older node would delete them whichever store is the owner."""
+    PIPELINE_OPTIONS = "pipeline_options"
+    """The retry of a pipeline takes ``spread`` and ``skip_replaced``."""
 
 
 FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
@@ -38,6 +40,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.WAIT_FOR_QUOTA: (0, 6),
     Feature.TOPICS: (0, 6),
     Feature.STORE_GUARDS: (0, 7),
+    Feature.PIPELINE_OPTIONS: (0, 7),
 }
 """The major and minor version that introduced each feature."""
 

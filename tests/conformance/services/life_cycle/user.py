@@ -168,7 +168,7 @@ class User:
 
     async def retry_matching(self, where, spread=None):
         selectable = [job for job in await self.list_matching(where) if job.state in {"failed", "cancelled"}]
-        matched = selectable
+        matched = [job for job in selectable if job.status.error != "Replaced"]
         if where.parent is None and where.batch is None:  # Such a filter leaves children to their workflow.
             matched = [job for job in matched if job.parent is None or not job.parent.spec.workflow]
         ended = msgspec.structs.replace(where, states=(JobState.FAILED, JobState.CANCELLED))

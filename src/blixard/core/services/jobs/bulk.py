@@ -9,21 +9,21 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from blixard.core.services.core import Core
+from blixard.core.services.jobs.bulk_selection import BulkSelector, Selection
 from blixard.core.services.jobs.job_commands import JobCommandService
 from blixard.core.services.jobs.job_queries import MAX_CURSOR_DIGITS, JobQueryService
 from blixard.core.services.jobs.pacing import Pacer, split
 from blixard.core.services.jobs.removal import RemovalService
-from blixard.core.services.jobs.retry_order import chunk_levels, find_connected, group_by_level
+from blixard.core.services.jobs.retry_order import check_spread, chunk_levels, find_connected, group_by_level
 from blixard.core.services.views import job_view
 from blixard.core.storage.repositories.dependencies import PipelineJob
 from blixard.core.storage.repositories.limits import QUEUE
-from blixard.domain.retry import MAX_DELAY_SECONDS
 from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_PIPELINE_JOBS
 from blixard.domain.spec import check_queue
 from blixard.domain.state_machine import REOPENABLE, UNFINISHED, WAITING, JobState
 from blixard.errors import InvalidRequest
-from blixard.protocol.bulk import BULK, MANAGE_JOBS, BulkAction, BulkReply, BulkRequest, get_bulk_route
+from blixard.protocol.bulk import BULK, MANAGE_JOBS, BulkAction, BulkReply, BulkRequest, SkipReason, get_bulk_route
 from blixard.protocol.jobs import JobFilter, JobView
 from blixard.protocol.route import Route
 
@@ -55,6 +55,7 @@ class BulkService:
         self._queries = queries
         self._commands = commands
         self._removal = removal
+        self._selector = BulkSelector(core)
         self._pacer = Pacer(core)
         self._clock = core.clock
 
@@ -70,7 +71,11 @@ class BulkService:
         page, since = _split_cursor(request.cursor)
         listed = await self._queries.list_id_page(namespace, request.where, limit=MAX_BATCH_JOBS, cursor=page)
         ids, cursor = listed.ids, listed.cursor
-        selected = await self._select(namespace, request, ids)
+        selection = await self._selector.select(namespace, request, ids)
+        selected = selection.jobs
+        warnings = []
+        if request.action is BulkAction.RETRY:
+            warnings = await self._selector.list_retry_warnings(namespace, request, selection)
         retried: list[PipelineJob] = []
         if request.action is BulkAction.RETRY and selected and not request.dry_run:
             retried, selected = await self._add_dependencies(namespace, request, selected, since)
@@ -81,15 +86,20 @@ class BulkService:
             changed = 0
         elif request.action is BulkAction.RETRY:
             changed = await self._retry(namespace, retried, request.spread or 0.0)
+            on_page = [job_id for job_id in selection.jobs if job_id in selected]
+            excluded = await self._find_excluded(namespace, on_page, len(selected) - changed)
+            selection.skipped.update(dict.fromkeys(excluded, SkipReason.DEPENDENCY))
         else:
             changed = await self._cancel(namespace, selected)
-        return BulkReply(
+        reply = BulkReply(
             matched=dict(Counter(selected.values())),
             changed=changed,
             samples=samples,
             cursor=cursor if cursor is None or since is None else f"{cursor}{SINCE}{since}",
             search=listed.search,
+            warnings=warnings,
         )
+        return _add_skipped(reply, request, selection)
 
     async def manage(self, namespace: str, request: BulkRequest) -> BulkReply:
         """Move or delete the next page of jobs. Raises like ``step``, and ``NotSupportedHere`` during an upgrade."""
@@ -99,12 +109,13 @@ class BulkService:
             await self._check_target(namespace, request.to_queue)
         limit = TREES_PER_STEP if request.children else MAX_BATCH_JOBS
         listed = await self._queries.list_id_page(namespace, request.where, limit=limit, cursor=request.cursor)
-        selected = await self._select(namespace, request, listed.ids)
+        selection = await self._selector.select(namespace, request, listed.ids)
         if request.to_queue is None:
-            reply = await self._delete(namespace, request, list(selected))
+            reply = await self._delete(namespace, request, list(selection.jobs))
         else:
-            reply = await self._move(namespace, selected, request.to_queue, dry_run=request.dry_run)
-        return msgspec.structs.replace(reply, cursor=listed.cursor, search=listed.search)
+            reply = await self._move(namespace, selection.jobs, request.to_queue, dry_run=request.dry_run)
+        reply = msgspec.structs.replace(reply, cursor=listed.cursor, search=listed.search)
+        return _add_skipped(reply, request, selection)
 
     async def _cancel(self, namespace: str, page: Mapping[str, JobState]) -> int:
         """Cancel jobs, which are sorted from new to old, so that none reacts to the cancellation of another."""
@@ -177,22 +188,17 @@ class BulkService:
         if not ancestors:
             return set()
         matching = await self._queries.find_matching(namespace, request.where, ancestors)
-        selected = await self._select(namespace, request, sorted(matching))
+        selected = (await self._selector.select(namespace, request, sorted(matching))).jobs
         return set((await self._removal.plan(namespace, list(selected))).removable)
 
     async def _find_samples(self, namespace: str, ids: Sequence[str]) -> list[JobView]:
         jobs = await self._stored.jobs.find_many(namespace, ids[:MAX_SAMPLES]) if ids else []
         return [job_view(job) for job in jobs]
 
-    async def _select(self, namespace: str, request: BulkRequest, ids: Sequence[str]) -> dict[str, JobState]:
-        """Return the states of those listed jobs that the action applies to."""
-        if ids and get_bulk_route(request.action) is BULK and not (request.where.parent or request.where.batch):
-            if request.action is BulkAction.RETRY:  # Only its workflow knows whether a child's failure was handled.
-                exempt = await self._stored.workflows.find_in_workflows(namespace, ids)
-            else:
-                exempt = await self._stored.workflows.find_cleanup(namespace, ids)
-            ids = [job_id for job_id in ids if job_id not in exempt]
-        return await self._stored.jobs.filter_states(namespace, ids, request.error_type) if ids else {}
+    async def _find_excluded(self, namespace: str, ids: Sequence[str], most: int) -> list[str]:
+        """Return up to ``most`` jobs that a retry has not reopened. Any further ones have already ended again."""
+        states = await self._stored.jobs.filter_states(namespace, ids, None) if most > 0 else {}
+        return [job_id for job_id, state in states.items() if state in REOPENABLE][:most]
 
     async def _add_dependencies(
         self, namespace: str, request: BulkRequest, page: Mapping[str, JobState], since: int | None
@@ -208,7 +214,7 @@ class BulkService:
         selected = {job_id: state for job_id, state in page.items() if job_id in remaining}
         if others := {job.id: job.created_at for job in found if job.id not in page}:
             matching = await self._queries.find_matching(namespace, request.where, others)
-            selected |= await self._select(namespace, request, sorted(matching))
+            selected |= (await self._selector.select(namespace, request, sorted(matching))).jobs
         return [job for job in found if job.id in selected], selected
 
     async def _retry(self, namespace: str, jobs: Sequence[PipelineJob], spread: float) -> int:
@@ -229,6 +235,12 @@ class BulkService:
         async for part in self._pacer.pace([job.id for job in jobs if job.id not in connected]):
             reopened += await self._stored.jobs.retry_levels(namespace, [part], now, spread=spread)
         return reopened
+
+
+def _add_skipped(reply: BulkReply, request: BulkRequest, selection: Selection) -> BulkReply:
+    counts = Counter(reason.value for reason in selection.skipped.values())
+    ids = list(selection.skipped) if request.dry_run else []
+    return msgspec.structs.replace(reply, skipped=dict(counts), skipped_ids=ids)
 
 
 def _chain_ticks(jobs: Sequence[PipelineJob], later: Collection[str]) -> list[PipelineJob]:
@@ -264,11 +276,7 @@ def _check_options(request: BulkRequest, route: Route[BulkRequest, BulkReply]) -
             raise InvalidRequest(f"{field} applies only to the action {owner}", field=field, hint="omit it")
     if action is BulkAction.MOVE and request.to_queue is None:
         raise InvalidRequest("a move needs the name of the new queue", field="to_queue")
-    if request.spread is not None and not 0 < request.spread <= MAX_DELAY_SECONDS:
-        raise InvalidRequest(
-            f"spread must be more than 0 and at most {MAX_DELAY_SECONDS:.0f} seconds (MAX_DELAY_SECONDS)",
-            field="spread",
-        )
+    check_spread(request.spread)
 
 
 def _validated_filter(request: BulkRequest) -> JobFilter:

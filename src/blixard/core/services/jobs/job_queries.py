@@ -32,7 +32,7 @@ from blixard.domain.rules.limits import MAX_AFTER, MAX_BATCH_JOBS, MAX_NAME_LENG
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import BatchNotFound, InvalidRequest, JobNotFound, LimitExceeded, ScheduleNotFound
-from blixard.protocol.bulk import Recipe
+from blixard.protocol.bulk import CHORD_WARNING, Recipe
 from blixard.protocol.jobs import (
     BatchResults,
     BatchView,
@@ -90,6 +90,7 @@ class JobQueryService:
         self._steps = core.repositories.steps
         self._why = why
         self._waiters = waiters
+        self._core = core
         self._pacer = Pacer(core)
         self._changes = core.changes
         self._clock = core.clock
@@ -117,6 +118,11 @@ class JobQueryService:
         ):
             names = ", ".join(map(repr, list(unread)[:MAX_SIGNAL_NAMES]))
             warnings.append(f"the job completed without consuming {plural(sum(unread.values()), 'signal')}: {names}")
+        if job.spec.requirements.app:
+            from blixard.core.services.jobs.celery_tasks import CeleryTasks  # Imported lazily: few commands need it.
+
+            if await CeleryTasks(self._core).has_chord(job.namespace, [job.id], if_reopened=True):
+                warnings.append(CHORD_WARNING)
         return warnings
 
     async def job(self, namespace: str, job_id: str) -> JobDetail:

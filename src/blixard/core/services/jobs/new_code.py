@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from blixard.core.services.core import Core
-from blixard.core.services.jobs.retry_order import chunk_levels, group_by_level
+from blixard.core.services.jobs.retry_order import check_spread, chunk_levels, drop_with_dependents, group_by_level
 from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.repositories.dependencies import PipelineJob
 from blixard.domain.identifiers.ids import check_id
@@ -15,6 +15,7 @@ from blixard.domain.payload import FunctionPayload, Payload, ScriptPayload, Wasm
 from blixard.domain.rules.limits import MAX_GRAPH_JOBS, MAX_PIPELINE_JOBS
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import REOPENABLE, JobState
+from blixard.domain.unique import REPLACED_ERROR
 from blixard.errors import InvalidRequest, InvalidTransition, JobNotFound, LimitExceeded
 from blixard.protocol.bulk import NewCodeReply, NewCodeRequest, PipelineJobView
 
@@ -43,6 +44,7 @@ class NewCodeService:
         Raises ``JobNotFound``, ``BlobNotFound``, ``InvalidTransition``, ``LimitExceeded``, or ``InvalidRequest`` if no
         job uses the code to be replaced.
         """
+        check_spread(request.spread)
         run_now = None if request.keep_time else job_id
         retried = []
         for enclosing, state in await self._workflows.list_enclosing(namespace, check_id(job_id)):
@@ -52,6 +54,11 @@ class NewCodeService:
             retried.append(enclosing)
         found, is_complete = await self._dependencies.find_failed_pipeline(namespace, job_id, MAX_PIPELINE_JOBS + 1)
         _check_pipeline(job_id, found, is_complete=is_complete)
+        if request.skip_replaced:
+            cancelled = [job.id for job in found if job.state is JobState.CANCELLED]
+            found = drop_with_dependents(found, await self._jobs.filter_states(namespace, cancelled, REPLACED_ERROR))
+            if all(job.id != job_id for job in found):
+                return NewCodeReply(jobs=[])
         levels = group_by_level(found)
         pipeline = [job for level in levels for job in level]
         if len(pipeline) < len(found):
@@ -61,7 +68,7 @@ class NewCodeService:
         specs = await self._placement.get_specs({job.spec_id for job in pipeline})
         marks = await self._mark_reopened(namespace, retried, request.reopen)
         if not request.dry_run:
-            await self._reopen(namespace, job_id, levels, specs, request.code, marks, run_now=run_now)
+            await self._reopen(namespace, job_id, levels, specs, request, marks, run_now=run_now)
         current = {job.id: job for job in await self._jobs.find_many(namespace, [job.id for job in pipeline])}
         return NewCodeReply(
             jobs=[
@@ -103,11 +110,12 @@ class NewCodeService:
         job_id: str,
         levels: Sequence[Sequence[PipelineJob]],
         specs: Mapping[int, JobSpec],
-        code: Mapping[str, str],
+        request: NewCodeRequest,
         marks: Sequence[tuple[Statement, Params]],
         *,
         run_now: str | None,
     ) -> None:
+        code = request.code
         known = {_code_digest(spec.payload) for spec in specs.values()}
         if unknown := code.keys() - known:
             raise InvalidRequest(
@@ -135,7 +143,7 @@ class NewCodeService:
         reopened = 0
         for part in chunk_levels([job.id for job in level] for level in levels):
             reopened += await self._jobs.retry_levels(
-                namespace, part, now, run_now=run_now, specs=digests, preceding=writes
+                namespace, part, now, run_now=run_now, spread=request.spread or 0.0, specs=digests, preceding=writes
             )
         if not reopened:  # A concurrent call has already retried these jobs.
             raise InvalidTransition(

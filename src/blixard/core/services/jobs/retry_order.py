@@ -3,11 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
 
 from blixard.core.storage.repositories.dependencies import PipelineJob
+from blixard.domain.retry import MAX_DELAY_SECONDS
 from blixard.domain.rules.limits import MAX_GRAPH_JOBS
+from blixard.errors import InvalidRequest
+
+
+def check_spread(spread: float | None) -> None:
+    """Raise ``InvalidRequest`` unless retries can be distributed over this many seconds."""
+    if spread is not None and not 0 < spread <= MAX_DELAY_SECONDS:
+        raise InvalidRequest(
+            f"spread must be more than 0 and at most {MAX_DELAY_SECONDS:.0f} seconds (MAX_DELAY_SECONDS)",
+            field="spread",
+        )
 
 
 def group_by_level(pipeline: Sequence[PipelineJob]) -> list[list[PipelineJob]]:
@@ -27,6 +38,16 @@ def group_by_level(pipeline: Sequence[PipelineJob]) -> list[list[PipelineJob]]:
         if level := [jobs[seq] for seq in sorted(ready) if seq in jobs]:
             levels.append(level)
     return levels
+
+
+def drop_with_dependents(pipeline: Sequence[PipelineJob], ids: Collection[str]) -> list[PipelineJob]:
+    """Return a pipeline without some of its jobs, and without the jobs that depend on these."""
+    dropped: set[int | None] = set()
+    for level in group_by_level(pipeline):
+        for job in level:
+            if job.id in ids or not dropped.isdisjoint(job.parents):
+                dropped.update((job.seq, job.batch))
+    return [job for job in pipeline if job.seq not in dropped]
 
 
 def find_connected(jobs: Sequence[PipelineJob]) -> set[str]:

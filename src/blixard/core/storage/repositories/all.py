@@ -12,6 +12,7 @@ from blixard.core.storage.repositories.apps.function_pauses import FunctionPause
 from blixard.core.storage.repositories.artifacts import ArtifactRepository
 from blixard.core.storage.repositories.avoidance import AvoidanceRepository
 from blixard.core.storage.repositories.batches import BatchRepository
+from blixard.core.storage.repositories.bulk import BulkRepository
 from blixard.core.storage.repositories.dependencies import DependencyRepository
 from blixard.core.storage.repositories.directories import DirectoryRepository
 from blixard.core.storage.repositories.events import EventRepository
@@ -60,6 +61,7 @@ class Repositories:
         self.audit = AuditRepository(database, STATEMENTS)
         self.avoidance = AvoidanceRepository(database, STATEMENTS)
         self.batches = BatchRepository(database, STATEMENTS)
+        self.bulk = BulkRepository(database, STATEMENTS)
         self.clock = ClockRepository(database, STATEMENTS)
         self.dependencies = DependencyRepository(database, STATEMENTS)
         self.directories = DirectoryRepository(database, STATEMENTS)

@@ -101,13 +101,14 @@ c.state <> 'completed' AND (j.state = 'completed' OR c.finished_at >= :failed_be
 
 -- list: is_expired
 -- Whether retention deletes the job `j`. It keeps more than a user's deletion does: unique keys, batches, results for retries, and the tree of a
--- completed workflow.
+-- completed workflow. A Celery revocation stays as long as the jobs that it cancelled, so that a retry by filter still skips them.
 -- Past their own retention, jobs keep only their children and completed jobs, and completed ones only their children, so none keep each other forever.
 j.finished_at < {cutoff}
 AND (j.unique_key IS NULL OR j.unique_until IS NULL OR j.unique_until <= :now)
 AND NOT {is_needed}
 AND (j.batch IS NULL OR NOT {is_kept_for_batch})
 AND NOT {is_kept_for_result}
+AND (j.finished_at < :failed_before OR (SELECT name FROM specs WHERE id = j.spec_id) IS NOT 'celery.revoke')
 AND (j.parent IS NULL OR NOT EXISTS (
     SELECT 1 FROM children AS k CROSS JOIN jobs AS p ON p.seq = k.parent
     WHERE k.parent = j.parent AND k.child = j.seq AND (SELECT body ->> '$.workflow' FROM specs WHERE id = p.spec_id)

@@ -1,0 +1,88 @@
+"""Decide which of the listed jobs a bulk operation changes, why it skips the others, and what it warns of."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from blixard.core.services.core import Core
+from blixard.core.services.jobs.celery_tasks import REVOKE, REVOKED_ERROR, CeleryTasks
+from blixard.domain.state_machine import JobState
+from blixard.domain.unique import REPLACED_ERROR
+from blixard.protocol.bulk import CHORD_WARNING, MAX_WARNINGS, BulkAction, BulkRequest, SkipReason
+
+
+class Selection(msgspec.Struct, frozen=True):
+    """The jobs to change with their states, and the other matching jobs with the reasons for skipping them."""
+
+    jobs: dict[str, JobState]
+    skipped: dict[str, SkipReason]
+
+
+class BulkSelector:
+    def __init__(self, core: Core) -> None:
+        self._stored = core.repositories
+        self._celery = CeleryTasks(core)
+
+    async def select(self, namespace: str, request: BulkRequest, ids: Sequence[str]) -> Selection:
+        """Apply the request's error type and the action's exemptions to jobs that match its filter."""
+        if not ids:
+            return Selection({}, {})
+        error_type = request.error_type
+        if error_type == REVOKED_ERROR:  # A revocation may have cancelled the job, which then has no such error.
+            named = await self._celery.find_revoked(namespace, ids)
+            named.update(await self._stored.jobs.filter_states(namespace, ids, error_type))
+            ids = [job_id for job_id in ids if job_id in named]
+            error_type = None
+        matching = await self._stored.jobs.filter_states(namespace, ids, error_type)
+        exempt = await self._find_exempt(namespace, request, list(matching))
+        skipped = {job_id: reason for reason, jobs in exempt.items() for job_id in sorted(jobs)}
+        return Selection({job_id: state for job_id, state in matching.items() if job_id not in skipped}, skipped)
+
+    async def _find_exempt(
+        self, namespace: str, request: BulkRequest, ids: Sequence[str]
+    ) -> dict[SkipReason, Collection[str]]:
+        names_children = bool(request.where.parent or request.where.batch)
+        exempt: dict[SkipReason, Collection[str]] = {}
+        if request.action is BulkAction.RETRY:
+            errors = await self._find_named_errors(namespace, request)
+            if REPLACED_ERROR not in errors:
+                states = await self._stored.jobs.filter_states(namespace, ids, REPLACED_ERROR)
+                # A failed job has raised an exception of its own with that name.
+                exempt[SkipReason.REPLACED] = [each for each, state in states.items() if state is JobState.CANCELLED]
+            if REVOKED_ERROR not in errors:
+                exempt[SkipReason.REVOKED] = await self._celery.find_revoked(namespace, ids)
+            if not names_children:  # Only its workflow knows whether a child's failure was handled.
+                exempt[SkipReason.WORKFLOW_CHILD] = await self._stored.workflows.find_in_workflows(namespace, ids)
+        elif request.action is BulkAction.CANCEL and not names_children:
+            exempt[SkipReason.CLEANUP] = await self._stored.workflows.find_cleanup(namespace, ids)
+        elif request.action is BulkAction.MOVE:
+            revocations = await self._stored.bulk.find_callers(namespace, ids, REVOKE)
+            exempt[SkipReason.REVOCATION] = [job.id for job in revocations]
+        return exempt
+
+    async def _find_named_errors(self, namespace: str, request: BulkRequest) -> set[str | None]:
+        errors = {request.error_type, request.where.error}
+        if request.where.problem is not None:
+            errors.add(await self._stored.bulk.find_problem_error(namespace, request.where.problem))
+        return errors
+
+    async def list_retry_warnings(self, namespace: str, request: BulkRequest, selection: Selection) -> list[str]:
+        """Describe what a retry of these jobs does not achieve."""
+        ids = list(selection.jobs)
+        warnings = [CHORD_WARNING] if await self._celery.has_chord(namespace, ids) else []
+        if request.spread is not None:
+            warnings += [
+                f"{subject} {name!r} is paused, but the period starts now, so the jobs that are due when it resumes "
+                "start together; resume it first, or set a rate with `blixard queue set QUEUE --rate`"
+                for subject, name in await self._stored.bulk.find_pauses(namespace, ids)
+            ]
+        children = [job_id for job_id, reason in selection.skipped.items() if reason is SkipReason.WORKFLOW_CHILD]
+        warnings += [
+            f"the workflows of skipped children need a retry: blixard retry --name {shlex.quote(name)} --state {state}"
+            for job_id, name, state in await self._stored.bulk.find_failed_workflows(namespace, children)
+            if job_id not in selection.jobs
+        ]
+        return list(dict.fromkeys(warnings))[:MAX_WARNINGS]

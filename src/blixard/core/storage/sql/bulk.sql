@@ -1,0 +1,41 @@
+-- list: wanted
+-- The jobs :ids, each `j` with its spec `s`.
+FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value CROSS JOIN specs AS s ON s.id = j.spec_id
+
+-- name: find_callers
+-- Those of the given jobs that call a function: state, app, creation time, and the time of the last retry by hand.
+SELECT j.id, j.state, s.body ->> '$.requirements.app', j.created_at, (SELECT max(at) FROM events WHERE job = j.seq AND type = 'reopened')
+{wanted}
+WHERE s.body ->> '$.payload.function' = :function
+ORDER BY wanted.key;
+
+-- name: find_arguments
+-- The arguments of the given jobs.
+SELECT j.id, j.arguments, j.arguments_blob {wanted} ORDER BY wanted.key;
+
+-- name: find_failed_workflows
+-- The outermost workflows around the given jobs, if they failed or were cancelled. Only a retry of these reopens their children.
+WITH RECURSIVE enclosing (seq, parent) AS (
+    SELECT NULL, j.parent {wanted}
+    UNION
+    SELECT p.seq, p.parent FROM enclosing AS e CROSS JOIN jobs AS p ON p.seq = e.parent
+    WHERE (SELECT body ->> '$.workflow' FROM specs WHERE id = p.spec_id)
+)
+SELECT j.id, s.name, j.state FROM enclosing AS e CROSS JOIN jobs AS j ON j.seq = e.seq CROSS JOIN specs AS s ON s.id = j.spec_id
+WHERE +j.state IN ('failed', 'cancelled') AND (j.parent IS NULL OR j.parent NOT IN (SELECT seq FROM enclosing WHERE seq IS NOT NULL))
+ORDER BY j.seq;
+
+-- name: find_pauses_of_jobs
+-- The paused functions and queues of the given jobs.
+SELECT 'function', f.name {wanted}
+CROSS JOIN function_pauses AS f ON f.namespace = :namespace AND f.name = s.name WHERE f.paused_at IS NOT NULL
+UNION
+SELECT 'queue', q.name {wanted}
+CROSS JOIN placement_classes AS c ON c.id = j.class_id CROSS JOIN queues AS q ON q.namespace = c.namespace AND q.name = c.queue
+WHERE q.paused_at IS NOT NULL
+ORDER BY 1, 2;
+
+-- name: find_problem_error
+-- The error type of a problem.
+-- quick
+SELECT error_type FROM job_problems WHERE namespace = :namespace AND id = :id;

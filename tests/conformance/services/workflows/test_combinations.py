@@ -254,7 +254,7 @@ async def test_a_workflow_notices_a_removed_quota(both):
     for _ in range(2):
         assert "the quota 'submissions'" in (await both.plane.queries.why(NAMESPACE, root)).summary
         await both.advance(root, 60)
-    await both.plane.quotas.set(NAMESPACE, NAMESPACE, Quota(submissions=""))
+    await both.plane.quotas.set(NAMESPACE, NAMESPACE, Quota(submissions="0"))
     await both.advance(root, 60)
     assert calls == [1, 2]
     assert "sleeping" in (await both.plane.queries.why(NAMESPACE, root)).summary

@@ -15,6 +15,8 @@ from blixard.protocol.route import ADMIN_SCOPE, NOTHING, READ_SCOPE, Route
 
 MAX_LISTED_QUEUES = 10_000
 
+_SHOWN_NAMES = 10
+
 
 class LimitView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     """A concurrency or rate limit and its usage.
@@ -46,10 +48,26 @@ class FunctionName(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class PausedFunction(msgspec.Struct, JsonView, frozen=True, kw_only=True):
-    """A function whose jobs are accepted, but do not start."""
+    """A function whose jobs are accepted, but do not start.
+
+    ``also_held`` lists names that Blixard has derived for the same function. ``not_held`` lists the function's other
+    names, which need pauses of their own.
+    """
 
     name: str
     paused_at: dt.datetime
+    also_held: tuple[str, ...] = ()
+    not_held: tuple[str, ...] = ()
+
+    def describe_other_names(self) -> list[str]:
+        """Return a sentence for each list of other names that is not empty."""
+        lists = {"also holds its jobs named": self.also_held, "does not hold its jobs named": self.not_held}
+        return [
+            f"The pause of {self.name} {verb} {', '.join(names[:_SHOWN_NAMES])}"
+            + (f" and {len(names) - _SHOWN_NAMES:,} more." if len(names) > _SHOWN_NAMES else ".")
+            for verb, names in lists.items()
+            if names
+        ]
 
 
 class DemandQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -444,6 +444,8 @@ async def test_a_tick_waits_for_a_manual_run(plane, clock, worker):
     manual = await plane.schedules.run(NAMESPACE, "nightly", RunScheduleRequest())
     clock.advance(3600)
     assert await fire(plane) == 1
+    why = await plane.queries.why(NAMESPACE, f"{view.id}.{moment(16)}")
+    assert f"the manual run {manual.id}" in why.reasons[0].text
     assert await run_in_turn(worker) == [manual.id, f"{view.id}.{moment(16)}"]
 
 

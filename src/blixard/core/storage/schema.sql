@@ -473,6 +473,7 @@ CREATE TABLE function_pauses (
     paused_at INTEGER,
     scan_at   INTEGER,
     scan_seq  INTEGER,
+    functions TEXT NOT NULL DEFAULT '[]',
     UNIQUE (namespace, name)
 ) STRICT;
 
@@ -563,9 +564,9 @@ CREATE INDEX history_series_by_time ON history_series (last_hour);
 -- From 0074_function_pauses.sql
 CREATE VIEW hold_job (seq, spec_id) AS SELECT 0, 0;
 
--- From 0074_function_pauses.sql
-CREATE TRIGGER job_held INSTEAD OF INSERT ON hold_job WHEN EXISTS (SELECT 1 FROM spec_pauses WHERE spec_id = NEW.spec_id) BEGIN
-    UPDATE jobs SET is_ready = 0, held_by = (SELECT id FROM spec_pauses WHERE spec_id = NEW.spec_id) WHERE seq = NEW.seq AND is_ready = 1;
+-- From 0086_derived_names.sql
+CREATE TRIGGER job_held INSTEAD OF INSERT ON hold_job WHEN EXISTS (SELECT 1 FROM job_pauses WHERE seq = NEW.seq) BEGIN
+    UPDATE jobs SET is_ready = 0, held_by = (SELECT min(id) FROM job_pauses WHERE seq = NEW.seq) WHERE seq = NEW.seq AND is_ready = 1;
 END;
 
 -- From 0056_run_limits.sql
@@ -755,6 +756,17 @@ CREATE TRIGGER jobs_continued AFTER UPDATE OF continuations ON job_histories BEG
         SELECT seq FROM job_signals WHERE job = NEW.job AND name = '' ORDER BY seq DESC LIMIT 1 OFFSET 10000
     );
 END;
+
+-- From 0086_derived_names.sql
+-- The pauses that apply to each job. Release 0.6.0 needs spec_pauses.
+CREATE VIEW job_pauses AS
+SELECT j.seq, p.id, p.name, p.paused_at
+FROM jobs AS j CROSS JOIN specs AS s ON s.id = j.spec_id CROSS JOIN function_pauses AS p ON p.namespace = s.namespace
+WHERE p.paused_at IS NOT NULL AND (
+    p.name = s.name
+    OR (s.name GLOB '*.py:*' OR j.parent IS NOT NULL AND (SELECT is_inheriting FROM children WHERE parent = j.parent AND child = j.seq))
+        AND instr(p.functions, '"' || (s.body ->> '$.payload.function') || '"')
+);
 
 -- From 0017_job_problems.sql
 -- How often a problem has occurred: slot is a stretch of ten minutes since 1970. A day is kept.
@@ -1554,6 +1566,20 @@ CREATE INDEX members_by_name ON members (name, kind);
 
 -- From 0035_people.sql
 CREATE INDEX members_by_person ON members (person) WHERE person IS NOT NULL;
+
+-- From 0086_derived_names.sql
+-- The functions that run under each name. Blixard's own, such as the one that runs every Celery task, identify nothing.
+CREATE VIEW named_functions (namespace, name, function) AS
+SELECT * FROM (
+    SELECT namespace, name, body ->> '$.payload.function' AS function FROM specs
+    UNION ALL
+    SELECT namespace, name, body ->> '$.spec.payload.function' FROM functions
+    UNION ALL
+    SELECT namespace, body ->> '$.spec.name', body ->> '$.spec.payload.function' FROM schedules
+    UNION ALL
+    SELECT namespace, body ->> '$.spec.name', body ->> '$.spec.payload.function' FROM triggers
+)
+WHERE function GLOB '*:*' AND function NOT GLOB 'blixard.*';
 
 -- From 0018_namespaces.sql
 -- Namespaces besides `default`, which has a row only after an owner has changed it. `grants`: what their jobs may use of machines that several share.

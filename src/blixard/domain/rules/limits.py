@@ -206,6 +206,10 @@ MAX_JOB_LIMITS = 8
 """Concurrency and rate limits per job."""
 MAX_LIMITS = 1_000
 """Concurrency and rate limits per namespace."""
+MAX_FUNCTIONS_PER_PAUSE = 100
+"""Different functions with a paused name that are also held under their derived names."""
+MAX_SEARCHED_NAMES = 5_000
+"""Job names among which a pause looks for the other names of its function."""
 MAX_PAUSED_FUNCTIONS = 100
 """Paused functions per namespace."""
 MIN_BULK_COMMIT_JOBS = 10

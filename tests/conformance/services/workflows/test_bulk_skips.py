@@ -64,7 +64,7 @@ async def test_spread_warns_of_pauses(plane):
     await plane.limits.pause(NAMESPACE, "default")
     assert (await run_bulk(plane, "retry", CANCELLED, dry_run=True)).warnings == []
     done = await run_bulk(plane, "retry", CANCELLED, spread=12)
-    assert [text.partition(" is paused")[0] for text in done.warnings] == ["function 'noop'", "queue 'default'"]
+    assert [text.partition(" is paused")[0] for text in done.warnings] == ["queue 'default'", "function 'noop'"]
 
 
 async def test_pipelines_are_spread(plane, clock):

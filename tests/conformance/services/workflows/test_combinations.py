@@ -64,7 +64,7 @@ MIDWAY = {
 async def test_replace_spares_a_job_that_is_midway(rig, case):
     body, options = MIDWAY[case]
     await rig.finish(await rig.start(body, "old", **REPLACE, **options))
-    with pytest.raises(Conflict, match=r"job old holds the unique key .* already started"):
+    with pytest.raises(Conflict, match=r"job old holds the unique key .* already started[\s\S]*with `delay`"):
         await rig.start(body, "new", **REPLACE, **options)
     assert (await rig.job("old")).state == "pending"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
@@ -12,8 +13,9 @@ from blixard.cli.parsing.completion import complete_job_ids
 from blixard.cli.parsing.grammar import CommandGroup, Context, Shape, argument, examples, expand_struct, option
 from blixard.cli.parsing.job_ids import find_jobs
 from blixard.cli.views.job_view import print_jobs
+from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import format_size, plural
-from blixard.errors import Forbidden, InvalidRequest, JobNotFound
+from blixard.errors import BlixardError, Forbidden, InvalidRequest, JobNotFound
 from blixard.protocol.bulk import BulkAction
 from blixard.protocol.jobs import JobView
 from blixard.protocol.troubles import BLOB_GUARD_CODES, Trouble
@@ -165,6 +167,7 @@ async def _remove_matching(
     if reply.kept:
         more = reply.kept - len(reply.kept_ids)
         problems.append(f"{KEPT}: {', '.join(reply.kept_ids)}{f' and {more:,} more' if more else ''}")
+        problems += await _name_parents(client, reply.kept_ids)
     return _Removal({"jobs": removed, "kept_jobs": reply.kept}, problems, reply.samples)
 
 
@@ -182,4 +185,20 @@ async def _explain_kept(client: AsyncClient, job_ids: list[str]) -> list[str]:
     lines = [f"{reason}: {', '.join(ids)}" for reason, ids in by_reason.items()]
     if len(job_ids) > MAX_NAMED:
         lines.append(f"{len(job_ids) - MAX_NAMED:,} more could not be removed")
-    return lines
+    return lines + await _name_parents(client, job_ids)
+
+
+async def _name_parents(client: AsyncClient, job_ids: list[str]) -> list[str]:
+    """Name the parents that still need the first of these jobs. Errors are ignored: this is only a hint."""
+    lines: dict[str, str] = {}
+    for job_id in job_ids[:MAX_NAMED]:
+        with contextlib.suppress(BlixardError):
+            job = await client.job(job_id)
+            parent = await client.job(job.parent) if job.parent and job.state.is_terminal else None
+            if parent is not None and parent.state is not JobState.COMPLETED:
+                when = "" if parent.state.is_terminal else " once it has finished"
+                lines[parent.id] = (
+                    f"the parent {parent.id} ({parent.state.word}) would run {job_id} again if it were missing; "
+                    f"to remove both{when}: blixard prune {parent.id} --children"
+                )
+    return list(lines.values())

@@ -1,4 +1,4 @@
-"""Pause and resume the jobs of one name, in every queue.
+"""Pause and resume the jobs of one name, and those of the same function under a derived name, in every queue.
 
 Triggers hold each job that becomes due during a pause. This service holds the jobs that were already due, and releases
 all of them afterwards, in small commits.
@@ -44,7 +44,8 @@ class FunctionPauseService:
                 hint="resume some, or pause their queue instead",
             )
         await self._hold_backlog(pause)
-        return PausedFunction(name=pause.name, paused_at=to_datetime(pause.paused_at))
+        others = await self._pauses.list_other_names(namespace)
+        return _make_view(pause.name, pause.paused_at, others.get(pause.name, {}))
 
     async def resume(self, namespace: str, request: FunctionName) -> None:
         """Let the jobs with this name start again. Idempotent. Raises ``NotFound``."""
@@ -55,7 +56,8 @@ class FunctionPauseService:
     async def paused(self, namespace: str) -> list[PausedFunction]:
         """Return the paused functions, sorted by name."""
         times = await self._pauses.get_pause_times(namespace)
-        return [PausedFunction(name=name, paused_at=to_datetime(at)) for name, at in times.items()]
+        others = await self._pauses.list_other_names(namespace) if times else {}
+        return [_make_view(name, at, others.get(name, {})) for name, at in times.items()]
 
     async def settle(self) -> dict[str, int]:
         """Hold and release the jobs that requests have left. This is a maintenance pass without counters."""
@@ -86,3 +88,12 @@ class FunctionPauseService:
         for _ in range(STEPS_PER_CALL * JOBS_PER_STEP // JOBS_PER_COMMIT):
             if await self._pauses.release(pause, self._clock.now(), JOBS_PER_COMMIT) < JOBS_PER_COMMIT:
                 return
+
+
+def _make_view(name: str, paused_at: int, others: dict[str, bool]) -> PausedFunction:
+    return PausedFunction(
+        name=name,
+        paused_at=to_datetime(paused_at),
+        also_held=tuple(other for other, is_held in others.items() if is_held),
+        not_held=tuple(other for other, is_held in others.items() if not is_held),
+    )

@@ -77,7 +77,7 @@ class BulkSelector:
             warnings += [
                 f"{subject} {name!r} is paused, but the period starts now, so the jobs that are due when it resumes "
                 "start together; resume it first, or set a rate with `blixard queue set QUEUE --rate`"
-                for subject, name in await self._stored.bulk.find_pauses(namespace, ids)
+                for subject, name, _ in await self._stored.function_pauses.find_for_jobs(namespace, ids)
             ]
         children = [job_id for job_id, reason in selection.skipped.items() if reason is SkipReason.WORKFLOW_CHILD]
         warnings += [

@@ -197,11 +197,7 @@ class WhyService:
         placement_class = await self._placement.find_class(found[0]) if found else None
         if placement_class is None:
             return reasons
-        queue = await self._limits.queue(job.namespace, placement_class.queue)
-        if queue is not None and queue.paused_at is not None:
-            reasons.append(_paused_queue_reason(placement_class.queue, (now - queue.paused_at) / 1e6))
-        for name, paused_at in (await self._pauses.get_pause_times(job.namespace, job.spec.name)).items():
-            reasons.append(paused_function_reason(name, (now - paused_at) / 1e6))
+        reasons += await self._pause_reasons(job.namespace, [job.id], now)
         for limit in await self._limits.list_for_class(placement_class.id, now):
             reasons += await self._limit_reasons(job, limit, now)
         if placement_class.has_quota:
@@ -214,6 +210,12 @@ class WhyService:
             return []
         unblock = f"it tries again automatically; an owner can raise the quota with `blixard quota set {job.namespace}`"
         return [Reason(code="waits_for_quota", text=f"it is waiting for {quota}", unblock=unblock)]
+
+    async def _pause_reasons(self, namespace: str, ids: list[str], now: int) -> list[Reason]:
+        return [
+            (_paused_queue_reason if subject == QUEUE else paused_function_reason)(name, (now - paused_at) / 1e6)
+            for subject, name, paused_at in await self._pauses.find_for_jobs(namespace, ids)
+        ]
 
     async def _quota_reasons(self, placement_class: PlacementClass) -> list[Reason]:
         size = job_usage(placement_class.cpus, placement_class.memory_mb, self._unsized_mb)
@@ -235,6 +237,12 @@ class WhyService:
             holders = [f"{other} on {worker}" for other, worker in leased]
             holders += [f"{run} (waiting for its children)" for run in runs]
             reasons.append(_limit_reached_reason(limit, used, holders, has_runs=bool(runs)))
+            children = []
+            for run in runs:
+                children += await self._tree.pending_descendants(job.namespace, run, MAX_CHILDREN_SHOWN)
+            for pause in await self._pause_reasons(job.namespace, children, now) if children else ():
+                text = f"workflows that count toward {_label(limit)} are waiting, because {pause.text}"
+                reasons.append(Reason(code=pause.code, text=text, unblock=pause.unblock))
         if limit.token_at is not None and not has_token:
             reasons.append(_rate_limit_reason(limit, (limit.token_at - now) / 1e6))
         return reasons
@@ -361,9 +369,10 @@ def _suspension_reason(job: Job, step: StoredStep) -> Reason:
 def _dependency_reason(parent: ParentJob) -> Reason:
     wanted = {On.COMPLETED: "complete", On.FAILED: "fail", On.ENDED: "finish"}[parent.on]
     command, what = ("job", "its progress") if is_batch_id(parent.id) else ("why", "what it is waiting for")
+    subject = "the manual run" if parent.id.startswith("sch_") and ".run_" in parent.id else parent_type(parent.id)
     return Reason(
         code="waits_for_job",
-        text=f"it is waiting for {parent_type(parent.id)} {parent.id} to {wanted} (currently {parent.state.word})",
+        text=f"it is waiting for {subject} {parent.id} to {wanted} (currently {parent.state.word})",
         unblock=f"run `blixard {command} {parent.id}` to see {what}; this job depends on it",
     )
 

@@ -39,10 +39,6 @@ class BulkRepository(Repository):
         rows = await self._read("find_failed_workflows", namespace, ids)
         return [(as_text(row[0]), as_text(row[1]), as_text(row[2])) for row in rows]
 
-    async def find_pauses(self, namespace: str, ids: Sequence[str]) -> list[tuple[str, str]]:
-        """Return the pauses that apply to the jobs, each as ``function`` or ``queue`` and a name."""
-        return [(as_text(row[0]), as_text(row[1])) for row in await self._read("find_pauses_of_jobs", namespace, ids)]
-
     async def find_problem_error(self, namespace: str, problem: int) -> str | None:
         rows = await self._database.read(self._sql["find_problem_error"], {"namespace": namespace, "id": problem})
         return as_text(rows[0][0]) if rows else None

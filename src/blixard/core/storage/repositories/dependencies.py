@@ -202,9 +202,10 @@ class DependencyRepository(Repository):
             ]
         )
 
-    def build_mark_inheriting(self, namespace: str, ids: Sequence[str]) -> tuple[Statement, Params]:
-        """Build the write that makes new children queue under the strict limits that they have inherited."""
-        return self._sql["mark_inheriting_children"], {"namespace": namespace, "ids": encode(ids)}
+    def build_mark_inheriting(self, namespace: str, ids: Sequence[str]) -> list[tuple[Statement, Params]]:
+        """Build the writes that mark new children as inheriting their parent's options, and apply pauses to them."""
+        params: Params = {"namespace": namespace, "ids": encode(ids)}
+        return [(self._sql[name], params) for name in ("mark_inheriting_children", "hold_inheriting_children")]
 
     async def find_key_holders(self, namespace: str, keys: Sequence[str]) -> dict[str, tuple[str, JobState]]:
         """Return the id and state of the job that holds each of these unique keys."""

@@ -25,16 +25,6 @@ SELECT j.id, s.name, j.state FROM enclosing AS e CROSS JOIN jobs AS j ON j.seq =
 WHERE +j.state IN ('failed', 'cancelled') AND (j.parent IS NULL OR j.parent NOT IN (SELECT seq FROM enclosing WHERE seq IS NOT NULL))
 ORDER BY j.seq;
 
--- name: find_pauses_of_jobs
--- The paused functions and queues of the given jobs.
-SELECT 'function', f.name {wanted}
-CROSS JOIN function_pauses AS f ON f.namespace = :namespace AND f.name = s.name WHERE f.paused_at IS NOT NULL
-UNION
-SELECT 'queue', q.name {wanted}
-CROSS JOIN placement_classes AS c ON c.id = j.class_id CROSS JOIN queues AS q ON q.namespace = c.namespace AND q.name = c.queue
-WHERE q.paused_at IS NOT NULL
-ORDER BY 1, 2;
-
 -- name: find_problem_error
 -- The error type of a problem.
 -- quick

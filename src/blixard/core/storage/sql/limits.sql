@@ -193,18 +193,71 @@ RETURNING name;
 id, namespace, name, paused_at, scan_at, scan_seq
 
 -- name: is_known_function
--- Whether a spec, a deployed function or a pause has a name.
+-- Whether a spec, a deployed function, a pause, or the job of a schedule or trigger has a name.
 SELECT EXISTS (SELECT 1 FROM specs WHERE namespace = :namespace AND name = :name)
     OR EXISTS (SELECT 1 FROM functions WHERE namespace = :namespace AND name = :name)
-    OR EXISTS (SELECT 1 FROM function_pauses WHERE namespace = :namespace AND name = :name);
+    OR EXISTS (SELECT 1 FROM function_pauses WHERE namespace = :namespace AND name = :name)
+    OR EXISTS (SELECT 1 FROM schedules WHERE namespace = :namespace AND body ->> '$.spec.name' = :name)
+    OR EXISTS (SELECT 1 FROM triggers WHERE namespace = :namespace AND body ->> '$.spec.name' = :name);
+
+-- name: list_functions_of_name
+-- The functions that a pause of a name holds.
+SELECT function FROM named_functions WHERE namespace = :namespace AND name = :name
+UNION
+SELECT f.value FROM function_pauses AS p, json_each(p.functions) AS f WHERE p.namespace = :namespace AND p.name = :name
+ORDER BY 1 LIMIT :limit;
+
+-- name: list_other_names
+-- For each pause, the other names of its functions that are not paused themselves, and whether it holds their jobs.
+-- Of the first :names job names, this examines the newest spec and its newest 100 jobs.
+WITH RECURSIVE names (name) AS (
+    SELECT min(name) FROM specs WHERE namespace = :namespace
+    UNION ALL
+    SELECT (SELECT min(name) FROM specs WHERE namespace = :namespace AND name > names.name) FROM names WHERE name IS NOT NULL
+    LIMIT :names
+), used (name, function, spec_id) AS MATERIALIZED (
+    SELECT s.name, s.body ->> '$.payload.function', s.id
+    FROM names CROSS JOIN specs AS s ON s.id = (SELECT max(id) FROM specs WHERE namespace = :namespace AND name = names.name)
+    UNION ALL
+    SELECT body ->> '$.spec.name', body ->> '$.spec.payload.function', NULL FROM (
+        SELECT body FROM functions WHERE namespace = :namespace
+        UNION ALL
+        SELECT body FROM schedules WHERE namespace = :namespace
+        UNION ALL
+        SELECT body FROM triggers WHERE namespace = :namespace
+    )
+), paused AS MATERIALIZED (
+    SELECT p.id, p.name, f.value AS function FROM function_pauses AS p, json_each(p.functions) AS f
+    WHERE p.namespace = :namespace AND p.paused_at IS NOT NULL
+)
+SELECT p.name, u.name, min(u.name GLOB '*.py:*' OR coalesce((
+    SELECT min(EXISTS (SELECT 1 FROM job_pauses AS h WHERE h.seq = recent.seq AND h.id = p.id))
+    FROM (SELECT seq FROM jobs INDEXED BY jobs_by_spec WHERE spec_id = u.spec_id ORDER BY created_at DESC LIMIT 100) AS recent
+), 0))
+FROM paused AS p JOIN used AS u ON u.function = p.function
+WHERE u.name NOT IN (SELECT name FROM function_pauses WHERE namespace = :namespace AND paused_at IS NOT NULL)
+GROUP BY 1, 2 ORDER BY 1, 2;
+
+-- name: find_pauses_of_jobs
+-- The paused queues of some jobs, and then their paused functions.
+WITH picked AS MATERIALIZED (
+    SELECT j.seq, j.class_id FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
+)
+SELECT 'queue', q.name, q.paused_at
+FROM picked CROSS JOIN placement_classes AS c ON c.id = picked.class_id CROSS JOIN queues AS q ON q.namespace = c.namespace AND q.name = c.queue
+WHERE q.paused_at IS NOT NULL
+UNION
+SELECT 'function', name, paused_at FROM job_pauses WHERE seq IN (SELECT seq FROM picked)
+ORDER BY 1 DESC, 2;
 
 -- name: pause_function
--- Hold the jobs of a name from now on, unless :most others are paused. A repetition keeps the time and the cursor.
-INSERT INTO function_pauses (namespace, name, paused_at, scan_at, scan_seq)
-SELECT :namespace, :name, :now, 0, 0
+-- Hold the jobs of a name from now on, unless :most others are paused. A repetition keeps the time and, unless it adds functions, the cursor.
+INSERT INTO function_pauses (namespace, name, paused_at, scan_at, scan_seq, functions)
+SELECT :namespace, :name, :now, 0, 0, :functions
 WHERE (SELECT count(paused_at) FROM function_pauses WHERE namespace = :namespace AND name <> :name) < :most
 ON CONFLICT (namespace, name) DO UPDATE SET
-    paused_at = coalesce(paused_at, :now), scan_at = iif(paused_at IS NULL, 0, scan_at), scan_seq = iif(paused_at IS NULL, 0, scan_seq)
+    paused_at = coalesce(paused_at, :now), functions = :functions,
+    scan_at = iif(paused_at IS NULL OR functions <> :functions, 0, scan_at), scan_seq = iif(paused_at IS NULL OR functions <> :functions, 0, scan_seq)
 RETURNING {pause};
 
 -- name: resume_function
@@ -213,9 +266,9 @@ UPDATE function_pauses SET paused_at = NULL, scan_at = NULL, scan_seq = NULL WHE
 RETURNING {pause};
 
 -- name: list_paused_functions
--- The paused functions by name: one, or all if :name is NULL.
+-- The paused functions by name.
 SELECT name, paused_at FROM function_pauses
-WHERE namespace = :namespace AND name = coalesce(:name, name) AND paused_at IS NOT NULL ORDER BY name;
+WHERE namespace = :namespace AND paused_at IS NOT NULL ORDER BY name;
 
 -- name: list_unsettled_pauses
 -- The pauses that still have jobs to hold or to release.
@@ -223,8 +276,8 @@ WHERE namespace = :namespace AND name = coalesce(:name, name) AND paused_at IS N
 SELECT {pause} FROM function_pauses WHERE paused_at IS NULL OR scan_at IS NOT NULL ORDER BY id;
 
 -- name: scan_pending_jobs
--- The next pending jobs after the cursor (:at, :seq), and whether each is due and has a name. The oldest come first, as they do for workers.
-SELECT j.created_at, j.seq, j.is_ready AND (SELECT name FROM specs WHERE id = j.spec_id) = :name
+-- The next pending jobs after the cursor (:at, :seq), and whether each is due and the pause :id applies. The oldest come first, as they do for workers.
+SELECT j.created_at, j.seq, j.is_ready AND EXISTS (SELECT 1 FROM job_pauses AS h WHERE h.seq = j.seq AND h.id = :id)
 FROM jobs AS j INDEXED BY jobs_by_state
 WHERE j.namespace = :namespace AND j.state = 'pending' AND j.state NOT IN ('claimed', 'in_progress') AND (j.created_at, j.seq) > (:at, :seq)
 ORDER BY j.created_at, j.seq LIMIT :limit;
@@ -233,6 +286,12 @@ ORDER BY j.created_at, j.seq LIMIT :limit;
 -- Hold those of the jobs :seqs that are due and whose function is paused.
 INSERT INTO hold_job (seq, spec_id)
 SELECT j.seq, j.spec_id FROM json_each(:seqs) AS wanted CROSS JOIN jobs AS j ON j.seq = wanted.value ORDER BY wanted.key;
+
+-- name: hold_inheriting_children
+-- Hold those of the new children :ids whose function is paused under another name, which applies only once they are marked as inheriting.
+INSERT INTO hold_job (seq, spec_id)
+SELECT j.seq, j.spec_id FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
+WHERE EXISTS (SELECT 1 FROM function_pauses) ORDER BY wanted.key;
 
 -- name: advance_pause_scan
 -- Move a pause's cursor, unless it has changed since it was read.

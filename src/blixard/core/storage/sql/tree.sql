@@ -65,7 +65,7 @@ WHERE EXISTS (
 );
 
 -- name: list_pending_descendants
--- Among the nearest :examined unfinished descendants of a job, the oldest due and the oldest delayed one of each placement class.
+-- Among the nearest :examined unfinished descendants of a job, the oldest due, delayed and paused one of each placement class.
 -- Workflows that are waiting for their own children are left out.
 -- local
 WITH RECURSIVE living (seq) AS (
@@ -80,7 +80,7 @@ WHERE j.state = 'pending' AND j.id <> :id AND NOT EXISTS (
     SELECT 1 FROM dependencies AS d INDEXED BY dependencies_open_waits
     WHERE d.child = j.seq AND d.attempt IS NOT NULL AND d.parent_state IS NULL
 )
-GROUP BY j.class_id, j.is_ready ORDER BY 2 LIMIT :limit;
+GROUP BY j.class_id, j.is_ready, j.held_by ORDER BY 2 LIMIT :limit;
 
 -- name: list_ids_of_children
 -- Children of a job behind the cursor, newest first. :specs is NULL for any.

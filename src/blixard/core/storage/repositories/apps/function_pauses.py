@@ -7,8 +7,9 @@ from collections.abc import Sequence
 import msgspec
 
 from blixard.core.storage.database import Params, Row
-from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode
+from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode, first_column
 from blixard.core.storage.statements import Repository
+from blixard.domain.rules.limits import MAX_FUNCTIONS_PER_PAUSE, MAX_SEARCHED_NAMES
 
 
 class StoredPause(msgspec.Struct, frozen=True):
@@ -36,13 +37,17 @@ def _pause_from_row(row: Row) -> StoredPause:
 
 class FunctionPauseRepository(Repository):
     async def is_known(self, namespace: str, name: str) -> bool:
-        """Return whether a recent job, a deployed function or a pause has this name."""
+        """Return whether a recent or planned job, a deployed function or a pause has this name."""
         rows = await self._database.read(self._sql["is_known_function"], {"namespace": namespace, "name": name})
         return bool(rows[0][0])
 
     async def pause(self, namespace: str, name: str, now: int, most: int) -> StoredPause | None:
         """Store a pause, or return None if ``most`` other functions are paused. A repetition changes nothing."""
-        params: Params = {"namespace": namespace, "name": name, "now": now, "most": most}
+        key: Params = {"namespace": namespace, "name": name}
+        found = await self._database.read(
+            self._sql["list_functions_of_name"], {**key, "limit": MAX_FUNCTIONS_PER_PAUSE}
+        )
+        params: Params = {**key, "now": now, "most": most, "functions": encode(first_column(found))}
         rows = await self._database.write(self._sql["pause_function"], params)
         return _pause_from_row(rows[0]) if rows else None
 
@@ -51,10 +56,23 @@ class FunctionPauseRepository(Repository):
         rows = await self._database.write(self._sql["resume_function"], {"namespace": namespace, "name": name})
         return _pause_from_row(rows[0]) if rows else None
 
-    async def get_pause_times(self, namespace: str, name: str | None = None) -> dict[str, int]:
-        """Return when the paused functions were paused, sorted by name. ``name`` selects one."""
-        rows = await self._database.read(self._sql["list_paused_functions"], {"namespace": namespace, "name": name})
+    async def get_pause_times(self, namespace: str) -> dict[str, int]:
+        """Return when the paused functions were paused, sorted by name."""
+        rows = await self._database.read(self._sql["list_paused_functions"], {"namespace": namespace})
         return {as_text(row[0]): as_int(row[1]) for row in rows}
+
+    async def list_other_names(self, namespace: str) -> dict[str, dict[str, bool]]:
+        """Return, for each paused name, the other names of its function and whether the pause holds their jobs."""
+        params: Params = {"namespace": namespace, "names": MAX_SEARCHED_NAMES}
+        names: dict[str, dict[str, bool]] = {}
+        for paused, other, is_held in await self._database.read(self._sql["list_other_names"], params):
+            names.setdefault(as_text(paused), {})[as_text(other)] = bool(is_held)
+        return names
+
+    async def find_for_jobs(self, namespace: str, ids: Sequence[str]) -> list[tuple[str, str, int]]:
+        """Return the pauses that apply to the jobs: ``queue`` or ``function``, its name, and when it was paused."""
+        rows = await self._database.read(self._sql["find_pauses_of_jobs"], {"namespace": namespace, "ids": encode(ids)})
+        return [(as_text(row[0]), as_text(row[1]), as_int(row[2])) for row in rows]
 
     async def list_unsettled(self) -> list[StoredPause]:
         """Return the pauses of all namespaces that still have jobs to hold or release."""
@@ -64,7 +82,7 @@ class FunctionPauseRepository(Repository):
         """Return the namespace's next pending jobs after the pause's cursor."""
         params: Params = {
             "namespace": pause.namespace,
-            "name": pause.name,
+            "id": pause.id,
             "at": pause.scan_at,
             "seq": pause.scan_seq,
             "limit": limit,

@@ -80,7 +80,9 @@ async def test_reservations_on_a_small_host(start, place, settings, memory_mb, i
 
 async def test_default_limit_is_enforced(start, place):
     backend = await start(host_cpus=2)
-    assert await find_error(backend, place, USE.replace("200", "1200"), None) == "MemoryLimit"
+    outcome, _ = await run(backend, function(place, USE.replace("200", "1200"), memory_mb=None))
+    assert outcome.error.type == "MemoryLimit"
+    assert "to get a MemoryError" in outcome.error.hint
     assert await find_error(backend, place, "pass", None) is None
 
 

@@ -193,8 +193,10 @@ async def _name_parents(client: AsyncClient, job_ids: list[str]) -> list[str]:
     lines: dict[str, str] = {}
     for job_id in job_ids[:MAX_NAMED]:
         with contextlib.suppress(BlixardError):
+            if not (await client.why(job_id)).state.is_terminal:
+                continue
             job = await client.job(job_id)
-            parent = await client.job(job.parent) if job.parent and job.state.is_terminal else None
+            parent = await client.job(job.parent) if job.parent else None
             if parent is not None and parent.state is not JobState.COMPLETED:
                 when = "" if parent.state.is_terminal else " once it has finished"
                 lines[parent.id] = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Mapping
 
 import msgspec
@@ -12,7 +13,16 @@ from blixard.core.services.jobs.bulk import DEFAULT_STATES
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
-from blixard.protocol.bulk import BulkAction, BulkRequest, get_bulk_route, list_needs
+from blixard.protocol.bulk import (
+    MAX_WARNINGS,
+    BulkAction,
+    BulkReply,
+    BulkRequest,
+    SkipReason,
+    describe_skipped,
+    get_bulk_route,
+    list_needs,
+)
 from blixard.protocol.jobs import JobFilter, JobView, SearchReport
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.filter_box import check_unique_times, parse_filter
@@ -27,6 +37,27 @@ PREVIEW_SECONDS = 0.05
 SEARCH_PREVIEW_SECONDS = 0.5
 OPTIONS = ("spread", "to_queue", "children")
 """The form fields that each page passes on to the next."""
+
+
+class _Notices:
+    """The skipped jobs and the warnings of the steps so far. A progress page passes them on in its form."""
+
+    def __init__(self, fields: Mapping[str, list[str]]) -> None:
+        counts = {reason.value: get_first(fields, f"skipped_{reason}")[:12] for reason in SkipReason}
+        self._skipped = Counter({reason: int(count) for reason, count in counts.items() if count.isdecimal()})
+        self._warnings = get_first(fields, "warnings").splitlines()
+
+    def add(self, reply: BulkReply) -> None:
+        self._skipped.update(reply.skipped)
+        self._warnings = list(dict.fromkeys(self._warnings + reply.warnings))[:MAX_WARNINGS]
+
+    def to_fields(self) -> dict[str, str]:
+        counts = {f"skipped_{reason}": str(count) for reason, count in self._skipped.items()}
+        return counts | {"warnings": "\n".join(self._warnings)}
+
+    def describe(self, verb: str) -> list[str]:
+        skipped = [f"{verb} {phrase}." for phrase in describe_skipped(self._skipped)]
+        return skipped + [f"Warning: {warning}." for warning in self._warnings]
 
 
 async def preview_all(request: PageRequest) -> Response:
@@ -44,11 +75,14 @@ async def preview_all(request: PageRequest) -> Response:
     matched = kept = 0
     samples: list[JobView] = []
     report = SearchReport()
+    notices = _Notices({})
+    counted = None
     deadline = time.monotonic() + (SEARCH_PREVIEW_SECONDS if where.is_search else PREVIEW_SECONDS)
     while True:
         reply = await request.call(route, step)
         matched += sum(reply.matched.values())
         kept += reply.kept
+        notices.add(reply)
         samples = samples or reply.samples
         report = report.add(reply.search)
         cursor = reply.cursor
@@ -69,6 +103,8 @@ async def preview_all(request: PageRequest) -> Response:
         matched=matched,
         kept=kept,
         is_more=cursor is not None,
+        is_estimate=counted is not None,
+        notices=notices.describe("This skips" if reply.cursor is None else "This skips at least"),
         samples=samples,
         report=report,
         problem=problem,
@@ -88,10 +124,12 @@ async def apply_to_all(request: PageRequest) -> Response:
     kept = int(get_first(fields, "kept", "0")[:12])
     first_kept = get_first(fields, "first_kept")
     report = read_report(fields)
+    notices = _Notices(fields)
     deadline = time.monotonic() + (0 if step.where.is_search else BULK_SECONDS)  # A search step has its own budget.
     while True:
         reply = await request.call(get_bulk_route(action), msgspec.structs.replace(step, cursor=cursor))
         changed += reply.changed
+        notices.add(reply)
         kept += reply.kept
         report = report.add(reply.search)
         first_kept = first_kept or next(iter(reply.kept_ids), "")
@@ -104,7 +142,7 @@ async def apply_to_all(request: PageRequest) -> Response:
                 message += f" Kept {plural(kept, 'job')} that must finish or that others need, such as {first_kept}."
             if skipped := report.describe_skipped():
                 message += f" Blixard {skipped}."
-            return request.redirect(path, message)
+            return request.redirect(path, " ".join([message, *notices.describe("Skipped")]))
         if time.monotonic() > deadline:
             break
     progress = {"cursor": cursor, "started": started, "changed": changed, "kept": kept, "first_kept": first_kept}
@@ -112,7 +150,7 @@ async def apply_to_all(request: PageRequest) -> Response:
         "jobs_progress.html",
         filter=text,
         changed=changed,
-        fields={"action": action, "filter": text, **options, **progress},
+        fields={"action": action, "filter": text, **options, **progress, **notices.to_fields()},
         report=report,
         done=DONE[action],
     )

@@ -58,8 +58,9 @@ async def resume(request: PageRequest) -> Response:
 
 async def pause_function(request: PageRequest) -> Response:
     name = get_first(await request.form(), "name").strip()
-    await request.call(routes.PAUSE_FUNCTION, routes.FunctionName(name=name))
-    return request.redirect_back("queues", f"Function {name!r} paused. Running jobs continue, but no new jobs start.")
+    view = await request.call(routes.PAUSE_FUNCTION, routes.FunctionName(name=name))
+    message = f"Function {name!r} paused. Running jobs continue, but no new jobs start."
+    return request.redirect_back("queues", " ".join([message, *view.describe_other_names()]))
 
 
 async def resume_function(request: PageRequest) -> Response:

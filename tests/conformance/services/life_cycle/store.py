@@ -12,17 +12,6 @@ from tests.migrated_store import copy_migrated_content
 CACHE_SIZE = 512
 
 
-class CompiledStatements(StatementKeeper):
-    """Keeps every statement in the cache. Compiling the rare ones again would double the cost of a history."""
-
-    def execute(self, sql, params):
-        self._executions += 1
-        if self._executions % (CACHE_SIZE // 2) == 0:
-            self._refresh()
-        self._large.setdefault(sql, params)
-        return self.connection.execute(sql, params).fetchall()
-
-
 @functools.cache
 def connect():
     """Return the connection that all histories share."""
@@ -30,7 +19,7 @@ def connect():
     configure_connection(connection)
     connection.pragma("temp_store", "MEMORY")
     copy_migrated_content(connection)
-    return CompiledStatements(connection)
+    return StatementKeeper(connection)
 
 
 class InlineDatabase:

@@ -28,16 +28,13 @@ _checksums: list[int] = []
 
 
 async def preload_modules(modules: Iterable[str]) -> None:
-    """After a short delay, record a fingerprint of Blixard's files and preload modules that will be needed later.
-
-    A package is preloaded with all of its modules.
-    """
+    """After a short delay, run ``load_modules`` in a thread."""
     await asyncio.sleep(PRELOAD_DELAY_SECONDS)
-    await asyncio.to_thread(_load, modules)
+    await asyncio.to_thread(load_modules, modules)
 
 
 def were_files_replaced() -> bool:
-    """Return whether Blixard's files have changed since ``preload_modules`` recorded their fingerprint."""
+    """Return whether Blixard's files have changed since ``load_modules`` recorded their fingerprint."""
     return bool(_fingerprints) and _fingerprint() != _fingerprints[0]
 
 
@@ -73,7 +70,8 @@ def get_restart_hint(default: str) -> str:
     return RESTART if were_files_replaced() else default
 
 
-def _load(modules: Iterable[str]) -> None:
+def load_modules(modules: Iterable[str]) -> None:
+    """Record a fingerprint of Blixard's files, and import the modules and whole packages that will be needed later."""
     import pkgutil  # Imported lazily: short commands never preload.
 
     _fingerprints.append(_fingerprint())

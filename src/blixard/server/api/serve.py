@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from blixard.config.settings import Settings
 from blixard.garbage import limit_malloc_arenas, limit_malloc_thresholds, schedule_collections
 from blixard.server.api.server import BoundAddresses, Server
-from blixard.upgrade_guard import preload_modules
+from blixard.upgrade_guard import load_modules
 
 logger = logging.getLogger(__name__)
 EXIT_STOPPED = 0
@@ -47,6 +47,7 @@ def run_server(settings: Settings, on_ready: Callable[[BoundAddresses], None], *
     request_short_time_slices()
     limit_malloc_arenas()
     limit_malloc_thresholds()
+    load_modules(PRELOADED_MODULES)  # Imports beside requests would delay them, even in a thread.
     return uvloop.run(serve(settings, on_ready, server=server))
 
 
@@ -74,7 +75,7 @@ async def _run(server: Server, on_ready: Callable[[BoundAddresses], None], stop:
             schedule_collections()
             on_ready(starting.result())
             broken = asyncio.create_task(server.wait_for_failure(), name="broken")
-            tasks += broken, asyncio.create_task(preload_modules(PRELOADED_MODULES), name="preload modules")
+            tasks.append(broken)
             await asyncio.wait({stopped, broken}, return_when=asyncio.FIRST_COMPLETED)
             if broken.done():
                 await server.stop()

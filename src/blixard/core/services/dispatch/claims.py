@@ -10,7 +10,7 @@ import msgspec
 
 from blixard.core.services.core import Core
 from blixard.core.services.dispatch.avoidance import AvoidanceService
-from blixard.core.storage.repositories.leases import Pick
+from blixard.core.storage.repositories.leases import MAX_QUICK_CLAIM, Pick
 from blixard.core.storage.repositories.placement import Lane
 from blixard.domain.lease import ClaimedJob, SyncRequest
 from blixard.domain.quota import find_exceeded, job_usage
@@ -31,6 +31,8 @@ class ClaimPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether only the order of the jobs matters."""
     is_expected: bool = False
     """Whether the only due jobs are those of the preceding write. The claim is then small if that write is."""
+    max_jobs: int | None = None
+    """Replaces a larger request if no more jobs are due, so that the claim is known to be small."""
     is_complete: bool = True
     """Whether no lane with due jobs was left out for its limits."""
     next_at: int | None = None
@@ -95,12 +97,21 @@ class ClaimPlanner:
             if plan.picks:
                 if namespace is None:
                     self._mark_served(name)
+                if not is_saturated:
+                    plan = await self._cap_to_due(plan, request)
                 if ROTATION_LABEL in offer.labels:
                     return msgspec.structs.replace(plan, queues={lane.id: lane.needs.queue for lane in lanes})
                 return plan
             if plan.next_at is not None:
                 times.append(plan.next_at)
         return ClaimPlan(next_at=min(times, default=None))
+
+    async def _cap_to_due(self, plan: ClaimPlan, request: SyncRequest) -> ClaimPlan:
+        """Keep the claim of a worker that prefetches from a short queue off the writer thread."""
+        if not plan.is_plain or request.want <= MAX_QUICK_CLAIM:
+            return plan
+        has_few = await self._repositories.leases.has_few_due([pick.lane for pick in plan.picks])
+        return msgspec.structs.replace(plan, max_jobs=MAX_QUICK_CLAIM) if has_few else plan
 
     def plan_expected(self, lane_id: int, offer: WorkerOffer, request: SyncRequest) -> ClaimPlan:
         """Plan a claim that shares a commit with a new job in a matching lane. The job is not yet readable."""
@@ -143,8 +154,9 @@ class ClaimPlanner:
         now = self._clock.now()  # Read it last, so that an attempt never starts before the previous one ended.
         if plan.is_plain:
             classes = [pick.lane for pick in plan.picks]
+            want = plan.max_jobs or request.want
             return await leases.claim(
-                **owner, number=request.number, classes=classes, want=request.want, now=now, is_small=plan.is_expected
+                **owner, number=request.number, classes=classes, want=want, now=now, is_small=plan.is_expected
             )
         return await leases.claim_limited(
             **owner, number=request.number, picks=plan.picks, want=request.want, now=now, unsized_mb=self._unsized_mb

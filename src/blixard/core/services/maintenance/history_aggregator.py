@@ -58,6 +58,8 @@ class HistoryAggregator:
             try:
                 if await self._count(after, last):
                     processed += stored.count(start, last)
+                    if last >= newest:  # Under load, each further step would commit for only a few new events.
+                        break
             except ConstraintFailed:  # Another process has already aggregated these jobs.
                 continue
         return {"events_counted": processed}

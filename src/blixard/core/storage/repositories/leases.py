@@ -160,6 +160,11 @@ class LeaseRepository(Repository):
         statement = msgspec.structs.replace(self._sql["claim_jobs"], quick=is_small or want <= MAX_QUICK_CLAIM)
         return _claimed_jobs_from_rows(await self._database.write(statement, params), now)
 
+    async def has_few_due(self, classes: Sequence[int]) -> bool:
+        """Return whether a quick claim could take all due jobs of these classes."""
+        params: Params = {"classes": encode(classes), "few": MAX_QUICK_CLAIM}
+        return not await self._database.read(self._sql["has_many_due"], params)
+
     async def claim_limited(
         self, *, session: str, worker: str, number: int, picks: Sequence[Pick], want: int, now: int, unsized_mb: int
     ) -> list[ClaimedJob]:
@@ -224,12 +229,16 @@ class LeaseRepository(Repository):
                 completed[item.ref.job_id] = item
             else:
                 others.append(item)
-        *ended, _ = await asyncio.gather(
-            self._complete(namespace, session, completed, now),
-            self._finish(session, others, retry_at, now),
-            self._refund_tokens(session, others, now),  # reads the outcomes written above, in the same commit
-        )
-        rows = [row for part in ended for row in part]
+        completing = self._complete(namespace, session, completed, now)
+        if others:
+            *ended, _ = await asyncio.gather(
+                completing,
+                self._finish(session, others, retry_at, now),
+                self._refund_tokens(session, others, now),  # reads the outcomes written above, in the same commit
+            )
+            rows = [row for part in ended for row in part]
+        else:
+            rows = await completing
         refs = {_ref_from_row(row) for row in rows}
         return FinishResult(refs, any(row[3] for row in rows))
 

@@ -34,6 +34,13 @@ q.paused_at IS NULL
 AND EXISTS (SELECT 1 FROM sessions WHERE id = :session AND state = 'online' AND cordoned_at IS NULL)
 AND NOT EXISTS (SELECT 1 FROM jobs WHERE session = :session AND claim_number = :number AND state IN ('claimed', 'in_progress'))
 
+-- name: has_many_due
+-- One row if the given classes have more than :few due jobs.
+-- quick
+-- local
+SELECT 1 FROM json_each(:classes) AS c CROSS JOIN jobs INDEXED BY jobs_ready ON class_id = c.value AND is_ready = 1
+LIMIT 1 OFFSET :few;
+
 -- name: claim_jobs
 -- Lease up to :want due jobs of the given classes to a session, best first: one seek per class, then a merge of the heads.
 -- A repeated number claims nothing more: see find_claimed.

@@ -141,6 +141,8 @@ class SyncRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     only_renews: bool = False
     wanted_lease: float = 0.0
     """Asks for an extension that makes the lease last this long, up to ``MAX_WANTED_LEASE_SECONDS``."""
+    prefetch: WireInt = 0
+    """The part of ``want`` that applies only to jobs that are already due. The long poll claims at most the rest."""
 
 
 class GrantedKey(msgspec.Struct, frozen=True, kw_only=True):

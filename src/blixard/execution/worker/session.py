@@ -318,12 +318,29 @@ class Session:
             return
         if self._attempts.has_reports or self._progress_is_due:
             self._reported_at = asyncio.get_running_loop().time()
-            self._reporting = True
-            self._post(wait=0.0)
+            if self._can_report_in_poll():
+                self._poll()
+            else:
+                self._reporting = True
+                self._post(wait=0.0)
         elif not self._is_polling and self._pause is None:
-            self._is_polling = True
-            self._poll_started_at = asyncio.get_running_loop().time()
-            self._post(wait=self._lease.poll_seconds)
+            self._poll()
+
+    def _can_report_in_poll(self) -> bool:
+        """Return whether the next report may stay open as the long poll. The server stores it before it waits."""
+        if self._is_polling or self._progress_is_due or self._ending is not None:
+            return False
+        return self._attempts.can_delay_reply and self._lease.is_recent
+
+    def _poll(self) -> None:
+        if self._pause is not None:
+            self._pause.cancel()
+            self._pause = None
+        self._is_polling = True
+        self._poll_started_at = asyncio.get_running_loop().time()
+        self._post(wait=self._lease.poll_seconds)
+        if self._attempts.has_reports:  # They did not all fit.
+            self._schedule_sync()
 
     def _defer_report(self) -> bool:
         """Postpone the next sync if no slot depends on it, and return whether it was postponed."""
@@ -347,12 +364,17 @@ class Session:
         """
         loop = asyncio.get_running_loop()
         is_newest = request.number == self._link.next_number - 1
-        if is_newest and not reply.claimed and loop.time() - self._poll_started_at < EMPTY_POLL_DELAY:
+        is_empty = not (reply.claimed or request.finished)
+        if is_newest and is_empty and loop.time() - self._poll_started_at < EMPTY_POLL_DELAY:
             self._pause = loop.call_later(EMPTY_POLL_DELAY, self._end_throttle)
 
     def _end_throttle(self) -> None:
         self._pause = None
         self._maybe_sync()
+
+    def _count_wanted(self, *, has_completions: bool) -> int:
+        claimable = self._attempts.count_claimable(has_completions=has_completions)
+        return min(max(claimable - self._wanted, 0), MAX_CLAIM)
 
     def _post(self, *, wait: float) -> None:
         now = self._clock.monotonic()
@@ -364,7 +386,8 @@ class Session:
             holding = self._attempts.list_held(finished)
             self._held_sent_at = now
             since = 0.0
-        want = min(max(self._attempts.count_claimable(has_completions=bool(finished)) - self._wanted, 0), MAX_CLAIM)
+        want = self._count_wanted(has_completions=bool(finished))
+        prefetch = max(want - self._count_wanted(has_completions=False), 0) if wait and finished else 0
         self._wanted += want
         cpus, memory_mb, resources = self._attempts.free_capacity()
         self._link.post(
@@ -377,6 +400,7 @@ class Session:
                 progress=self._take_progress(finished) if self._progress_is_due or self._calls.progress else [],
                 holding=holding,
                 want=want,
+                prefetch=prefetch,
                 free_cpus=cpus,
                 free_memory_mb=memory_mb,
                 free_resources=resources,

@@ -38,11 +38,16 @@ async def sync(call: HttpCall[SyncRequest]) -> SyncReply:
     is_remote = not get_exchange(call.scope).trusted
 
     def run(seconds: float) -> Awaitable[SyncReply]:
-        adjusted = request if seconds == request.wait else msgspec.structs.replace(request, wait=seconds)
+        # A stopping server interrupts the sync and repeats it, possibly after its claim.
+        adjusted = request if seconds == request.wait else msgspec.structs.replace(request, wait=seconds, again=True)
         return call.plane.workers.sync(_session_namespace(call), adjusted, token=call.token, is_remote=is_remote)
 
+    uncounted = len(request.finished)
+    if request.wait:  # The outcomes are stored long before the reply.
+        call.context.metrics.count_sync(claimed=0, finished=uncounted)
+        uncounted = 0
     reply = await call.wait(run, request.wait)
-    call.context.metrics.count_sync(claimed=len(reply.claimed), finished=len(request.finished))
+    call.context.metrics.count_sync(claimed=len(reply.claimed), finished=uncounted)
     return reply
 
 

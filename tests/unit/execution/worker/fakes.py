@@ -250,12 +250,13 @@ class FakeGateway:
             return self.answers[key]
         self._apply(request)
         reply = self._look(request)
-        if _is_empty(reply) and request.wait and not request.finished and not request.started:
-            reply = await self._park(request)
+        if _is_empty(reply) and request.wait:
+            reply = await self._park(msgspec.structs.replace(request, want=request.want - request.prefetch))
         self.answers[key] = reply
         return reply
 
     async def _park(self, request: SyncRequest) -> SyncReply:
+        await self._changed()
         ring = asyncio.Event()
         self._rings.add(ring)
         reply = SyncReply()

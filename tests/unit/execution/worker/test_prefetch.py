@@ -124,7 +124,8 @@ class Queue(FakeGateway):
     def _look(self, request: SyncRequest) -> SyncReply:
         if not self.is_paused:
             return super()._look(request)
-        assert request.heeds_recalls
+        if not request.heeds_recalls:
+            return SyncReply()
         return SyncReply(
             recalled=[AttemptRef("default", job.id, job.attempt) for job in self.jobs.values() if job.session]
         )

@@ -68,6 +68,11 @@ class SessionLease:
         """How long the next sync may wait. An idle worker has nothing to lose, and polls less often."""
         return self._full_poll * BUSY_POLL_SHARE if self.is_remote and self._has_work() else self._full_poll
 
+    @property
+    def is_recent(self) -> bool:
+        """Whether the last answered sync is at most one poll old, so that the next is not overdue after a poll."""
+        return self._clock.boottime() - self._renewed_at <= self.poll_seconds
+
     def record_sync(self, sent_at: float, extension: float) -> None:
         """Record that a sync was answered."""
         self._unsynced_since = None

@@ -9,7 +9,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from blixard.execution.backends.generators import has_generators
 from blixard.execution.backends.zygote.kernel import list_children
@@ -51,13 +51,22 @@ class ForkCheck:
 
     def find_fork_hazard(self, *, trust_native_code: bool = False) -> str | None:
         """Describe a side effect of the imports that a fork would lose or share. Return None if there is none."""
-        for thread in threading.enumerate():
-            if isinstance(thread, threading.Timer) and thread.finished.is_set():  # matplotlib does not join its timer.
-                thread.join(_EXIT_SECONDS)
-        if _thread._count():  # noqa: SLF001 -- also counts threads started without ``threading``
+        if _has_python_threads(()):
             return "started a thread"
         if _count_files() > self._files:
             return "left a file or connection open"
+        return self.find_state_hazard(trust_native_code=trust_native_code)
+
+    def find_state_hazard(
+        self,
+        *,
+        trust_native_code: bool,
+        restarted: Collection[threading.Thread] = (),
+        generators: Collection[object] = (),
+    ) -> str | None:
+        """Like ``find_fork_hazard``, but ignore open files, and the threads and generators that the caller handles."""
+        if _has_python_threads(restarted):
+            return "started a thread"
         if list_children(os.getpid()):
             return "started a process"
         for mode, path in sorted(set(_list_mappings()) - self._mappings):
@@ -65,18 +74,30 @@ class ForkCheck:
                 return "mapped shared memory"
             if "x" in mode and ".so" in path and not (trust_native_code or _is_trusted_library(path)):
                 return f"loaded native code whose state cannot be checked ({os.path.basename(path)})"
-        if has_generators():
+        if has_generators(generators):
             return "created a random number generator"
-        return "started a native thread" if _has_persistent_threads() else None
+        return "started a native thread" if _has_persistent_threads(restarted) else None
+
+
+def _has_python_threads(restarted: Collection[threading.Thread]) -> bool:
+    for thread in threading.enumerate():
+        if isinstance(thread, threading.Timer) and thread.finished.is_set():  # matplotlib does not join its timer.
+            thread.join(_EXIT_SECONDS)
+    return _thread._count() > len(restarted)  # noqa: SLF001 -- also counts threads started without ``threading``
 
 
 def _count_files() -> int:
     """Return the number of open files and connections, excluding the inotify watch on the job's directories."""
-    count = 0
+    return sum(target != "anon_inode:inotify" for target in list_descriptors().values())
+
+
+def list_descriptors() -> dict[int, str]:
+    """Map each open file descriptor to its path, or to a name such as ``socket:[123]``."""
+    targets = {}
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
-            count += os.readlink(f"/proc/self/fd/{name}") != "anon_inode:inotify"
-    return count
+            targets[int(name)] = os.readlink(f"/proc/self/fd/{name}")
+    return targets
 
 
 def _list_mappings() -> Iterator[tuple[str, str]]:
@@ -96,13 +117,13 @@ def _is_trusted_library(library: str) -> bool:
     return library.startswith(("/usr/", "/lib", f"{sys.base_prefix}/", f"{os.path.realpath(sys.base_prefix)}/"))
 
 
-def _has_persistent_threads() -> bool:
+def _has_persistent_threads(restarted: Collection[threading.Thread]) -> bool:
     """Return whether the process has other threads that keep running across a fork.
 
     Thread pools such as OpenBLAS's stop before a fork and restart on demand. Any other thread would be missing in the
     child, which could wait for it forever.
     """
-    if not _list_threads():
+    if not _list_threads(restarted):
         return False
     child = os.fork()
     if child == 0:
@@ -110,12 +131,12 @@ def _has_persistent_threads() -> bool:
     with contextlib.suppress(ChildProcessError):  # a module may have set SIGCHLD to be ignored
         os.waitpid(child, 0)
     deadline = time.monotonic() + _EXIT_SECONDS
-    while (threads := _list_threads()) and all(threads.values()) and time.monotonic() < deadline:
+    while (threads := _list_threads(restarted)) and all(threads.values()) and time.monotonic() < deadline:
         time.sleep(0.001)  # a joined thread is listed until the kernel has removed it
     return bool(threads)
 
 
-def _list_threads() -> dict[str, bool]:
+def _list_threads(ignored: Collection[threading.Thread]) -> dict[str, bool]:
     """Map the ID of every other thread to whether it is exiting."""
     threads = {}
     for thread in os.listdir("/proc/self/task"):
@@ -125,4 +146,6 @@ def _list_threads() -> dict[str, bool]:
                 threads[thread] = bool(int(fields.split()[6]) & _PF_EXITING)
     # The main thread's ID equals the PID, as seen in the PID namespace of /proc.
     threads.pop(os.readlink("/proc/self"), None)
+    for each in ignored:
+        threads.pop(str(each.native_id), None)
     return threads

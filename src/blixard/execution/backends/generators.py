@@ -99,6 +99,39 @@ class RandomStateMonitor:
         self._undo.callback(restore)
 
 
+class RandomInstanceMonitor:
+    """Records how the instances of ``random.Random`` are seeded during an import."""
+
+    def __init__(self) -> None:
+        self._handled: dict[int, tuple[random.Random, bool]] = {}
+        """By ``id``, each generator without a computed seed, and whether the operating system seeded it."""
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        original = random.Random.seed
+
+        @functools.wraps(original)
+        def seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
+            self._handled.pop(id(generator), None)
+            if a is None or _is_constant(a):
+                self._handled[id(generator)] = generator, a is None
+            original(generator, a, version)
+
+        random.Random.seed = seed  # type: ignore[method-assign, assignment]  # restored below
+        try:
+            yield
+        finally:
+            random.Random.seed = original  # type: ignore[method-assign]  # as above
+
+    def list_handled(self) -> list[random.Random]:
+        return [generator for generator, _ in self._handled.values()]
+
+    def reseed(self) -> None:
+        for generator, is_unseeded in self._handled.values():
+            if is_unseeded:
+                random.Random.seed(generator)
+
+
 def _is_constant(seed: object) -> bool:
     """Return whether the seed is a literal in the running code. Any other seed might come from the clock."""
     stack = traceback.walk_stack(inspect.currentframe())
@@ -119,9 +152,10 @@ def _set_entropy_source(draw: Callable[[int], int]) -> None:
         numpy.randbits = draw  # type: ignore[attr-defined]  # numpy imports the function by name
 
 
-def has_generators() -> bool:
+def has_generators(ignored: Collection[object] = ()) -> bool:
     """Return whether modules hold generators that ``seed_generators`` cannot handle. Call before ``gc.freeze``."""
-    objects = gc.get_objects()
+    known = set(map(id, ignored))
+    objects = [each for each in gc.get_objects() if id(each) not in known]
     return _has_python_generators(objects) or _has_numpy_generators(objects) or _has_torch_generators(objects)
 
 

@@ -13,7 +13,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any  # Coroutines use arbitrary values.
 
@@ -26,7 +26,7 @@ from blixard.execution.backends.executor.messages import FAILURE_TAG, encode
 from blixard.execution.backends.installed.executor import AppExecutor
 from blixard.execution.backends.installed.job import route_output
 from blixard.execution.backends.installed.main_thread import MainThread
-from blixard.execution.backends.installed.messages import READY_TAG, RUN_SERVICES, STOP
+from blixard.execution.backends.installed.messages import AS_TEMPLATE, READY_TAG, RUN_SERVICES, STOP, TEMPLATE_TAG
 from blixard.execution.backends.packets import send_packet
 from blixard.garbage import schedule_collections
 from blixard.greenlets import uses_gevent
@@ -88,10 +88,14 @@ class _Program:
         self._channel = socket.socket(fileno=os.dup(0))
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
-    def run(self, reference: str) -> None:
+    def run(self, reference: str, *, as_template: bool) -> None:
         route_output()  # before the import, since log handlers keep their stream
         try:
-            self._run_app(reference)
+            if as_template:
+                self._run_template(reference)
+            else:
+                with _open_loop() as loop:
+                    self._run_app(_load_installed(reference), loop)
         except BaseException as error:  # noqa: BLE001 -- reported to the worker
             if self._is_ready:
                 traceback.print_exc()
@@ -99,23 +103,40 @@ class _Program:
                 send_packet(self._channel, FAILURE_TAG + encode(_describe(error)))
             os._exit(1)  # The app's threads could otherwise keep the process alive.
 
-    def _run_app(self, reference: str) -> None:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            asyncio.set_event_loop(loop := runner.get_loop())  # for clients that bind to a loop on import
-            app = load_app(reference)
-            if app.installation is None:
-                raise InvalidRequest("it is not installed", field="app", hint=f"use App({app.name!r}, installed=True)")
-            _reject_gevent()
-            if app.installation.main_thread:
-                _reject_concurrency(self._concurrency)
-                self._main_thread = MainThread()
-            services, lifespan = _Services(app.installation.services), app.installation.lifespan
-            context = contextlib.nullcontext() if lifespan is None else lifespan()
-            if isinstance(context, AbstractAsyncContextManager):
-                self._run_until_done(loop.create_task(self._serve(app, services, context)))
+    def _run_template(self, reference: str) -> None:
+        """Import the app and run it in each fork, or in this process if forks would share something."""
+        # Imported lazily: other processes do not need these.
+        from blixard.execution.backends.installed.forking.app_state import AppState
+        from blixard.execution.backends.installed.forking.template import Template
+        from blixard.sdk.installed.warm_up import warm_up
+
+        state = AppState(self._channel)
+        with _open_loop() as loop:
+            with state.importing(loop):
+                app = _load_installed(reference)
+            warm_up(app)
+            if hazard := state.find_hazard():
+                send_packet(self._channel, TEMPLATE_TAG + hazard.encode(errors="replace"))
+                self._run_app(app, loop)
                 return
-            with context:  # outside the loop, where Django allows queries
-                self._run_until_done(loop.create_task(self._serve(app, services, contextlib.nullcontext())))
+        template = Template(self._channel, state)
+        template.serve()
+        with _open_loop() as loop:
+            self._run_app(app, loop)
+        template.exit_fork()
+
+    def _run_app(self, app: App, loop: asyncio.AbstractEventLoop) -> None:
+        assert app.installation is not None
+        if app.installation.main_thread:
+            _reject_concurrency(self._concurrency)
+            self._main_thread = MainThread()
+        services, lifespan = _Services(app.installation.services), app.installation.lifespan
+        context = contextlib.nullcontext() if lifespan is None else lifespan()
+        if isinstance(context, AbstractAsyncContextManager):
+            self._run_until_done(loop.create_task(self._serve(app, services, context)))
+            return
+        with context:  # outside the loop, where Django allows queries
+            self._run_until_done(loop.create_task(self._serve(app, services, contextlib.nullcontext())))
 
     def _run_until_done(self, main: asyncio.Task[None]) -> None:
         if self._main_thread is None:
@@ -138,6 +159,21 @@ class _Program:
             send_packet(self._channel, READY_TAG + app.name.encode())
             await stopped.wait()
             await services.stop()
+
+
+@contextlib.contextmanager
+def _open_loop() -> Iterator[asyncio.AbstractEventLoop]:
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        asyncio.set_event_loop(runner.get_loop())  # for clients that bind to a loop on import
+        yield runner.get_loop()
+
+
+def _load_installed(reference: str) -> App:
+    app = load_app(reference)
+    if app.installation is None:
+        raise InvalidRequest("it is not installed", field="app", hint=f"use App({app.name!r}, installed=True)")
+    _reject_gevent()
+    return app
 
 
 def _run_loop(main: asyncio.Task[None]) -> None:
@@ -186,8 +222,8 @@ def _describe(error: BaseException) -> AttemptError:
 
 
 if __name__ == "__main__":
-    _reference, _umask, _concurrency = sys.argv[1:]
+    _reference, _umask, _concurrency, *_flags = sys.argv[1:]
     del sys.argv[1:]
     set_loader(load_plain_error)
     os.umask(int(_umask))
-    _Program(int(_concurrency)).run(_reference)
+    _Program(int(_concurrency)).run(_reference, as_template=AS_TEMPLATE in _flags)

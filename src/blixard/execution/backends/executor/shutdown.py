@@ -78,6 +78,12 @@ def finalize_process(
         _wait_for_children(running)
 
 
+def run_exit_handlers() -> None:
+    """Wait for all non-daemon threads and run the ``atexit`` handlers, which Python then does not repeat."""
+    threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 -- no public API
+    atexit._run_exitfuncs()  # noqa: SLF001 -- no public API
+
+
 def _find_adopted_children(adopter: int) -> list[int]:
     """Return the adopter's children that belong to this job. In a VM, those of other jobs are in other cgroups."""
     others = [pid for pid in list_children(adopter) if pid != os.getpid()]

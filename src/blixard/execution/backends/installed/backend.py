@@ -30,7 +30,9 @@ from blixard.execution.backends.contract import BackendInfo, BackendSettings, Ex
 from blixard.execution.backends.executor.messages import CallResult
 from blixard.execution.backends.installed.app_log import AppLog
 from blixard.execution.backends.installed.attempt import AppAttempt
+from blixard.execution.backends.installed.forking.templates import Templates
 from blixard.execution.backends.installed.messages import (
+    AS_TEMPLATE,
     RUN_SERVICES,
     UNKNOWN_FUNCTION,
 )
@@ -69,7 +71,13 @@ class AppBackend(AttemptBackend[AppAttempt]):
     """Implements ``BulkBackend``. It is its worker's only backend. The processes get ``environment``."""
 
     def __init__(
-        self, settings: BackendSettings, options: AppOptions, environment: Mapping[str, str], log: AppLog | None = None
+        self,
+        settings: BackendSettings,
+        options: AppOptions,
+        environment: Mapping[str, str],
+        log: AppLog | None = None,
+        *,
+        forks: bool = True,
     ) -> None:
         super().__init__(settings)
         self.log = log or AppLog(environment)
@@ -84,6 +92,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
         self._main, self._workflows = _Pool(options.concurrency, max_jobs), _Pool(1, 1)
         self._after_loss = [_Pool(n, max_jobs) if n < options.concurrency else self._main for n in LIMITS_AFTER_LOSS]
         self._pools = [self._workflows, *(pool for pool in self._after_loss if pool is not self._main), self._main]
+        self._templates = Templates(max_jobs, is_enabled=forks)
         self._plans: dict[int, tuple[JobSpec, bytes, CallDurationTracker]] = {}
         self._starting: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -116,6 +125,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
     def reload(self) -> None:
         """Replace all processes. Each finishes its running jobs first."""
         self._retry_at = 0.0
+        self._templates.reset()
         for process in self._list_processes():
             self.retire(process)
         self.on_slot_free()
@@ -175,7 +185,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
             asyncio.get_running_loop().call_soon(self._dispatch)
 
     def _list_processes(self) -> list[AppProcess]:
-        return [process for pool in self._pools for process in pool.processes]
+        return [process for pool in self._pools for process in pool.processes] + self._templates.processes
 
     def _select_pool(self, execution: Execution) -> _Pool:
         if execution.spec.workflow:
@@ -193,6 +203,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
                 can_queue = can_queue and not pool.waiting  # Otherwise, later pools would never release a slot.
             if pool.waiting or pool.processes or pool is self._main:
                 self._resize(pool)
+        self._templates.stop_unused(self._workflows.processes)
         if self._starting is not None or self._attempts:
             due = self._loop.time() + (TICK_SECONDS if self._needs_ticks() else IDLE_TICK_SECONDS)
             if self._timer is None or self._timer.when() > due + TICK_SECONDS:
@@ -303,9 +314,16 @@ class AppBackend(AttemptBackend[AppAttempt]):
                 self._spawn(pool)
 
     def _spawn(self, pool: _Pool) -> None:
-        launch = Launch(argv=(*self._argv, str(pool.limit)), working_directory=".", environment=self._environment)
+        argv = [*self._argv, str(pool.limit)]
+        template = None
+        if pool is self._workflows and self._templates.is_wanted:
+            if any(each.template is None and not each.is_retiring for each in pool.processes):
+                return  # That process is about to become the template.
+            template = self._templates.find_current()
+            argv.append(AS_TEMPLATE)
+        source = template or Launch(argv=tuple(argv), working_directory=".", environment=self._environment)
         try:
-            pool.processes.append(AppProcess(self, launch, pool.limit, self.settings.lock_fd))
+            pool.processes.append(AppProcess(self, source, pool.limit, self.settings.lock_fd))
         except OSError as error:
             self._fail_start(pool, AttemptError(type="", message=str(error)))
 
@@ -319,7 +337,21 @@ class AppBackend(AttemptBackend[AppAttempt]):
             self._starting.set_result(None)
         self.on_slot_free()
 
+    def on_template(self, process: AppProcess, hazard: str) -> None:
+        if process.is_retiring:
+            return
+        if hazard:
+            self._templates.disable(hazard)
+        else:
+            process.is_ready = True
+            self._workflows.processes.remove(process)
+            self._templates.processes.append(process)
+        self.on_slot_free()
+
     def on_exit(self, process: AppProcess) -> None:
+        if process in self._templates.processes:
+            self._templates.remove(process)
+            return
         pool = next(pool for pool in self._pools if process in pool.processes)
         pool.processes.remove(process)
         if process is self._with_services:
@@ -334,7 +366,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
         for attempt in lost:
             self._finish(attempt, lost_outcome(message, attempt.started_at, ErrorReason.PROCESS_EXIT))
         if not process.is_stopping:
-            if not (lost or queued or process.finished):
+            if not (lost or queued or process.finished or process.was_declined):
                 self._fail_start(pool, process.start_error or AttemptError(type="", message=message))
             elif lost or pool is not self._workflows:
                 logger.warning("%s; jobs interrupted: %d", message, len(lost))

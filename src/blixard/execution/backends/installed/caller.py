@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import inspect
 import logging
@@ -39,9 +40,8 @@ class DeclaredCaller(FunctionCaller):
         # A pickle could call any function, declared or not.
         self._allows_pickle = getattr(declared, "__blixard_encoding__", None) == Encoding.PICKLE
         self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-        if task.workflow and (file := getattr(inspect.getmodule(function), "__file__", None)):
-            with contextlib.suppress(OSError):  # Without its source, a deploy does not count as new code.
-                self._version = hashlib.sha256(Path(file).read_bytes()).hexdigest()
+        if task.workflow:
+            self._version = find_version(function)
 
     def _fail(self, error: BaseException) -> CallOutcome:
         job = CURRENT.get()
@@ -54,6 +54,20 @@ class DeclaredCaller(FunctionCaller):
         if job.is_in_pool and outcome.error is not None and _NEEDS_MAIN_THREAD.search(outcome.error.message):
             return _replace_hint(outcome, f"to run functions in the main thread, {USE_MAIN_THREAD}")
         return drop_upload_hint(error, outcome)
+
+
+def find_version(function: object) -> str:
+    """Return the digest that a function's file had when this process, or its template, first read it."""
+    file = getattr(inspect.getmodule(function), "__file__", None)
+    return _hash_source(file) if file else ""
+
+
+@functools.cache
+def _hash_source(file: str) -> str:
+    try:
+        return hashlib.sha256(Path(file).read_bytes()).hexdigest()
+    except OSError:  # Without its source, a deploy does not count as new code.
+        return ""
 
 
 def log_failure(error: BaseException) -> None:

@@ -9,6 +9,12 @@ READY_TAG = b"r"
 RUN_SERVICES = b"s"
 STOP = b"x"
 """To the process: exit the lifespan, then exit."""
+AS_TEMPLATE = "template"
+"""A process's last argument if it should try to become a template."""
+TEMPLATE_TAG = b"p"
+"""To the worker: the process is now a template or, if a reason follows, continues as an ordinary process."""
+FORK = b"k"
+"""To a template, with the control socket, channel and output pipe of the new process."""
 UNKNOWN_FUNCTION = -1
 """The exit code of a call whose function the app does not declare."""
 INTERRUPTED = -2

@@ -24,7 +24,15 @@ from blixard.execution.backends.executor import messages
 from blixard.execution.backends.executor.messages import NUMBER_BYTES, CallBatch, CallResult, encode
 from blixard.execution.backends.installed.app_log import AppLog
 from blixard.execution.backends.installed.attempt import AppAttempt
-from blixard.execution.backends.installed.messages import INTERRUPTED, READY_TAG, STOP, TIMEOUT_TAG, TimeoutReport
+from blixard.execution.backends.installed.messages import (
+    FORK,
+    INTERRUPTED,
+    READY_TAG,
+    STOP,
+    TEMPLATE_TAG,
+    TIMEOUT_TAG,
+    TimeoutReport,
+)
 from blixard.execution.backends.packets import (
     InvalidPacket,
     PacketReader,
@@ -55,20 +63,28 @@ class ProcessListener(Protocol):
     log: AppLog
 
     def on_ready(self, process: AppProcess, name: str) -> None: ...
+    def on_template(self, process: AppProcess, hazard: str) -> None: ...
     def on_result(self, attempt: AppAttempt, result: CallResult) -> None: ...
     def retire(self, process: AppProcess) -> None: ...
     def on_exit(self, process: AppProcess) -> None: ...
 
 
 class AppProcess:
-    """Starts a process that runs up to ``limit`` jobs at a time. Raises ``OSError``."""
+    """Starts a process that runs up to ``limit`` jobs at a time, or forks it from a template. Raises ``OSError``."""
 
-    def __init__(self, listener: ProcessListener, launch: Launch, limit: int, lock_fd: int | None) -> None:
+    def __init__(self, listener: ProcessListener, source: Launch | AppProcess, limit: int, lock_fd: int | None) -> None:
         self._listener, self._loop, self.limit = listener, asyncio.get_running_loop(), limit
         self.attempts: dict[int, AppAttempt] = {}
         """The running attempts and then the queued ones, by call number."""
         self.is_ready = self.is_retiring = self.is_stopping = False
         self.finished = 0
+        self.template = source if isinstance(source, AppProcess) else None
+        self.forks = 0
+        """The number of forks requested from this process, if it is a template."""
+        self.was_declined = False
+        """Whether this fork ended because its template is outdated or was killed, which is no failure of the app."""
+        self._is_later_fork = self.template is not None and self.template.forks > 0
+        self._supervisor: subprocess.Popen[bytes] | None = None
         self.active_at = self._loop.time()
         self.problem = ""
         """Why the process exited, as a predicate."""
@@ -80,18 +96,15 @@ class AppProcess:
             self._channel, channel = map(ours.enter_context, create_socket_pair())
             self._pipeline = ours.enter_context(contextlib.closing(Pipeline()))
             self._pipeline.join(self._channel)
-            theirs.callback(os.close, memory := create_memfd(encode(launch)))
-            passed = [theirs.enter_context(control).fileno(), memory, theirs.enter_context(channel).fileno()]
+            theirs.enter_context(control)
+            theirs.enter_context(channel)
             self._output, output = os.pipe()
             ours.callback(os.close, self._output)
             theirs.callback(os.close, output)
-            self._supervisor = subprocess.Popen(
-                [*module_command(f"{__package__}.supervise", "-S"), *map(str, [os.getpid(), *passed])],
-                stdin=subprocess.DEVNULL,
-                stderr=output,
-                pass_fds=passed if lock_fd is None else [*passed, lock_fd],
-                start_new_session=True,
-            )
+            if isinstance(source, AppProcess):
+                source.request_fork(control.fileno(), channel.fileno(), output)
+            else:
+                self._supervisor = _start_supervisor(source, control.fileno(), channel.fileno(), output, lock_fd)
             self._resources = ours.pop_all()
         self._reader = PacketReader(self._channel)
         self._channel.setblocking(False)
@@ -102,6 +115,11 @@ class AppProcess:
         self._loop.add_reader(self._output, self._read_output)
         self._spawned_at = time.monotonic()
         self._deadline: asyncio.TimerHandle | None = None
+
+    def request_fork(self, control: int, channel: int, output: int) -> None:
+        self.forks += 1
+        with contextlib.suppress(ConnectionError):  # The template has exited, which the control socket reports.
+            send_packet(self._channel, FORK, (control, channel, output))
 
     def check_start(self) -> None:
         """Kill the process if its import or lifespan hangs."""
@@ -188,6 +206,8 @@ class AppProcess:
         if tag == READY_TAG:
             self.active_at = self._loop.time()
             self._listener.on_ready(self, packet[1:].decode())
+        elif tag == TEMPLATE_TAG:
+            self._listener.on_template(self, packet[1:].decode())
         elif tag == messages.FAILURE_TAG:
             self.start_error = msgspec.msgpack.decode(packet[1:], type=AttemptError)
         elif tag not in {messages.CALL_TAG, TIMEOUT_TAG} and tag not in _STREAMS:
@@ -233,7 +253,11 @@ class AppProcess:
                 case SpawnFailed(message=message):
                     self.problem = f"could not be started: {message}"
             return
-        self._supervisor.wait()  # It closes the socket only by exiting.
+        if self._supervisor is not None:
+            self._supervisor.wait()  # It closes the socket only by exiting.
+        if self.template is not None and not self.problem:  # A template in use reports every exit.
+            self.template.is_retiring = True
+            self.was_declined = self._is_later_fork  # If the first fork fails, so may that of the next template.
         self.is_retiring, self.problem = True, self.problem or "was killed"
         self.receive()
         self._read_output()
@@ -247,6 +271,23 @@ class AppProcess:
         self._loop.remove_writer(self._channel.fileno())
         self._resources.close()
         self.exited.set()
+
+
+def _start_supervisor(
+    launch: Launch, control: int, channel: int, output: int, lock_fd: int | None
+) -> subprocess.Popen[bytes]:
+    memory = create_memfd(encode(launch))
+    passed = [control, memory, channel]
+    try:
+        return subprocess.Popen(
+            [*module_command(f"{__package__}.supervise", "-S"), *map(str, [os.getpid(), *passed])],
+            stdin=subprocess.DEVNULL,
+            stderr=output,
+            pass_fds=passed if lock_fd is None else [*passed, lock_fd],
+            start_new_session=True,
+        )
+    finally:
+        os.close(memory)
 
 
 class _JobRunner(TaskRunner):

@@ -1,0 +1,123 @@
+"""Records the files and random values that the import of an app uses."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import os
+import random
+import re
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from typing import Any  # Audit events have arbitrary arguments.
+
+import blixard
+
+_LIBRARIES = (os.path.dirname(os.__file__) + os.sep, os.path.dirname(blixard.__file__) + os.sep)
+_PACKAGE_DIRECTORIES = ("site-packages", "dist-packages")
+_NOT_FILES = ("/proc/", "/sys/", "/dev/", "<")
+_RANDOM_SOURCES = ((os, "urandom"), (random.SystemRandom, "randbytes"), (random.SystemRandom, "getrandbits"))
+_RANDOM_MODULES = frozenset({__name__, "random", "secrets", "uuid"})
+
+
+class ImportRecord:
+    def __init__(self) -> None:
+        self._is_recording = False
+        self._read: dict[str, tuple[int, ...] | None] = {}
+        self._written: dict[str, int | None] = {}
+        self._temporary: list[str] = []
+        self._drawn_at = ""
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        def audit(event: str, arguments: tuple[Any, ...]) -> None:
+            if self._is_recording:  # An audit hook cannot be removed.
+                self._record_event(event, arguments)
+
+        # Installing a package changes its directory, so the files of libraries need no check of their own.
+        self._read = {path: _read_version(path) for path in sys.path if path.endswith(_PACKAGE_DIRECTORIES)}
+        sys.addaudithook(audit)
+        with contextlib.ExitStack() as undo:
+            for owner, name in _RANDOM_SOURCES:
+                original = getattr(owner, name)
+                setattr(owner, name, self._watch_draws(original))
+                undo.callback(setattr, owner, name, original)
+            self._is_recording = True
+            try:
+                yield
+            finally:
+                self._is_recording = False
+        self._written = {path: _read_inode(path) for path in self._written}
+        self._read = {path: version for path, version in self._read.items() if path not in self._written}
+
+    def find_hazard(self) -> str | None:
+        """Describe something that the import made for a single process. Return None if there is nothing."""
+        named_by_pid = [
+            path for path in self._written if str(os.getpid()) in re.findall(r"\d+", os.path.basename(path))
+        ]
+        for path in filter(os.path.exists, [*self._temporary, *named_by_pid]):
+            return f"created a temporary file or directory ({path})"
+        return f"generated a random ID or key ({self._drawn_at})" if self._drawn_at else None
+
+    def is_outdated(self) -> bool:
+        """Return whether a file that the import read has changed, or one that it wrote was rotated or deleted."""
+        has_changed = any(_read_version(path) != version for path, version in self._read.items())
+        return has_changed or any(_read_inode(path) != inode for path, inode in self._written.items() if inode)
+
+    def _record_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "exec":
+            self._record_file(getattr(arguments[0], "co_filename", None), is_written=False)
+        elif event == "open":
+            self._record_file(arguments[0], is_written=bool(arguments[2] & (os.O_WRONLY | os.O_RDWR)))
+        elif event == "os.mkdir":
+            self._record_file(arguments[0], is_written=True)
+        elif event in {"tempfile.mkdtemp", "tempfile.mkstemp"}:
+            self._temporary.append(os.fsdecode(arguments[0]))
+
+    def _record_file(self, file: object, *, is_written: bool) -> None:
+        if not isinstance(file, str | bytes | os.PathLike) or not _is_project_file(os.fsdecode(file)):
+            return
+        path = os.path.abspath(os.fsdecode(file))
+        if is_written:
+            self._written[path] = None
+        elif path not in self._read and not os.path.isdir(path):
+            self._read[path] = _read_version(path)
+
+    def _watch_draws(self, source: Callable[..., object]) -> Callable[..., object]:
+        @functools.wraps(source)
+        def draw(*args: object, **kwargs: object) -> object:
+            if self._is_recording and not self._drawn_at:
+                self._drawn_at = _find_project_caller()
+            return source(*args, **kwargs)
+
+        # Unlike a function, a built-in does not become a method if a class stores it.
+        return staticmethod(draw) if inspect.isbuiltin(source) else draw
+
+
+def _find_project_caller() -> str:
+    """Return the line that requested a random value, unless it is in a library, which must expect to be forked."""
+    for frame, line in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_globals.get("__name__") not in _RANDOM_MODULES:
+            file = frame.f_code.co_filename
+            return f"{file}:{line}" if _is_project_file(file) else ""
+    return ""
+
+
+def _is_project_file(path: str) -> bool:
+    is_library = path.startswith(_LIBRARIES) or any(name in path for name in _PACKAGE_DIRECTORIES)
+    return not (is_library or path.startswith(_NOT_FILES) or "__pycache__" in path)
+
+
+def _read_version(path: str) -> tuple[int, ...] | None:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_ctime_ns
+
+
+def _read_inode(path: str) -> int | None:
+    version = _read_version(path)
+    return None if version is None else version[0]

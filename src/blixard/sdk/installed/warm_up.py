@@ -1,0 +1,26 @@
+"""Does in a template what every attempt of a workflow would otherwise repeat."""
+
+from __future__ import annotations
+
+import importlib
+
+import msgspec
+
+from blixard.domain.job_io.workflow_call import ChildEnds, FailedChild, JournalPage, WorkflowState
+from blixard.execution.backends.installed.caller import find_version
+from blixard.job.naming import undecorate
+from blixard.protocol.jobs import JobResult
+from blixard.sdk.app import App
+from blixard.sdk.replay.journal import JournalCommand, Observation
+
+_MODULES = ("blixard.sdk.replay.run", "blixard.execution.bundling.clock_reads")
+_DECODED = (WorkflowState, JournalPage, JournalCommand, Observation, ChildEnds, JobResult, FailedChild)
+
+
+def warm_up(app: App) -> None:
+    for declared in app.functions.values():
+        find_version(undecorate(declared))
+    for module in _MODULES:
+        importlib.import_module(module)
+    for kind in _DECODED:
+        msgspec.json.Decoder(kind)  # msgspec evaluates the annotations of a class on its first use.

@@ -281,6 +281,12 @@ class WorkerSettings(Section):
         default=800,
         description="Maximum number of jobs to prefetch, so that short jobs do not wait for the server.",
     )
+    fork_workflows: bool = setting(
+        Flag(),
+        default=True,
+        description="Whether an installed app's workflows start as forks of a process that has imported the app. "
+        "Otherwise, each attempt imports the app in a new process.",
+    )
     grace: float = setting(
         Duration(0, 60 * MINUTE),
         default=5.0,

@@ -25,6 +25,7 @@ class _ProcessState:
     def __init__(self) -> None:
         self.host: JobHost | None = None
         self.pid = 0
+        self.is_wanted = False
 
 
 _PROCESS = _ProcessState()
@@ -36,6 +37,15 @@ def set_job_host(host: JobHost) -> None:
     """Register ``host`` as the provider of ``current_job()`` in this process."""
     _PROCESS.host = host
     _PROCESS.pid = os.getpid()
+
+
+def mark_process_wanted() -> None:
+    """Record that another job cannot start until this process exits, even if the worker has a free slot."""
+    _PROCESS.is_wanted = True
+
+
+def is_process_wanted() -> bool:
+    return _PROCESS.is_wanted
 
 
 def exit_job(error: BaseException) -> NoReturn:

@@ -49,6 +49,7 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "worker.sandboxes": ("2", "2", 2),
     "worker.offline_grace": ("300", "5m", 300.0),
     "worker.cache_size": ('"10MiB"', "10MiB", 10 * 2**20),
+    "worker.fork_workflows": ("false", "false", False),
     "worker.prefetch": ("0", "0", 0),
     "worker.grace": ("0.5", "500ms", 0.5),
     "worker.require": ('["standard"]', "standard", ("standard",)),

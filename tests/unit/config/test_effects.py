@@ -89,6 +89,7 @@ TESTED_ELSEWHERE = {
         "tests/unit/execution/vm/test_vm_service.py::test_without_virtual_machines_the_worker_starts_and_says_why"
     ),
     "storage.id": "tests/integration/mistakes/test_wrong_store.py::test_a_server_refuses_another_directory",
+    "worker.fork_workflows": "tests/integration/test_app_forks.py::test_forking_can_be_turned_off",
     "log.job_output": "tests/integration/test_app_logs.py::test_copying_can_be_turned_off",
     "log.audit_file": (
         "tests/integration/test_audit.py::test_a_server_believes_the_proxies_of_its_settings_and_copies_its_log"

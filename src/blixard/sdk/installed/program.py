@@ -26,10 +26,18 @@ from blixard.execution.backends.executor.messages import FAILURE_TAG, encode
 from blixard.execution.backends.installed.executor import AppExecutor
 from blixard.execution.backends.installed.job import route_output
 from blixard.execution.backends.installed.main_thread import MainThread
-from blixard.execution.backends.installed.messages import AS_TEMPLATE, READY_TAG, RUN_SERVICES, STOP, TEMPLATE_TAG
+from blixard.execution.backends.installed.messages import (
+    AS_TEMPLATE,
+    READY_TAG,
+    RUN_SERVICES,
+    STOP,
+    TEMPLATE_TAG,
+    WANTED,
+)
 from blixard.execution.backends.packets import send_packet
 from blixard.garbage import schedule_collections
 from blixard.greenlets import uses_gevent
+from blixard.job.current import mark_process_wanted
 from blixard.job.step_errors import set_loader
 from blixard.sdk.app import App
 from blixard.sdk.installed.installation import Service
@@ -154,7 +162,7 @@ class _Program:
             executor = AppExecutor(
                 self._channel, functools.partial(find_declared, app), self._concurrency, self._main_thread
             )
-            executor.start({STOP: stopped.set, RUN_SERVICES: services.start})
+            executor.start({STOP: stopped.set, RUN_SERVICES: services.start, WANTED: mark_process_wanted})
             self._is_ready = True
             send_packet(self._channel, READY_TAG + app.name.encode())
             await stopped.wait()

@@ -19,6 +19,7 @@ from blixard.domain.rules.limits import MAX_ATTEMPTS
 from blixard.domain.step import MAX_SLEEP_SECONDS, StepRecord
 from blixard.errors import BlixardError
 from blixard.job.calls import run_blocking
+from blixard.job.current import is_process_wanted
 from blixard.protocol.transport.problems import Problem, error_from_problem, problem_from_error
 from blixard.sdk.replay.attempt import IN_STEP, Attempt
 from blixard.sdk.replay.changed_code import ChangedCode
@@ -42,7 +43,7 @@ MAX_SLEEP_IN_PLACE = 5.0
 SLEEP_IN_PLACE_WINDOW = 60.0
 """The seconds into an attempt after which such sleeps suspend it too."""
 LONG_JOURNAL = 16
-"""From this many entries on, a workflow waits in place briefly, so that replays do not make a loop quadratic."""
+"""From this many entries on, replays would make a loop quadratic, so a workflow waits in place in more cases."""
 _IS_BLOCKING: ContextVar[bool] = ContextVar("blixard within a workflow's blocking call", default=False)
 
 
@@ -429,10 +430,16 @@ class WorkflowScheduler:
 
     def _stay(self, until: Suspension) -> bool:
         """Keep the slot briefly while no job needs it. Return whether a child ended in that time."""
-        if self.attempt.host is not None or self.journal.length < LONG_JOURNAL:
+        if self.attempt.host is not None:
+            return False
+        # Neither a signal nor a workflow that needs this process would end the poll.
+        if self.journal.length < LONG_JOURNAL and (until.steps or is_process_wanted()):
             return False
         ids = until.ids if until.is_any else until.ids[-1:]
-        if (seconds := min(MAX_POLL_SECONDS, self._stay_until - time.time())) > 0:
+        seconds = min(MAX_POLL_SECONDS, self._stay_until - time.time())
+        if until.wake_at is not None:
+            seconds = min(seconds, (until.wake_at - self.attempt.now()) / 1e6)
+        if seconds > 0:
             self.attempt.poll(ids, seconds)
         return any(job_id in self.attempt.ends for job_id in ids)
 

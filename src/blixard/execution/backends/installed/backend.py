@@ -312,6 +312,12 @@ class AppBackend(AttemptBackend[AppAttempt]):
         for _ in range(min(wanted - len(current), 2 * size - len(pool.processes))):
             if self._starting is not None and now >= self._retry_at:
                 self._spawn(pool)
+        if (
+            pool is self._workflows
+            and len(pool.waiting) + sum(len(each.attempts) for each in pool.processes) > 2 * size
+        ):
+            for process in pool.processes:
+                process.mark_wanted()
 
     def _spawn(self, pool: _Pool) -> None:
         argv = [*self._argv, str(pool.limit)]

@@ -31,6 +31,7 @@ from blixard.execution.backends.installed.messages import (
     STOP,
     TEMPLATE_TAG,
     TIMEOUT_TAG,
+    WANTED,
     TimeoutReport,
 )
 from blixard.execution.backends.packets import (
@@ -83,6 +84,7 @@ class AppProcess:
         """The number of forks requested from this process, if it is a template."""
         self.was_declined = False
         """Whether this fork ended because its template is outdated or was killed, which is no failure of the app."""
+        self._is_wanted = False
         self._is_later_fork = self.template is not None and self.template.forks > 0
         self._supervisor: subprocess.Popen[bytes] | None = None
         self.active_at = self._loop.time()
@@ -120,6 +122,12 @@ class AppProcess:
         self.forks += 1
         with contextlib.suppress(ConnectionError):  # The template has exited, which the control socket reports.
             send_packet(self._channel, FORK, (control, channel, output))
+
+    def mark_wanted(self) -> None:
+        """Ask a running workflow to exit at its next wait instead of waiting in place. Idempotent."""
+        if self.attempts and not self._is_wanted:
+            self._is_wanted = True
+            self.send(WANTED)
 
     def check_start(self) -> None:
         """Kill the process if its import or lifespan hangs."""

@@ -272,6 +272,25 @@ async def test_queues_take_turns_if_the_worker_asks(plane, worker, clock, option
     assert claimed == [bulk[2], mail[0], bulk[3], mail[1], bulk[4], bulk[5]]
 
 
+@pytest.mark.parametrize(
+    ("low", "high", "hours", "order"),
+    [
+        (0, 720, 0, "bcbcaa"),
+        (-80, 0, 13, "bcbcaa"),
+        (720, 721, 0, "bcbcaa"),
+        (0, 80, 14, "aabcbc"),
+        (0, 0, 99, "abcabc"),
+    ],
+)
+async def test_only_equal_priorities_take_turns(plane, clock, low, high, hours, order):
+    queues = dict.fromkeys(await submit(plane, 2, spec=make_spec(queue="a"), priority=low), "a")
+    clock.advance(hours * 3600)
+    for queue in "bc":
+        queues |= dict.fromkeys(await submit(plane, 2, spec=make_spec(queue=queue), priority=high), queue)
+    rotating = await join(plane, "b", labels=OFFER.labels | {ROTATION_LABEL: "yes"})
+    assert [queues[job] for _ in order for job in await claim(rotating, 1)] == list(order)
+
+
 async def test_only_the_latest_workers_keep_their_turn(plane, monkeypatch):
     monkeypatch.setattr(claims, "MAX_ROTATING_SESSIONS", 1)
     bulk = await submit(plane, 3, spec=make_spec(queue="bulk"))

@@ -67,6 +67,13 @@ async def test_a_job_waits_for_all_of_its_pauses(plane, worker):
     await worker.claim_one()
 
 
+async def test_a_prefetched_job_is_recalled_under_a_derived_name(plane, worker):
+    await submit(plane, spec=make_echo("jobs.py:echo"))
+    ref = await worker.claim_one()
+    await pause_charge(plane)
+    assert (await worker.sync(heeds_recalls=True)).recalled == [ref]
+
+
 async def test_the_search_for_names_is_bounded(plane, monkeypatch):
     monkeypatch.setattr(function_pauses, "MAX_SEARCHED_NAMES", 3)
     monkeypatch.setattr(function_pauses, "MAX_FUNCTIONS_PER_PAUSE", 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from operator import itemgetter
 
 import msgspec
@@ -11,7 +12,7 @@ import msgspec
 from blixard.core.services.core import Core
 from blixard.core.services.dispatch.avoidance import AvoidanceService
 from blixard.core.storage.repositories.leases import MAX_QUICK_CLAIM, Pick
-from blixard.core.storage.repositories.placement import Lane
+from blixard.core.storage.repositories.placement import Lane, LaneHead
 from blixard.domain.lease import ClaimedJob, SyncRequest
 from blixard.domain.quota import find_exceeded, job_usage
 from blixard.domain.rules.placement import FreeCapacity, missing_labels
@@ -37,8 +38,8 @@ class ClaimPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether no lane with due jobs was left out for its limits."""
     next_at: int | None = None
     """When more jobs become claimable through the passage of time alone, in microseconds since the epoch."""
-    queues: Mapping[int, str] = {}
-    """The queue of each lane, if the worker's queues take turns."""
+    queues: Mapping[int, tuple[str, LaneHead]] = {}
+    """The queue and next job of each lane, if the worker's queues take turns."""
 
 
 class ClaimPlanner:
@@ -76,7 +77,7 @@ class ClaimPlanner:
         """
         due = await self._placement.list_due_lanes()
         matching = self.match_lanes(namespace, offer, request)
-        ranks = {lane.id: rank for lane, rank in due}
+        ranks = {lane.id: head.rank for lane, head in due}
         avoiding = [lane for lane, _ in due if lane.needs.avoidance_key and lane.id in matching]
         withheld = await self._avoidance.find_withheld(request.session, offer, avoiding) if avoiding else {}
         by_namespace: dict[str, list[Lane]] = {}
@@ -100,7 +101,8 @@ class ClaimPlanner:
                 if not is_saturated:
                     plan = await self._cap_to_due(plan, request)
                 if ROTATION_LABEL in offer.labels:
-                    return msgspec.structs.replace(plan, queues={lane.id: lane.needs.queue for lane in lanes})
+                    queues = {lane.id: (lane.needs.queue, head) for lane, head in due}
+                    return msgspec.structs.replace(plan, queues=queues)
                 return plan
             if plan.next_at is not None:
                 times.append(plan.next_at)
@@ -133,12 +135,14 @@ class ClaimPlanner:
         return claimed
 
     async def _claim_in_turn(self, request: SyncRequest, worker: str, plan: ClaimPlan) -> list[ClaimedJob]:
-        """Claim from the next queue that has a claimable job, in the cyclic order of their names."""
+        """Claim from the next queue that has a claimable job."""
         by_queue: dict[str, list[Pick]] = {}
+        heads: dict[str, LaneHead] = {}
         for pick in plan.picks:
-            by_queue.setdefault(plan.queues[pick.lane], []).append(pick)
-        last = self._last_queues.get(request.session, "")
-        for queue in sorted(by_queue, key=lambda name: (name <= last, name)):
+            queue, head = plan.queues[pick.lane]
+            by_queue.setdefault(queue, []).append(pick)
+            heads[queue] = min(head, heads.get(queue, head))
+        for queue in _order_queues(heads, self._last_queues.get(request.session, "")):
             claimed = await self.claim(request, worker, msgspec.structs.replace(plan, picks=by_queue[queue], queues={}))
             if claimed:
                 self._last_queues.pop(request.session, None)
@@ -210,6 +214,13 @@ class ClaimPlanner:
         return ClaimPlan(
             picks=picks, is_plain=is_plain, is_complete=len(picks) == len(lanes), next_at=min(times, default=None)
         )
+
+
+def _order_queues(heads: Mapping[str, LaneHead], last: str) -> list[str]:
+    """Sort queues by the rank of their next jobs. Neighbors of equal priority take turns by name, after ``last``."""
+    ranked = sorted(heads, key=heads.__getitem__)
+    levels = groupby(ranked, key=lambda name: heads[name].priority)
+    return [queue for _, level in levels for queue in sorted(level, key=lambda name: (name <= last, name))]
 
 
 def _can_skip_check(lanes: Sequence[Lane]) -> bool:

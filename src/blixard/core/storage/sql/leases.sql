@@ -493,7 +493,7 @@ WHERE j.session = :session AND j.state IN ('claimed', 'in_progress') AND +j.stat
         SELECT 1 FROM placement_classes AS p CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
         WHERE p.id = j.class_id AND q.paused_at > :since
         UNION ALL
-        SELECT 1 FROM spec_pauses WHERE spec_id = j.spec_id AND paused_at > :since
+        SELECT 1 FROM job_pauses WHERE seq = j.seq AND paused_at > :since
     );
 
 -- name: list_leases

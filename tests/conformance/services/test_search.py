@@ -133,3 +133,54 @@ async def test_bad_texts_are_refused(plane, field):
         with pytest.raises(InvalidRequest, match=field):
             await plane.bulk.step(NAMESPACE, BulkRequest(action=BulkAction.CANCEL, where=JobFilter(**{field: text})))
     assert len(await find(plane, states=(JobState.PENDING,))) == 1
+
+
+async def test_spacing_matters_only_inside_strings(plane):
+    orders = []
+    for text in ('{"order":4711,"to":"Zoë"}', r'{"order": 4711, "to": "Zo\u00eb"}', '{ "order" :\n4711 ,"to":"Zoë" }'):
+        orders[:0] = await submit_json(plane, f"[[{text}], {{}}]")
+    numbers = await submit_json(plane, "[[1,200,true],{}]")
+    strings = await submit_json(plane, r'[["1,200","Lee,Ann","{\"id\":7}"],{}]')
+    command = await submit(plane, spec=make_spec(payload=CommandPayload(argv=("ship",))), arguments=["--box", "9"])
+    expected = {
+        **dict.fromkeys(('"order":4711', '"order": 4711', "{'order': 4711,", 'order":4711'), orders),
+        **dict.fromkeys(('"to": "Zoë"}', '"to":"Zo'), orders),
+        **dict.fromkeys(("1, 200", "200, True"), numbers),
+        "1,200": strings + numbers,
+        "ship --box 9": command,
+        **{text: [] for text in ("Lee, Ann", "47 11", '"order": 471 ', '"order": "4711"', '"id": 7', r'"\ud800":')},
+    }
+    assert {text: await find(plane, contains=text) for text in expected} == expected
+
+
+async def test_a_declared_call_matches_the_value_and_its_logged_form(plane):
+    async def declare(arguments):
+        spec = make_spec("mail", requirements=JobRequirements(app="shop", isolation=Isolation.MINIMAL))
+        return await submit(plane, spec=spec, headers={CALL_HEADER: f"mail({arguments})"})
+
+    task = await declare(r"'l\'atelier@example.org', 'a\xa0b\nc', 'C:\new', 1, 200, **{'customer': 771, 'vip': True}")
+    await declare("'latelier@example.org', 'a b', **{'customer': '771'}")
+    for text in ("l'atelier@example.org", r"l\'atelier", "a\xa0b\nc", r"C:\new", '"customer":771', '"vip": true'):
+        assert await find(plane, contains=text) == task, text
+    assert await find(plane, contains="1,200") == []
+    await declare("datetime.date(2026, 1, 31)")
+    await submit_json(plane, r'[[{"firm":"A\u0026B"}],{}]')
+    for text, unsearched in (("2026-01-31", 1), ('"firm": "A&B"', 1), ("4711", 0)):
+        page = await plane.queries.jobs(NAMESPACE, JobFilter(contains=text))
+        assert (page.jobs, page.search.encoded) == ([], unsearched)
+
+
+async def test_a_search_reads_one_row_per_statement(plane, monkeypatch):
+    """On a busy server, a reader thread waits milliseconds for the GIL after each row."""
+    await submit(plane, 5, arguments=[["needle"], {}])
+    read = plane.database.read
+    sizes = set()
+
+    async def count_rows(*args):
+        rows = await read(*args)
+        sizes.add(len(rows))
+        return rows
+
+    monkeypatch.setattr(plane.database, "read", count_rows)
+    page = await plane.queries.list_id_page(NAMESPACE, JobFilter(contains="needle"), limit=9, cursor=None)
+    assert (len(page.ids), sizes) == (5, {1})

@@ -25,6 +25,7 @@ from blixard.core.services.jobs.job_queries import MAX_BACKLOGS, BacklogView, Jo
 from blixard.core.services.jobs.why import get_worker_remedy, paused_function_reason
 from blixard.core.services.transfer_status import TransferStatus
 from blixard.core.storage.repositories.all import Repositories
+from blixard.core.storage.repositories.listings import Selection
 from blixard.core.storage.repositories.webhooks import StoredWebhook
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_warning import WarningTopic
@@ -327,8 +328,8 @@ class AlertService:
     async def _find_misnamed_schedule(self, webhook: StoredWebhook) -> str:
         """Return the webhook's job name filter if it matches a schedule but no job, or else an empty string."""
         name = webhook.job_name
-        if name is None or await self._repositories.jobs.find_spec_ids(
-            webhook.namespace, name=name, queue=None, tag=None
+        if name is None or await self._repositories.listings.find_specs(
+            Selection(namespace=webhook.namespace, name=name)
         ):
             return ""
         return name if await self._repositories.schedules.find(webhook.namespace, name) else ""

@@ -11,7 +11,7 @@ import msgspec
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.bulk_selection import BulkSelector, Selection
 from blixard.core.services.jobs.job_commands import JobCommandService
-from blixard.core.services.jobs.job_queries import MAX_CURSOR_DIGITS, JobQueryService
+from blixard.core.services.jobs.job_queries import MAX_CURSOR_DIGITS, Budget, IdPage, JobQueryService
 from blixard.core.services.jobs.pacing import Pacer, split
 from blixard.core.services.jobs.removal import RemovalService
 from blixard.core.services.jobs.retry_order import check_spread, chunk_levels, find_connected, group_by_level
@@ -69,7 +69,7 @@ class BulkService:
         _check_options(request, BULK)
         request = msgspec.structs.replace(request, where=_validated_filter(request))
         page, since = _split_cursor(request.cursor)
-        listed = await self._queries.list_id_page(namespace, request.where, limit=MAX_BATCH_JOBS, cursor=page)
+        listed = await self._list_page(namespace, request, MAX_BATCH_JOBS, page)
         ids, cursor = listed.ids, listed.cursor
         selection = await self._selector.select(namespace, request, ids)
         selected = selection.jobs
@@ -108,7 +108,7 @@ class BulkService:
         if request.to_queue is not None:
             await self._check_target(namespace, request.to_queue)
         limit = TREES_PER_STEP if request.children else MAX_BATCH_JOBS
-        listed = await self._queries.list_id_page(namespace, request.where, limit=limit, cursor=request.cursor)
+        listed = await self._list_page(namespace, request, limit, request.cursor)
         selection = await self._selector.select(namespace, request, listed.ids)
         if request.to_queue is None:
             reply = await self._delete(namespace, request, list(selection.jobs))
@@ -116,6 +116,10 @@ class BulkService:
             reply = await self._move(namespace, selection.jobs, request.to_queue, dry_run=request.dry_run)
         reply = msgspec.structs.replace(reply, cursor=listed.cursor, search=listed.search)
         return _add_skipped(reply, request, selection)
+
+    async def _list_page(self, namespace: str, request: BulkRequest, limit: int, cursor: str | None) -> IdPage:
+        budget = Budget() if request.dry_run else None  # A preview responds quickly, even if matches are rare.
+        return await self._queries.list_id_page(namespace, request.where, limit=limit, cursor=cursor, budget=budget)
 
     async def _cancel(self, namespace: str, page: Mapping[str, JobState]) -> int:
         """Cancel jobs, which are sorted from new to old, so that none reacts to the cancellation of another."""

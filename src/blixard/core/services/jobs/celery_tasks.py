@@ -15,7 +15,7 @@ import msgspec
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.pacing import split
 from blixard.core.storage.repositories.bulk import Caller
-from blixard.core.storage.repositories.jobs import ListingBounds
+from blixard.core.storage.repositories.listings import Index, Selection
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.domain.state_machine import JobState
 from blixard.errors import BlobNotFound, StoreUnavailable
@@ -62,6 +62,7 @@ class CeleryTasks:
     def __init__(self, core: Core) -> None:
         self._bulk = core.repositories.bulk
         self._jobs = core.repositories.jobs
+        self._listings = core.repositories.listings
         self._blobs = core.blobs
 
     async def find_revoked(self, namespace: str, ids: Sequence[str]) -> set[str]:
@@ -88,9 +89,9 @@ class CeleryTasks:
 
     async def _match_revocations(self, namespace: str, tag: str, starts: Mapping[str, int]) -> set[str]:
         """Return the jobs that a revocation names. ``starts`` has the time from which revocations apply to each."""
-        specs = await self._jobs.find_spec_ids(namespace, name=None, queue=None, tag=tag)
-        bounds = ListingBounds(limit=MAX_BATCH_JOBS, since=min(starts.values()))
-        page = await self._jobs.list_ids_by_spec(namespace, specs, (), bounds)
+        selection = Selection(namespace=namespace, tag=tag, since=min(starts.values()))
+        selection = msgspec.structs.replace(selection, specs=await self._listings.find_specs(selection))
+        page, _ = await self._listings.scan(selection, Index.SPEC, MAX_BATCH_JOBS)
         unmatched = await self._index_tasks(namespace, list(starts)) if page else {}
         revoked: set[str] = set()
         while page and unmatched:
@@ -98,8 +99,7 @@ class CeleryTasks:
             async for source, revocation in self._decode(namespace, list(times), _Revocation):
                 for key in _list_keys(revocation.ids, revocation.stamps):
                     revoked.update(job_id for job_id in unmatched.pop(key, ()) if times[source] >= starts[job_id])
-            bounds = msgspec.structs.replace(bounds, cursor_at=page[-1].at, cursor=page[-1].position)
-            page = await self._jobs.list_ids_by_spec(namespace, specs, (), bounds)
+            page, _ = await self._listings.scan(selection, Index.SPEC, MAX_BATCH_JOBS, page[-1].cursor)
         return revoked
 
     async def _index_tasks(self, namespace: str, ids: Sequence[str]) -> dict[_Key, list[str]]:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import datetime as dt
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from blixard.core.services.core import Core
+from blixard.core.services.jobs.listings import MAX_SCANNED, JobLister, to_microseconds
 from blixard.core.services.jobs.pacing import Pacer
 from blixard.core.services.jobs.tree import build_tree
 from blixard.core.services.jobs.waiters import Waiters
@@ -23,15 +24,16 @@ from blixard.core.services.views import (
     step_view,
     to_datetime,
 )
-from blixard.core.storage.repositories.jobs import FAR_FUTURE, ListedJob, ListingBounds
+from blixard.core.storage.repositories.jobs import FAR_FUTURE
+from blixard.core.storage.repositories.listings import START, Cursor
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import split_short_id
 from blixard.domain.job import Job
 from blixard.domain.rules.batch import deleted_results_error, is_batch_id
-from blixard.domain.rules.limits import MAX_AFTER, MAX_BATCH_JOBS, MAX_NAME_LENGTH, MAX_WAIT_SECONDS
+from blixard.domain.rules.limits import MAX_AFTER, MAX_WAIT_SECONDS
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
-from blixard.errors import BatchNotFound, InvalidRequest, JobNotFound, LimitExceeded, ScheduleNotFound
+from blixard.errors import BatchNotFound, InvalidRequest, JobNotFound, LimitExceeded
 from blixard.protocol.bulk import CHORD_WARNING, Recipe
 from blixard.protocol.jobs import (
     BatchResults,
@@ -64,6 +66,13 @@ SEARCH_SECONDS = 0.4
 T = TypeVar("T")
 
 
+class Budget(NamedTuple):
+    """Ends a page early: a listing after ``jobs`` candidates, and a search after ``seconds``."""
+
+    jobs: int = MAX_SCANNED
+    seconds: float = SEARCH_SECONDS
+
+
 class IdPage(msgspec.Struct, frozen=True):
     """The ids on one page of a listing. The other fields are those of ``JobPage``."""
 
@@ -88,6 +97,8 @@ class JobQueryService:
         self._sessions = core.repositories.sessions
         self._dependencies = core.repositories.dependencies
         self._steps = core.repositories.steps
+        self._listings = core.repositories.listings
+        self.lister = JobLister(core.repositories, self.find_by_id)
         self._why = why
         self._waiters = waiters
         self._core = core
@@ -150,9 +161,17 @@ class JobQueryService:
         next_position = found.pop().position if len(found) > STEPS_PER_PAGE else None
         return StepPage(steps=[step_view(step) for step in found], next_position=next_position)
 
-    async def jobs(self, namespace: str, where: JobFilter, *, limit: int = 100, cursor: str | None = None) -> JobPage:
+    async def jobs(
+        self,
+        namespace: str,
+        where: JobFilter,
+        *,
+        limit: int = 100,
+        cursor: str | None = None,
+        budget: Budget | None = None,
+    ) -> JobPage:
         """Return up to ``limit`` (1 to 1,000) jobs, newest first. Raises ``InvalidRequest``, ``ScheduleNotFound``."""
-        page = await self.list_id_page(namespace, where, limit=limit, cursor=cursor)
+        page = await self.list_id_page(namespace, where, limit=limit, cursor=cursor, budget=budget)
         return JobPage(jobs=await self.find(namespace, page.ids), cursor=page.cursor, search=page.search)
 
     async def find(self, namespace: str, ids: Sequence[str]) -> list[JobView]:
@@ -167,128 +186,58 @@ class JobQueryService:
             views = [msgspec.structs.replace(view, waits_for=awaited.get(view.id)) for view in views]
         return views
 
-    async def list_id_page(self, namespace: str, where: JobFilter, *, limit: int, cursor: str | None) -> IdPage:
-        """Return one page of a listing. A page of a search can be short or empty although others follow."""
+    async def list_id_page(
+        self, namespace: str, where: JobFilter, *, limit: int, cursor: str | None, budget: Budget | None = None
+    ) -> IdPage:
+        """Return one page of a listing. In a search or with a budget, it can be short or empty before the last one."""
         check_page_limit(limit)
-        _check_texts(where)
-        bounds = _get_listing_bounds(where, limit, cursor)
+        start = START if cursor is None else _decode_cursor(cursor)
         if where.is_search:
-            return await self._search(namespace, where, bounds)
-        listed = await self._list(namespace, where, bounds)
-        return IdPage([job.id for job in listed], _encode_cursor(listed[-1]) if len(listed) == limit else None)
+            return await self._search(namespace, where, start, limit, budget.seconds if budget else SEARCH_SECONDS)
+        selection = await self.lister.select(namespace, where, is_bounded=budget is not None)
+        index = await self.lister.choose_index(selection)
+        max_scanned = budget.jobs if budget else FAR_FUTURE
+        listed, following = await self.lister.read(selection, index, start, limit=limit, max_scanned=max_scanned)
+        return IdPage([job.id for job in listed], _encode_cursor(following))
 
-    async def _search(self, namespace: str, where: JobFilter, bounds: ListingBounds) -> IdPage:
-        """Check the jobs that the other filters select, until the page is full or its budget is spent."""
-        deadline = self._clock.monotonic() + SEARCH_SECONDS
-        step = msgspec.structs.replace(bounds, limit=SEARCH_STEP)
+    async def _search(self, namespace: str, where: JobFilter, start: Cursor, limit: int, seconds: float) -> IdPage:
+        """Check the jobs that the other filters select, until the page is full or its time is spent."""
+        deadline = self._clock.monotonic() + seconds
+        selection = await self.lister.select(namespace, where)
+        index = await self.lister.choose_index(selection)
         found: list[str] = []
         counts: Counter[str] = Counter()
         cursor = None
         for _ in range(MAX_SEARCH_STEPS):
             started = self._clock.monotonic()
-            listed = await self._list(namespace, where, step)
+            listed, cursor = await self.lister.read(selection, index, start, limit=SEARCH_STEP, max_scanned=MAX_SCANNED)
             ids = [job.id for job in listed]
-            verdicts = await self._jobs.search(namespace, ids, text=where.contains, actor=where.actor)
-            matches = sorted(index for index, verdict in verdicts.items() if verdict == "match")
-            matches = matches[: bounds.limit - len(found)]
-            found += [ids[index] for index in matches]
-            is_full = len(found) == bounds.limit
+            verdicts = await self._listings.search(namespace, ids, text=where.contains, actor=where.actor)
+            matches = sorted(position for position, verdict in verdicts.items() if verdict == "match")
+            matches = matches[: limit - len(found)]
+            found += [ids[position] for position in matches]
+            is_full = len(found) == limit
             checked = matches[-1] + 1 if is_full else len(listed)
-            counts.update(verdict for index, verdict in verdicts.items() if index < checked)
+            counts.update(verdict for position, verdict in verdicts.items() if position < checked)
             counts["checked"] += checked
-            if checked == len(listed) < step.limit:
-                cursor = None
+            if checked < len(listed):
+                cursor = listed[checked - 1].cursor
+            if cursor is None or is_full or self._clock.monotonic() >= deadline:
                 break
-            last = listed[checked - 1]
-            cursor = _encode_cursor(last)
-            if is_full or self._clock.monotonic() >= deadline:
-                break
-            step = msgspec.structs.replace(step, cursor_at=last.at, cursor=last.position)
+            start = cursor
             await self._pacer.rest(self._clock.monotonic() - started)
         report = SearchReport(checked=counts["checked"], too_large=counts["too_large"], encoded=counts["encoded"])
-        return IdPage(found, cursor, report)
+        return IdPage(found, _encode_cursor(cursor), report)
 
-    async def find_matching(self, namespace: str, where: JobFilter, jobs: Mapping[str, int]) -> set[str]:
-        """Return those of the jobs that match a filter. ``jobs`` maps their ids to their creation times."""
-        if where.is_search:
-            ids = list(jobs)
-            verdicts = await self._jobs.search(namespace, ids, text=where.contains, actor=where.actor)
-            jobs = {ids[index]: jobs[ids[index]] for index, verdict in verdicts.items() if verdict == "match"}
+    async def find_matching(self, namespace: str, where: JobFilter, jobs: Collection[str]) -> set[str]:
+        """Return the ids of those of the jobs that match a filter."""
         if not jobs:
             return set()
-        bounds = _get_listing_bounds(where, MAX_BATCH_JOBS, None)
-        since = max(bounds.since, min(jobs.values()))
-        until = min(bounds.until, max(jobs.values()) + 1)
-        bounds = msgspec.structs.replace(bounds, since=since, until=until)
-        found: set[str] = set()
-        while True:
-            listed = await self._list(namespace, where, bounds)
-            found.update(job.id for job in listed if job.id in jobs)
-            if len(listed) < bounds.limit or len(found) == len(jobs):
-                return found
-            bounds = msgspec.structs.replace(bounds, cursor_at=listed[-1].at, cursor=listed[-1].position)
-
-    async def _list(self, namespace: str, where: JobFilter, bounds: ListingBounds) -> list[ListedJob]:
-        """List the jobs that match a filter, ignoring ``contains`` and ``actor``."""
-        by_spec = where.workflows or any(text is not None for text in (where.name, where.tag, where.queue, where.key))
-        group_field = next((field for field in ("batch", "schedule") if getattr(where, field) is not None), None)
-        if group_field is not None and (by_spec or None not in (where.batch, where.schedule)):
-            raise InvalidRequest(
-                f"{group_field} can only be combined with state and time filters, because its jobs share a name, "
-                "queue, keys and tags",
-                field=group_field,
-            )
-        schedule = None if where.schedule is None else await self._find_schedule(namespace, where.schedule)
-        specs = None
-        if by_spec:
-            specs = await self._jobs.find_spec_ids(
-                namespace, name=where.name, queue=where.queue, tag=where.tag, workflows=where.workflows, key=where.key
-            )
-        if where.parent is not None:
-            return await self._list_children(namespace, where, where.parent, specs, bounds)
-        since = 0 if where.ended_since is None else _to_microseconds(where.ended_since)
-        if where.error is not None or where.problem is not None:
-            if set(where.states) - {JobState.FAILED}:
-                raise InvalidRequest(
-                    "only failed jobs can be filtered by error", field="error", hint="remove the state filter"
-                )
-            return await self._jobs.list_failed_ids(
-                namespace,
-                since,
-                bounds,
-                error=where.error,
-                problem=where.problem,
-                specs=specs,
-                batch=where.batch,
-                schedule=schedule,
-            )
-        if where.ended_since is not None or where.ended_until is not None:
-            return await self._jobs.list_ids_by_end(
-                namespace, since, where.states, bounds, specs=specs, batch=where.batch, schedule=schedule
-            )
-        if where.batch is not None:
-            return await self._jobs.list_ids_by_batch(namespace, where.batch, where.states, bounds)
-        if schedule is not None:
-            return await self._jobs.list_ids_by_schedule(namespace, schedule, where.states, bounds)
-        if specs is not None:
-            return await self._jobs.list_ids_by_spec(namespace, specs, where.states, bounds)
-        return await self._jobs.list_ids_by_state(namespace, where.states or JobState, bounds)
-
-    async def _list_children(
-        self, namespace: str, where: JobFilter, parent: str, specs: list[int] | None, bounds: ListingBounds
-    ) -> list[ListedJob]:
-        for field in ("batch", "schedule", "ended_since", "ended_until", "error", "problem"):
-            if getattr(where, field) is not None:
-                raise InvalidRequest(f"parent cannot be combined with {field}", field="parent")
-        job = await self.find_by_id(namespace, parent)
-        return await self._repositories.tree.list_children(namespace, job.id, specs, where.states, bounds)
-
-    async def _find_schedule(self, namespace: str, name: str) -> str:
-        """Return a schedule's id, which is the prefix of its jobs' ids. Raises ``ScheduleNotFound``."""
-        found = await self._repositories.schedules.find(namespace, check_id(name, field="schedule"))
-        if found is None:
-            raise ScheduleNotFound(name)
-        return found.id
+        ids = await self._listings.filter_ids(await self.lister.select(namespace, where), list(jobs))
+        if not where.is_search:
+            return set(ids)
+        verdicts = await self._listings.search(namespace, ids, text=where.contains, actor=where.actor)
+        return {ids[position] for position, verdict in verdicts.items() if verdict == "match"}
 
     async def suggest(self, namespace: str, kind: str, prefix: str, limit: int) -> list[str]:
         """Return completions for ``prefix``.
@@ -325,7 +274,7 @@ class JobQueryService:
     async def batches(self, namespace: str, *, limit: int = 100, before: dt.datetime | None = None) -> list[BatchView]:
         """Return batches, newest first, optionally only those created before ``before``."""
         check_page_limit(limit)
-        bound = FAR_FUTURE if before is None else _to_microseconds(before)
+        bound = FAR_FUTURE if before is None else to_microseconds(before)
         ids = await self._batches.list_newest(namespace, limit, before=bound)
         return [await self.batch(namespace, batch_id) for batch_id in ids]
 
@@ -450,29 +399,7 @@ class JobQueryService:
             await self._changes.wait_for_change(generation, remaining)
 
 
-def _check_texts(where: JobFilter) -> None:
-    """Refuse an empty text, which usually comes from an unset variable and must not select every job."""
-    for field, text in (("contains", where.contains), ("key", where.key), ("actor", where.actor)):
-        if text is None:
-            continue
-        if not text.strip():
-            raise InvalidRequest(f"the filter {field} is empty", field=field, hint="enter a text, or omit the filter")
-        if len(text) > MAX_NAME_LENGTH or any(char == "\0" or "\ud800" <= char <= "\udfff" for char in text):
-            raise InvalidRequest(
-                f"the filter {field} must be valid text of at most {MAX_NAME_LENGTH} characters", field=field
-            )
-
-
-def _get_listing_bounds(where: JobFilter, limit: int, cursor: str | None) -> ListingBounds:
-    since = _to_microseconds(where.since) if where.since else 0
-    until = _to_microseconds(where.until) if where.until else FAR_FUTURE
-    # With ended_until, jobs are listed by their end, so it is simply where the listing starts.
-    start = (_to_microseconds(where.ended_until), 0) if where.ended_until else (FAR_FUTURE, FAR_FUTURE)
-    cursor_at, position = start if cursor is None else min(start, _decode_cursor(cursor))
-    return ListingBounds(limit=limit, cursor_at=cursor_at, cursor=position, since=since, until=until)
-
-
-def _decode_cursor(cursor: str) -> tuple[int, int]:
+def _decode_cursor(cursor: str) -> Cursor:
     at, _, position = cursor.partition(":")
     if not (_is_number(at) and _is_number(position)):
         raise InvalidRequest(
@@ -485,11 +412,5 @@ def _is_number(text: str) -> bool:
     return text.isascii() and text.isdecimal() and len(text) <= MAX_CURSOR_DIGITS
 
 
-def _encode_cursor(last: ListedJob) -> str:
-    return f"{last.at}:{last.position}"
-
-
-def _to_microseconds(timestamp: dt.datetime) -> int:
-    if timestamp.tzinfo is None:
-        raise InvalidRequest("timestamps must include a time zone, such as 2026-01-31T12:00:00Z", field="since")
-    return int(timestamp.timestamp() * 1e6)
+def _encode_cursor(cursor: Cursor | None) -> str | None:
+    return None if cursor is None else ":".join(map(str, cursor))

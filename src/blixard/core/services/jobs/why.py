@@ -11,8 +11,8 @@ from blixard.core.services.jobs.waiters import Waiters
 from blixard.core.services.transfer_status import TransferStatus
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.repositories.dependencies import ParentJob
-from blixard.core.storage.repositories.jobs import ListingBounds
 from blixard.core.storage.repositories.limits import QUEUE, ClassLimit
+from blixard.core.storage.repositories.listings import Index, Selection
 from blixard.core.storage.repositories.steps import StoredStep
 from blixard.core.storage.repositories.teams.quotas import QuotaState
 from blixard.domain.dependency import On
@@ -63,6 +63,7 @@ REPAIR_WORKER = (
 class WhyService:
     def __init__(self, core: Core, waiters: Waiters, is_worker_starting: Callable[[], bool]) -> None:
         self._jobs = core.repositories.jobs
+        self._listings = core.repositories.listings
         self._sessions = core.repositories.sessions
         self._dependencies = core.repositories.dependencies
         self._tree = core.repositories.tree
@@ -302,7 +303,8 @@ class WhyService:
     async def _list_running_jobs(self, namespace: str, workers: list[WorkerSession]) -> list[Job]:
         """Return the jobs running on these workers, longest-running first."""
         ids = {worker.id for worker in workers}
-        leased = await self._jobs.list_ids_by_state(namespace, LEASED, ListingBounds(limit=MAX_LEASED))
+        selection = Selection(namespace=namespace, states=frozenset(LEASED))
+        leased, _ = await self._listings.scan(selection, Index.STATE, MAX_LEASED)
         found = await self._jobs.find_many(namespace, [each.id for each in leased]) if leased else []
         running = [job for job in found if job.metadata.started_at and job.assignment and job.assignment.session in ids]
         return sorted(running, key=lambda job: job.metadata.started_at or 0)

@@ -22,6 +22,7 @@ from blixard.core.storage.repositories.job_problems import JobProblemRepository
 from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.leases import LeaseRepository
 from blixard.core.storage.repositories.limits import LimitRepository
+from blixard.core.storage.repositories.listings import ListingRepository
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
 from blixard.core.storage.repositories.maintenance.clock import ClockRepository
 from blixard.core.storage.repositories.maintenance.store_facts import StoreFactRepository
@@ -47,6 +48,7 @@ from blixard.core.storage.statements import load_statements
 if TYPE_CHECKING:
     from blixard.core.storage.repositories.apps.functions import FunctionRepository
     from blixard.core.storage.repositories.apps.outboxes import OutboxRepository
+    from blixard.core.storage.repositories.backlog import BacklogRepository
 
 STATEMENTS = load_statements(Path(__file__).parents[1] / "sql")
 
@@ -73,6 +75,7 @@ class Repositories:
         self.jobs = JobRepository(database, STATEMENTS)
         self.leases = LeaseRepository(database, STATEMENTS)
         self.limits = LimitRepository(database, STATEMENTS)
+        self.listings = ListingRepository(database, STATEMENTS)
         self.maintenance = MaintenanceRepository(database, STATEMENTS)
         self.namespaces = NamespaceRepository(database, STATEMENTS)
         self.people = PeopleRepository(database, STATEMENTS)
@@ -104,3 +107,9 @@ class Repositories:
         from blixard.core.storage.repositories.apps.outboxes import OutboxRepository
 
         return OutboxRepository(self._database, STATEMENTS)
+
+    @cached_property
+    def backlog(self) -> BacklogRepository:
+        from blixard.core.storage.repositories.backlog import BacklogRepository
+
+        return BacklogRepository(self._database, STATEMENTS)

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from blixard.core.storage.database import Params, Row
-from blixard.core.storage.repositories.jobs import ListedJob, ListingBounds
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode, first_column
 from blixard.core.storage.statements import Repository
 from blixard.domain.job import Job
@@ -88,25 +87,6 @@ class TreeRepository(Repository):
         """Return the ids of pending descendants that are likely to wait for different reasons."""
         params: Params = {"namespace": namespace, "id": job_id, "examined": MAX_TREE_JOBS, "limit": limit}
         return first_column(await self._database.read(self._sql["list_pending_descendants"], params))
-
-    async def list_children(
-        self,
-        namespace: str,
-        parent: str,
-        specs: Sequence[int] | None,
-        states: Sequence[JobState],
-        bounds: ListingBounds,
-    ) -> list[ListedJob]:
-        params: dict[str, str | int | None] = {
-            **bounds.params(namespace),
-            "parent": parent,
-            "cursor": bounds.cursor,
-            "specs": None if specs is None else encode(specs),
-            "states": encode(states),
-            "any_state": not states,
-        }
-        rows = await self._database.read(self._sql["list_ids_of_children"], params)
-        return [ListedJob(as_text(row[0]), as_int(row[1]), as_int(row[2])) for row in rows]
 
     async def list_all_children(self, namespace: str, ids: Sequence[str]) -> list[str]:
         """Return the ids of these jobs' children, which are read in pages."""

@@ -82,16 +82,6 @@ WHERE j.state = 'pending' AND j.id <> :id AND NOT EXISTS (
 )
 GROUP BY j.class_id, j.is_ready, j.held_by ORDER BY 2 LIMIT :limit;
 
--- name: list_ids_of_children
--- Children of a job behind the cursor, newest first. :specs is NULL for any.
--- local
-SELECT j.id, j.created_at, j.seq FROM children AS c CROSS JOIN jobs AS j ON j.seq = c.child
-WHERE c.parent = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :parent) AND c.child < :cursor
-    AND j.created_at >= :since AND j.created_at < :until
-    AND (:specs IS NULL OR j.spec_id IN (SELECT value FROM json_each(:specs)))
-    AND (:any_state OR j.state IN (SELECT value FROM json_each(:states)))
-ORDER BY c.child DESC LIMIT :limit;
-
 -- name: list_children_of_jobs
 -- The children of the jobs :ids and of their deleted descendants, after the cursor (:parent, :child): their ids and cursors.
 WITH named AS MATERIALIZED (

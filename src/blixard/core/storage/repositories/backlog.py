@@ -1,0 +1,73 @@
+"""Count waiting jobs by placement class, and by what they wait for."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from blixard.core.storage.database import Params
+from blixard.core.storage.repositories.rows import as_int, as_text, first_column
+from blixard.core.storage.statements import Repository
+
+FEW_UNREADY = 1_000
+
+
+class Cause(enum.StrEnum):
+    """What a job waits for, as far as its row shows."""
+
+    READY = "ready"
+    """It is due and in the claim index."""
+    HELD = "held"
+    """It is due, but its function is paused."""
+    SCHEDULED = "scheduled"
+    RETRY = "retry"
+    SUSPENDED = "suspended"
+    LATER = "later"
+    """One of the previous three."""
+    UNKNOWN = "unknown"
+    """``HELD`` or ``LATER``."""
+    BLOCKED = "blocked"
+
+
+class WaitingClass(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A placement class with waiting jobs. ``key`` is its fair-share key, or else its first limit's key."""
+
+    id: int
+    lane: int
+    queue: str
+    key: str
+    pending: int
+    blocked: int
+    ready: int
+
+
+Sample = list[tuple[int, Cause | None, int]]
+"""The class, cause and number of the jobs that were inspected."""
+
+
+class BacklogRepository(Repository):
+    async def list_classes(self, namespace: str) -> list[WaitingClass]:
+        params: Params = {"namespace": namespace, "few": FEW_UNREADY}
+        rows = await self._database.read(self._sql["count_waiting_by_class"], params)
+        return msgspec.json.decode(as_text(rows[0][0]), type=list[WaitingClass])
+
+    async def sample_delayed(self, limit: int) -> Sample:
+        """Inspect up to ``limit`` jobs that are not due, in all namespaces."""
+        rows = await self._database.read(self._sql["count_delayed_jobs"], {"limit": limit})
+        return msgspec.json.decode(as_text(rows[0][0]), type=Sample)
+
+    async def list_pauses(self, namespace: str) -> dict[str, int]:
+        """Return the id of each pause that may hold jobs, by its function's name."""
+        rows = await self._database.read(self._sql["list_holding_pauses"], {"namespace": namespace})
+        return {as_text(name): as_int(pause) for pause, name in rows}
+
+    async def sample_held(self, pause: int, now: int, limit: int) -> Sample:
+        """Inspect up to ``limit`` jobs that a pause has held."""
+        rows = await self._database.read(self._sql["count_held_jobs"], {"pause": pause, "now": now, "limit": limit})
+        return msgspec.json.decode(as_text(rows[0][0]), type=Sample)
+
+    async def find_next(self, class_id: int) -> str | None:
+        """Return the id of a class's first claimable job."""
+        rows = await self._database.read(self._sql["find_next_of_class"], {"class_id": class_id})
+        return next(iter(first_column(rows)), None)

@@ -1,0 +1,51 @@
+-- name: count_waiting_by_class
+-- The classes with waiting jobs, as [[id, lane, queue, key, pending, blocked, claimable], …].
+-- No counter has the claimable jobs. They are counted in the claim index only if :few or more jobs of the class are not.
+-- local
+WITH waiting AS MATERIALIZED (
+    SELECT c.id, coalesce(c.lane, -c.id) AS lane, c.queue, coalesce(nullif(c.share, ''), c.limits ->> '$[0][1]', '') AS key,
+        coalesce(p.n, 0) AS pending, coalesce(b.n, 0) AS blocked, (SELECT count(*) FROM (
+            SELECT 1 FROM jobs INDEXED BY jobs_waiting_by_class WHERE class_id = c.id AND state = 'pending' AND is_ready = 0 LIMIT :few
+        )) AS unready
+    FROM placement_classes AS c
+    LEFT JOIN class_counts AS p ON p.class_id = c.id AND p.state = 'pending'
+    LEFT JOIN class_counts AS b ON b.class_id = c.id AND b.state = 'blocked'
+    WHERE c.namespace = :namespace AND (p.n > 0 OR b.n > 0)
+)
+SELECT json_group_array(json_array(id, lane, queue, key, pending, blocked, iif(
+    unready < :few, pending - unready, (SELECT count(*) FROM jobs INDEXED BY jobs_ready WHERE class_id = waiting.id AND is_ready = 1)
+)))
+FROM waiting;
+
+-- name: count_delayed_jobs
+-- The next :limit jobs of all namespaces that wait for a time or an event, as [[class, cause, count], …].
+-- local
+SELECT json_group_array(json_array(class_id, cause, n)) FROM (
+    SELECT class_id, cause, count(*) AS n FROM (
+        SELECT class_id, CASE WHEN attempt = 0 OR outcome IS NULL THEN 'scheduled' WHEN outcome = 'suspended' THEN outcome ELSE 'retry' END AS cause
+        FROM jobs INDEXED BY jobs_delayed WHERE state = 'pending' AND is_ready = 0 AND held_by IS NULL AND run_at >= 0 LIMIT :limit
+    )
+    GROUP BY class_id, cause
+);
+
+-- name: list_holding_pauses
+-- The ids and names of a namespace's pauses, including those that are still releasing their jobs.
+-- local
+SELECT id, name FROM function_pauses WHERE namespace = :namespace ORDER BY name;
+
+-- name: count_held_jobs
+-- The newest :limit jobs that a pause has marked, as [[class, cause, count], …]. Those that have ended or sleep have no cause.
+-- local
+SELECT json_group_array(json_array(class_id, cause, n)) FROM (
+    SELECT class_id, cause, count(*) AS n FROM (
+        SELECT class_id, iif(state = 'pending' AND is_ready = 0 AND run_at <= :now, 'held', NULL) AS cause
+        FROM jobs INDEXED BY jobs_held WHERE held_by = :pause ORDER BY seq DESC LIMIT :limit
+    )
+    GROUP BY class_id, cause
+);
+
+-- name: find_next_of_class
+-- The job of a class that a worker would claim next.
+-- quick
+-- local
+SELECT id FROM jobs INDEXED BY jobs_ready WHERE class_id = :class_id AND is_ready = 1 ORDER BY run_at - priority * 600000000 LIMIT 1;

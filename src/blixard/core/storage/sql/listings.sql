@@ -1,0 +1,234 @@
+-- A `scan_` statement reads the next :step candidates from one index, and checks them against the whole filter.
+-- Every statement here returns one row: a reader thread needs the GIL for each row, and a busy server makes it wait.
+
+-- list: has_key
+-- Whether the placement class `c` has :key as its fair-share key or as the key of a limit.
+(c.share = :key OR c.limits <> '[]' AND EXISTS (SELECT 1 FROM json_each(c.limits) AS l WHERE l.value ->> 1 = :key))
+
+-- list: matches
+-- The matching candidates as [[id, at, position], …], and the cursor of the last candidate if more may follow. NULL matches any job.
+SELECT (
+    SELECT json_group_array(json_array(j.id, at, position)) FROM candidates CROSS JOIN jobs AS j ON j.seq = candidates.seq
+    WHERE +j.namespace = :namespace AND +j.state IN (SELECT value FROM json_each(:states))
+        AND (:specs IS NULL OR j.spec_id IN (SELECT value FROM json_each(:specs)))
+        AND (:since IS NULL OR j.created_at >= :since) AND (:until IS NULL OR j.created_at < :until)
+        AND (:ended_since IS NULL OR j.finished_at >= :ended_since) AND (:ended_until IS NULL OR j.finished_at < :ended_until)
+        AND (:batch IS NULL OR j.batch = :batch) AND (:schedule IS NULL OR substr(j.id, 1, 30) = :schedule)
+        AND (:parent IS NULL OR EXISTS (SELECT 1 FROM children WHERE parent = {parent} AND child = j.seq))
+        AND (:error IS NULL OR (SELECT error_type FROM job_failures WHERE job = j.seq) = :error)
+        AND (:problem IS NULL OR (SELECT problem FROM job_failures WHERE job = j.seq) = :problem)
+        AND (:name IS NULL OR EXISTS (
+            SELECT 1 FROM specs INDEXED BY specs_by_name WHERE namespace = :namespace AND name = :name AND id = j.spec_id
+        ))
+        AND (NOT :workflows OR (SELECT body ->> '$.workflow' FROM specs WHERE id = j.spec_id))
+        AND (:queue IS NULL OR (SELECT queue FROM placement_classes WHERE id = j.class_id) = :queue)
+        AND (:key IS NULL OR (SELECT {has_key} FROM placement_classes AS c WHERE c.id = j.class_id))
+        AND (:tag IS NULL OR EXISTS (SELECT 1 FROM spec_tags WHERE namespace = :namespace AND tag = :tag AND spec_id = j.spec_id))
+        AND NOT EXISTS (SELECT 1 FROM spec_tags WHERE namespace = :namespace AND tag = :hidden AND spec_id = j.spec_id)
+), (SELECT json_array(at, position) FROM candidates LIMIT 1 OFFSET :step - 1)
+
+-- list: parent
+-- The number of the job :parent.
+(SELECT seq FROM jobs WHERE namespace = :namespace AND id = :parent)
+
+-- list: newest
+-- The next jobs by their creation.
+(created_at, seq) < (:cursor_at, :cursor) AND created_at >= coalesce(:since, 0) ORDER BY created_at DESC, seq DESC LIMIT :step
+
+-- list: last_ended
+-- The next jobs by their end.
+(finished_at, seq) < (:cursor_at, :cursor) AND finished_at >= coalesce(:ended_since, 0) ORDER BY finished_at DESC, seq DESC LIMIT :step
+
+-- list: last_failed
+-- The next rows of job_failures by their time.
+(failed_at, job) < (:cursor_at, :cursor) AND failed_at >= coalesce(:ended_since, 0) ORDER BY failed_at DESC, job DESC LIMIT :step
+
+-- list: candidates
+-- The start of each scan.
+WITH candidates (seq, at, position) AS MATERIALIZED
+
+-- list: in_state
+-- The jobs after the cursor in the state that follows this text.
+SELECT seq, created_at, seq FROM jobs INDEXED BY jobs_by_state
+WHERE namespace = :namespace AND state NOT IN ('claimed', 'in_progress')
+    AND (created_at, seq) < (:cursor_at, :cursor) AND created_at >= coalesce(:since, 0) AND state =
+
+-- name: scan_by_state
+-- Jobs of some states, newest first, merged from one range of the index for each of the seven. Leased jobs are found by session.
+-- local
+{candidates} (
+    {in_state} :states ->> 0 UNION ALL {in_state} :states ->> 1 UNION ALL {in_state} :states ->> 2 UNION ALL
+    {in_state} :states ->> 3 UNION ALL {in_state} :states ->> 4 UNION ALL {in_state} :states ->> 5 UNION ALL
+    {in_state} :states ->> 6 UNION ALL
+    SELECT seq, created_at, seq FROM jobs INDEXED BY jobs_leased
+    WHERE state IN ('claimed', 'in_progress') AND session IN (SELECT id FROM sessions)
+        AND state IN (SELECT value FROM json_each(:states)) AND namespace = :namespace AND {newest}
+)
+{matches};
+
+-- name: scan_by_spec
+-- Jobs of some specs, newest first. SQLite leaves a spec at its first job that is too old for the step.
+-- local
+{candidates} (
+    SELECT seq, created_at, seq FROM jobs INDEXED BY jobs_by_spec WHERE spec_id IN (SELECT value FROM json_each(:specs)) AND {newest}
+)
+{matches};
+
+-- name: scan_failed_by_spec
+-- Failed jobs of some specs, newest first.
+-- local
+{candidates} (
+    SELECT job AS seq, created_at, job FROM job_failures INDEXED BY job_failures_by_spec
+    WHERE spec_id IN (SELECT value FROM json_each(:specs)) AND {newest}
+)
+{matches};
+
+-- name: scan_by_schedule
+-- Jobs of a schedule, whose ids begin with its own, newest first.
+-- local
+{candidates} (
+    SELECT seq, created_at, seq FROM jobs INDEXED BY jobs_of_schedules
+    WHERE substr(id, 1, 4) = 'sch_' AND namespace = :namespace AND substr(id, 1, 30) = :schedule AND {newest}
+)
+{matches};
+
+-- name: scan_by_batch
+-- Jobs of a batch, whose ids share a prefix, from the one before the id :before to the first.
+-- local
+{candidates} (
+    SELECT seq, created_at, batch_index FROM jobs
+    WHERE namespace = :namespace AND id >= :batch || '.' AND id < :before AND batch = :batch ORDER BY id DESC LIMIT :step
+)
+{matches};
+
+-- name: scan_by_parent
+-- Children of a job, newest first.
+-- local
+{candidates} (SELECT child, 0, child FROM children WHERE parent = {parent} AND child < :cursor ORDER BY child DESC LIMIT :step)
+{matches};
+
+-- name: scan_by_end
+-- Finished jobs, latest first.
+-- local
+{candidates} (SELECT seq, finished_at, seq FROM jobs INDEXED BY jobs_finished WHERE finished_at IS NOT NULL AND {last_ended})
+{matches};
+
+-- name: scan_failed_by_end
+-- Failed jobs, latest first.
+-- local
+{candidates} (
+    SELECT seq, finished_at, seq FROM jobs INDEXED BY jobs_failed WHERE namespace = :namespace AND state = 'failed' AND {last_ended}
+)
+{matches};
+
+-- name: scan_by_error
+-- Failed jobs whose error has a type, latest first.
+-- local
+{candidates} (SELECT job, failed_at, job FROM job_failures INDEXED BY job_failures_by_error WHERE error_type = :error AND {last_failed})
+{matches};
+
+-- name: scan_by_problem
+-- Failed jobs of a problem, latest first.
+-- local
+{candidates} (SELECT job, failed_at, job FROM job_failures INDEXED BY job_failures_by_problem WHERE problem = :problem AND {last_failed})
+{matches};
+
+-- name: scan_by_id
+-- The jobs :ids.
+-- local
+{candidates} (
+    SELECT jobs.seq, 0, 0 FROM json_each(:ids) AS wanted CROSS JOIN jobs ON jobs.namespace = :namespace AND jobs.id = wanted.value
+)
+{matches};
+
+-- list: classes
+-- The placement classes with :queue and :key, either of which may be NULL.
+SELECT c.id FROM placement_classes AS c
+WHERE c.namespace = :namespace AND (:queue IS NULL OR c.queue = :queue) AND (:key IS NULL OR {has_key})
+
+-- name: find_spec_ids
+-- Up to :limit specs for each of these, or NULL if it is not requested: the name, the tag, the queue and key, and workflows.
+-- local
+SELECT iif(:name IS NULL, NULL, (
+    SELECT json_group_array(id) FROM (SELECT id FROM specs WHERE namespace = :namespace AND name = :name LIMIT :limit)
+)), iif(:tag IS NULL, NULL, (
+    SELECT json_group_array(spec_id) FROM (SELECT spec_id FROM spec_tags WHERE namespace = :namespace AND tag = :tag LIMIT :limit)
+)), iif(coalesce(:queue, :key) IS NULL, NULL, (
+    SELECT json_group_array(id) FROM (SELECT specs.id FROM ({classes}) AS k CROSS JOIN specs ON specs.class_id = k.id LIMIT :limit)
+)), iif(NOT :workflows, NULL, (
+    SELECT json_group_array(id) FROM (SELECT id FROM specs WHERE namespace = :namespace AND body ->> '$.workflow' LIMIT :limit)
+));
+
+-- name: have_specs_more_jobs
+-- Whether some specs have more than :count jobs.
+-- local
+SELECT (
+    SELECT 1 FROM jobs INDEXED BY jobs_by_spec WHERE spec_id IN (SELECT value FROM json_each(:specs)) LIMIT 1 OFFSET :count
+) IS NOT NULL;
+
+-- name: count_jobs_of_key
+-- The jobs of a key as {state: count}, from the counters.
+-- local
+SELECT json_group_object(state, n) FROM (SELECT state, sum(n) AS n FROM class_counts WHERE class_id IN ({classes}) GROUP BY state);
+
+-- list: declared_verdict
+-- Searches the call that an adapter declares, since its own arguments are an envelope. That text omits or rewrites some values.
+CASE
+    WHEN EXISTS (SELECT 1 FROM json_each(:in_call) WHERE instr(substr(jobs.headers ->> :call, length(specs.name) + 2), value)) THEN 'match'
+    WHEN length(jobs.headers ->> :call) >= :longest_call
+        OR EXISTS (SELECT 1 FROM json_each(:opaque) WHERE instr(jobs.headers ->> :call, value)) THEN 'encoded'
+END
+
+-- list: has_fragment
+-- Whether the compact JSON has one of the texts :in_json more often than its strings do, in which spacing matters.
+EXISTS (
+    SELECT 1 FROM json_each(:in_json) AS f
+    WHERE instr(json(jobs.arguments), f.value) AND (
+        instr(f.value, '"') OR length(json(jobs.arguments)) - length(replace(json(jobs.arguments), f.value, '')) > (
+            SELECT total(length(word) - length(replace(word, f.value, '')))
+            FROM (SELECT format('%s"%s', key, atom) AS word FROM json_tree(jobs.arguments))
+        )
+    )
+)
+
+-- list: verdict
+-- 'match', the reason why a job cannot be searched, or NULL. See `Spellings` for the parameters.
+-- JSON with escapes is decoded, so that any spelling of a character matches, and the digits of an escape do not.
+CASE
+    WHEN :text IS NULL THEN 'match'
+    WHEN jobs.headers IS NOT NULL AND instr(jobs.headers ->> :call, specs.name || '(') = 1
+        AND specs.body ->> '$.requirements.app' <> '' THEN {declared_verdict}
+    WHEN (instr(specs.body, '"argv"') OR substr(jobs.arguments, 1, 2) = '["') AND instr((
+        SELECT group_concat(value, ' ') FROM (
+            SELECT value FROM json_each(specs.body, '$.payload.argv')
+            UNION ALL
+            SELECT value FROM json_each(iif(json_valid(jobs.arguments), jobs.arguments, '[]')) WHERE type = 'text' AND key IS NOT NULL
+        )
+    ), :text) THEN 'match'
+    WHEN jobs.arguments_blob IS NOT NULL THEN 'too_large'
+    WHEN substr(jobs.arguments, 1, 1) = '"' THEN 'encoded'
+    WHEN instr(jobs.arguments, :text) AND (instr(:text, '"') OR NOT instr(jobs.arguments, '\')) THEN 'match'
+    WHEN :in_json = '[]' AND NOT instr(jobs.arguments, '\') THEN NULL
+    WHEN NOT json_valid(jobs.arguments) THEN 'encoded'
+    WHEN {has_fragment} THEN 'match'
+    WHEN NOT instr(jobs.arguments, '\') THEN NULL
+    WHEN EXISTS (
+        SELECT 1 FROM json_tree(jobs.arguments) AS part
+        WHERE instr(iif(part.type IN ('true', 'false', 'null'), part.type, part.atom), :text)
+            OR (typeof(part.key) = 'text' AND instr(part.key, :text))
+    ) THEN 'match'
+    WHEN EXISTS (
+        SELECT 1 FROM json_each(:strings) AS s CROSS JOIN json_tree(jobs.arguments) AS part
+        WHERE NOT instr(jobs.arguments, s.value ->> 0) AND NOT instr(jobs.arguments, s.value ->> 1)
+            AND 1 IN (instr(part.atom, s.key), instr(part.key, s.key))
+    ) THEN 'encoded'
+END
+
+-- name: search_jobs
+-- The verdict on each of the jobs :ids that :actor (NULL: anyone) has submitted, as [[position in :ids, verdict], …].
+-- local
+SELECT json_group_array(json_array(wanted.key, {verdict}))
+FROM json_each(:ids) AS wanted
+CROSS JOIN jobs ON jobs.namespace = :namespace AND jobs.id = wanted.value
+CROSS JOIN specs ON specs.id = jobs.spec_id
+WHERE :actor IS NULL OR jobs.actor IN (SELECT id FROM actors WHERE :actor IN (name, token));

@@ -66,7 +66,8 @@ class BulkSelector:
     async def _find_named_errors(self, namespace: str, request: BulkRequest) -> set[str | None]:
         errors = {request.error_type, request.where.error}
         if request.where.problem is not None:
-            errors.add(await self._stored.bulk.find_problem_error(namespace, request.where.problem))
+            problem = await self._stored.job_problems.find(namespace, request.where.problem)
+            errors.add(problem.error_type if problem else None)
         return errors
 
     async def list_retry_warnings(self, namespace: str, request: BulkRequest, selection: Selection) -> list[str]:

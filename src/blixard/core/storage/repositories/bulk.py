@@ -39,10 +39,6 @@ class BulkRepository(Repository):
         rows = await self._read("find_failed_workflows", namespace, ids)
         return [(as_text(row[0]), as_text(row[1]), as_text(row[2])) for row in rows]
 
-    async def find_problem_error(self, namespace: str, problem: int) -> str | None:
-        rows = await self._database.read(self._sql["find_problem_error"], {"namespace": namespace, "id": problem})
-        return as_text(rows[0][0]) if rows else None
-
     async def _read(self, statement: str, namespace: str, ids: Sequence[str], **params: str) -> list[Row]:
         if not ids:
             return []

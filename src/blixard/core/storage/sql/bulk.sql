@@ -24,8 +24,3 @@ WITH RECURSIVE enclosing (seq, parent) AS (
 SELECT j.id, s.name, j.state FROM enclosing AS e CROSS JOIN jobs AS j ON j.seq = e.seq CROSS JOIN specs AS s ON s.id = j.spec_id
 WHERE +j.state IN ('failed', 'cancelled') AND (j.parent IS NULL OR j.parent NOT IN (SELECT seq FROM enclosing WHERE seq IS NOT NULL))
 ORDER BY j.seq;
-
--- name: find_problem_error
--- The error type of a problem.
--- quick
-SELECT error_type FROM job_problems WHERE namespace = :namespace AND id = :id;

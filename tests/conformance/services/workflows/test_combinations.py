@@ -253,9 +253,9 @@ async def test_a_workflow_notices_a_removed_quota(both):
     await both.finish(root)
     for _ in range(2):
         assert "the quota 'submissions'" in (await both.plane.queries.why(NAMESPACE, root)).summary
-        await both.advance(root, 60)
+        await both.advance(root, 120)
     await both.plane.quotas.set(NAMESPACE, NAMESPACE, Quota(submissions="0"))
-    await both.advance(root, 60)
+    await both.advance(root, 120)
     assert calls == [1, 2]
     assert "sleeping" in (await both.plane.queries.why(NAMESPACE, root)).summary
 

@@ -91,6 +91,8 @@ class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     headers: dict[str, str] | None = None
     checkpoint: tuple[Artifact, ...] = ()
     """The files that an earlier attempt stored, with which the output directory starts."""
+    checkpoint_metadata: str | None = None
+    """The checkpoint's ``CheckpointMetadata`` as JSON."""
 
     @property
     def scheduled_for(self) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import sys
 from collections.abc import Callable, Mapping, Sequence
 
@@ -22,8 +21,8 @@ from blixard.job.naming import describe_misnamed, find_name, undecorate
 class ChildRequests:
     """Numbers an attempt's child jobs, so that a retry that makes the same calls in order gets the same children."""
 
-    def __init__(self) -> None:
-        self._numbers = itertools.count(1)
+    def __init__(self, count_child: Callable[[], int]) -> None:
+        self._count_child = count_child
         self._checked: dict[str, Mapping[str, object]] = {}
         """The most recently checked options of each function."""
         self._reported: set[tuple[str, str]] = set()
@@ -53,7 +52,7 @@ class ChildRequests:
             )
         is_typed = getattr(function, "__blixard_encoding__", None) == Encoding.TYPED
         write = _write_typed if is_typed else _write_plain
-        name = numbered_key(next(self._numbers)) if key is None else f"key {key}"
+        name = numbered_key(self._count_child()) if key is None else f"key {key}"
         path, plain = import_path(function), undecorate(function)
         if find_name(plain) is None and (path, "") not in self._reported:
             self._reported.add((path, ""))

@@ -11,8 +11,9 @@ import msgspec
 
 from blixard.domain.job_io.job_call import CHILD_OPTIONS, CallKind, ProgressReport
 from blixard.domain.rules.limits import MAX_NOTE_LENGTH, MAX_TIMEOUT_SECONDS
-from blixard.errors import InvalidRequest, JobCancelled, NotSupportedHere
+from blixard.errors import InvalidRequest, JobCancelled
 from blixard.job.calls import JobCallSender, WorkerChannel, run_blocking
+from blixard.job.checkpoints import IN_INSTALLED_APP, CallbackStore, Checkpoints, CheckpointStore
 from blixard.job.children import ChildRequests, assume_ignored
 from blixard.job.keywords import accept_keywords
 from blixard.job.steps import Steps, read_clock
@@ -43,13 +44,22 @@ class JobContext:
     It is thread-safe, and valid until the job finishes.
     """
 
-    def __init__(self, facts: JobInfo, line: WorkerChannel, save_checkpoint: Callable[[], None] | None = None) -> None:
-        self._save_checkpoint = save_checkpoint
+    def __init__(
+        self,
+        facts: JobInfo,
+        line: WorkerChannel,
+        save_checkpoint: Callable[[], None] | None = None,
+        *,
+        store: CheckpointStore | None = None,
+    ) -> None:
+        if save_checkpoint is not None:
+            store = CallbackStore(save_checkpoint)
         self._info = facts
         self._channel = line
         self._calls = JobCallSender(line)
         self._steps = Steps(self._calls, facts.id, facts.attempt)
-        self._children = ChildRequests()
+        self._checkpoints = Checkpoints(store or IN_INSTALLED_APP, self._steps)
+        self._children = ChildRequests(self._checkpoints.count_child)
         self._deadline = None if facts.timeout is None else facts.started_at + int(facts.timeout * 1e6)
 
     @property
@@ -118,16 +128,22 @@ class JobContext:
 
         Close or flush the files first. The call blocks until they are stored, and replaces the previous checkpoint.
         The checkpoint is deleted when the job completes or is removed, so a retry of a failed job also finds it.
+        It also stores the job's place in its history for ``resume``, so make it the last call of an iteration.
 
         Raises ``LimitExceeded`` beyond the limits of ``out/``, ``QuotaExceeded`` or ``StoreFull`` if there is no room,
         and ``NotSupportedHere`` in a workflow or an installed app. The previous checkpoint then remains.
         """
-        if self._save_checkpoint is None:
-            raise NotSupportedHere(
-                "job.checkpoint() is not available in an installed app, whose jobs have no out/ directory",
-                hint="use job.step(), or declare the function on a second App without installed=True",
-            )
-        self._save_checkpoint()
+        self._checkpoints.save()
+
+    def resume(self) -> bool:
+        """Skip to the checkpoint's place in the job's history, and return whether this attempt started with one.
+
+        Call it just before the loop that calls ``checkpoint``. Steps, sleeps, waits, children and yielded values
+        before this call replay from the top. Those after it continue where the checkpoint was stored.
+
+        Raises ``InvalidRequest`` inside a step or on a second call, and ``NotSupportedHere`` where ``checkpoint`` does.
+        """
+        return self._checkpoints.resume()
 
     def cancelled(self) -> bool:
         """Return whether the job was cancelled. The check takes about a microsecond, so it can be called often.
@@ -290,6 +306,10 @@ def replace_steps(job: JobContext, steps: Steps) -> None:
 
 def get_calls(job: JobContext) -> JobCallSender:
     return job._calls  # noqa: SLF001 -- as above
+
+
+def get_checkpoints(job: JobContext) -> Checkpoints:
+    return job._checkpoints  # noqa: SLF001 -- as above
 
 
 def continue_attempt(job: JobContext, later: JobContext) -> None:

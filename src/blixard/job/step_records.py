@@ -12,6 +12,7 @@ from typing import Any  # Replies are arbitrary JSON.
 
 import msgspec
 
+from blixard.domain.job_io.checkpoint import UsedRecords
 from blixard.domain.step import (
     RECORDS_PER_PAGE,
     FindStep,
@@ -30,6 +31,8 @@ from blixard.job.step_errors import dump_error, load_error
 
 Ask = Callable[[str, object], Awaitable[Any]]
 ORDER_HINT = "every attempt must run the same steps; compute changing values inside a step, and use sorted() on sets"
+MAX_UNFINISHED_CALLS = 200
+"""Running calls whose positions a checkpoint reserves. Further ones are matched only if they are stored later."""
 _CONCURRENT = "+"
 """Replaces the first character of an object digest once several tasks or threads have made the call."""
 
@@ -42,7 +45,7 @@ class StepRecords:
 
     def __init__(self, calls: JobCallSender, salt: str) -> None:
         self._salt = salt
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # A signal handler may store a checkpoint.
         self._records: dict[int, StepRecord] = {}
         self._calls = calls
         self._objects = ObjectDigests(salt)
@@ -66,15 +69,22 @@ class StepRecords:
         self._borrowed: dict[str, set[str | None]] = {}
         """By name, the digests of the records that calls with other arguments have used."""
         self._is_positional = False
+        self._unfinished: dict[int, StepRecord] = {}
+        """The calls of this attempt that have not ended."""
+        self._reserved: list[StepRecord] = []
+        """The calls that were running at the checkpoint from which this attempt has resumed."""
         for record in self._read_records():
-            self._records[record.position] = record
-            self._enqueue(_call_key(record), record)
-            if record.object_digest is not None:
-                self._enqueue(_exact_key(record), record)
-                if record.owner_digest is not None:
-                    self._enqueue(_owner_key(record), record)
-                if record.object_digest.startswith(_CONCURRENT):
-                    self._concurrent.add(_call_key(record))
+            self._add(record)
+
+    def _add(self, record: StepRecord) -> None:
+        self._records[record.position] = record
+        self._enqueue(_call_key(record), record)
+        if record.object_digest is not None:
+            self._enqueue(_exact_key(record), record)
+            if record.owner_digest is not None:
+                self._enqueue(_owner_key(record), record)
+            if record.object_digest.startswith(_CONCURRENT):
+                self._concurrent.add(_call_key(record))
 
     def _read_records(self) -> list[StepRecord]:
         records: list[StepRecord] = []
@@ -116,11 +126,49 @@ class StepRecords:
             record = self._match_equal(call) or self._match_changed(call)
             check_step(record.position, name)
             self._used.add(record.position)
-            while self._next in self._used:
-                self._next += 1
-            return msgspec.structs.replace(
+            self._advance()
+            record = msgspec.structs.replace(
                 record, name=name, object_digest=object_digest, names=names, owner_digest=owner_digest
             )
+            if not self._is_journaled:
+                self._unfinished[record.position] = record
+            return record
+
+    def _advance(self) -> None:
+        while self._next in self._used:
+            self._next += 1
+
+    def finish(self, record: StepRecord) -> None:
+        with self._lock:
+            self._unfinished.pop(record.position, None)
+
+    def list_used(self) -> UsedRecords:
+        """Return the records that a later attempt skips if it resumes from here."""
+        with self._lock:
+            end = max(self._next, max(self._used, default=-1) + 1)
+            gaps = frozenset(range(end)).difference(self._used).union(self._unfinished)
+            waiting = [record for record in self._reserved if record.position not in self._used]
+            unfinished = (*self._unfinished.values(), *waiting)[:MAX_UNFINISHED_CALLS]
+        return UsedRecords(
+            end, gaps, tuple(msgspec.structs.replace(call, state="new", names=()) for call in unfinished)
+        )
+
+    def skip(self, used: UsedRecords) -> None:
+        """Continue after a checkpoint. The records in its gaps still match equal calls, but never by position."""
+        with self._lock:
+            self._used.update(position for position in range(used.end) if position in used)
+            self._next = max(self._next, used.end)
+            self._advance()
+            self._reserved = list(used.unfinished)
+            for record in used.unfinished:
+                if record.position not in self._records:
+                    self._add(record)
+
+    def find_unused(self) -> StepRecord | None:
+        """Return the first record that an earlier attempt has stored and this one has neither used nor skipped."""
+        with self._lock:
+            unused = [self._records[position] for position in sorted(self._records.keys() - self._used)]
+        return next((record for record in unused if record.state != "new"), None)
 
     def _digest(self, arguments: object) -> tuple[str | None, str | None]:
         if arguments is None or self._is_positional:
@@ -146,7 +194,12 @@ class StepRecords:
             if record is None and _exact_key(call) in self._lent:
                 raise _mixed_up_error(call)
         record = record or self._find(_call_key(call))
-        if record and record.object_digest and record.state != "retried" and _exact_key(record) != _exact_key(call):
+        if (
+            record
+            and record.object_digest
+            and record.state not in {"new", "retried"}
+            and _exact_key(record) != _exact_key(call)
+        ):
             self._lent.update((_exact_key(record), _owner_key(record)))
         if record is not None and call.digest is not None and not self._is_journaled:
             self._reached[call.name] = max(record.position, self._reached.get(call.name, 0))
@@ -179,6 +232,12 @@ class StepRecords:
     def _match_changed(self, call: StepRecord) -> StepRecord:
         if call.digest in self._borrowed.get(call.name, ()):
             raise _mixed_up_error(call)
+        for reserved in self._reserved:
+            # A step that stores checkpoints often gets other arguments when it resumes, such as its first epoch.
+            has_outcome = self._records[reserved.position].state in {"stored", "failed"}
+            is_same_step = (reserved.kind, reserved.name) == (call.kind, call.name)
+            if is_same_step and not has_outcome and reserved.position not in self._used:
+                return msgspec.structs.replace(call, position=reserved.position)
         if call.position not in self._records:
             return call
         if (undigested := self._find((call.kind, call.name, None))) is not None:

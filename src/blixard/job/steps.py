@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import threading
 import time
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NoReturn  # Values are arbitrary JSON.
 
 import msgspec
 
+from blixard.domain.job_io.checkpoint import UsedRecords
 from blixard.domain.job_io.job_call import ChildRequest
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.rules.limits import MAX_ATTEMPTS, MAX_HISTORY_BYTES, MAX_NAME_LENGTH, MAX_STEPS
@@ -58,6 +60,7 @@ class Steps:
         self._job_id = job_id
         self._lock = threading.Lock()
         self._loaded: StepRecords | None = None
+        self.on_match: Callable[[StepRecord], None] | None = None
 
     @property
     def _records(self) -> StepRecords:
@@ -69,6 +72,19 @@ class Steps:
         from blixard.job.step_records import StepRecords  # Imported lazily: most jobs have no steps.
 
         return StepRecords(self.calls, self._job_id)
+
+    @property
+    def is_inside_step(self) -> bool:
+        return _RUNNING.get() is self
+
+    def list_used_records(self) -> UsedRecords:
+        return UsedRecords() if self._loaded is None else self._loaded.list_used()
+
+    def skip_records(self, used: UsedRecords) -> None:
+        self._records.skip(used)
+
+    def find_unused_record(self) -> StepRecord | None:
+        return self._records.find_unused()
 
     def step(self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         async def body() -> bytes | Exception:
@@ -106,6 +122,8 @@ class Steps:
         self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = (), function: object = None
     ) -> StepRecord:
         record = self._records.match(kind, name, arguments, names, function)
+        if self.on_match is not None:
+            self.on_match(record)
         if record.position >= OLD_MAX_STEPS:
             self.reporter.exclude_old_workers()
         self.reporter.warn_near_limit(record.position + 1, MAX_STEPS, "steps")
@@ -116,8 +134,21 @@ class Steps:
     ) -> bytes | Exception:
         ask = self.calls.ask_async if is_async else self._ask_blocking
         record = self._match(StepKind.STEP, name, arguments, function=function)
-        stored = await self._records.load(record, ask)
-        return await self._execute(record, body, ask) if stored is None else stored
+        with self._track_call(record):
+            stored = await self._records.load(record, ask)
+            return await self._execute(record, body, ask) if stored is None else stored
+
+    @contextlib.contextmanager
+    def _track_call(self, record: StepRecord) -> Iterator[None]:
+        """Mark a call as finished when it ends, unless the job is suspended and will make it again."""
+        try:
+            yield
+        except JobSuspended:
+            raise
+        except BaseException:
+            self._records.finish(record)
+            raise
+        self._records.finish(record)
 
     async def _execute(self, record: StepRecord, body: StepBody, ask: Ask) -> bytes | Exception:
         started_at = read_clock()
@@ -140,7 +171,7 @@ class Steps:
 
     def now(self, clock: Callable[[], int]) -> int:
         # A replay skips the enclosing step, so a later call would be matched with this one's record.
-        return clock() if _RUNNING.get() is self else int(self.step(NOW_STEP, clock, (), {}))
+        return clock() if self.is_inside_step else int(self.step(NOW_STEP, clock, (), {}))
 
     def sleep(self, duration: float | dt.timedelta) -> None:
         self._pause(StepKind.SLEEP, "sleep", _to_seconds("seconds", duration))
@@ -181,9 +212,10 @@ class Steps:
 
     def _pause(self, kind: StepKind, name: str, seconds: float | None, names: tuple[str, ...] = ()) -> StepAnswer:
         record = self._match(kind, name, names=names)
-        if not (state := self._check_pause(record, seconds)).is_over:
-            self.reporter.warn_near_limit(self._attempt_number, MAX_ATTEMPTS, "attempts")
-            raise JobSuspended(record.position)
+        with self._track_call(record):
+            if not (state := self._check_pause(record, seconds)).is_over:
+                self.reporter.warn_near_limit(self._attempt_number, MAX_ATTEMPTS, "attempts")
+                raise JobSuspended(record.position)
         if state.is_timed_out:
             raise wait_timeout_error(record, seconds)
         return state

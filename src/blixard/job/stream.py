@@ -12,6 +12,7 @@ import msgspec
 
 from blixard.domain.job_io.job_call import YieldedValue
 from blixard.domain.values.json_text import require_json
+from blixard.job.context import get_checkpoints
 from blixard.job.current import current_job
 
 
@@ -21,15 +22,15 @@ def drain(values: Any, encode: Callable[[object], bytes]) -> Any:
     Propagates the generator's exceptions. Raises ``LimitExceeded`` if the values exceed a limit.
     """
     job = current_job()
-    position = 0
+    checkpoints = get_checkpoints(job)
     try:
         while True:
             try:
                 value = next(values)
             except StopIteration as end:
                 return end.value
-            job.ask("yield", YieldedValue(position, msgspec.Raw(encode(value))))
-            position += 1
+            job.ask("yield", YieldedValue(checkpoints.locate_value(), msgspec.Raw(encode(value))))
+            checkpoints.count_value()
     finally:
         values.close()
 
@@ -37,11 +38,11 @@ def drain(values: Any, encode: Callable[[object], bytes]) -> Any:
 async def drain_async(values: Any, encode: Callable[[object], bytes]) -> None:
     """Store each value that an asynchronous generator yields. Raises the same errors as ``drain``."""
     job = current_job()
-    position = 0
+    checkpoints = get_checkpoints(job)
     try:
         async for value in values:
-            await job.ask_async("yield", YieldedValue(position, msgspec.Raw(encode(value))))
-            position += 1
+            await job.ask_async("yield", YieldedValue(checkpoints.locate_value(), msgspec.Raw(encode(value))))
+            checkpoints.count_value()
     finally:
         await values.aclose()
 

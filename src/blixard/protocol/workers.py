@@ -7,6 +7,7 @@ import datetime as dt
 import msgspec
 
 from blixard.domain.artifact import Artifact
+from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.job_io.log import LogRecord
 from blixard.domain.lease import AttemptRef, SyncReply, SyncRequest
 from blixard.domain.rules.limits import WireInt
@@ -85,6 +86,11 @@ class LeftArtifacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     artifacts: list[Artifact]
     is_checkpoint: bool = False
     """Store the files for the job's next attempt instead, replacing its previous checkpoint."""
+    metadata: EncodedMetadata | None = None
+
+    def __post_init__(self) -> None:
+        if self.metadata is not None and not self.is_checkpoint:
+            raise ValueError("only a checkpoint has metadata")
 
 
 REGISTER = Route(

@@ -20,15 +20,19 @@ import msgspec
 
 from blixard.domain.artifact import OUTPUT, OUTPUT_VARIABLE
 from blixard.domain.clock import Clock
-from blixard.domain.job_io.job_call import JobReply
+from blixard.domain.job_io.job_call import FILE_CALLS, JobCall, JobReply
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import FunctionPayload
 from blixard.errors import BlixardError
+from blixard.execution.backends.contract import Execution, get_checkpoint_path
 from blixard.execution.backends.environment import identity_variables
 from blixard.execution.backends.executor.calls import CallOutcome, FunctionCaller
 from blixard.execution.backends.executor.messages import CallSpec
+from blixard.execution.backends.executor.output_directory import OutputDirectory
+from blixard.execution.backends.files.exchange import FileExchange
 from blixard.execution.worker.job_calls import encode_problem
-from blixard.job.context import JobInfo, continue_attempt
+from blixard.job.checkpoints import IN_INSTALLED_APP, IN_WORKFLOW, CheckpointStore
+from blixard.job.context import JobContext, JobInfo, continue_attempt
 from blixard.job.naming import undecorate
 from blixard.sdk.connection import list_connections
 from blixard.testing.inline_worker import InlineCall, InlineResult, InlineWorker
@@ -77,20 +81,63 @@ class LoopRunner(Protocol):
     def __call__(self, work: Coroutine[None, None, R], /) -> R: ...
 
 
+class InlineFiles:
+    """Handles the calls that transfer a job's checkpoint. The files in transit are kept in ``scratch``."""
+
+    def __init__(self, call: InlineCall, worker: InlineWorker, loop: LoopRunner, scratch: Path) -> None:
+        self._call = call
+        self._worker = worker
+        self._loop = loop
+        self._output = str(scratch / OUTPUT)
+        blobs = {file.digest: scratch / file.digest for file in call.checkpoint}
+        for digest, path in blobs.items():
+            path.write_bytes(loop(worker.read_blob(digest)))
+        execution = Execution(
+            ref=call.ref,
+            spec=call.spec,
+            blobs=blobs,
+            output=self._output,
+            checkpoint=call.checkpoint,
+            checkpoint_metadata=call.checkpoint_metadata,
+        )
+        self._exchange = FileExchange(execution)
+
+    def handle(self, kind: str, payload: bytes) -> JobReply:
+        if (reply := self._exchange.handle(JobCall(1, kind, payload))) is not None:
+            return reply
+        self._loop(self._worker.store_checkpoint(self._call, get_checkpoint_path(self._output), payload))
+        return JobReply(1)
+
+
 class InlineJob(FakeJob):
     """Forwards a job's calls to the control plane, as a real worker does."""
 
-    def __init__(self, facts: JobInfo, ask: Callable[[str, bytes], bytes], clock: Clock) -> None:
+    def __init__(
+        self, call: InlineCall, ask: Callable[[str, bytes], bytes], clock: Clock, files: InlineFiles, directory: Path
+    ) -> None:
+        facts = _job_info(call)
         super().__init__(facts)
         self._forward = ask
         self._clock = clock
+        self._files = files
+        self.context = JobContext(facts, self, store=self._open_store(call, directory))
+
+    def _open_store(self, call: InlineCall, directory: Path) -> CheckpointStore:
+        if call.spec.requirements.app:
+            return IN_INSTALLED_APP
+        if call.spec.workflow:
+            return IN_WORKFLOW
+        output = OutputDirectory(str(directory), self)
+        if call.checkpoint_metadata is not None:
+            output.restore_checkpoint()
+        return output
 
     def read_clock(self) -> int:
         return self._clock.now()
 
     def ask(self, kind: str, payload: bytes) -> JobReply:
         try:
-            return super().ask(kind, payload)
+            return self._files.handle(kind, payload) if kind in FILE_CALLS else super().ask(kind, payload)
         except BlixardError as error:
             return JobReply(1, problem=encode_problem(error))
 
@@ -149,10 +196,19 @@ def run_call(
         message = "only Python functions can run inline"
         error = AttemptError(type="NotInline", message=message, retryable=False)
         return InlineResult(call=call, exit_code=1, result=None, error=error)
-    job = InlineJob(
-        _job_info(call), lambda kind, payload: loop(worker.handle_call(call, kind, payload)), worker.time.clock
-    )
-    with paused.open_directory(call.ref.job_id) as directory, _job_environment(call, variables, directory) as output:
+    with (
+        paused.open_directory(call.ref.job_id) as directory,
+        _job_environment(call, variables, directory) as output,
+        tempfile.TemporaryDirectory(prefix=DIRECTORY_PREFIX) as scratch,
+    ):
+        files = InlineFiles(call, worker, loop, Path(scratch))
+        job = InlineJob(
+            call,
+            lambda kind, payload: loop(worker.handle_call(call, kind, payload)),
+            worker.time.clock,
+            files,
+            directory,
+        )
         with contextlib.nullcontext() if call.inputs else _expose_output(output):
             outcome = (paused.run if call.spec.workflow else _run_outside_loop)(call, payload, job)
         problem = loop(worker.store_artifacts(call, output)) if any(output.iterdir()) else None

@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from blixard.core.services.control_plane import ControlPlane
+from blixard.domain.artifact import Artifact
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.job_call import ProgressReport
@@ -49,6 +50,8 @@ class InlineCall(msgspec.Struct, frozen=True, kw_only=True):
     secrets: dict[str, str]
     scheduled_for: str = ""
     headers: dict[str, str] | None = None
+    checkpoint: tuple[Artifact, ...] = ()
+    checkpoint_metadata: str | None = None
 
 
 class InlineResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,6 +141,14 @@ class InlineWorker:
         shipper = ArtifactShipper(self._gateway, call.session, output, self._clock)
         return await shipper.ship(call.ref, str(output), shipper.make_uploads(call.ref))
 
+    async def store_checkpoint(self, call: InlineCall, directory: str, metadata: bytes) -> None:
+        """Store a directory as a job's checkpoint, and remove it."""
+        shipper = ArtifactShipper(self._gateway, call.session, Path(directory), self._clock)
+        await shipper.ship_checkpoint(call.ref, directory, metadata)
+
+    async def read_blob(self, digest: str) -> bytes:
+        return await self._plane.blobs.get(digest)
+
     async def _claim(self) -> InlineCall | None:
         for session in await self._ensure_sessions():
             reply = await self._sync(session, want=1)
@@ -160,6 +171,8 @@ class InlineWorker:
             submitted=await self._find_submission(claimed),
             scheduled_for=claimed.scheduled_for,
             headers=claimed.headers,
+            checkpoint=claimed.checkpoint,
+            checkpoint_metadata=claimed.checkpoint_metadata,
             arguments=await self._load_arguments(claimed),
             inputs={item.path: await blobs.get(item.digest) for item in files},
             secrets={name: reply.secrets.values[name] for name in spec.secrets if name in reply.secrets.values},

@@ -104,6 +104,8 @@ class FakeJob:
                 return self._receive_signal(msgspec.json.decode(payload, type=Pause))
             case "long_run" | "warn":
                 return None
+            case "resume":
+                return 0
             case "child_options":  # a fake job has no options to compare with
                 return []
             case "submit":

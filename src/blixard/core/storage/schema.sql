@@ -663,12 +663,22 @@ CREATE TABLE job_checkpoints (
     job       INTEGER PRIMARY KEY,
     namespace TEXT    NOT NULL,
     files     TEXT    NOT NULL
-) STRICT;
+,
+    saved_at INTEGER,
+    metadata TEXT,
+    stream_attempt INTEGER NOT NULL DEFAULT 0,
+    stream_length INTEGER NOT NULL DEFAULT 0) STRICT;
 
 -- From 0080_job_checkpoints.sql
 CREATE TRIGGER job_checkpoints_added AFTER INSERT ON job_checkpoints BEGIN
     INSERT INTO blob_refs (digest, namespace, owner)
     SELECT DISTINCT value ->> 'digest', NEW.namespace, 'checkpoint:' || NEW.job FROM json_each(NEW.files);
+END;
+
+-- From 0087_checkpoint_metadata.sql
+-- Release 0.6 replaces only the files, which the other columns then no longer describe. Later releases always raise saved_at.
+CREATE TRIGGER job_checkpoints_outdated AFTER UPDATE OF files ON job_checkpoints WHEN NEW.saved_at = OLD.saved_at BEGIN
+    UPDATE job_checkpoints SET saved_at = NULL, metadata = NULL, stream_length = 0 WHERE job = NEW.job;
 END;
 
 -- From 0080_job_checkpoints.sql

@@ -27,15 +27,19 @@ class CallKind(enum.StrEnum):
     STRICT = "strict"
     """Stop this attempt when its lease lapses, even with ``worker.offline_grace``."""
     BEGIN_FILES = "begin_files"
-    """Start sending the output directory. Handled by the backend, like the next two."""
+    """Start sending the output directory. Handled by the backend, like the next three."""
     WRITE_PART = "write_part"
     READ_PART = "read_part"
     """Read the next part of the checkpoint with which the attempt starts."""
+    READ_METADATA = "read_metadata"
+    """Read that checkpoint's ``CheckpointMetadata``."""
     CHECKPOINT = "checkpoint"
-    """Store the files that were sent as the job's checkpoint."""
+    """Store the files that were sent, and a ``CheckpointMetadata``. The reply is false if only the files were."""
 
 
-FILE_CALLS = frozenset({CallKind.BEGIN_FILES, CallKind.WRITE_PART, CallKind.READ_PART, CallKind.CHECKPOINT})
+FILE_CALLS = frozenset(
+    {CallKind.BEGIN_FILES, CallKind.WRITE_PART, CallKind.READ_PART, CallKind.READ_METADATA, CallKind.CHECKPOINT}
+)
 
 
 class JobCall(msgspec.Struct, frozen=True, array_like=True):
@@ -80,7 +84,7 @@ class ChildRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class YieldedValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A value yielded by a generator job. ``position`` restarts at 0 in every attempt."""
+    """A value yielded by a generator job. ``position`` restarts at 0 in every attempt, until it resumes."""
 
     position: WireInt
     value: msgspec.Raw

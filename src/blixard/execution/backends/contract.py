@@ -92,6 +92,8 @@ class Execution(msgspec.Struct, frozen=True, kw_only=True):
     headers: dict[str, str] | None = None
     checkpoint: tuple[Artifact, ...] = ()
     """The files, from ``blobs``, with which the output directory of a Python job starts."""
+    checkpoint_metadata: str | None = None
+    """The checkpoint's ``CheckpointMetadata`` as JSON."""
 
     @property
     def attempt(self) -> int:

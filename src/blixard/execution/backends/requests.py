@@ -65,7 +65,7 @@ def build_executor_call(number: int, execution: Execution, *, places_inputs: boo
         inputs,
         execution.scheduled_for,
         execution.headers,
-        bool(execution.checkpoint),
+        bool(execution.checkpoint or execution.checkpoint_metadata),
     )
 
 

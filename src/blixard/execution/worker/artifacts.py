@@ -7,11 +7,14 @@ import contextlib
 import os
 from pathlib import Path
 
+import msgspec
+
 from blixard.domain.artifact import Artifact, check_artifact_name, guess_content_type
 from blixard.domain.clock import Clock
+from blixard.domain.job_io.checkpoint import CheckpointMetadata, EncodedMetadata
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError
-from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, StoreFull
+from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, NotSupportedHere, StoreFull
 from blixard.execution.backends.files.output_files import OutputFile, OutputLimitExceeded, find_files, open_file
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.worker.gateways.gateway import WorkerGateway
@@ -47,19 +50,28 @@ class ArtifactShipper:
             await uploads.retry(lambda: self._gateway.put_artifacts(self._session, ref, artifacts))
         return problem
 
-    async def ship_checkpoint(self, ref: AttemptRef, directory_path: str) -> None:
-        """Store a directory as the job's checkpoint, and remove it.
+    async def ship_checkpoint(self, ref: AttemptRef, directory_path: str, payload: bytes) -> bool:
+        """Store a directory as the job's checkpoint, and remove it. Return whether the metadata was stored too.
 
         Retries while the store is unreachable. Raises ``StoreFull``, the gateway's other errors, and ``OSError``.
         """
         uploads = self.make_uploads(ref, _give_up)
         try:
+            metadata = _read_metadata(payload)
             files, problem = await self._upload_directory(directory_path, uploads)
             if problem is not None:
                 raise LimitExceeded(problem.message, hint=problem.hint)
-            await uploads.retry(lambda: self._gateway.put_checkpoint(self._session, ref, files))
+            return await uploads.retry(lambda: self._put_checkpoint(ref, files, metadata))
         finally:
             await self.remove(directory_path)
+
+    async def _put_checkpoint(self, ref: AttemptRef, files: list[Artifact], metadata: EncodedMetadata) -> bool:
+        try:
+            await self._gateway.put_checkpoint(self._session, ref, files, metadata)
+        except (InvalidRequest, NotSupportedHere):  # A server runs release 0.6. Any other cause fails again.
+            await self._gateway.put_checkpoint(self._session, ref, files, None)
+            return False
+        return True
 
     async def _upload_directory(
         self, directory_path: str, uploads: AttemptUploads
@@ -85,6 +97,14 @@ class ArtifactShipper:
         finally:
             os.close(descriptor)
         return Artifact(name=file.name, size=size, digest=digest, content_type=guess_content_type(file.name))
+
+
+def _read_metadata(payload: bytes) -> EncodedMetadata:
+    try:
+        position = msgspec.json.decode(payload, type=CheckpointMetadata).position
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise InvalidRequest(f"invalid metadata of a checkpoint: {error}", field="payload") from error
+    return EncodedMetadata(payload.decode(), 0 if position is None else position.stream_length)
 
 
 def _give_up(error: StoreFull) -> None:

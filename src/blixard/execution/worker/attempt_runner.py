@@ -242,6 +242,7 @@ class AttemptRunner:
             scheduled_for=claim.scheduled_for,
             headers=claim.headers,
             checkpoint=claim.checkpoint,
+            checkpoint_metadata=claim.checkpoint_metadata,
         )
 
     async def _execute_with_input(self, backend: ExecutionBackend, execution: Execution, held: HeldAttempt) -> Outcome:

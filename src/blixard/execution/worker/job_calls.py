@@ -117,8 +117,8 @@ class JobCallHandler:
         if call.kind == CallKind.EXTEND:
             return _extend(held, call)
         if call.kind == CallKind.CHECKPOINT:
-            await self._artifacts.ship_checkpoint(held.ref, get_checkpoint_path(held.output_path))
-            return b"null"
+            path = get_checkpoint_path(held.output_path)
+            return msgspec.json.encode(await self._artifacts.ship_checkpoint(held.ref, path, call.payload))
         return await self._call_control_plane(held, call)
 
     def _reply(self, held: HeldAttempt, reply: JobReply) -> None:
@@ -183,6 +183,8 @@ def _mask_step_error(held: HeldAttempt, call: JobCall) -> JobCall:
 def _check_payload(held: HeldAttempt, call: JobCall) -> None:
     """Raise ``InvalidRequest`` if a payload is nested too deeply or contains a secret, since payloads are stored."""
     check_depth("the payload of a call", call.payload, "payload")
+    if call.kind == CallKind.CHECKPOINT:  # Files are not searched either, and a short secret can occur in a time.
+        return
     if held.masker is not None and held.masker.contains_secret(call.payload):
         raise InvalidRequest(
             "the payload contains one of the job's secrets, and secrets are never stored", field="payload"

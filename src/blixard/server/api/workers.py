@@ -65,8 +65,11 @@ async def forward_call(call: HttpCall[JobCallRequest]) -> JobCallReply:
 
 async def put_artifacts(call: HttpCall[LeftArtifacts]) -> None:
     session, body = call.parameters["session"], call.body
-    store = call.plane.artifacts.save_checkpoint if body.is_checkpoint else call.plane.artifacts.add
-    await store(_session_namespace(call), session, body.ref, body.artifacts, token=call.token)
+    arguments = _session_namespace(call), session, body.ref, body.artifacts
+    if body.is_checkpoint:
+        await call.plane.artifacts.save_checkpoint(*arguments, body.metadata, token=call.token)
+    else:
+        await call.plane.artifacts.add(*arguments, token=call.token)
 
 
 async def open_link(call: HttpCall[None]) -> Response:

@@ -10,6 +10,7 @@ from blixard.core.services.jobs.job_queries import JobQueryService
 from blixard.core.services.teams.quotas import QuotaService
 from blixard.core.storage.files.blobs import check_digest
 from blixard.domain.artifact import Artifact, check_artifact_name
+from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.lease import AttemptRef
 from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import MAX_ARTIFACT_BYTES, MAX_ARTIFACTS, MAX_ARTIFACTS_BYTES, MAX_NAME_LENGTH
@@ -49,7 +50,14 @@ class ArtifactService:
         await self._artifacts.remove_stale(ref.namespace, ref.job_id)
 
     async def save_checkpoint(
-        self, namespace: str, session: str, ref: AttemptRef, files: Sequence[Artifact], *, token: str = ""
+        self,
+        namespace: str,
+        session: str,
+        ref: AttemptRef,
+        files: Sequence[Artifact],
+        metadata: EncodedMetadata | None = None,
+        *,
+        token: str = "",
     ) -> None:
         """Replace the files with which the job's next attempt starts. Their blobs must already be stored.
 
@@ -57,11 +65,12 @@ class ArtifactService:
         """
         if files:
             _check_artifacts(files)
-        await self._core.cluster.require_feature(Feature.JOB_CHECKPOINTS, "job.checkpoint()")
+        feature = Feature.JOB_CHECKPOINTS if metadata is None else Feature.STORE_GUARDS
+        await self._core.cluster.require_feature(feature, "job.checkpoint()")
         await self._check_blobs(namespace, session, ref, files, token)
         if files:
             await self._quotas.check_storage(ref.namespace)
-        if not await self._artifacts.save_checkpoint(session, ref, files):
+        if not await self._artifacts.save_checkpoint(session, ref, files, metadata, self._core.clock.now()):
             raise _lease_lost_error(ref)
 
     async def _check_blobs(

@@ -5,12 +5,13 @@ from __future__ import annotations
 import msgspec
 
 from blixard.core.services.changes import ChangeNotifier
+from blixard.core.services.core import Core
 from blixard.core.services.dispatch.job_calls import CallHandler, LeasedCall
 from blixard.core.services.jobs.job_queries import JobQueryService
-from blixard.core.storage.repositories.streams import StreamRepository
-from blixard.domain.clock import Clock
+from blixard.domain.job_io.checkpoint import RESUME_CALL
 from blixard.domain.job_io.job_call import YieldedValue
 from blixard.domain.lease import AttemptRef
+from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import MAX_STREAM_BYTES, MAX_STREAM_VALUE_BYTES, MAX_STREAM_VALUES, MAX_WAIT_SECONDS
 from blixard.errors import InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol.jobs import StreamPage
@@ -19,14 +20,15 @@ PAGE_SIZE = 100
 
 
 class StreamService:
-    def __init__(self, streams: StreamRepository, changes: ChangeNotifier, clock: Clock) -> None:
-        self._streams = streams
+    def __init__(self, core: Core, changes: ChangeNotifier) -> None:
+        self._core = core
+        self._streams = core.repositories.streams
         self._changes = changes
-        self._clock = clock
+        self._clock = core.clock
 
     def handlers(self) -> dict[str, CallHandler]:
-        """Return the job call handler for yielded values."""
-        return {"yield": self._store_value}
+        """Return the job call handlers for yielded values."""
+        return {"yield": self._store_value, RESUME_CALL: self._resume}
 
     async def read(
         self, queries: JobQueryService, namespace: str, job_id: str, *, after: int = 0, wait: float = 0.0
@@ -57,6 +59,10 @@ class StreamService:
                     ended=ended,
                 )
             await self._changes.wait_for_change(generation, remaining)
+
+    async def _resume(self, call: LeasedCall) -> bytes:
+        await self._core.cluster.require_feature(Feature.STORE_GUARDS, "job.resume()")
+        return msgspec.json.encode(await self._streams.resume(call.session, call.ref))
 
     async def _store_value(self, call: LeasedCall) -> bytes:
         try:

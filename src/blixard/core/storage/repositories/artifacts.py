@@ -8,6 +8,7 @@ from blixard.core.storage.database import Params
 from blixard.core.storage.repositories.rows import as_int, as_text, encode
 from blixard.core.storage.statements import Repository
 from blixard.domain.artifact import Artifact
+from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.lease import AttemptRef
 
 
@@ -23,7 +24,9 @@ class ArtifactRepository(Repository):
         }
         return len(await self._database.write(self._sql["add_artifacts"], params)) == len(files)
 
-    async def save_checkpoint(self, session: str, ref: AttemptRef, files: Sequence[Artifact]) -> bool:
+    async def save_checkpoint(
+        self, session: str, ref: AttemptRef, files: Sequence[Artifact], metadata: EncodedMetadata | None, now: int
+    ) -> bool:
         """Replace a job's checkpoint. Return False if the session does not hold the lease. Idempotent."""
         params: Params = {
             "session": session,
@@ -31,6 +34,9 @@ class ArtifactRepository(Repository):
             "id": ref.job_id,
             "attempt": ref.attempt,
             "files": encode(files),
+            "metadata": None if metadata is None else metadata.text,
+            "stream_length": 0 if metadata is None else metadata.stream_length,
+            "now": now,
         }
         return bool(await self._database.write(self._sql["save_checkpoint"], params))
 

@@ -106,6 +106,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         root,
         headers,
         checkpoint,
+        checkpoint_metadata,
     ) = row
     return ClaimedJob(
         ref=AttemptRef(namespace, job_id, attempt),
@@ -120,6 +121,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         scheduled_root=root,
         headers=None if headers is None else decode_headers(headers),
         checkpoint=() if checkpoint is None else _checkpoint_decoder.decode(checkpoint),
+        checkpoint_metadata=checkpoint_metadata,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from blixard.core.storage.database import Params
-from blixard.core.storage.repositories.rows import as_text
+from blixard.core.storage.repositories.rows import as_int, as_text
 from blixard.core.storage.statements import Repository
 from blixard.domain.lease import AttemptRef
 
@@ -30,6 +30,19 @@ class StreamRepository(Repository):
     async def remove_stale(self, ref: AttemptRef) -> None:
         params: Params = {"namespace": ref.namespace, "id": ref.job_id, "attempt": ref.attempt}
         await self._database.write(self._sql["remove_old_stream_values"], params)
+
+    async def resume(self, session: str, ref: AttemptRef) -> int:
+        """Give an attempt the values that its checkpoint keeps, and return the earlier stream's length. Idempotent."""
+        params: Params = {"namespace": ref.namespace, "id": ref.job_id, "attempt": ref.attempt}
+        rows = await self._database.read(self._sql["measure_checkpoint_stream"], params)
+        if not rows or rows[0][0] is None:
+            return 0
+        leased: Params = {**params, "session": session}
+        await self._database.transaction(
+            [(self._sql["move_checkpoint_stream"], leased), (self._sql["set_checkpoint_stream"], leased)]
+        )
+        await self.remove_stale(ref)
+        return as_int(rows[0][0])
 
     async def list_values(self, ref: AttemptRef, *, after: int, limit: int) -> list[str]:
         params: Params = {

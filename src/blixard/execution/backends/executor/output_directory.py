@@ -9,12 +9,20 @@ from __future__ import annotations
 import os
 import threading
 
+import msgspec
+
 from blixard.domain.artifact import OUTPUT
+from blixard.domain.job_io.checkpoint import CheckpointMetadata, HistoryPosition
 from blixard.domain.job_io.file_parts import PART_BYTES, FilePart, decode_part, encode
 from blixard.domain.job_io.job_call import CallKind
+from blixard.domain.rules.limits import KIB, MAX_JOB_CALL_BYTES
 from blixard.errors import Conflict, LimitExceeded
+from blixard.execution.backends.executor.output_metadata import apply_entries, list_entries
 from blixard.execution.backends.files.output_files import OutputLimitExceeded, find_files
 from blixard.job.calls import JobCallSender, WorkerChannel
+
+MAX_NAMES_SHOWN = 10
+_ONLY_FILES = "the checkpoint lacks links, empty directories, modes and times until every server runs Blixard 0.7"
 
 
 class OutputDirectory:
@@ -25,17 +33,23 @@ class OutputDirectory:
         self._calls = JobCallSender(channel)
         self._lock = threading.Lock()
         self._is_finished = False
+        self.restored: CheckpointMetadata | None = None
 
-    def save_checkpoint(self) -> None:
-        """Store the files as the job's checkpoint, and return once that is durable."""
+    def check_available(self, call: str) -> None:
+        if self._is_finished:
+            raise Conflict(f"{call} was called after the job had returned")
+
+    def save_checkpoint(self, position: HistoryPosition) -> str:
+        """Durably store the directory as the job's checkpoint. Return a warning about what it lacks, if anything."""
         with self._lock:
-            if self._is_finished:
-                raise Conflict("job.checkpoint() was called after the job had returned")
+            self.check_available("job.checkpoint()")
             self._send()
-            self._calls.ask(CallKind.CHECKPOINT, None)
+            entries, dropped = list_entries(self._path, MAX_JOB_CALL_BYTES - len(encode(position)) - KIB)
+            reply = self._calls.ask_json(CallKind.CHECKPOINT, encode(CheckpointMetadata(position, entries)))
+        return _ONLY_FILES if reply == b"false" else _describe_dropped(dropped)
 
     def restore_checkpoint(self) -> None:
-        """Write the files of the job's checkpoint."""
+        """Fill the directory from the job's checkpoint."""
         previous = None
         while (part := decode_part(self._calls.ask_json(CallKind.READ_PART, b"null"))) is not None:
             path = os.path.join(self._path, part.name)
@@ -43,6 +57,9 @@ class OutputDirectory:
             with open(path, "ab" if part.name == previous else "wb") as file:
                 file.write(part.data)
             previous = part.name
+        metadata = msgspec.json.decode(self._calls.ask_json(CallKind.READ_METADATA, b"null"), type=CheckpointMetadata)
+        apply_entries(self._path, metadata.entries)
+        self.restored = metadata
 
     def finish(self) -> None:
         """Send the files as the job's output. A surviving thread can no longer replace them with a checkpoint."""
@@ -70,3 +87,10 @@ class OutputDirectory:
                 self._calls.ask_json(CallKind.WRITE_PART, encode(FilePart(name, data)))
                 if len(data) < PART_BYTES:
                     return
+
+
+def _describe_dropped(dropped: list[str]) -> str:
+    if not dropped:
+        return ""
+    more = f" and {len(dropped) - MAX_NAMES_SHOWN} more" if len(dropped) > MAX_NAMES_SHOWN else ""
+    return f"the checkpoint does not keep {', '.join(dropped[:MAX_NAMES_SHOWN])}{more}"

@@ -52,6 +52,8 @@ class FileExchange:
     def _handle(self, call: JobCall) -> bytes | None:
         if call.kind == CallKind.READ_PART:
             return encode(self._read_part())
+        if call.kind == CallKind.READ_METADATA:
+            return (self._execution.checkpoint_metadata or "{}").encode()
         output = self._execution.output
         if output is None:
             raise NotSupportedHere("this job's output directory is not kept")

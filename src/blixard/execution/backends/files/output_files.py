@@ -33,6 +33,7 @@ WORKING_DIRECTORY, LISTENERS = b"w", b"n"
 """Tags for the file descriptors that a sandbox sends out while it is being built."""
 _COPY_BYTES = 1 << 30
 _MAX_SCANNED_ENTRIES, _MAX_SCAN_DEPTH = 100, 2
+_LISTABLE = stat.S_IRUSR | stat.S_IXUSR
 _WRITABLE = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 _TEMPORARY = re.compile(r"^\.|^tmp|^__pycache__$|~$|\.(?:tmp|temp|pyc|lock|pid)$")
 _MAX_SPARSE_BYTES = 1 << 40
@@ -221,7 +222,7 @@ def _walk_subdirectory(directory: int, name: str, prefix: str, depth: int, since
     if depth == MAX_ARTIFACT_DEPTH:
         message = f"{prefix + name!r} is more than {MAX_ARTIFACT_DEPTH} directories deep (MAX_ARTIFACT_DEPTH)"
         raise OutputLimitExceeded(OutputFile(f"{prefix}{name}/…", 0), message)
-    if since is None:
+    if since is None and os.lstat(name, dir_fd=directory).st_mode & _LISTABLE != _LISTABLE:
         os.chmod(name, stat.S_IRWXU, dir_fd=directory)  # Safe: no job process remains to swap in a symlink.
     below = os.open(name, _DIRECTORY, dir_fd=directory)
     try:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from blixard.domain.artifact import Artifact
+from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.lease import AttemptRef, SyncReply, SyncRequest
 from blixard.domain.worker import Registration
 from blixard.protocol.workers import JobCallReply, JobCallRequest, LogBatch, RegisterReply
@@ -46,7 +47,9 @@ class WorkerGateway(Protocol):
     async def put_artifacts(self, session: str, ref: AttemptRef, artifacts: Sequence[Artifact]) -> None:
         """Record the artifacts of an attempt, whose blobs are already stored. Raises ``LeaseLost``."""
 
-    async def put_checkpoint(self, session: str, ref: AttemptRef, files: Sequence[Artifact]) -> None:
+    async def put_checkpoint(
+        self, session: str, ref: AttemptRef, files: Sequence[Artifact], metadata: EncodedMetadata | None
+    ) -> None:
         """Replace a job's checkpoint, whose blobs are already stored. Raises ``LeaseLost`` or ``QuotaExceeded``."""
 
     async def measure_blob(self, digest: str) -> int:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from blixard.core.services.control_plane import ControlPlane
 from blixard.domain.artifact import Artifact
+from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.lease import AttemptRef, SyncReply, SyncRequest
 from blixard.domain.worker import Registration
 from blixard.protocol.workers import JobCallReply, JobCallRequest, LogBatch, RegisterReply
@@ -44,8 +45,10 @@ class LocalGateway:
     async def put_artifacts(self, session: str, ref: AttemptRef, artifacts: Sequence[Artifact]) -> None:
         await self._plane.artifacts.add(self._namespace, session, ref, artifacts)
 
-    async def put_checkpoint(self, session: str, ref: AttemptRef, files: Sequence[Artifact]) -> None:
-        await self._plane.artifacts.save_checkpoint(self._namespace, session, ref, files)
+    async def put_checkpoint(
+        self, session: str, ref: AttemptRef, files: Sequence[Artifact], metadata: EncodedMetadata | None
+    ) -> None:
+        await self._plane.artifacts.save_checkpoint(self._namespace, session, ref, files, metadata)
 
     async def measure_blob(self, digest: str) -> int:
         return (await self._plane.blobs.stat(digest)).size

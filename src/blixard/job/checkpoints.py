@@ -1,0 +1,185 @@
+"""Ties a job's checkpoint to its place in the history of steps, children and yielded values."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Protocol
+
+from blixard.domain.job_io.checkpoint import RESUME_CALL, CheckpointMetadata, HistoryPosition
+from blixard.domain.job_io.job_warning import WarningTopic
+from blixard.domain.step import StepRecord
+from blixard.errors import InvalidRequest, NotSupportedHere
+from blixard.job.steps import Steps
+
+
+class CheckpointStore(Protocol):
+    """Stores the output directory of one attempt."""
+
+    restored: CheckpointMetadata | None
+    """The checkpoint with which the attempt started."""
+
+    def check_available(self, call: str) -> None:
+        """Raise an error that names ``call`` if the job cannot use checkpoints."""
+
+    def save_checkpoint(self, position: HistoryPosition) -> str:
+        """Durably store a checkpoint. Return a warning about what it lacks, or an empty string."""
+
+
+class RefusingStore:
+    """The store of a job that cannot have checkpoints."""
+
+    restored: CheckpointMetadata | None = None
+
+    def __init__(self, where: str, hint: str) -> None:
+        self._where = where
+        self._hint = hint
+
+    def check_available(self, call: str) -> None:
+        raise NotSupportedHere(f"{call} is not available {self._where}", hint=self._hint)
+
+    def save_checkpoint(self, position: HistoryPosition) -> str:
+        raise NotImplementedError
+
+
+class CallbackStore:
+    """The store of a fake job, which calls a function instead of storing anything."""
+
+    restored: CheckpointMetadata | None = None
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+
+    def check_available(self, call: str) -> None:
+        pass
+
+    def save_checkpoint(self, position: HistoryPosition) -> str:
+        del position
+        self._callback()
+        return ""
+
+
+IN_WORKFLOW = RefusingStore("in a workflow", "call it in a child job")
+IN_INSTALLED_APP = RefusingStore(
+    "in an installed app, whose jobs have no out/ directory",
+    "use job.step(), or declare the function on a second App without installed=True",
+)
+
+
+class Checkpoints:
+    """Tracks one attempt's place in the history, stores it with each checkpoint, and skips to it. Thread-safe."""
+
+    def __init__(self, store: CheckpointStore, steps: Steps) -> None:
+        self._store = store
+        self._steps = steps
+        self._lock = threading.Lock()
+        self._children = 0
+        self._stream_length = 0
+        self._earlier_stream_length = 0
+        self._has_resumed = False
+        self._has_warned_of_replay = False
+        steps.on_match = self._check_record
+
+    @property
+    def _restored_position(self) -> HistoryPosition | None:
+        restored = self._store.restored
+        return None if restored is None else restored.position
+
+    def save(self) -> None:
+        self._store.check_available("job.checkpoint()")
+        restored = self._restored_position
+        if restored is not None and restored.follows_resume and not self._has_resumed:
+            position = restored  # The files are already there, although this attempt has yet to skip ahead.
+        else:
+            records = self._steps.list_used_records()
+            position = HistoryPosition(records, self._children, self._stream_length, self._has_resumed)
+        if warning := self._store.save_checkpoint(position):
+            self._steps.reporter.warn(WarningTopic.CHECKPOINT_FILES, warning)
+        if self._has_resumed and restored is not None:
+            self._warn_of_unused()
+
+    def resume(self) -> bool:
+        self._store.check_available("job.resume()")
+        if self._steps.is_inside_step:
+            raise InvalidRequest("job.resume() cannot be called inside a step", hint="call it before the step")
+        position = self._restored_position
+        with self._lock:
+            if self._has_resumed:
+                raise InvalidRequest("job.resume() was already called", hint="call it once, just before the loop")
+            self._earlier_stream_length = self._resume_stream()
+            if position is not None:
+                self._steps.skip_records(position.records)
+                self._children = max(self._children, position.children)
+                self._stream_length = max(self._stream_length, position.stream_length)
+            self._has_resumed = True
+        if self._has_warned_of_replay:  # Those calls were meant to replay.
+            self._has_warned_of_replay = False
+            self._steps.reporter.store_warning(WarningTopic.CHECKPOINT_REPLAY, "")
+        return self._store.restored is not None
+
+    def _resume_stream(self) -> int:
+        try:
+            return int(self._steps.calls.ask(RESUME_CALL, None))
+        except InvalidRequest as error:
+            if error.field != "kind":
+                raise
+            raise NotSupportedHere(
+                "job.resume() requires Blixard 0.7 or later on the server",
+                hint="upgrade the server; in a cluster, upgrade every node",
+            ) from None
+
+    def count_child(self) -> int:
+        """Return the number of the next child that has no key, starting at 1."""
+        with self._lock:
+            self._children += 1
+            number = self._children
+        self._check_replay(f"child {number}", lambda saved: number <= saved.children)
+        return number
+
+    def locate_value(self) -> int:
+        """Return the position of the next yielded value."""
+        self._check_replay("the stream", lambda saved: self._stream_length < saved.stream_length)
+        return self._stream_length
+
+    def count_value(self) -> None:
+        """Record that a yielded value is stored."""
+        self._stream_length += 1
+
+    def _check_record(self, record: StepRecord) -> None:
+        """Warn if a call was matched with a record that may belong to an iteration before the checkpoint."""
+        if record.state in {"stored", "failed"}:
+            self._check_replay(_describe(record), lambda saved: record.position in saved.records)
+
+    def _check_replay(self, subject: str, precedes: Callable[[HistoryPosition], bool]) -> None:
+        if self._store.restored is None or self._has_warned_of_replay:
+            return
+        position = self._restored_position
+        if position is None:
+            advice = "the checkpoint is from Blixard 0.6, and job.resume() cannot skip to it"
+        elif not (position.follows_resume or self._has_resumed) and precedes(position):
+            advice = "call job.resume() just before the loop"
+        else:
+            return
+        self._has_warned_of_replay = True
+        text = (
+            f"the job started from a checkpoint, but replays {subject} from the top of its history, so a loop may get "
+            f"the results of earlier iterations; {advice}"
+        )
+        self._steps.reporter.warn(WarningTopic.CHECKPOINT_REPLAY, text, key=f"{text} {self._has_resumed}")
+
+    def _warn_of_unused(self) -> None:
+        if (record := self._steps.find_unused_record()) is not None:
+            subject = _describe(record)
+        elif self._stream_length < self._earlier_stream_length:
+            subject = "a yielded value"
+        else:
+            return
+        text = (
+            f"the job stored a checkpoint without reaching {subject}, which followed the previous checkpoint in an "
+            "earlier attempt; make job.checkpoint() the last call of an iteration"
+        )
+        self._steps.reporter.warn(WarningTopic.CHECKPOINT_ORDER, text, key=WarningTopic.CHECKPOINT_ORDER)
+
+
+def _describe(record: StepRecord) -> str:
+    return "a sleep" if record.kind == "sleep" else f"{record.kind} {record.name!r}"

@@ -1,0 +1,200 @@
+"""A job that resumes from a checkpoint continues at the same place in its history."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import blixard
+from blixard.errors import InvalidRequest
+from blixard.testing import fake_job, inline
+
+app = blixard.App("resume")
+calls = []
+
+
+@pytest.fixture(autouse=True)
+def jobs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    calls.clear()
+    with inline(app) as submissions:
+        yield submissions
+
+
+def score(epoch):
+    calls.append(epoch)
+    return epoch * 10
+
+
+def list_epochs(count=6):
+    return range(len(list(Path("out").iterdir())), count)
+
+
+def end_epoch(job, epoch):
+    if (job.attempt, epoch) in {(1, 2), (2, 4)}:
+        raise ConnectionError
+    Path(f"out/{epoch}").touch()
+    job.checkpoint()
+
+
+def list_warnings(run):
+    return app.client.job(run.id).warnings
+
+
+BODIES = {
+    "step": lambda job, epoch: job.step("score", score, epoch),
+    "named": lambda job, epoch: job.step(f"score {epoch}", score, epoch),
+    "closure": lambda job, epoch: job.step("score", lambda: score(epoch)),
+    "child": lambda job, epoch: job.submit(score, epoch) and epoch * 10,
+    "sleep": lambda job, epoch: job.sleep(100),
+    "wait": lambda job, epoch: job.wait_for("approve"),
+}
+
+
+@app.job(retries=3)
+def train(body, saves_early=False):
+    job = blixard.current_job()
+    yield job.step("score", score, -1)
+    if saves_early:
+        job.checkpoint()
+        if job.attempt == 3:
+            raise ConnectionError
+    job.resume()
+    for epoch in list_epochs():
+        yield BODIES[body](job, epoch)
+        end_epoch(job, epoch)
+
+
+@pytest.mark.parametrize("arguments", [["step"], ["named"], ["closure"], ["child"], ["step", True]], ids=str)
+def test_each_epoch_has_its_own_records(arguments):
+    run = train.submit(*arguments)
+    assert list(run.stream()) == list(range(-10, 60, 10))
+    assert sorted(calls) == list(range(-1, 6))
+    assert not list_warnings(run)
+
+
+def test_each_epoch_sleeps(jobs):
+    started = jobs.clock.now()
+    train.submit("sleep").result()
+    assert round((jobs.clock.now() - started) / 100e6) == 6
+
+
+def test_a_signal_approves_one_epoch():
+    run = train.submit("wait")
+    for number in range(6):
+        assert not run.done()
+        run.signal("approve", number)
+    assert list(run.stream()) == [-10, *range(6)]
+
+
+@app.job(retries=2)
+def forgetful(body):
+    job = blixard.current_job()
+    for epoch in list_epochs():
+        if body == "stream":
+            yield epoch
+        elif body == "child":
+            job.submit(score, 0)
+        elif body == "step":
+            BODIES["closure"](job, epoch)
+        end_epoch(job, epoch)
+    job.sleep(1)
+
+
+@pytest.mark.parametrize("body", ["stream", "child", "step"])
+def test_replay_without_resume_warns(body):
+    (warning,) = list_warnings(forgetful.submit(body))
+    assert body in warning
+    assert "call job.resume()" in warning
+
+
+def test_later_records_need_no_resume():
+    run = forgetful.submit("nothing")
+    run.result()
+    assert not list_warnings(run)
+
+
+@app.job(retries=1)
+def misordered(subject):
+    job = blixard.current_job()
+    job.resume()
+    for epoch in list_epochs(2):
+        end_epoch(job, epoch)
+        if subject == "a sleep":
+            job.sleep(1)
+        yield epoch
+        assert job.attempt > 1
+
+
+@pytest.mark.parametrize("subject", ["a sleep", "a yielded value"])
+def test_call_after_the_checkpoint_warns(subject):
+    (warning,) = list_warnings(misordered.submit(subject))
+    assert f"without reaching {subject}" in warning
+
+
+@app.job(retries=2)
+def nested(passes_epoch):
+    job = blixard.current_job()
+
+    def loop(_first):
+        for epoch in list_epochs():
+            job.step("score", score, epoch)
+            end_epoch(job, epoch)
+        return "trained"
+
+    job.resume()
+    return job.step("train", loop, passes_epoch and list_epochs().start)
+
+
+@pytest.mark.parametrize("passes_epoch", [False, True])
+def test_checkpoints_inside_a_step(passes_epoch):
+    assert nested.submit(passes_epoch).result() == "trained"
+    assert calls == list(range(6))
+
+
+@app.job(retries=1)
+async def overlapping(is_stored):
+    job = blixard.current_job()
+    released = asyncio.Event()
+
+    async def upload():
+        await released.wait()
+        return score(1)
+
+    has_checkpoint = job.resume()
+    task = asyncio.create_task(job.step_async("upload", upload))
+    await asyncio.sleep(0)
+    if not has_checkpoint:
+        yield job.step("score", score, 2)
+        job.checkpoint()
+    yield job.step("score", score, 3)
+    assert has_checkpoint or is_stored
+    released.set()
+    yield await task
+    assert has_checkpoint
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_unfinished_step_stays_matchable(is_stored):
+    assert list(overlapping.submit(is_stored).stream()) == [20, 30, 10]
+    assert calls == [2, 3, 1]
+
+
+def test_misplaced_resume_raises():
+    with fake_job():
+        job = blixard.current_job()
+        with pytest.raises(InvalidRequest, match="inside a step"):
+            job.step("resume", job.resume)
+        assert job.resume() is False
+        with pytest.raises(InvalidRequest, match="already called"):
+            job.resume()
+
+
+@app.job(workflow=True)
+def flow():
+    blixard.current_job().resume()
+
+
+def test_workflow_cannot_resume():
+    with pytest.raises(blixard.JobFailed, match=r"resume\(\) is not available in a workflow"):
+        flow.submit().result()

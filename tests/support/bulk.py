@@ -8,9 +8,9 @@ from blixard.protocol.jobs import JobFilter
 from tests.conformance.services.worker import NAMESPACE
 
 
-async def run_bulk(plane, action, where=None, **options):
+async def run_bulk(plane, action, where=None, *, namespace=NAMESPACE, **options):
     """Return the totals of all steps. ``where`` is a filter, or a dictionary of its fields."""
     serve = plane.bulk.manage if action in {"move", "delete"} else plane.bulk.step
     where = where if isinstance(where, JobFilter) else JobFilter(**where or {})
     request = BulkRequest(action=BulkAction(action), where=where, everything=True, **options)
-    return await _run_steps(functools.partial(serve, NAMESPACE), request, None, None)
+    return await _run_steps(functools.partial(serve, namespace), request, None, None)

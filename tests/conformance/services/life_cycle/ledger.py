@@ -62,6 +62,8 @@ class Job:
 
     was_claimed: bool = False
     was_reopened: bool = False
+    reopened_at: int = 0
+    """When it was last reopened, or the end of the period over which that retry was spread."""
     is_suspended: bool = False
     is_running: bool = False
     """Whether a worker has started its code, and has not reported the outcome."""
@@ -110,6 +112,7 @@ class Job:
         )
         return (
             where.queue in {None, self.spec.queue}
+            and where.name in {None, self.spec.name}
             and where.tag in {None, *self.spec.tags}
             and where.batch in {None, self.request.batch}
             and where.key in {None, *keys}
@@ -152,6 +155,9 @@ class Ledger:
     has_moves: bool = False
     max_running: int = 0
     schedule: Request | None = None
+    forbids_overlap: bool = False
+    foreign: set = field(default_factory=set)
+    """The jobs of the other namespace."""
     sessions: list = field(default_factory=list)
 
     def list_stored(self):
@@ -198,10 +204,11 @@ class Ledger:
             parent.children.append(job)
         return job
 
-    def record(self, changes, *, is_manual):
+    def record(self, changes, now, *, is_manual):
         """Note the consequences of an operation. ``is_manual`` is true if a user asked for its retries."""
         for change in changes:
             if change.is_reopening:
+                change.job.reopened_at = now
                 self._reopen(change.job, is_manual=is_manual)
         for job in self.jobs.values():
             if job.unmet:

@@ -10,6 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from blixard.core.services.views import to_datetime
 from blixard.domain.job_limits import LimitRule, WhenOver
 from blixard.domain.quota import Quota
+from blixard.errors import Conflict, NotFound
 from blixard.protocol.jobs import JobFilter
 from tests.conformance.services.life_cycle import rules
 from tests.conformance.services.life_cycle.functions import (
@@ -25,6 +26,7 @@ from tests.conformance.services.life_cycle.functions import (
     SCHEDULES,
     TOKENS,
 )
+from tests.conformance.services.life_cycle.neighbor import OPERATIONS, Neighbor
 from tests.conformance.services.life_cycle.user import SCHEDULE, User
 from tests.conformance.services.life_cycle.worker import Workers
 from tests.conformance.services.life_cycle.world import CONFIG, MAX_JOBS, World
@@ -43,8 +45,12 @@ LIMIT_RULES = st.sampled_from(
     ]
 )
 QUOTAS = st.sampled_from([Quota(running=1), Quota(waiting=3), Quota(cpus=2), Quota(running=0, waiting=0, cpus=0)])
-TEXT_FILTERS = {"queue": QUEUES, "tag": ("sale",), "key": KEYS, "actor": TOKENS, "contains": ORDERS}
-FILTERS = st.sampled_from(["everything", "everything", "queue", *TEXT_FILTERS, "ended_until", "parent", "batch"])
+TEXT_FILTERS = {"name": NAMES, "queue": QUEUES, "tag": ("sale",), "key": KEYS, "actor": TOKENS, "contains": ORDERS}
+FIELDS = st.sampled_from(["everything", "everything", "queue", *TEXT_FILTERS, "ended_until", "parent", "batch"])
+FILTERS = st.tuples(FIELDS) | st.lists(FIELDS, min_size=2, max_size=3)
+EXCLUDED_FIELDS = {"parent": {"batch", "ended_until"}, "batch": {"name", "queue", "tag", "key"}}
+"""The combinations that the server refuses."""
+PAGE_SIZES = st.sampled_from([1000, 1, 2])
 SEQUELS = st.sampled_from([(), (), (), ("work",), ("work",), ("work", "wait")])
 MAX_ACTIONS = 12
 MAX_DRAIN_ROUNDS = 60
@@ -95,15 +101,17 @@ class LifeCycle(RuleBasedStateMachine):
         self.loop = asyncio.new_event_loop()
         self.world = None
 
-    @initialize(functions=APPS, limit_rules=st.tuples(LIMIT_RULES, LIMIT_RULES), first=FUNCTION)
+    @initialize(functions=APPS, limit_rules=st.tuples(LIMIT_RULES, LIMIT_RULES), first=FUNCTION, page_size=PAGE_SIZES)
     @synchronous
-    async def start(self, functions, limit_rules, first):
-        self.world = World(functions)
+    async def start(self, functions, limit_rules, first, page_size):
+        self.world = World(functions, page_size)
+        self.neighbor = Neighbor(self.world)
         self.user = User(self.world)
         self.workers = Workers(self.world)
         await self.world.database.open()
         await self.workers.start()
         await self.user.create_tokens()
+        await self.neighbor.start()
         for name, limit_rule in zip(LIMITS, limit_rules, strict=True):
             await self._set_limit("limit", name, limit_rule)
         await self.user.submit(first)
@@ -181,7 +189,19 @@ class LifeCycle(RuleBasedStateMachine):
         self.world.log("the workers crash")
         await self.workers.start()
 
+    @action(list_unfinished, starts=st.booleans())
+    async def expire_leases(self, starts):
+        self.world.log("the workers fall silent")
+        for attempt in await self.workers.claim(0, 2):
+            if starts:
+                await self.workers.run(attempt)
+        await self.workers.fall_silent()
+
     # Operators
+
+    @action(operation=st.sampled_from(list(OPERATIONS)))
+    async def use_other_namespace(self, operation):
+        await self.neighbor.apply(operation)
 
     @action(list_unfinished, choice=CHOICE)
     async def signal(self, choice):
@@ -200,38 +220,45 @@ class LifeCycle(RuleBasedStateMachine):
     @action(choice=CHOICE)
     async def search(self, choice):
         for kind in (*TEXT_FILTERS, "ended_until"):
-            await self.user.list_matching(self.make_filter(kind, choice))
+            await self.user.list_matching(self.make_filter([kind], choice))
 
-    @action(list_unfinished, kind=FILTERS, choice=CHOICE)
-    async def cancel_by_filter(self, kind, choice):
-        await self.user.cancel_matching(self.make_filter(kind, choice))
+    @action(list_unfinished, kinds=FILTERS, choice=CHOICE)
+    async def cancel_by_filter(self, kinds, choice):
+        await self.user.cancel_matching(self.make_filter(kinds, choice))
 
-    @action(list_failed, kind=FILTERS, choice=CHOICE, spread=st.sampled_from([None, None, HOUR]))
-    async def retry_by_filter(self, kind, choice, spread):
-        await self.user.retry_matching(self.make_filter(kind, choice), spread)
+    @action(list_failed, kinds=FILTERS, choice=CHOICE, spread=st.sampled_from([None, None, HOUR]))
+    async def retry_by_filter(self, kinds, choice, spread):
+        await self.user.retry_matching(self.make_filter(kinds, choice), spread)
 
-    @action(list_unfinished, kind=FILTERS, choice=CHOICE, queue=st.sampled_from(QUEUES))
-    async def move_by_filter(self, kind, choice, queue):
-        await self.user.move_matching(self.make_filter(kind, choice), queue)
+    @action(list_unfinished, kinds=FILTERS, choice=CHOICE, queue=st.sampled_from(QUEUES))
+    async def move_by_filter(self, kinds, choice, queue):
+        await self.user.move_matching(self.make_filter(kinds, choice), queue)
 
-    @action(kind=FILTERS, choice=CHOICE, children=st.booleans())
-    async def delete_by_filter(self, kind, choice, children):
-        await self.user.delete_matching(self.make_filter(kind, choice), children=children)
+    @action(kinds=FILTERS, choice=CHOICE, children=st.booleans())
+    async def delete_by_filter(self, kinds, choice, children):
+        await self.user.delete_matching(self.make_filter(kinds, choice), children=children)
 
     @action(name=FUNCTION)
     async def pause_or_resume_function(self, name):
         await self.user.set_function_paused(name, is_paused=name not in self.ledger.paused_functions)
 
-    def make_filter(self, kind, choice):
+    def make_filter(self, kinds, choice):
+        fields = {kind: choose(values, choice) for kind in kinds if (values := self._list_values(kind))}
+        for field, excluded in EXCLUDED_FIELDS.items():
+            if field in fields:
+                fields = {kind: value for kind, value in fields.items() if kind not in excluded}
+        return JobFilter(**fields)
+
+    def _list_values(self, field):
         stored = self.ledger.list_stored()
-        if kind == "parent" and (parents := [job.id for job in stored if job.children]):
-            return JobFilter(parent=choose(parents, choice))
-        if kind == "batch" and (batches := [job.request.batch for job in stored if job.request.batch]):
-            return JobFilter(batch=choose(batches, choice))
-        if kind == "ended_until" and (ends := [job.status.finished_at for job in stored if job.is_finished]):
-            # Operations are a millisecond apart, so no job ends within a rounding error of this time.
-            return JobFilter(ended_until=to_datetime(choose(ends, choice) + 500))
-        return JobFilter(**{kind: choose(TEXT_FILTERS[kind], choice)}) if kind in TEXT_FILTERS else JobFilter()
+        if field == "parent":
+            return [job.id for job in stored if job.children]
+        if field == "batch":
+            return [job.request.batch for job in stored if job.request.batch]
+        if field == "ended_until":
+            # Operations are a millisecond apart, so no job ends within a rounding error of these times.
+            return [to_datetime(job.status.finished_at + 500) for job in stored if job.is_finished]
+        return TEXT_FILTERS.get(field)
 
     @action(queue=st.sampled_from(QUEUES))
     async def pause_or_resume(self, queue):
@@ -239,7 +266,7 @@ class LifeCycle(RuleBasedStateMachine):
 
     async def _set_paused(self, queue, *, is_paused):
         limits = self.world.plane.limits
-        with self.user.request(f"{'pause' if is_paused else 'resume'} {queue}"):
+        with self.user.request(f"{'pause' if is_paused else 'resume'} {queue}", refusals=NotFound):
             await (limits.pause if is_paused else limits.resume)(NAMESPACE, queue)
             self.ledger.paused ^= {queue}
 
@@ -249,7 +276,9 @@ class LifeCycle(RuleBasedStateMachine):
 
     async def _set_limit(self, kind, name, limit_rule):
         limits = self.world.plane.limits
-        with self.user.request(f"set {kind} {name} to {limit_rule}"):
+        with self.user.request(
+            f"set {kind} {name} to {limit_rule}", refusals=() if limit_rule else (NotFound, Conflict)
+        ):
             if limit_rule is None:
                 await (limits.remove if kind == "limit" else limits.remove_queue)(NAMESPACE, name)
                 del self.ledger.limits[kind, name]
@@ -308,5 +337,6 @@ class LifeCycle(RuleBasedStateMachine):
                     await self.user.signal(job)
         rules.check_all_finished(self.ledger)
         await self.workers.stop()
+        await self.neighbor.stop()
         await world.advance(CONFIG.pruner.events_retention + DAY)
         rules.check_empty(world.list_used_tables())

@@ -1,7 +1,9 @@
 """The rules of ``docs/concepts/states.md``, in its order. They know nothing of the schema or the statements."""
 
+from blixard.core.services.automation.schedules import tick_job_id
 from blixard.domain.job_limits import WhenOver, parse_rate
 from blixard.domain.unique import UniqueScope
+from tests.conformance.services.life_cycle.functions import SCHEDULE_OPTIONS, START
 from tests.conformance.services.life_cycle.ledger import LEASED
 
 EARLY = "Nothing starts early"
@@ -11,6 +13,7 @@ LIMITED = "Limits hold, and spare work in progress"
 INCOMPLETE = "Results are complete"
 BULK = "Bulk operations follow the same rules"
 STUCK = "Nothing is stuck or left behind"
+APART = "Namespaces are separate"
 
 
 class BrokenRuleError(AssertionError):
@@ -33,6 +36,7 @@ def check_claim(ledger, job, claimed, now):
     require(job.spec.queue not in ledger.paused, LIMITED, f"{job.id} was claimed in a paused queue")
     require(job.spec.name not in ledger.paused_functions, LIMITED, f"{job.id} was claimed, but its function is paused")
     _check_capacity(ledger, job)
+    _check_overlap(ledger, job)
     _check_inputs(ledger, job, claimed)
 
 
@@ -78,6 +82,10 @@ def check_step(job, position):
 
 def check_history(job, history):
     require(history == job.history, REPEATED, f"{job.id} runs history {history} in place of {job.history}")
+
+
+def check_late_report(job, changes):
+    require(not changes, REPEATED, f"the outcome of {job.id} was accepted after its lease had expired")
 
 
 def check_deletion(job, retention, now):
@@ -137,6 +145,20 @@ def _check_capacity(ledger, job):
             for other in competitors
         )
         require(rule.concurrency is None or used <= rule.concurrency, LIMITED, f"{job.id} exceeds {key}")
+
+
+def _get_series(job):
+    """Return whether a job is a backfilled or a regular tick, or None. The two may overlap, as may manual runs."""
+    if not job.id.startswith("sch_") or ".run_" in job.id:
+        return None
+    return "backfill" if job.id <= tick_job_id(job.id.partition(".")[0], int(START.timestamp() * 1e6)) else "regular"
+
+
+def _check_overlap(ledger, job):
+    if ledger.forbids_overlap and (series := _get_series(job)):
+        active = [other for other in ledger.list_unfinished() if other.state in LEASED or other.is_suspended]
+        rivals = [other.id for other in active if other is not job and _get_series(other) == series]
+        require(not rivals, LIMITED, f"{job.id} overlaps with {rivals}")
 
 
 def check_rate(ledger, job, claimed_at):
@@ -228,6 +250,19 @@ def check_bulk_retry(ledger, matched, changes):
         require(job in reopened or is_excluded, BULK, f"{job.id} matches the filter, but was not retried")
 
 
+def check_skipped(replaced, changes, reply):
+    revived = [change.job.id for change in changes if change.job in replaced]
+    require(not revived, BULK, f"a filter retried the replaced jobs {revived}")
+    require(reply.skipped.get("replaced", 0) == len(replaced), BULK, f"the reply is wrong: {reply}")
+
+
+def check_spread(starts, now, end):
+    """``starts`` has the new times of the retried jobs. Those that were due get different times within the period."""
+    times = [start for job, start in starts.items() if job.due_at <= now]
+    require(all(now < start <= end for start in times), BULK, f"a start is outside the period: {times}")
+    require(len(set(times)) == len(times), BULK, f"jobs start together: {times}")
+
+
 def check_move(ledger, matched, queue, before, changes):
     """Exactly the waiting jobs that match are in another queue. ``before`` maps jobs to their earlier queues."""
     require(not changes, BULK, f"a move changed the states of {[change.job.id for change in changes]}")
@@ -277,6 +312,24 @@ def check_why(ledger, job, why):
         require("function_paused" in codes, STUCK, f"the function of {job.id} is paused, but why says {codes}")
 
 
+def check_expired(ledger):
+    leased = [job.id for job in ledger.list_unfinished() if job.state in LEASED]
+    require(not leased, STUCK, f"the leases of {leased} have not expired")
+
+
+def check_deadlines(ledger, now):
+    """Check the waiting jobs after a maintenance pass."""
+    for job in ledger.list_unfinished():
+        if job.state in LEASED or job.history:
+            continue
+        opened_at = max(job.created_at, job.reopened_at)
+        if job.spec.total_timeout:
+            require(now < opened_at + job.spec.total_timeout * 1e6, STUCK, f"{job.id} outlives its total timeout")
+        if job.spec.expires and not job.was_claimed:
+            seconds = job.spec.expires + max(SCHEDULE_OPTIONS["jitter"])
+            require(now < max(opened_at, job.due_at) + seconds * 1e6, STUCK, f"{job.id} has not expired")
+
+
 def check_all_finished(ledger):
     unfinished = [job.id for job in ledger.list_unfinished()]
     require(not unfinished, STUCK, f"{unfinished} never finish")
@@ -284,3 +337,10 @@ def check_all_finished(ledger):
 
 def check_empty(tables):
     require(not tables, STUCK, f"retention leaves rows in {tables}")
+
+
+# Namespaces are separate.
+
+
+def check_untouched(before, after):
+    require(before == after, APART, f"an operation changed the other namespace's jobs: {before ^ after}")

@@ -1,9 +1,12 @@
 """Two workers without backends. They claim jobs, run their programs, and report what a real worker would."""
 
+import contextlib
+
 import msgspec
 
 from blixard.domain.lease import FinishedAttempt, StartedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.errors import SessionExpired
 from tests.conformance.services.life_cycle import rules
 from tests.conformance.services.life_cycle.attempt import Attempt, make_failure
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker
@@ -41,6 +44,19 @@ class Workers:
         world.ledger.sessions = [worker.session for worker in self._workers]
         for worker in self._workers:
             await worker.register()
+
+    async def fall_silent(self):
+        """Let the leases expire and new workers claim the jobs. Only then do the old ones report their outcomes."""
+        world = self._world
+        late = self.held
+        await world.expire_sessions()
+        rules.check_expired(world.ledger)
+        await self.start()
+        await self.claim(0, len(late))
+        for attempt, worker in late.items():
+            with world.operation() as changes, contextlib.suppress(SessionExpired):
+                await worker.finish(attempt.claimed.ref)
+            rules.check_late_report(attempt.job, changes)
 
     @staticmethod
     def _interrupt(job):

@@ -10,7 +10,9 @@ import msgspec
 
 import blixard
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
+from blixard.core.services.maintenance.loop import noop
 from blixard.core.services.maintenance.pruner import Pruner
+from blixard.core.services.maintenance.rescuer import Rescuer, RescuerConfig
 from blixard.domain.payload import FunctionPayload
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.life_cycle import rules
@@ -22,8 +24,14 @@ CONFIG = ControlPlaneConfig(lease_seconds=1e9)
 MAX_DEPTH = 2
 MAX_JOBS = 9
 """Deeper and later jobs submit no children, which bounds the cost of a history."""
-OBSERVE = "SELECT id, state, error ->> 'type', finished_at, cancel_requested_at NOT NULL FROM jobs ORDER BY seq"
-OBSERVE_QUEUES = "SELECT j.id, c.queue FROM jobs AS j JOIN placement_classes AS c ON c.id = j.class_id"
+OBSERVE = (
+    "SELECT id, state, error ->> 'type', finished_at, cancel_requested_at NOT NULL FROM jobs "
+    "WHERE namespace = 'default' ORDER BY seq"
+)
+OBSERVE_PLACES = (
+    "SELECT j.id, c.queue, j.state, j.held_by FROM jobs AS j JOIN placement_classes AS c ON c.id = j.class_id "
+    "WHERE j.namespace {} 'default'"
+)
 KEPT_TABLES = {
     *("schema_migrations", "namespaces", "queues", "limits", "removed_limits", "quotas", "tokens", "actors"),
     *("history_place", "history_bounds", "schedule_guard", "events", "store_facts"),
@@ -37,7 +45,8 @@ def run():
 
 
 class World:
-    def __init__(self, functions):
+    def __init__(self, functions, page_size):
+        self._page_size = page_size
         self.functions = {function.name: function for function in functions}
         self.clock = FakeClock()
         self.database = InlineDatabase()
@@ -46,6 +55,7 @@ class World:
         self.numbers = itertools.count(1)
         self.lines = [f"{each.name}: {each.options} {list(each.program)}" for each in functions]
         """The history so far, for people."""
+        self.log(f"pages have {page_size} jobs")
         self.backup = None
         self.has_warned = False
         """Whether the current operation has warned that it may repeat work."""
@@ -54,7 +64,14 @@ class World:
         self._rows = []
 
     def _build_plane(self):
-        return build_control_plane(self.database, None, NoLogs(), CONFIG, self.clock)
+        plane = build_control_plane(self.database, None, NoLogs(), CONFIG, self.clock)
+        list_page = plane.queries.list_id_page
+
+        def list_small_page(namespace, where, *, limit, **options):
+            return list_page(namespace, where, limit=min(limit, self._page_size), **options)
+
+        plane.queries.list_id_page = list_small_page
+        return plane
 
     def log(self, text):
         self.lines.append(f"day {self.clock.monotonic() / 86400:.1f}: {text}")
@@ -87,17 +104,22 @@ class World:
         self.has_warned = self.is_erasing = False
         changes = []
         yield changes
+        rules.check_untouched(self.ledger.foreign, self.list_placed(is_foreign=True))
         rows = self.database.query(OBSERVE)
         if rows != self._rows:
             self._rows = rows
             changes += self._observe({row[0]: Status(*row[1:]) for row in rows}, requests or {}, parent)
             if self.ledger.has_moves:  # A replay may reopen a moved child in the queue that its code names.
                 self.observe_queues()
-            self.ledger.record(changes, is_manual=is_manual)
+            self.ledger.record(changes, self.clock.now(), is_manual=is_manual)
             rules.check_changes(self.ledger, changes)
 
+    def list_placed(self, *, is_foreign):
+        """Return the id, queue, state and pause of the history's jobs, or of the other namespace's."""
+        return set(self.database.query(OBSERVE_PLACES.format("<>" if is_foreign else "=")))
+
     def observe_queues(self):
-        for job_id, queue in self.database.query(OBSERVE_QUEUES):
+        for job_id, queue, *_ in self.list_placed(is_foreign=False):
             job = self.ledger.jobs[job_id]
             if job.spec.queue != queue:
                 job.request = dataclasses.replace(job.request, spec=msgspec.structs.replace(job.spec, queue=queue))
@@ -139,8 +161,21 @@ class World:
         self.clock.advance(seconds)
         self.log(f"{seconds} s have passed")
         await self.maintain()
+        rules.check_deadlines(self.ledger, self.clock.now())
         with self.operation():
             await self.plane.maintenance.find(Pruner).run_once()
+            pruned = self.ledger.foreign - self.list_placed(is_foreign=True)
+            self.ledger.foreign -= {row for row in pruned if "cancelled" in row}
+
+    async def expire_sessions(self):
+        """Watch silent workers until their leases end. The plane's own rescuer has leases that outlast a history."""
+        stored = self.plane._core.repositories
+        config = RescuerConfig(interval=10)
+        rescuer = Rescuer(stored.sessions, stored.leases, self.clock, config, None, noop)
+        for _ in range(3):
+            with self.operation():
+                await rescuer.run_once()
+            self.clock.advance(config.interval)
 
     def back_up(self):
         self.database.back_up()

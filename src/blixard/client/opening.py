@@ -42,16 +42,19 @@ def create_client(
     *,
     mode: ClientMode = ClientMode.LONG_LIVED,
     wait_for_start: bool = True,
+    is_persistent: bool = False,
 ) -> AsyncClient:
     """Return a client for ``server.url`` if it is set, or else for the data directory.
 
     ``notify`` receives messages for the user, which are logged by default; see ``EmbeddedClient``. If
-    ``wait_for_start`` is true, the client waits for a local server that may still be starting.
+    ``wait_for_start`` is true, the client waits for a local server that may still be starting. For
+    ``is_persistent``, see ``ServerAddress``.
     """
     if settings.server.url:
         from blixard.client.http import HttpClient
 
-        return HttpClient(_server_address(settings, mode, notify, wait_for_start=wait_for_start))
+        address = _server_address(settings, mode, notify, wait_for_start=wait_for_start, is_persistent=is_persistent)
+        return HttpClient(address)
     require_linux("no server is configured, and embedded mode")
     from blixard.client.embedded import EmbeddedClient
 
@@ -59,7 +62,12 @@ def create_client(
 
 
 def _server_address(
-    settings: Settings, mode: ClientMode, notify: Callable[[str], None] | None = None, *, wait_for_start: bool = True
+    settings: Settings,
+    mode: ClientMode,
+    notify: Callable[[str], None] | None = None,
+    *,
+    wait_for_start: bool = True,
+    is_persistent: bool = False,
 ) -> ServerAddress:
     from blixard.client.links.http_link import ServerAddress, logger
     from blixard.client.links.outage import START_SECONDS
@@ -73,6 +81,7 @@ def _server_address(
         store_id=settings.storage.id,
         ca_file=server.ca_file,
         retry_window=server.patience,
+        is_persistent=is_persistent,
         timeout=server.timeout,
         mode=mode,
         start_seconds=START_SECONDS if wait_for_start else 0.0,
@@ -88,13 +97,15 @@ def make_overrides(
     return {"server.url": server, "server.token": token, "storage.data_dir": directory}
 
 
-def make_client_factory(overrides: Mapping[str, object], patience: float | None = None) -> Callable[[], AsyncClient]:
+def make_client_factory(
+    overrides: Mapping[str, object], patience: float | None = None, *, is_persistent: bool = False
+) -> Callable[[], AsyncClient]:
     """Return a client factory for the current configuration, with the overrides that are not None applied.
 
     ``patience`` replaces the default of ``server.patience``, and makes ``server.timeout`` default to that setting.
     Raises ``ConfigError`` if the configuration is invalid.
     """
-    return functools.partial(create_client, _load_with_overrides(overrides, patience))
+    return functools.partial(create_client, _load_with_overrides(overrides, patience), is_persistent=is_persistent)
 
 
 def _load_with_overrides(overrides: Mapping[str, object], patience: float | None = None) -> Settings:

@@ -51,6 +51,7 @@ class ControlPlaneConfig(msgspec.Struct, frozen=True, kw_only=True):
     disk_reserve: int = DEFAULT_RESERVE
     """Free bytes on the disk of ``data_dir`` that new jobs must leave."""
     lease_seconds: float = 10.0
+    is_lease_explicit: bool = False
     minimum_isolation: Isolation = Isolation.MINIMAL
     unsized_mb: int = 1024
     """Memory assumed for a job that requests none."""

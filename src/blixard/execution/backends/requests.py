@@ -48,7 +48,7 @@ def encode_python_task(execution: Execution, root: str | None) -> bytes:
             task = CallSpec(root, None, "json", path, spec.environment, memory_mb, spec.name, spec.timeout)
         case _:
             raise TypeError(f"{type(spec.payload).__name__} is not Python")
-    return encode(msgspec.structs.replace(task, workflow=True) if spec.workflow else task)
+    return encode(msgspec.structs.replace(task, workflow=spec.workflow, queue=spec.queue))
 
 
 def build_executor_call(number: int, execution: Execution, *, places_inputs: bool) -> ExecutorCall:

@@ -54,6 +54,7 @@ class CallSpec(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     timeout: float | None = None
     workflow: bool = False
+    queue: str = ""
 
 
 class ExecutorCall(msgspec.Struct, frozen=True, array_like=True):

@@ -1,4 +1,4 @@
-"""Streaming of files as request bodies."""
+"""Streaming of files as the bodies of requests and responses."""
 
 from __future__ import annotations
 
@@ -38,3 +38,17 @@ async def read_chunks(path: Path) -> AsyncIterator[bytes]:
     async with open_file(path, "rb") as file:
         while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
             yield chunk
+
+
+async def write_chunks(target: Path, chunks: AsyncIterator[bytes]) -> Path:
+    """Atomically create a read-only file, and return its path. An error leaves no file behind."""
+    partial = target.with_name(f"{target.name}.part")
+    await asyncio.to_thread(target.parent.mkdir, parents=True, exist_ok=True)
+    try:
+        async with open_file(partial, "wb") as file:
+            async for chunk in chunks:
+                await asyncio.to_thread(file.write, chunk)
+        partial.chmod(0o444)
+        return await asyncio.to_thread(partial.replace, target)
+    finally:
+        await asyncio.to_thread(partial.unlink, missing_ok=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -11,6 +10,7 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.lease import AttemptRef, SyncReply, SyncRequest
 from blixard.domain.worker import Registration
+from blixard.protocol.transport.file_bodies import write_chunks
 from blixard.protocol.workers import JobCallReply, JobCallRequest, LogBatch, RegisterReply
 
 
@@ -58,16 +58,7 @@ class LocalGateway:
         path = await self._plane.blobs.open_verified(digest)
         if path is not None:
             return path
-        return await asyncio.to_thread(write_file, directory / digest, await self._plane.blobs.get(digest))
+        return await write_chunks(directory / digest, self._plane.blobs.read(digest))
 
     async def aclose(self) -> None:
         return
-
-
-def write_file(path: Path, content: bytes) -> Path:
-    """Atomically create a read-only file."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f"{path.name}.part")
-    partial.write_bytes(content)
-    partial.chmod(0o444)
-    return partial.replace(path)

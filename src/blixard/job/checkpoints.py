@@ -79,6 +79,7 @@ class Checkpoints:
         self._has_resumed = False
         self._has_warned_of_replay = False
         steps.on_match = self._check_record
+        steps.on_mismatch = lambda: self._check_replay("its steps", lambda saved: saved.records.end > 0)
 
     @property
     def _restored_position(self) -> HistoryPosition | None:

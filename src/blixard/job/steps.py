@@ -28,7 +28,7 @@ from blixard.domain.step import (
 )
 from blixard.domain.values.json_changes import find_changed_type
 from blixard.domain.values.json_text import require_json
-from blixard.errors import InvalidRequest, WaitTimedOut
+from blixard.errors import InvalidRequest, StepChanged, WaitTimedOut
 from blixard.job.calls import JobCallSender, run_blocking
 from blixard.job.long_runs import OLD_MAX_STEP_BYTES, OLD_MAX_STEPS, HistoryReporter
 
@@ -60,7 +60,8 @@ class Steps:
         self._job_id = job_id
         self._lock = threading.Lock()
         self._loaded: StepRecords | None = None
-        self.on_match: Callable[[StepRecord], None] | None = None
+        self.on_match: Callable[[StepRecord], None] = lambda _: None
+        self.on_mismatch: Callable[[], None] = lambda: None
 
     @property
     def _records(self) -> StepRecords:
@@ -121,9 +122,12 @@ class Steps:
     def _match(
         self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = (), function: object = None
     ) -> StepRecord:
-        record = self._records.match(kind, name, arguments, names, function)
-        if self.on_match is not None:
-            self.on_match(record)
+        try:
+            record = self._records.match(kind, name, arguments, names, function)
+        except StepChanged:
+            self.on_mismatch()
+            raise
+        self.on_match(record)
         if record.position >= OLD_MAX_STEPS:
             self.reporter.exclude_old_workers()
         self.reporter.warn_near_limit(record.position + 1, MAX_STEPS, "steps")

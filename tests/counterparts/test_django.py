@@ -189,6 +189,29 @@ class BackendCases:
 class TestBackport(BackendCases):
     create = Site.create_backport
 
+    def test_bulk_operations(self, site):
+        def apply(action, states=(), **options):
+            where = blixard.JobFilter(contains="order 4711", states=states)
+            request = blixard.BulkRequest(action=blixard.BulkAction(action), where=where, **options)
+            assert site.client.bulk(request).changed == 1
+
+        site.call("tasks.echo.enqueue()")
+        site.client.functions.pause("shop.tasks.echo")
+        try:
+            job_id = site.eval("tasks.echo.enqueue('order 4711').id")
+            site.call("tasks.divide.enqueue(1, 1)")
+            apply("cancel")
+            assert site.wait(job_id)["status"] == "FAILED"
+            apply("retry", ("cancelled",))
+            apply("move", to_queue="mail")
+            assert site.client.job(job_id).attempts == []
+        finally:
+            site.client.functions.resume("shop.tasks.echo")
+        assert site.wait(job_id)["value"] == "order 4711"
+        apply("delete")
+        with pytest.raises(ProjectError, match="TaskResultDoesNotExist"):
+            site.eval(f"describe({job_id!r})")
+
     def test_sdk_workflow(self, site):
         site.eval("Order.objects.create(key='counted')")
         job_id = site.eval("from blixard.django import enqueue; enqueue(tasks.count_twice.call('counted'))")

@@ -32,12 +32,13 @@ async def test_a_dependent_does_not_revive_a_replaced_job(rig, monkeypatch, page
     plane = rig.plane
     await submit(plane, id="old", unique=REPLACING)
     await submit(plane, id="next", after=[{"job": "old"}])
+    await submit(plane, after=[{"job": "next"}])
     await submit(plane, unique=REPLACING)
     await rig.maintain()
     done = await run_bulk(plane, "retry", CANCELLED)
-    assert (done.changed, done.skipped) == (0, {"replaced": 1, "dependency": 1})
+    assert (done.matched, done.changed, done.skipped) == ({"cancelled": 2}, 0, {"replaced": 1, "dependency": 2})
     assert (await plane.new_code.retry(NAMESPACE, "next", NewCodeRequest(skip_replaced=True))).jobs == []
-    assert len((await plane.new_code.retry(NAMESPACE, "next", NewCodeRequest())).jobs) == 2
+    assert len((await plane.new_code.retry(NAMESPACE, "next", NewCodeRequest())).jobs) == 3
 
 
 async def test_skipped_children_name_their_workflow(rig):

@@ -86,9 +86,10 @@ class BulkService:
             changed = 0
         elif request.action is BulkAction.RETRY:
             changed = await self._retry(namespace, retried, request.spread or 0.0)
-            on_page = [job_id for job_id in selection.jobs if job_id in selected]
-            excluded = await self._find_excluded(namespace, on_page, len(selected) - changed)
-            selection.skipped.update(dict.fromkeys(excluded, SkipReason.DEPENDENCY))
+            excluded = await self._find_excluded(namespace, list(selected), len(selected) - changed)
+            later = excluded.difference(ids)  # Their own page counts them.
+            selection.skipped.update(dict.fromkeys(excluded - later, SkipReason.DEPENDENCY))
+            selected = {job_id: state for job_id, state in selected.items() if job_id not in later}
         else:
             changed = await self._cancel(namespace, selected)
         reply = BulkReply(
@@ -199,10 +200,11 @@ class BulkService:
         jobs = await self._stored.jobs.find_many(namespace, ids[:MAX_SAMPLES]) if ids else []
         return [job_view(job) for job in jobs]
 
-    async def _find_excluded(self, namespace: str, ids: Sequence[str], most: int) -> list[str]:
+    async def _find_excluded(self, namespace: str, ids: Sequence[str], most: int) -> set[str]:
         """Return up to ``most`` jobs that a retry has not reopened. Any further ones have already ended again."""
         states = await self._stored.jobs.filter_states(namespace, ids, None) if most > 0 else {}
-        return [job_id for job_id, state in states.items() if state in REOPENABLE][:most]
+        ended = [job_id for job_id, state in states.items() if state in REOPENABLE]
+        return set(ended[:most])
 
     async def _add_dependencies(
         self, namespace: str, request: BulkRequest, page: Mapping[str, JobState], since: int | None

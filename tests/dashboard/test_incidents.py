@@ -7,6 +7,7 @@ from playwright.sync_api import expect
 from blixard.domain.identifiers.ids import new_id
 from tests.dashboard.site import HURT, Site, Worker
 from tests.integration.serve_rig import running
+from tests.support.triggers import SECRET, deliver
 from tests.waiting import until
 
 SPEC = {"name": "mine", "payload": {"kind": "command", "argv": ["true"]}}
@@ -40,6 +41,28 @@ async def test_revoking_lists_only_what_the_token_left_active(api):
     ]
 
 
+async def test_revoking_names_the_jobs_of_schedules_and_triggers(api):
+    leaked = await api.token("admin")
+    for name in ("miner", "paused"):
+        await api.client.put(f"/schedules/{name}", json=SCHEDULE, headers=leaked)
+        await api.trusted.post(f"/schedules/{name}/run", json={})
+    await api.trusted.post("/schedules/paused/pause")
+    body = {"trigger": {"source": "standard", "spec": SPEC}, "secret": SECRET}
+    (await api.client.put("/triggers/door", json=body, headers=leaked)).raise_for_status()
+    trigger = (await api.trusted.get("/triggers/door")).json()["id"]
+    await deliver(api.plane, trigger, "first")
+    token = (await api.client.get("/whoami", headers=leaked)).json()["token"]
+    await api.trusted.delete(f"/tokens/{token}")
+    creations = await api.plane.tokens.list_creations(token, None)
+    assert [command.partition("default ")[2] for each in creations for _, command in each.remedies] == [
+        "schedule pause miner",
+        "cancel --schedule miner",
+        "cancel --schedule paused",
+        "trigger pause door",
+        f"cancel --actor {trigger}",
+    ]
+
+
 def test_a_slow_function_and_a_busy_tenant(site, browser):
     worker = Worker(site)
     worker.register()
@@ -49,7 +72,7 @@ def test_a_slow_function_and_a_busy_tenant(site, browser):
     page = browser.new_page()
     page.goto(f"{site.url}/ui/")
     page.get_by_role("link", name="Run times per function").click()
-    expect(page.get_by_role("heading", name="Workload")).to_be_visible()
+    expect(page.get_by_role("heading", name="Run times")).to_be_visible()
     until(lambda: site.ask("GET", "/workload")["functions"], "the job is counted")
     page.get_by_role("link", name="24 h").click()
     expect(page.get_by_role("cell", name=HURT)).to_be_visible()

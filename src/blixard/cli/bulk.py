@@ -300,7 +300,7 @@ def _print_plan(planned: BulkReply, request: BulkRequest, *, as_json: bool) -> N
     jobs = plural(sum(planned.matched.values()), "job")
     print_line(f"{request.action}{_format_options(request)} would change {jobs}: {_format_counts(planned)}")
     if planned.samples:
-        print_jobs(planned.samples)
+        print_jobs(planned.samples, contains=request.where.contains)
 
 
 def _print_outcome(done: BulkReply, request: BulkRequest, *, as_json: bool) -> None:

@@ -12,6 +12,8 @@ from blixard.domain.text.quantities import plural
 from blixard.domain.values.json_view import JsonView
 from blixard.protocol.route import ADMIN_SCOPE, NOTHING, AccessRole, Route, Scope
 
+MAX_LISTED = 1_000
+
 
 class E2bUse(enum.StrEnum):
     """Whether a token is an E2B API key."""
@@ -29,7 +31,8 @@ class Creation(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     """Something that a token has created or replaced, and that is still active.
 
     ``kind`` is ``token``, ``member``, ``group``, ``schedule``, ``trigger``, ``webhook``, ``secret``, ``app``,
-    ``sandbox`` or ``jobs``. For ``jobs``, ``id`` and ``name`` identify the token that submitted ``count`` of them.
+    ``sandbox`` or ``jobs``. For ``jobs``, ``id`` and ``name`` identify the token or trigger that submitted ``count`` of
+    them. A schedule has ``unfinished_jobs``, and its ``count`` is 0 if only those remain active.
     """
 
     kind: str
@@ -37,6 +40,16 @@ class Creation(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     id: str
     name: str
     count: int = 1
+    unfinished_jobs: int = 0
+
+    @property
+    def remedies(self) -> list[tuple[str, str]]:
+        """A label and a command for each step that is needed to stop it."""
+        steps = [(self.label, self.command)] if self.count else []
+        if self.unfinished_jobs:
+            command = shlex.join(["blixard", "--namespace", self.namespace, "cancel", "--schedule", self.id])
+            steps.append((f"{plural(self.unfinished_jobs, 'unfinished job')} from schedule {self.name}", command))
+        return steps
 
     @property
     def label(self) -> str:

@@ -176,6 +176,16 @@ def test_a_token_is_printed_once_and_alone_on_standard_output(shell: Shell) -> N
     assert "\trevoked\t" in shell.run("token", "list").out
 
 
+def test_a_token_is_revoked_by_a_unique_name(shell: Shell) -> None:
+    for name in ("my ci", "my ci", "token_0"):
+        shell.run("token", "create", name, "--scope", "read")
+    refused = shell.run("token", "revoke", "my ci")
+    assert refused.code != 0
+    assert "token_0, token_1" in refused.err
+    assert shell.run("token", "revoke", "token_0").out == "token_0\trevoked\n"
+    assert shell.run("token", "revoke", "my ci").out == "token_1\trevoked\n"
+
+
 def test_a_key_for_clients_of_e2b_looks_like_theirs_and_may_submit(shell: Shell) -> None:
     said = shell.run("token", "create", "agents", "--e2b")
     assert re.fullmatch(r"e2b_[0-9a-f]+\n", said.out)

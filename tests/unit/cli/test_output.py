@@ -108,6 +108,18 @@ def test_a_list_of_jobs_answers_at_80_columns(monkeypatch: pytest.MonkeyPatch) -
     assert re.search(r"^sch_11111111\.\.00:00Z .* exit code 1 ", stream.getvalue(), re.MULTILINE)
 
 
+def test_a_search_shows_the_matching_call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    job = msgspec.structs.replace(JOB, call=f'read("{"x" * 90}", order=14711)', error=None)
+    print_jobs([job], contains="4711")
+    assert [line.split("\t")[8] for line in capsys.readouterr().out.splitlines()] == ["CALL", job.call]
+    stream = Tty()
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.stdout", stream)
+        patch.setenv("COLUMNS", "80")
+        print_jobs([job], contains="4711")
+    assert "order=14711" in stream.getvalue()
+
+
 def test_programs_read_the_columns_that_they_know(capsys: pytest.CaptureFixture[str]) -> None:
     print_jobs([JOB])
     head, row = capsys.readouterr().out.splitlines()

@@ -130,7 +130,7 @@ def jobs(
     page = invocation.call_blocking(
         lambda client: _list_jobs(client, job_filter, batch, None if everything else limit, cursor, invocation.quiet)
     )
-    print_json(page.jobs) if as_json else print_jobs(page.jobs)
+    print_json(page.jobs) if as_json else print_jobs(page.jobs, contains=contains)
     if not (page.jobs or as_json) and sys.stdout.isatty():
         print_line("no matching jobs" if batch or job_filter != JobFilter() else "no jobs yet")
     if page.cursor is not None and not invocation.quiet:

@@ -93,6 +93,11 @@ async def complete_secrets(client: AsyncClient) -> Suggestions:
 
 
 @_client_completer
+async def complete_tokens(client: AsyncClient) -> Suggestions:
+    return [(view.name, view.id) for view in await client.tokens() if view.revoked_at is None]
+
+
+@_client_completer
 async def complete_webhooks(client: AsyncClient) -> Suggestions:
     return [(view.name, "") for view in await client.webhooks.list()]
 

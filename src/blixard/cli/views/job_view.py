@@ -48,24 +48,41 @@ COLUMNS = ("ID", "STATE", "NAME", "AGE", "DURATION", "ATTEMPT", "EXIT", "QUEUE")
 TERMINAL_COLUMNS = ("ID", "STATE", "SINCE", "NAME", "ERROR", "PROGRESS", "DURATION", "ATTEMPT", "EXIT", "QUEUE")
 WIDE_TERMINAL = 120
 """Minimum terminal width for showing every column."""
+MATCH_CONTEXT = 12
 MAX_FULL_ID_LENGTH = 40
 """Longest id shown in full on a wide terminal. Scheduled jobs have longer ids, which would crowd out the errors."""
 
 
-def print_jobs(jobs: Sequence[JobView]) -> None:
-    """Print a table of jobs. A terminal gets the most useful columns first: id, state, age, name and error."""
+def print_jobs(jobs: Sequence[JobView], *, contains: str | None = None) -> None:
+    """Print a table of jobs. A terminal gets the most useful columns first: id, state, age, name and error.
+
+    ``contains`` is the text of a search, whose results also show their calls in a pipe.
+    """
     now = dt.datetime.now(dt.UTC)
     if not sys.stdout.isatty():
-        print_table(*_plain_table(jobs, now))
+        columns, cells = _plain_table(jobs, now)
+        if contains is not None:
+            columns = (*columns, "CALL")
+            cells = [(*row, job.display_call or "-") for row, job in zip(cells, jobs, strict=True)]
+        print_table(columns, cells)
         return
     is_wide = shutil.get_terminal_size().columns >= WIDE_TERMINAL
     empty = set() if any(job.error for job in jobs) else {"ERROR"}
     empty |= set() if any(map(_describe_progress, jobs)) else {"PROGRESS"}
     shown = [name for name in TERMINAL_COLUMNS if name not in empty][: None if is_wide else 5]
     rows = [_terminal_row(job, now, is_wide=is_wide) for job in jobs]
+    if contains is not None:
+        rows = [row | {"NAME": _skip_to_match(row["NAME"], contains)} for row in rows]
     if "PROGRESS" not in shown and any(job.waits_for for job in jobs):  # Errors and wait reasons share the last column.
         shown[-1] = "DETAILS"
     print_table(shown, [[row[name] for name in shown] for row in rows], state="STATE")
+
+
+def _skip_to_match(title: str, text: str) -> str:
+    """Omit the arguments that would push a match out of its column."""
+    name, separator, arguments = title.partition("(" if "(" in title else " ")
+    start = arguments.find(text) - MATCH_CONTEXT
+    return f"{name}{separator}…{arguments[start:]}" if start > 1 else title
 
 
 def _terminal_row(job: JobView, now: dt.datetime, *, is_wide: bool) -> dict[str, str]:

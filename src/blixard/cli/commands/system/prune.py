@@ -106,7 +106,7 @@ def prune(
     if as_json:
         print_json(counts)
     else:
-        _print_removal(removal, dry_run=dry_run)
+        _print_removal(removal, selection.contains, dry_run=dry_run)
     if dry_run and counts["jobs"] and not ctx.obj.quiet:
         note("their logs, results and unreferenced files would also be removed")
     if not (is_selective or counts["jobs"] or as_json or ctx.obj.quiet):
@@ -124,14 +124,14 @@ def prune(
     return 1 if problems else 0
 
 
-def _print_removal(removal: _Removal, *, dry_run: bool) -> None:
+def _print_removal(removal: _Removal, contains: str | None, *, dry_run: bool) -> None:
     counts = removal.counts
     kinds = [plural(count, kind) for kind in _SHOWN if (count := counts.get(f"{kind}s"))]
     size = format_size(counts.get("blob_bytes", 0))
     freed = "" if not counts.get("blob_bytes") else f", freeing {size}" if dry_run else f"; {size} freed"
     print_line(f"{'would remove' if dry_run else 'removed'} {', '.join(kinds) or 'nothing'}{freed}")
     if dry_run and removal.samples:
-        print_jobs(removal.samples)
+        print_jobs(removal.samples, contains=contains)
 
 
 def _explain_kept_blobs(count: int, alerts: list[Trouble], *, dry_run: bool) -> None:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 from pathlib import Path
 from typing import Annotated
 
 from blixard.cli.output import format_time, note, print_json, print_line, print_list
+from blixard.cli.parsing.completion import complete_tokens
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.cli.parsing.quantities import parse_seconds
 from blixard.client.async_client import AsyncClient
-from blixard.errors import InvalidRequest
+from blixard.errors import InvalidRequest, TokenNotFound
 from blixard.protocol.route import ROLE_SCOPES, AccessRole, Scope, role_of
-from blixard.protocol.tokens import CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
+from blixard.protocol.tokens import MAX_LISTED, CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Create, list and revoke access tokens.")
@@ -137,13 +139,16 @@ def _describe(token: TokenView) -> str:
     return f"{role}, E2B only" if token.e2b is E2bUse.ONLY else role
 
 
-def _token_row(token: TokenView, now: dt.datetime) -> tuple[str, ...]:
+def _get_state(token: TokenView, now: dt.datetime) -> str:
     expired = token.expires_at is not None and token.expires_at <= now
-    state = "revoked" if token.revoked_at else "expired" if expired else "valid"
+    return "revoked" if token.revoked_at else "expired" if expired else "valid"
+
+
+def _token_row(token: TokenView, now: dt.datetime) -> tuple[str, ...]:
     return (
         token.id,
         token.name,
-        state,
+        _get_state(token, now),
         _describe(token),
         format_time(token.expires_at),
         format_time(token.last_used_at),
@@ -153,19 +158,44 @@ def _token_row(token: TokenView, now: dt.datetime) -> tuple[str, ...]:
 
 @group.command(
     help="Revoke a token, effective immediately, and list what it created that is still active.",
-    epilog=examples("token revoke token_01jd…"),
+    epilog=examples("token revoke ci", "token revoke token_01jd…"),
 )
 def revoke(
     ctx: Context,
-    token_id: Annotated[str, argument(metavar="ID", help="Token id from `token list`.")],
+    token_id: Annotated[
+        str, argument(metavar="ID", help="Token id or unique name, from `token list`.", autocompletion=complete_tokens)
+    ],
     as_json: Json = False,
 ) -> int:
-    token = ctx.obj.call(lambda client: client.revoke_token(token_id))
+    token = ctx.obj.call(lambda client: _revoke(client, token_id))
     if as_json:
         print_json(token)
         return 0
     print_line(f"{token.id}\trevoked")
     if token.creations:
-        commands = [f"  {creation.command}  # {creation.label}" for creation in token.creations]
+        commands = [f"  {command}  # {label}" for creation in token.creations for label, command in creation.remedies]
         note("\n".join([f"what {token.name} created remains active. To stop it:", *commands]))
     return 0
+
+
+async def _revoke(client: AsyncClient, wanted: str) -> TokenView:
+    """Revoke a token by its id or name. Ids take precedence, so that no name can shield another token."""
+    if wanted.startswith("token_"):
+        with contextlib.suppress(TokenNotFound):
+            return await client.revoke_token(wanted)
+    tokens = await client.tokens()
+    if len(tokens) >= MAX_LISTED and not wanted.startswith("token_"):
+        raise InvalidRequest(
+            f"there are too many tokens to tell whether {wanted!r} is unique",
+            hint="use the id from `blixard token list`",
+        )
+    named = [token for token in tokens if token.name == wanted]
+    now = dt.datetime.now(dt.UTC)
+    ids = [token.id for token in named if _get_state(token, now) == "valid"] or [token.id for token in named]
+    if not ids:
+        raise TokenNotFound(wanted)
+    if len(ids) > 1:
+        raise InvalidRequest(
+            f"{len(ids)} tokens are named {wanted!r}, so none was revoked", hint=f"use an id: {', '.join(ids[:10])}"
+        )
+    return await client.revoke_token(ids[0])

@@ -154,10 +154,7 @@ class TokenService:
 
     async def list_creations(self, token_id: str, namespace: str | None) -> list[Creation]:
         """Return what a token and its descendants created that is still active, in one namespace or in all."""
-        rows = await self._tokens.list_creations(token_id, namespace, self._clock.now())
-        return [
-            Creation(kind=kind, namespace=home, id=key, name=name, count=count) for kind, home, key, name, count in rows
-        ]
+        return await self._tokens.list_creations(token_id, namespace, self._clock.now())
 
     async def authenticate(self, secret: str) -> CallerPermissions:
         """Return the permissions of the token with this secret.

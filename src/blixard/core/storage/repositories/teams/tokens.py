@@ -11,9 +11,8 @@ from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_o
 from blixard.core.storage.statements import Repository
 from blixard.domain.rules.limits import MAX_LOGINS, MAX_TOKENS
 from blixard.protocol.route import Scope
-from blixard.protocol.tokens import E2bUse
+from blixard.protocol.tokens import MAX_LISTED, Creation, E2bUse
 
-MAX_LISTED = 1_000
 _scopes_decoder = msgspec.json.Decoder(tuple[Scope, ...])
 
 
@@ -144,13 +143,21 @@ class TokenRepository(Repository):
         params: Params = {"actor": actor, "now": now, "limit": MAX_LISTED}
         return _tokens_from_rows(await self._database.read(self._sql["list_tokens_made_by"], params))
 
-    async def list_creations(
-        self, token_id: str, namespace: str | None, now: int
-    ) -> list[tuple[str, str, str, str, int]]:
-        """Return the kind, namespace, id, name and count of the active things that a token created."""
+    async def list_creations(self, token_id: str, namespace: str | None, now: int) -> list[Creation]:
+        """Return the active things that a token created."""
         params: Params = {"id": token_id, "namespace": namespace, "now": now, "limit": MAX_LISTED}
         rows = await self._database.read(self._sql["list_token_creations"], params)
-        return [(as_text(row[0]), as_text(row[1]), as_text(row[2]), as_text(row[3]), as_int(row[4])) for row in rows]
+        return [
+            Creation(
+                kind=as_text(kind),
+                namespace=as_text(home),
+                id=as_text(key),
+                name=as_text(name),
+                count=as_int(count),
+                unfinished_jobs=as_int(jobs),
+            )
+            for kind, home, key, name, count, jobs in rows
+        ]
 
     async def revoke(self, namespace: str, token_id: str, now: int) -> StoredToken | None:
         params: Params = {"namespace": namespace, "id": token_id, "now": now}

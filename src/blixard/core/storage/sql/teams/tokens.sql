@@ -54,7 +54,7 @@ WHERE id IN (SELECT token FROM made) AND revoked_at IS NULL AND (expires_at IS N
 ORDER BY id DESC LIMIT :limit;
 
 -- name: list_token_creations
--- What a token and its descendants created that is still active: kind, namespace, id, name and count. :namespace is NULL for any.
+-- What a token and its descendants created that is still active: kind, namespace, id, name, count and a schedule's jobs. :namespace is NULL for any.
 -- Only tokens and jobs record their creator. For the rest, the audit log has an entry from just before the request; an object that
 -- is over a minute younger only shares the name. The entries of a browser session that has ended are known by the token's name.
 WITH RECURSIVE family (token) AS (
@@ -77,8 +77,8 @@ WITH RECURSIVE family (token) AS (
     SELECT 2, iif(x.kind = 'group', 'group', 'member'), x.namespace, x.name, x.name, 1 FROM done AS d JOIN members AS x USING (namespace)
     WHERE d.action = 'set_member' AND instr(lower(d.subject), lower(x.name) || ' ') = 1 AND x.added_at < d.until
     UNION
-    SELECT 3, 'schedule', x.namespace, x.name, x.name, 1 FROM done AS d JOIN schedules AS x USING (namespace, name)
-    WHERE d.action = 'put_schedule' AND x.created_at < d.until AND x.next_at IS NOT NULL
+    SELECT 3, 'schedule', x.namespace, x.name, x.name, x.next_at IS NOT NULL FROM done AS d JOIN schedules AS x USING (namespace, name)
+    WHERE d.action = 'put_schedule' AND x.created_at < d.until
     UNION
     SELECT 4, 'trigger', x.namespace, x.name, x.name, 1 FROM done AS d JOIN triggers AS x USING (namespace, name)
     WHERE d.action = 'put_trigger' AND x.created_at < d.until AND NOT x.is_paused
@@ -98,14 +98,24 @@ WITH RECURSIVE family (token) AS (
             AND state IN ('pending', 'blocked') AND state NOT IN ('claimed', 'in_progress')
         UNION ALL
         SELECT namespace, actor FROM jobs INDEXED BY jobs_leased WHERE state IN ('claimed', 'in_progress') AND session IN (SELECT id FROM sessions)
-    ) AS j JOIN makers AS m ON m.actor = j.actor
+    ) AS j JOIN (
+        SELECT actor, id, name FROM makers
+        UNION
+        SELECT a.id, x.id, 'trigger ' || x.name FROM done AS d JOIN triggers AS x USING (namespace, name) JOIN actors AS a ON a.token = x.id
+        WHERE d.action = 'put_trigger' AND x.created_at < d.until
+    ) AS m ON m.actor = j.actor
     GROUP BY j.namespace, m.id
     UNION
     SELECT 9, 'sandbox', x.namespace, x.id, coalesce(x.name, x.id), 1 FROM done AS d CROSS JOIN sandboxes AS x
     WHERE d.action IN ('create_sandbox', 'fork_sandbox') AND x.namespace = d.namespace AND NOT x.is_ended
         AND substr(d.subject, -length(x.id)) = x.id
 )
-SELECT kind, namespace, id, name, n FROM created WHERE :namespace IS NULL OR namespace = :namespace ORDER BY place, namespace, id LIMIT :limit;
+SELECT kind, namespace, id, name, n, (
+    SELECT count(*) FROM schedules AS s CROSS JOIN jobs AS j INDEXED BY jobs_unfinished_runs
+    WHERE created.kind = 'schedule' AND s.namespace = created.namespace AND s.name = created.name
+        AND j.namespace = s.namespace AND substr(j.id, 1, 30) = +s.id AND j.id > 'sch_' AND j.id < 'sch_~' AND j.finished_at IS NULL
+) AS unfinished
+FROM created WHERE (:namespace IS NULL OR namespace = :namespace) AND (n OR unfinished) ORDER BY place, namespace, id LIMIT :limit;
 
 -- name: revoke_token
 -- Revoke a token for good.

@@ -23,6 +23,16 @@ PAGES = {
     "Overview": "",
     "Job list": "jobs",
     "Job list, filtered by state and name": "jobs?filter=state:failed name:kind-7",
+    "Job list, filtered by a name that 2,250 tenants use": "jobs?filter=name:ship",
+    "Job list, filtered by one tenant": "jobs?filter=key:tenant-7",
+    "Job list, with a state and name that no job combines": "jobs?filter=state:cancelled name:kind-7",
+    "Job list, filtered by name and end time": "jobs?filter=name:kind-7 ended:7d",
+    "Search, first slice": "jobs?filter=contains:nothing",
+    "Search, later slice": 'jobs?filter=contains:"order": 0&checked=1',
+    "Preview of a cancellation": "jobs/all?action=cancel&filter=name:ship",
+    "Problems": "problems",
+    "Queues": "queues",
+    "Functions": "functions",
     "History of 24 hours": "history?range=24h",
 }
 OPERATIONS = ("Nothing", "Search", "Cancel", "Retry", "Move", "Delete")
@@ -132,7 +142,8 @@ def measure_vms(bench: Bench) -> str:
 
 def measure_dashboard(bench: Bench) -> str:
     venv, directory, count = environments.checkout(), bench.new_directory(), bench.size(1_000_000, 2_000)
-    bench.run([venv / "bin/python", "fill_store.py", directory, str(count)], timeout=120)
+    bench.run([venv / "bin/python", "fill_store.py", directory, str(count * 7 // 10)], timeout=120)
+    bench.run([venv / "bin/python", "fill_backlog.py", directory, str(count * 3 // 10)], timeout=120)
     with (
         bench.serve(venv, "--no-worker", env={"BLIXARD_STORAGE__DATA_DIR": str(directory)}) as server,
         httpx.Client(base_url=f"{server.url}/ui/", timeout=TIMEOUT, trust_env=False) as client,
@@ -141,7 +152,7 @@ def measure_dashboard(bench: Bench) -> str:
         def load(page: str) -> Figures:
             return {"ms": client.get(page).raise_for_status().elapsed.total_seconds() * 1e3}
 
-        results = bench.measure({name: partial(load, page) for name, page in PAGES.items()}, turns=15, seconds=10)
+        results = bench.measure({name: partial(load, page) for name, page in PAGES.items()}, turns=15, seconds=25)
     return format_table(
         [f"Dashboard with {count:,} jobs", "Response time"],
         *([name, results.value(name, "ms", "ms")] for name in PAGES),

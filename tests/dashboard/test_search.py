@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from blixard.core.services.jobs import job_queries
 from blixard.protocol.jobs import SearchReport
-from tests.dashboard.site import HURT
+from tests.dashboard.site import HURT, Site
+from tests.dashboard.watching import barriers, open_tab
+from tests.integration.serve_rig import running
 
 UI = "http://127.0.0.1:3020/ui/"
 SPEC = {"name": "ship", "payload": {"kind": "function", "function": "shop:ship"}}
@@ -68,3 +71,34 @@ def test_find_an_order_and_cancel_its_jobs(site, browser):
     page.goto(f"{site.url}/ui/jobs?filter=contains:")
     expect(page.get_by_role("alert")).to_contain_text("contains is empty")
     page.close()
+
+
+@pytest.fixture
+def slow_site(tmp_path):
+    with running(tmp_path, program="tests.dashboard.small_slices") as server:
+        yield Site(server.url)
+
+
+def test_a_search_stays_on_its_page_and_survives_a_failed_slice(slow_site, browser):
+    site = slow_site
+    site.submit("pack", payload=SPEC["payload"], jobs=[{"arguments": [[n], {}]} for n in (815, 1, 2, 815, 3, 4, 815)])
+    with open_tab(browser, site.url, allowed="503") as page:
+        page.route("**/*checked=4*", lambda route: route.fulfill(status=503))
+        page.goto("/ui/jobs?filter=name:pack contains:815")
+        rows = page.locator("table.jobs tbody tr")
+        expect(page.get_by_text("No connection to the server")).to_be_visible()
+        expect(rows).to_have_count(2)
+        expect(page.get_by_role("link", name="All 2+")).to_be_visible()
+        assert not barriers(page)
+        rows.first.get_by_role("checkbox").check()
+        page.get_by_role("button", name="Stop").click()
+        with page.expect_response(lambda response: response.status == 503):
+            page.get_by_role("button", name="Continue").click()
+        page.unroute("**/*checked=4*")
+        expect(page.get_by_text("Searched 7 jobs.")).to_be_visible()
+        expect(rows).to_have_count(3)
+        expect(page.get_by_role("link", name="Waiting 3", exact=True)).to_be_visible()
+        expect(page.get_by_text("1 selected")).to_be_visible()
+    with open_tab(browser, site.url, script=False, start="/ui/jobs?filter=name:pack contains:815") as page:
+        page.get_by_role("button", name="Continue").click()
+        expect(page.locator("table.jobs tbody tr")).to_have_count(2)

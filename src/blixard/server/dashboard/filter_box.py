@@ -21,6 +21,17 @@ SUGGESTED = {"name": "names", "error": "errors", "schedule": "schedules", "tag":
 AGES = ("1h", "24h", "7d")
 _AGE = re.compile(r"(\d{1,6})(min|[smhdw])")
 _UNITS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
+_NEXT_TERM = rf"\s+(?:{'|'.join(('state', 'problem', *_TEXTS, *_TIMES))}):|\s*$"
+_LITERAL = re.compile(
+    rf"""(?sx)
+    (?<!\S)contains:(?P<literal>
+        [\[{{]*(?:"[^"]*"|'[^']*'):(?:"[^"]*"|.)*?(?={_NEXT_TERM})  # "order": 4711
+        | [^\s"'\\]+'[^\s"']*(?={_NEXT_TERM})  # l'atelier
+    )
+    | "(?:\\.|[^"\\])*" | '[^']*'
+    """
+)
+"""Matches a search whose quotes belong to its text. It also matches quoted values, in order to skip them."""
 _HINT = f"use {', '.join(f'{name}:' for name in ('state', *_TEXTS, *_TIMES))}; for example, `state:failed since:2h`"
 
 
@@ -29,7 +40,7 @@ def parse_filter(text: str, now: dt.datetime) -> JobFilter:
     if len(text) > MAX_LENGTH:
         raise InvalidRequest(f"the filter has more than {MAX_LENGTH} characters")
     try:
-        terms = shlex.split(text)
+        terms = _split_terms(text)
     except ValueError:
         raise InvalidRequest(
             "the filter has an unclosed quote", hint='quote names that contain spaces: name:"my job"'
@@ -55,12 +66,31 @@ def parse_filter(text: str, now: dt.datetime) -> JobFilter:
 
 def check_unique_times(text: str) -> None:
     """Raise ``InvalidRequest`` if a valid filter has different values for one time. ``parse_filter`` keeps the last."""
-    terms = set(shlex.split(text))
+    terms = set(_split_terms(text))
     for key in _TIMES:
         if sum(term.startswith(f"{key}:") for term in terms) > 1:
             raise InvalidRequest(
                 f"duplicate filter {key}:", hint="the list applies only the last one; remove the others to change jobs"
             )
+
+
+def replace_state(text: str, state: str) -> str:
+    """Return a valid filter with another ``state:`` term, or without one if ``state`` is empty."""
+    terms = [f"state:{state}"] if state else []
+    for term in _split_terms(text):
+        key, colon, value = term.partition(":")
+        if not colon:
+            terms.append(shlex.quote(term))
+        elif key != "state":
+            terms.append(f"{key}:{shlex.quote(value)}")
+    return " ".join(terms)
+
+
+def _split_terms(text: str) -> list[str]:
+    def quote(match: re.Match[str]) -> str:
+        return f"contains:{shlex.quote(match['literal'])}" if match["literal"] else match[0]
+
+    return shlex.split(_LITERAL.sub(quote, text))
 
 
 def suggest_terms(term: str) -> list[str]:

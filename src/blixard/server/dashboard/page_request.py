@@ -15,8 +15,12 @@ from urllib.parse import parse_qsl, quote, urlsplit
 
 import msgspec
 
+from blixard.core.services.jobs.backlog import Backlog
+from blixard.core.services.jobs.job_queries import Budget
 from blixard.domain.rules.limits import MAX_INLINE_ARGUMENTS_BYTES
 from blixard.errors import InvalidRequest
+from blixard.protocol import routes
+from blixard.protocol.jobs import JobFilter, JobView
 from blixard.protocol.route import Route, Scope
 from blixard.server.api.auth.access import Access, check_scopes, has_required_scopes
 from blixard.server.api.http.bodies import check_media_type, find_header, is_encrypted, raw_path, read_body
@@ -91,6 +95,15 @@ class PageRequest:
     async def call(self, route: Route[Q, R], body: Q | None = None, *, query: object = None, **parameters: str) -> R:
         """Call an API operation with the user's permissions, propagating its errors."""
         return cast("R", await self._call(route, body, query, parameters))
+
+    async def sample_jobs(self, where: JobFilter, limit: int) -> list[JobView]:
+        """Return the first jobs that match a filter, as far as a bounded scan finds them."""
+        self.require(routes.JOBS)
+        return (await self.context.plane.queries.jobs(self.access.namespace, where, limit=limit, budget=Budget())).jobs
+
+    async def read_backlog(self) -> Backlog:
+        self.require(routes.STATS)
+        return await self.context.plane.backlog.read(self.access.namespace)
 
     async def fetch(self, route: Route[Q, bytes], **parameters: str) -> Response:
         """Call an API operation that returns bytes, and return its HTTP response."""

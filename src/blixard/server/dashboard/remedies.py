@@ -109,7 +109,7 @@ def find_remedy(request: PageRequest, code: str, *, queue: str = "", job: str = 
     if code in _LIMIT_REASONS or code == "paused":
         return Remedy(label="See limits", place="queues")
     if code == FUNCTION_PAUSED:
-        return Remedy(label="See paused functions", place="queues#paused-title")
+        return Remedy(label="See paused functions", place="functions#paused-title")
     if code in _WORKER_REASONS:
         return Remedy(label="See workers", place="workers")
     if code == "jobs_fail":

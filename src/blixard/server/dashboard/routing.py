@@ -71,7 +71,7 @@ PAGES = (
     _live_page("", overview.show),
     _get_page("history", history.show),
     _get_page("history/data", history.data),
-    _get_page("workload", history.show_workload),
+    _get_page("workload", functions.show_all),  # Bookmarks use this address.
     _post_page("logout", login_page.log_out),
     _live_page("problems", problems.show),
     _post_page("problems/{problem}/ignore", problems.ignore),

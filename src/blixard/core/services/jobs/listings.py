@@ -124,14 +124,21 @@ class JobLister:
             return {stage: Count(count_jobs(counters, stage.states)) for stage in STAGES}
         selection = await self.select(namespace, where)
         totals = await self._count_all(namespace)
-        counts = {}
+        counts = dict.fromkeys(STAGES, Count(0))
+        scans: dict[Index, Scanned] = {}
         for stage in STAGES:
             part = msgspec.structs.replace(selection, states=selection.states.intersection(stage.states))
             total = count_jobs(totals, part.states)
+            if not total:
+                continue
             # A count needs no order, so a rare state serves any filter.
             index = Index.STATE if total < MAX_COUNTED else await self.choose_index(part)
-            jobs, cursor = await self._listings.scan(part, index, MAX_COUNTED) if total else ([], None)
-            counts[stage] = Count(len(jobs), is_exact=cursor is None)
+            if index is Index.STATE:
+                scans[index] = await self._listings.scan(part, index, MAX_COUNTED)
+            elif index not in scans:  # Its candidates are the same for every stage.
+                scans[index] = await self._listings.scan(selection, index, MAX_COUNTED)
+            jobs, cursor = scans[index]
+            counts[stage] = Count(sum(job.state in part.states for job in jobs), is_exact=cursor is None)
         return counts
 
     async def read_counters(self, namespace: str, where: JobFilter) -> Mapping[JobState, int] | None:

@@ -6,11 +6,8 @@ import enum
 
 import msgspec
 
-from blixard.core.storage.database import Params
 from blixard.core.storage.repositories.rows import as_int, as_text, first_column
 from blixard.core.storage.statements import Repository
-
-FEW_UNREADY = 1_000
 
 
 class Cause(enum.StrEnum):
@@ -48,8 +45,7 @@ Sample = list[tuple[int, Cause | None, int]]
 
 class BacklogRepository(Repository):
     async def list_classes(self, namespace: str) -> list[WaitingClass]:
-        params: Params = {"namespace": namespace, "few": FEW_UNREADY}
-        rows = await self._database.read(self._sql["count_waiting_by_class"], params)
+        rows = await self._database.read(self._sql["count_waiting_by_class"], {"namespace": namespace})
         return msgspec.json.decode(as_text(rows[0][0]), type=list[WaitingClass])
 
     async def sample_delayed(self, limit: int) -> Sample:

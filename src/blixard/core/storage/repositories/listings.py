@@ -64,6 +64,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 class ListedJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: str
+    state: JobState
     at: int
     position: int
 

@@ -1,21 +1,19 @@
 -- name: count_waiting_by_class
 -- The classes with waiting jobs, as [[id, lane, queue, key, pending, blocked, claimable], …].
--- No counter has the claimable jobs. They are counted in the claim index only if :few or more jobs of the class are not.
+-- No counter has the claimable jobs. If a class also has other pending jobs, they are counted in the claim index alone.
 -- local
-WITH waiting AS MATERIALIZED (
-    SELECT c.id, coalesce(c.lane, -c.id) AS lane, c.queue, coalesce(nullif(c.share, ''), c.limits ->> '$[0][1]', '') AS key,
-        coalesce(p.n, 0) AS pending, coalesce(b.n, 0) AS blocked, (SELECT count(*) FROM (
-            SELECT 1 FROM jobs INDEXED BY jobs_waiting_by_class WHERE class_id = c.id AND state = 'pending' AND is_ready = 0 LIMIT :few
-        )) AS unready
-    FROM placement_classes AS c
-    LEFT JOIN class_counts AS p ON p.class_id = c.id AND p.state = 'pending'
-    LEFT JOIN class_counts AS b ON b.class_id = c.id AND b.state = 'blocked'
-    WHERE c.namespace = :namespace AND (p.n > 0 OR b.n > 0)
-)
-SELECT json_group_array(json_array(id, lane, queue, key, pending, blocked, iif(
-    unready < :few, pending - unready, (SELECT count(*) FROM jobs INDEXED BY jobs_ready WHERE class_id = waiting.id AND is_ready = 1)
-)))
-FROM waiting;
+SELECT json_group_array(json_array(
+    c.id, coalesce(c.lane, -c.id), c.queue, coalesce(nullif(c.share, ''), c.limits ->> '$[0][1]', ''), coalesce(p.n, 0), coalesce(b.n, 0),
+    iif(
+        EXISTS (SELECT 1 FROM jobs INDEXED BY jobs_waiting_by_class WHERE class_id = c.id AND state = 'pending' AND is_ready = 0),
+        (SELECT count(*) FROM jobs INDEXED BY jobs_ready WHERE class_id = c.id AND is_ready = 1),
+        coalesce(p.n, 0)
+    )
+))
+FROM placement_classes AS c
+LEFT JOIN class_counts AS p ON p.class_id = c.id AND p.state = 'pending'
+LEFT JOIN class_counts AS b ON b.class_id = c.id AND b.state = 'blocked'
+WHERE c.namespace = :namespace AND (p.n > 0 OR b.n > 0);
 
 -- name: count_delayed_jobs
 -- The next :limit jobs of all namespaces that wait for a time or an event, as [[class, cause, count], …].

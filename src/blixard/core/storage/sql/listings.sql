@@ -6,9 +6,9 @@
 (c.share = :key OR c.limits <> '[]' AND EXISTS (SELECT 1 FROM json_each(c.limits) AS l WHERE l.value ->> 1 = :key))
 
 -- list: matches
--- The matching candidates as [[id, at, position], …], and the cursor of the last candidate if more may follow. NULL matches any job.
+-- The matching candidates as [[id, state, at, position], …], and the cursor of the last candidate if more may follow. NULL matches any job.
 SELECT (
-    SELECT json_group_array(json_array(j.id, at, position)) FROM candidates CROSS JOIN jobs AS j ON j.seq = candidates.seq
+    SELECT json_group_array(json_array(j.id, j.state, at, position)) FROM candidates CROSS JOIN jobs AS j ON j.seq = candidates.seq
     WHERE +j.namespace = :namespace AND +j.state IN (SELECT value FROM json_each(:states))
         AND (:specs IS NULL OR j.spec_id IN (SELECT value FROM json_each(:specs)))
         AND (:since IS NULL OR j.created_at >= :since) AND (:until IS NULL OR j.created_at < :until)

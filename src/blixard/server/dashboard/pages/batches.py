@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from blixard.core.services.jobs.listings import MAX_SCANNED
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.protocol import routes
@@ -32,15 +33,15 @@ async def show_all(request: PageRequest) -> Response:
 
 async def show(request: PageRequest) -> Response:
     batch = await request.call(routes.BATCH, batch_id=request.parameters["batch_id"])
-    failed = await request.call(
-        routes.JOBS, query=routes.JobsQuery(batch=batch.id, state=(JobState.FAILED,), limit=ROWS)
-    )
+    # In a large batch, the index of failures finds them sooner than that of the batch.
+    since = batch.created_at if batch.total > MAX_SCANNED else None
+    where = routes.JobFilter(batch=batch.id, states=(JobState.FAILED,), ended_since=since)
     results = await request.call(routes.BATCH_RESULTS, query=ResultsQuery(limit=ROWS), batch_id=batch.id)
     return request.render(
         "batch.html",
         live_view=None if batch.done else f"batches/{batch.id}",
         batch=batch,
-        failed=failed.jobs,
+        failed=await request.sample_jobs(where, ROWS) if batch.counts.get(JobState.FAILED) else [],
         results=sorted(
             (each for each in results.results if each.result_blob or _has_value(each.result)),
             key=lambda each: each.index or 0,

@@ -1,12 +1,25 @@
-"""The page of deployed functions."""
+"""Functions, with their run times, pauses and deployments."""
 
 from __future__ import annotations
 
 from blixard.protocol import routes
+from blixard.protocol.history import WorkloadQuery
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.page_request import PageRequest
+from blixard.server.dashboard.pages.history import RANGES, parse_range
 
 
 async def show_all(request: PageRequest) -> Response:
     functions = await request.call(routes.FUNCTIONS)
-    return request.render("functions.html", functions=functions)
+    if not request.can(routes.WORKLOAD):
+        return request.render("functions.html", functions=functions, workload=None, may_change=False)
+    paused = await request.call(routes.PAUSED_FUNCTIONS)
+    return request.render(
+        "functions.html",
+        functions=functions,
+        workload=await request.call(routes.WORKLOAD, query=WorkloadQuery(range=parse_range(request))),
+        ranges=RANGES,
+        paused=paused,
+        held=(await request.read_backlog()).count_held() if paused else {},
+        may_change=request.can(routes.PAUSE_FUNCTION),
+    )

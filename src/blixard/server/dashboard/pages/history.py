@@ -6,7 +6,7 @@ import msgspec
 
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
-from blixard.protocol.history import HistoryPoint, HistoryQuery, HistoryRange, HistoryView, WorkloadQuery
+from blixard.protocol.history import HistoryPoint, HistoryQuery, HistoryRange, HistoryView
 from blixard.server.api.http.response import Response, json_response
 from blixard.server.dashboard.page_request import PageRequest, get_first
 
@@ -25,16 +25,11 @@ async def data(request: PageRequest) -> Response:
     return json_response(await _fetch_history(request), 200)
 
 
-async def show_workload(request: PageRequest) -> Response:
-    workload = await request.call(routes.WORKLOAD, query=WorkloadQuery(range=_parse_range(request)))
-    return request.render("workload.html", workload=workload, ranges=RANGES)
-
-
 async def _fetch_history(request: PageRequest) -> HistoryView:
-    return await request.call(routes.HISTORY, query=HistoryQuery(range=_parse_range(request)))
+    return await request.call(routes.HISTORY, query=HistoryQuery(range=parse_range(request)))
 
 
-def _parse_range(request: PageRequest) -> HistoryRange:
+def parse_range(request: PageRequest) -> HistoryRange:
     text = get_first(request.query, "range", HistoryRange.HOUR)
     try:
         return HistoryRange(text)

@@ -43,12 +43,8 @@ class ComparedField(msgspec.Struct, frozen=True):
 
 async def list_runs(request: PageRequest, job: JobDetail) -> list[JobRun]:
     """Return the newest runs of the same schedule, or else the newest jobs of the same name, oldest first."""
-    query = (
-        routes.JobsQuery(schedule=job.schedule, limit=RUNS)
-        if job.schedule
-        else routes.JobsQuery(name=job.name, limit=RUNS)
-    )
-    return to_bars((await request.call(routes.JOBS, query=query)).jobs)
+    where = routes.JobFilter(schedule=job.schedule) if job.schedule else routes.JobFilter(name=job.name)
+    return to_bars(await request.sample_jobs(where, RUNS))
 
 
 def to_bars(jobs: Sequence[JobView]) -> list[JobRun]:

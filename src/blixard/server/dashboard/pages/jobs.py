@@ -8,19 +8,21 @@ import datetime as dt
 import msgspec
 
 from blixard.core.services.jobs.bulk import ALLOWED_STATES
+from blixard.core.services.jobs.listings import Count, list_possible_states
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import JOB_ID
-from blixard.domain.state_machine import REOPENABLE, STAGES, TERMINAL, UNFINISHED, JobState, count_jobs
+from blixard.domain.state_machine import REOPENABLE, UNFINISHED, JobState, StateWord, count_jobs
 from blixard.domain.text.quantities import plural
 from blixard.errors import BlixardError, InvalidRequest, NotFound
 from blixard.protocol import routes
 from blixard.protocol.bulk import BulkAction, get_bulk_route
 from blixard.protocol.job_problems import JobProblem
-from blixard.protocol.jobs import JobFilter, JobPage, JobView, StatsView
+from blixard.protocol.jobs import JobFilter, JobPage, JobView
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.filter_box import check_unique_times, parse_filter, suggest_terms
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
-from blixard.server.dashboard.pages.jobs_search import continue_search
+from blixard.server.dashboard.pages.jobs_search import FIRST_SLICE, continue_search
+from blixard.server.dashboard.pages.jobs_tabs import Tab, build_tabs, count_found
 from blixard.server.dashboard.remedies import explain_waiting
 
 ROWS = 50
@@ -30,14 +32,10 @@ DONE = {
     BulkAction.MOVE: "moved",
     BulkAction.DELETE: "deleted",
 }
-SHORTCUTS = (
-    ("All", "", tuple(JobState)),
-    *((word.capitalize(), f"state:{word}", word.states) for word in STAGES),
-)
-"""The label and filter of each shortcut, with the states that it counts."""
 
 
 async def show(request: PageRequest) -> Response:
+    request.require(routes.JOBS)
     text = get_first(request.query, "filter").strip()
     if text.startswith(("id:", "job_", "map_", "sch_")) or JOB_ID.fullmatch(text):
         job_id = check_id(text.removeprefix("id:").strip())
@@ -52,10 +50,7 @@ async def show(request: PageRequest) -> Response:
             bound = dt.datetime.fromisoformat(newest)
             newer = await _count(request, msgspec.structs.replace(where, since=max(bound, where.since or bound)))
             where = msgspec.structs.replace(where, until=bound)
-        if where.is_search:
-            page, search = await continue_search(request, where, ROWS)
-        else:
-            page = await request.call(routes.JOBS, query=routes.JobsQuery.page(where, ROWS, cursor or None))
+        page, search = await continue_search(request, where, ROWS)
         if not page.jobs and where.name:
             if where.name == text and await _is_job_id(request, text):
                 return request.redirect(f"jobs/{text}")
@@ -65,7 +60,9 @@ async def show(request: PageRequest) -> Response:
         filter_error = error
     except ValueError:
         raise InvalidRequest(f"invalid time {newest[:40]!r}", field="newest") from None
-    stats = await request.call(routes.STATS)
+    tabs = await _list_tabs(request, text, page, problem, is_first=search.is_first and not newest) if search else []
+    if search and not (where.is_search or search.is_running or search.is_continued):
+        search = None
     path = f"jobs?filter={url_quote(text)}"
     for_all = [] if filter_error else bulk_actions(parse_filter(text, request.now))
     return request.render(
@@ -81,9 +78,9 @@ async def show(request: PageRequest) -> Response:
         schedule=schedule,
         wrong=filter_error,
         problem=problem,
-        shortcuts=[(label, terms, count_jobs(stats.jobs, states)) for label, terms, states in SHORTCUTS],
+        tabs=tabs,
         words=suggest_terms(""),
-        matching=None if filter_error else count_all(parse_filter(text, request.now), stats, problem),
+        matching=None if filter_error else await _count_matching(request, text, tabs),
         are_ticked="ticked" in request.query,
         may_change=request.can(routes.BULK),
         for_some=[] if filter_error else selection_actions(parse_filter(text, request.now)),
@@ -93,7 +90,7 @@ async def show(request: PageRequest) -> Response:
 
 def selection_actions(where: JobFilter) -> list[tuple[BulkAction, str]]:
     """Return the actions available for selected jobs, with labels. Retrying a delayed job runs it now."""
-    states = _possible_states(where)
+    states = list_possible_states(where)
     actions = [(BulkAction.CANCEL, "Cancel")] if states & set(UNFINISHED) else []
     if states & {JobState.PENDING, *REOPENABLE}:
         actions.insert(0, (BulkAction.RETRY, "Retry" if states & set(REOPENABLE) else "Run now"))
@@ -102,7 +99,7 @@ def selection_actions(where: JobFilter) -> list[tuple[BulkAction, str]]:
 
 def bulk_actions(where: JobFilter) -> list[BulkAction]:
     """Return the actions that can be applied to all jobs that match a filter."""
-    states = _possible_states(where)
+    states = list_possible_states(where)
     return [
         action
         for action, allowed in ALLOWED_STATES.items()
@@ -110,22 +107,31 @@ def bulk_actions(where: JobFilter) -> list[BulkAction]:
     ]
 
 
-def _possible_states(where: JobFilter) -> set[JobState]:
-    """Return the states in which a job can match a filter."""
-    states = set(where.states or JobState)
-    if where.error is not None or where.problem is not None:
-        return states & {JobState.FAILED}
-    return states & TERMINAL if where.ended_since or where.ended_until else states
+async def _list_tabs(
+    request: PageRequest, text: str, page: JobPage, problem: JobProblem | None, *, is_first: bool
+) -> list[Tab]:
+    where = parse_filter(text, request.now)
+    counts = count_found(where, page.jobs, is_complete=is_first and page.cursor is None)
+    if problem is not None and (failed := await count_all(request, where, problem)) is not None:
+        counts[StateWord.FAILED] = Count(failed)
+    elif not where.is_search and not Count.total(counts.values()).is_exact:
+        counted = await request.context.plane.queries.lister.count_stages(request.access.namespace, where)
+        counts = {stage: count if count.is_exact else max(count, counts[stage]) for stage, count in counted.items()}
+    return build_tabs(text, where, counts)
 
 
-def count_all(where: JobFilter, stats: StatsView, problem: JobProblem | None) -> int | None:
+async def _count_matching(request: PageRequest, text: str, tabs: list[Tab]) -> int | None:
+    exact = next((tab.count.jobs for tab in tabs if tab.is_current and tab.count.is_exact), None)
+    return await count_all(request, parse_filter(text, request.now), None) if exact is None else exact
+
+
+async def count_all(request: PageRequest, where: JobFilter, problem: JobProblem | None) -> int | None:
     """Return the number of matching jobs if counters can provide it, otherwise None."""
+    request.require(routes.STATS)
     if problem is not None:
         return problem.jobs if where == JobFilter(states=where.states, problem=problem.id) else None
-    if where != JobFilter(states=where.states, queue=where.queue):
-        return None
-    counts = stats.jobs if where.queue is None else stats.queues.get(where.queue, {})
-    return count_jobs(counts, set(where.states or JobState))
+    counts = await request.context.plane.queries.lister.read_counters(request.access.namespace, where)
+    return None if counts is None else count_jobs(counts, set(where.states or JobState))
 
 
 async def _is_job_id(request: PageRequest, text: str) -> bool:
@@ -157,7 +163,7 @@ def _live_view(path: str, cursor: str, jobs: list[JobView]) -> str:
 async def _count(request: PageRequest, where: JobFilter) -> int:
     """Count the matching jobs, up to ``ROWS + 1``."""
     page = await request.context.plane.queries.list_id_page(
-        request.access.namespace, where, limit=ROWS + 1, cursor=None
+        request.access.namespace, where, limit=ROWS + 1, cursor=None, budget=FIRST_SLICE
     )
     return len(page.ids)
 

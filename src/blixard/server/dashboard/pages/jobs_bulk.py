@@ -34,7 +34,7 @@ BULK_SECONDS = 2.0
 """Time budget of one bulk change request. The next request continues the work."""
 PREVIEW_SECONDS = 0.05
 """Time budget for counting the matching jobs when no counter covers the filter."""
-SEARCH_PREVIEW_SECONDS = 0.5
+SEARCH_PREVIEW_SECONDS = 0.3
 OPTIONS = ("spread", "to_queue", "children")
 """The form fields that each page passes on to the next."""
 
@@ -88,7 +88,7 @@ async def preview_all(request: PageRequest) -> Response:
         cursor = reply.cursor
         if cursor is not None and route is routes.BULK:  # Counters do not know which jobs a move or deletion skips.
             effective = msgspec.structs.replace(where, states=where.states or DEFAULT_STATES[action])
-            counted = count_all(effective, await request.call(routes.STATS), problem)
+            counted = await count_all(request, effective, problem)
             if counted is not None:
                 matched, cursor = counted, None
         if cursor is None or time.monotonic() > deadline:

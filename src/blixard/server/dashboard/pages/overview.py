@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from blixard.domain.state_machine import LEASED, WAITING, JobState, count_jobs
+from blixard.core.services.jobs.backlog import DUE, NOT_DUE
+from blixard.domain.state_machine import LEASED, JobState, count_jobs
 from blixard.protocol import routes
 from blixard.protocol.job_problems import JobProblem
 from blixard.protocol.jobs import JobView
@@ -10,8 +11,8 @@ from blixard.server.api.http.response import Response
 from blixard.server.dashboard.page_request import PageRequest
 from blixard.server.dashboard.pages.history import RANGES
 from blixard.server.dashboard.pages.job_log import read_last_lines
-from blixard.server.dashboard.remedies import explain_waiting
 from blixard.server.dashboard.service_state import check_service
+from blixard.server.dashboard.waiting import group_waiting
 
 ROWS = 6
 
@@ -23,7 +24,7 @@ async def show(request: PageRequest) -> Response:
     cluster = await request.call(routes.CLUSTER)
     problems = await _recent_failures(request)
     failed = [job for job, _ in problems]
-    waiting = await _fetch_newest_jobs(request, *WAITING)
+    backlog = await request.read_backlog()
     tiles = (
         ("running", "state:running", count_jobs(stats.jobs, LEASED), JobState.IN_PROGRESS),
         ("pending", "state:pending", count_jobs(stats.jobs, (JobState.PENDING,)), JobState.PENDING),
@@ -41,9 +42,10 @@ async def show(request: PageRequest) -> Response:
         failed=failed,
         alike={job.id: problem for job, problem in problems if problem.jobs > 1},
         last_lines=await read_last_lines(request, failed),
-        running=await _fetch_newest_jobs(request, *LEASED),
-        waiting=waiting,
-        reasons=await explain_waiting(request, waiting),
+        running=await request.sample_jobs(routes.JobFilter(states=tuple(LEASED)), ROWS),
+        waiting=await group_waiting(request, backlog),
+        due=backlog.count(*DUE),
+        not_due=backlog.count(*NOT_DUE),
         workers=workers,
         apps=apps,
         nodes=cluster.nodes if cluster.is_cluster else (),
@@ -57,7 +59,3 @@ async def _recent_failures(request: PageRequest) -> list[tuple[JobView, JobProbl
     page = await request.call(routes.JOB_PROBLEMS, query=routes.JobProblemsQuery(limit=ROWS))
     queries = [(problem, routes.JobsQuery(problem=problem.id, limit=1)) for problem in page.problems]
     return [(job, problem) for problem, query in queries for job in (await request.call(routes.JOBS, query=query)).jobs]
-
-
-async def _fetch_newest_jobs(request: PageRequest, *states: JobState) -> list[JobView]:
-    return (await request.call(routes.JOBS, query=routes.JobsQuery(state=states, limit=ROWS))).jobs

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from blixard.core.services.jobs.backlog import DUE, NOT_DUE
+from blixard.core.storage.repositories.backlog import Cause
 from blixard.domain.job_limits import LimitRule, WhenOver
 from blixard.domain.quota import format_amount, iter_limits
 from blixard.errors import InvalidRequest
@@ -22,6 +24,7 @@ async def show(request: PageRequest) -> Response:
     path = f"queues?name={url_quote(name)}"
     found = await request.call(routes.QUEUES, query=routes.QueuesQuery(after=after, contains=name, limit=ROWS + 1))
     visible = found[:ROWS]
+    backlog = await request.read_backlog()
     quotas = [each for each in await request.call(routes.QUOTAS) if each.namespace == request.access.namespace]
     return request.render(
         "queues.html",
@@ -40,6 +43,10 @@ async def show(request: PageRequest) -> Response:
         ),
         limits=[limit for limit in limits if limit.queue is None],
         paused=paused,
+        held=backlog.count_held(),
+        held_by_queue=backlog.count_by_queue(Cause.HELD),
+        due=backlog.count_by_queue(*DUE),
+        not_due=backlog.count_by_queue(*NOT_DUE),
         may_change=request.can(routes.PAUSE_QUEUE),
     )
 

@@ -98,8 +98,7 @@ class ClaimPlanner:
             if plan.picks:
                 if namespace is None:
                     self._mark_served(name)
-                if not is_saturated:
-                    plan = await self._cap_to_due(plan, request)
+                plan = await self._cap_to_due(plan, request)
                 if ROTATION_LABEL in offer.labels:
                     queues = {lane.id: (lane.needs.queue, head) for lane, head in due}
                     return msgspec.structs.replace(plan, queues=queues)

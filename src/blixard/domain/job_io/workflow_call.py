@@ -19,6 +19,8 @@ PAGE_BYTES = 255 * KIB
 """Size of the items in one page. With its envelope, it fits in a call of release 0.4, which relies on this size."""
 BLOB_PAGE_BYTES = PAGE_BYTES // 4 * 3
 """Bytes of a large result per reply, before base64 encoding."""
+SHORT_JOURNAL_BYTES = 32 * KIB
+"""Journal entries up to this size travel with another call or reply."""
 KNOWN_PER_PAGE = 2_500
 FAILED_PER_PAGE = 100
 MAX_AWAITED = 5_000
@@ -48,7 +50,7 @@ class WorkflowCall(enum.StrEnum):
     JOURNAL = "workflow_journal"
     """A position; ``JournalPage``."""
     RECORD = "workflow_record"
-    """The length of the journal and a list of ``JournalEntry`` to append; nothing."""
+    """``JournalAppend``; nothing."""
     KEEP = "workflow_keep"
     """Ids of children and maps that a retry must not run again; nothing."""
     FAILURES = "workflow_failures"
@@ -81,6 +83,13 @@ class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
     kind: EntryKind
     key: Annotated[str, msgspec.Meta(max_length=255)]
     value: msgspec.Raw
+
+
+class JournalAppend(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """New entries, and the length of the journal before them."""
+
+    position: Annotated[int, msgspec.Meta(ge=0)]
+    entries: list[JournalEntry]
 
 
 class JournalPage(msgspec.Struct, frozen=True):
@@ -130,6 +139,8 @@ class ChildEnds(msgspec.Struct, frozen=True):
 
     ends: list[ChildEnd | None]
     now: int
+    results: list[msgspec.Raw] = []
+    """The ``JobResult`` of completed children, if only a few were polled."""
 
 
 class KnownChild(msgspec.Struct, frozen=True, array_like=True):
@@ -162,6 +173,10 @@ class WorkflowState(msgspec.Struct, frozen=True, kw_only=True):
     """The attempt that ended the previous history."""
     wait_for_quota: bool = False
     inputs: tuple[InputFile, ...] = ()
+    journal: JournalPage | None = None
+    """The whole journal, if it is short."""
+    has_journaled_submissions: bool = False
+    """Whether every node accepts ``ChildSubmission.journal``."""
 
 
 class ChildCalls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -189,6 +204,8 @@ class ChildSubmission(msgspec.Struct, frozen=True, forbid_unknown_fields=True, o
     calls: list[ChildCalls]
     page: MapPage | None = None
     dry_run: bool = False
+    journal: JournalAppend | None = None
+    """Stored no later than the children. If the call fails, it may or may not have been stored."""
 
 
 class ChildRoute(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

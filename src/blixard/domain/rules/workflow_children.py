@@ -118,9 +118,10 @@ def check_downloads(parent: JobSpec, spec: JobSpec, lock: str | None) -> None:
 
     Such a build inherits no access: neither that of the workflow's own build, nor the worker's index.
     """
-    own, image = parent.image or Image(), spec.image
+    image = spec.image
     if image is None:
         return
+    own = parent.image or Image()
     lines = parse_packages(package for package in image.packages if package not in own.packages)
     has_new_files = bool(image.requirements) and (image.lock, image.requirements) != (own.lock, own.requirements)
     if lock is not None and image.lock != own.lock and not has_new_files:

@@ -93,6 +93,11 @@ class Attempt:
         """The number of this attempt within the current history."""
         return self.job.attempt - self.workflow.continued_after
 
+    @property
+    def polls_ahead(self) -> bool:
+        """Whether the next poll also covers the children of earlier attempts, any of which would end its wait."""
+        return bool(self._unpolled)
+
     def _load_children(self) -> None:
         self.known: dict[str, KnownChild] = {}
         while True:
@@ -161,6 +166,7 @@ class Attempt:
             reply = self.call(WorkflowCall.POLL, ChildPoll(page, seconds), ChildEnds)
             self.ends |= {job_id: end for job_id, end in zip(page, reply.ends, strict=True) if end is not None}
             self.set_time(reply.now)
+            self._cache(msgspec.json.decode(result, type=JobResult) for result in reply.results)
 
     def read(self, ids: Sequence[str]) -> list[JobResult]:
         """Return the current state and result of as many of the first children as fit in one reply."""
@@ -176,11 +182,15 @@ class Attempt:
         with self.lock:
             if job_id not in self._results:
                 ahead = itertools.islice(self._unread if following is None else following, MAX_BATCH_JOBS)
-                for result in self.read(list(dict.fromkeys([job_id, *ahead]))):
-                    self._unread.pop(result.id, None)
-                    if result.state.is_terminal:
-                        self._results[result.id] = result
+                self._cache(self.read(list(dict.fromkeys([job_id, *ahead]))))
             return self._results.get(job_id)
+
+    def _cache(self, results: Iterable[JobResult]) -> None:
+        with self.lock:
+            for result in results:
+                self._unread.pop(result.id, None)
+                if result.state.is_terminal:
+                    self._results[result.id] = result
 
     def take_completed(self, ids: Iterable[str]) -> Iterator[JobResult]:
         """Yield and evict the cached results of the first children, as long as they have completed."""

@@ -16,6 +16,7 @@ from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.workflow_call import (
     EMPTY_MAP,
     PAGE_BYTES,
+    SHORT_JOURNAL_BYTES,
     ChildCalls,
     ChildSubmission,
     EntryKind,
@@ -142,7 +143,9 @@ class Children:
             await self._command(job_id, template, action, partial(self._resubmit, template, job))
         if new:
             send = partial(self._send, submission, action)
-            await self._scheduler.perform(next(iter(new)), action, partial(self._within_quota, send))
+            await self._scheduler.perform(
+                next(iter(new)), action, partial(self._within_quota, send), writes_journal=True
+            )
             self._attempt.asked.update(new)
             self._count_jobs(len(new))
 
@@ -291,7 +294,7 @@ class Children:
 
     def _send(self, submission: ChildSubmission, new: str = "") -> None:
         """Store or reopen children. ``new`` describes the submission if no earlier attempt made it."""
-        if (size := len(data := msgspec.json.encode(submission))) > MAX_JOB_CALL_BYTES:
+        if (size := len(msgspec.json.encode(submission))) > MAX_JOB_CALL_BYTES:
             raise LimitExceeded(
                 f"the submission is {size} bytes; a workflow can send {MAX_JOB_CALL_BYTES} at once "
                 "(MAX_JOB_CALL_BYTES)",
@@ -303,11 +306,18 @@ class Children:
         with translate_error_fields():
             if new and self._awaited and not self._first_new:
                 # Release 0.3 did not record rejected calls, so they look new.
+                self._scheduler.flush()
                 self._attempt.ask(WorkflowCall.SUBMIT, msgspec.structs.replace(submission, dry_run=True))
                 self._first_new = new + find_line()
                 self.check_upgraded(is_ordered=not (self._scheduler.has_tasks or self._scheduler.is_concurrent()))
-            while stopping := self._attempt.call(WorkflowCall.SUBMIT, msgspec.Raw(data), list[str]):
+            while stopping := self._send_with_journal(submission, size):
                 self._scheduler.block_until(stopping)
+
+    def _send_with_journal(self, submission: ChildSubmission, size: int) -> list[str]:
+        has_space = submission.page is None and size + SHORT_JOURNAL_BYTES <= PAGE_BYTES
+        with self._scheduler.journal.carry(has_space=has_space) as entries:
+            journaled = msgspec.structs.replace(submission, journal=entries)
+            return self._attempt.call(WorkflowCall.SUBMIT, journaled, list[str])
 
     def check_upgraded(self, *, is_ordered: bool | None = None) -> None:
         """Exit if a run without a journal has made a new call in place of those that it last waited for.

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from blixard.domain.job_io.workflow_call import PAGE_BYTES, EntryKind, JournalEntry, JournalPage, WorkflowCall
+from blixard.domain.job_io.workflow_call import (
+    PAGE_BYTES,
+    SHORT_JOURNAL_BYTES,
+    EntryKind,
+    JournalAppend,
+    JournalEntry,
+    JournalPage,
+    WorkflowCall,
+)
 from blixard.domain.rules.batch import parent_batch_id
 from blixard.domain.rules.limits import MAX_JOURNAL_ENTRIES
 from blixard.domain.step import StepRecord
+from blixard.errors import BlixardError
 from blixard.sdk.replay.attempt import Attempt
 
 CallShape = tuple[int, tuple[str, ...]]
@@ -85,7 +95,9 @@ class Journal:
         """The recorded commands that this attempt has not repeated yet."""
 
     def _read_page(self) -> bool:
-        page = self._attempt.call(WorkflowCall.JOURNAL, self.length, JournalPage)
+        page = self._attempt.workflow.journal
+        if page is None or self.length:
+            page = self._attempt.call(WorkflowCall.JOURNAL, self.length, JournalPage)
         self._attempt.set_time(page.now)
         for entry in page.entries:
             self._apply(entry)
@@ -238,5 +250,26 @@ class Journal:
                     if (size := size + len(msgspec.json.encode(entry)) + 1) > PAGE_BYTES and count:
                         break
                     count += 1
-                self._attempt.ask(WorkflowCall.RECORD, (self.length - len(self._unwritten), self._unwritten[:count]))
+                self._attempt.ask(WorkflowCall.RECORD, self._build_append(count))
                 del self._unwritten[:count]
+
+    @contextlib.contextmanager
+    def carry(self, *, has_space: bool) -> Iterator[JournalAppend | None]:
+        """Yield the unwritten entries for the block to send with a submission, or flush them and yield None."""
+        with self._attempt.lock:
+            append = self._build_append(len(self._unwritten))
+            is_short = len(msgspec.json.encode(append)) <= SHORT_JOURNAL_BYTES
+            if not (append.entries and is_short and has_space and self._attempt.workflow.has_journaled_submissions):
+                self.flush()
+                yield None
+                return
+            try:
+                yield append
+            except BlixardError:
+                self.flush()  # Exits if the entries caused the error, which the code must not catch.
+                raise
+            del self._unwritten[: len(append.entries)]
+            self.flush()  # Only warns near the limit.
+
+    def _build_append(self, count: int) -> JournalAppend:
+        return JournalAppend(self.length - len(self._unwritten), self._unwritten[:count])

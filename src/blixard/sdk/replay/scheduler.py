@@ -157,14 +157,19 @@ class WorkflowScheduler:
         await self.pass_gate(action)
         self.flush()
 
-    async def perform(self, key: str, action: str, effect: Callable[[], T]) -> T:
-        """Execute a command, unless an earlier attempt was rejected; then raise the same error."""
+    async def perform(self, key: str, action: str, effect: Callable[[], T], *, writes_journal: bool = False) -> T:
+        """Execute a command, unless an earlier attempt was rejected; then raise the same error.
+
+        With ``writes_journal``, the effect stores the command itself, through ``Journal.carry``.
+        """
         if (seen := self.journal.replay(f"rejected {key}")) is not None:
             error = error_from_problem(msgspec.json.decode(seen.data, type=Problem))
         else:
             await self.pass_gate(action or "resumes an interrupted submission")
             with self._defer_suspension(key):
-                self.flush()
+                self._record_timers()
+                if not writes_journal:
+                    self.flush()
                 try:
                     return effect()
                 except BlixardError as rejection:
@@ -196,11 +201,15 @@ class WorkflowScheduler:
 
     def flush(self) -> None:
         with self.attempt.lock:
+            self._record_timers()
+            self.journal.flush()
+
+    def _record_timers(self) -> None:
+        with self.attempt.lock:
             timers, self._new_timers = self._new_timers, []
             for wait in timers:
                 if not wait.is_over:
                     self.journal.append(EntryKind.TIMER, wait.key, wait.deadline)
-            self.journal.flush()
 
     # Waits
 
@@ -350,7 +359,8 @@ class WorkflowScheduler:
             waits, lane.checked_at = list(lane.open), time.monotonic()
         if any(wait.pause for wait in waits):
             self.flush()
-        self.attempt.poll(job_id for wait in waits for job_id in wait.ids)
+        if not self._stays_next(lane):
+            self.attempt.poll(job_id for wait in waits for job_id in wait.ids)
         for wait in waits:
             if (at := wait.find_end(self.attempt)) is not None:
                 del lane.open[wait]
@@ -428,12 +438,22 @@ class WorkflowScheduler:
         ]
         return Suspension(list(ids)[:MAX_AWAITED], is_any, steps, min(times, default=None))
 
-    def _stay(self, until: Suspension) -> bool:
-        """Keep the slot briefly while no job needs it. Return whether a child ended in that time."""
-        if self.attempt.host is not None:
+    def _may_stay(self, *, awaits_steps: bool = False) -> bool:
+        if self.attempt.host is not None or time.time() >= self._stay_until:
             return False
         # Neither a signal nor a workflow that needs this process would end the poll.
-        if self.journal.length < LONG_JOURNAL and (until.steps or is_process_wanted()):
+        return self.journal.length >= LONG_JOURNAL or not (awaits_steps or is_process_wanted())
+
+    def _stays_next(self, lane: Lane) -> bool:
+        """Return whether nothing but the end of one child can happen, so that the poll of ``_stay`` is enough."""
+        if len(lane.open) != 1 or lane.satisfied.first() or self.running_steps or self.attempt.polls_ahead:
+            return False
+        (wait,) = lane.open
+        return len(wait.ids) == 1 and wait.seconds is None and self._may_stay() and not self.is_concurrent()
+
+    def _stay(self, until: Suspension) -> bool:
+        """Keep the slot briefly while no job needs it. Return whether a child ended in that time."""
+        if not self._may_stay(awaits_steps=bool(until.steps)):
             return False
         ids = until.ids if until.is_any else until.ids[-1:]
         seconds = min(MAX_POLL_SECONDS, self._stay_until - time.time())

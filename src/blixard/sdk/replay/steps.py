@@ -36,6 +36,7 @@ class _JournaledRecords(StepRecords):
 
     def __init__(self, scheduler: WorkflowScheduler) -> None:
         self._journal = journal = scheduler.journal
+        self._is_new_run = scheduler.attempt.job.attempt == 1 and not journal.steps
         super().__init__(scheduler.attempt.calls, scheduler.attempt.job.id)
         self._free = max(self._records, default=-1) + 1
         for record in journal.steps.values():
@@ -48,7 +49,8 @@ class _JournaledRecords(StepRecords):
                     self._enqueue((record.kind, name), record)
 
     def _read_records(self) -> list[StepRecord]:
-        records = {record.position: record for record in super()._read_records()}
+        earlier = [] if self._is_new_run else super()._read_records()
+        records = {record.position: record for record in earlier}
         for position, journaled in self._journal.steps.items():
             stored = records.get(position) or msgspec.structs.replace(journaled, state="new")
             records[position] = msgspec.structs.replace(stored, name=journaled.name)

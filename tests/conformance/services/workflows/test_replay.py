@@ -398,6 +398,7 @@ async def test_run_without_a_journal(rig, monkeypatch, diverges):
     with monkeypatch.context() as old:
         old.setattr(run, "identify_arguments", lambda _encoding, _arguments, data: data)
         old.setattr(journal.Journal, "flush", lambda _: None)
+        old.setattr(journal.Journal, "carry", lambda *_, **__: contextlib.nullcontext())
         old.setattr("blixard.job.step_records.Fingerprint", lambda _: type("Absent", (), {"digest": None}))
         await rig.step()
     ended = await rig.finish(job_id)

@@ -16,7 +16,7 @@ from blixard.core.services.jobs.job_commands import JobCommandService
 from blixard.core.services.jobs.long_runs import LongRunService
 from blixard.core.services.jobs.new_jobs import assign_ids
 from blixard.core.services.jobs.steps import StepService
-from blixard.core.services.jobs.submissions import SubmissionService
+from blixard.core.services.jobs.submissions import SubmissionService, Writes
 from blixard.core.storage.repositories.dependencies import ParentLease
 from blixard.core.storage.repositories.jobs import SpecColumns
 from blixard.core.storage.repositories.workflows import ChildMark, StoredWorkflow
@@ -27,6 +27,7 @@ from blixard.domain.job_io.workflow_call import (
     FAILED_PER_PAGE,
     KNOWN_PER_PAGE,
     PAGE_BYTES,
+    SHORT_JOURNAL_BYTES,
     ChildCalls,
     ChildEnds,
     ChildIds,
@@ -34,7 +35,7 @@ from blixard.domain.job_io.workflow_call import (
     ChildRoute,
     ChildSubmission,
     Continuation,
-    JournalEntry,
+    JournalAppend,
     JournalPage,
     MapPage,
     Suspension,
@@ -47,6 +48,7 @@ from blixard.domain.job_io.workflow_call import (
 from blixard.domain.lease import AttemptRef
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.batch import BatchKey, batch_id, is_batch_id, parent_type
+from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import (
     MAX_BATCH_JOBS,
     MAX_GRAPH_JOBS,
@@ -119,7 +121,7 @@ class WorkflowService:
             WorkflowCall.CONTINUE: self._make_handler(self._continue, Continuation),
             WorkflowCall.POLL: self._make_handler(self._poll, ChildPoll),
             WorkflowCall.JOURNAL: self._make_handler(self._read_journal, Position),
-            WorkflowCall.RECORD: self._make_handler(self._record, tuple[Position, list[JournalEntry]]),
+            WorkflowCall.RECORD: self._make_handler(self._record, JournalAppend),
             WorkflowCall.KEEP: self._make_handler(self._keep, ChildIds),
             WorkflowCall.FAILURES: self._make_handler(self._list_failures, Position),
             WorkflowCall.REQUEST: self._make_handler(self._handle_request, ChildRoute),
@@ -144,7 +146,8 @@ class WorkflowService:
             raise Forbidden(
                 f"job {ref.job_id} is not a workflow", hint="submit the job with workflow=True or --workflow"
             )
-        return _Workflow(stored, spec, ParentLease(ref.job_id, call.session, ref.attempt, MAX_WORKFLOW_CHILDREN))
+        lease = ParentLease(ref.job_id, call.session, ref.attempt, MAX_WORKFLOW_CHILDREN, stored.has_few_children)
+        return _Workflow(stored, spec, lease)
 
     async def _check_ownership(self, workflow: _Workflow, ids: Sequence[str]) -> None:
         """Raise ``Forbidden`` unless these are the workflow's children and maps, whether or not they exist."""
@@ -158,6 +161,7 @@ class WorkflowService:
                 )
 
     async def _begin(self, workflow: _Workflow, offset: int) -> WorkflowState:
+        length, size = await self._stored.workflows.measure_journal(workflow.stored)
         return WorkflowState(
             scope=workflow.scope,
             isolation=workflow.spec.requirements.isolation,
@@ -169,11 +173,16 @@ class WorkflowService:
             continued_after=workflow.stored.continued_after,
             wait_for_quota=workflow.spec.wait_for_quota,
             inputs=workflow.stored.inputs,
+            journal=await self._build_journal_page(workflow, 0, length) if size <= SHORT_JOURNAL_BYTES else None,
+            has_journaled_submissions=Feature.STORE_GUARDS in await self._core.cluster.list_features(),
         )
 
     async def _submit(self, workflow: _Workflow, submission: ChildSubmission) -> list[str]:
         """Store the children that are new and reopen those that a retry has marked. Idempotent."""
         namespace, page = workflow.stored.namespace, submission.page
+        journal = submission.journal
+        if journal is not None and (page is not None or submission.dry_run):
+            raise InvalidRequest("a map or a dry run cannot carry journal entries", field="journal")
         requests = _build_child_requests(
             workflow, submission, [await self._resolve_child_spec(workflow, part) for part in submission.calls]
         )
@@ -192,12 +201,18 @@ class WorkflowService:
             for request in requests:
                 await self._submissions.store_spec(namespace, request, workflow.stored.submitter)
             return []
+        if journal is not None and known:  # A child may be reopened first, or none may be new.
+            await self._record(workflow, journal)
         if stopping := await self._reopen(workflow, requests, known):
             return stopping
         if page is not None:
             await self._open_map(workflow, requests[0].spec.name, page)
         if fresh := [rest for request in requests if (rest := _exclude_existing(request, known)).jobs]:
-            await self._submissions.submit_children(namespace, fresh, workflow.lease, workflow.stored.submitter)
+            appending = () if journal is None else await self._build_append(workflow, journal)
+            with _translate_lease_errors(workflow) if appending else contextlib.nullcontext():
+                await self._submissions.submit_children(
+                    namespace, fresh, workflow.lease, workflow.stored.submitter, following=appending
+                )
             if len(await self._stored.workflows.find_children(workflow.stored, list(jobs))) < len(jobs):
                 raise Forbidden("a child's id is already used by a job outside this workflow")
             await self._warn_nested_limits(workflow, fresh)
@@ -316,6 +331,9 @@ class WorkflowService:
 
     async def _get_results(self, workflow: _Workflow, ids: list[str]) -> list[msgspec.Raw]:
         await self._check_ownership(workflow, ids)
+        return await self._read_results(workflow, ids)
+
+    async def _read_results(self, workflow: _Workflow, ids: list[str]) -> list[msgspec.Raw]:
         page: list[msgspec.Raw] = []
         size = 0
         while wanted := ids[len(page) : 2 * len(page) + FIRST_RESULTS]:
@@ -341,14 +359,24 @@ class WorkflowService:
 
     async def _read_journal(self, workflow: _Workflow, position: int) -> JournalPage:
         length, _ = await self._stored.workflows.measure_journal(workflow.stored)
+        return await self._build_journal_page(workflow, position, length)
+
+    async def _build_journal_page(self, workflow: _Workflow, position: int, length: int) -> JournalPage:
         entries = await self._stored.workflows.list_journal(workflow.stored, position, PAGE_BYTES) if length else []
         return JournalPage(entries, length, self._core.clock.now())
 
-    async def _record(self, workflow: _Workflow, request: tuple[int, list[JournalEntry]]) -> None:
-        position, entries = request
+    async def _record(self, workflow: _Workflow, request: JournalAppend) -> None:
+        if writes := await self._build_append(workflow, request):
+            with _translate_lease_errors(workflow):
+                await self._core.database.transaction(writes)
+
+    async def _build_append(self, workflow: _Workflow, request: JournalAppend) -> Writes:
+        """Check new journal entries, and return the writes that store them."""
+        position = request.position
+        entries = request.entries
         length, size = await self._stored.workflows.measure_journal(workflow.stored)
         if position + len(entries) <= length:  # The reply to the same call was lost.
-            return
+            return ()
         if position != length:
             raise InvalidRequest(f"the journal has {length} entries, not {position}", field="position")
         _, *totals = itertools.accumulate((len(msgspec.json.encode(entry)) + 1 for entry in entries), initial=size)
@@ -358,10 +386,8 @@ class WorkflowService:
                 f"(MAX_JOURNAL_ENTRIES) and {MAX_JOURNAL_BYTES} bytes (MAX_JOURNAL_BYTES)",
                 advice="use map(), or split the work among children that are workflows themselves",
             )
-        with _translate_lease_errors(workflow):
-            await self._stored.workflows.append_journal(
-                workflow.stored, workflow.lease, position, zip(entries, totals, strict=True)
-            )
+        measured = zip(entries, totals, strict=True)
+        return self._stored.workflows.build_append(workflow.stored, workflow.lease, position, measured)
 
     async def _keep(self, workflow: _Workflow, ids: list[str]) -> None:
         with _translate_lease_errors(workflow):
@@ -376,7 +402,9 @@ class WorkflowService:
             ends = await self._stored.workflows.find_ends(workflow.stored.namespace, poll.ids)
             remaining, since = deadline - clock.monotonic(), now - int(CLAIM_SECONDS * 1e6)
             if ends or remaining <= 0 or await self._stored.workflows.is_slot_needed(workflow.lease.session, since):
-                return ChildEnds([ends.get(job_id) for job_id in poll.ids], now)
+                completed = [job_id for job_id, end in ends.items() if end.is_completed and not is_batch_id(job_id)]
+                results = await self._read_results(workflow, completed) if len(poll.ids) <= FIRST_RESULTS else []
+                return ChildEnds([ends.get(job_id) for job_id in poll.ids], now, results)
             await self._core.changes.wait_for_change(generation, min(remaining, CLAIM_SECONDS))
 
     async def _suspend(self, workflow: _Workflow, request: Suspension | list[str]) -> bool:

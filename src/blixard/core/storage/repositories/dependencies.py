@@ -48,6 +48,8 @@ class ParentLease(msgspec.Struct, frozen=True):
     attempt: int
     max_children: int = MAX_CHILDREN
     """The number of unfinished children at which no more are stored."""
+    has_few_children: bool = False
+    """Whether counting them is known to be quick."""
 
 
 def _lease_params(parent: ParentLease | None) -> dict[str, str | int | None]:
@@ -161,12 +163,16 @@ class DependencyRepository(Repository):
         """
         rows = encode([_to_row(placed, now) for placed in jobs])
         params: Params = {"namespace": namespace, "jobs": rows, "now": now, "actor": actor, **_lease_params(parent)}
+        is_bounded = parent is not None and parent.has_few_children and not any(placed.after for placed in jobs)
+        statement = self._sql["add_linked_jobs"].quick_if(is_bounded)
         if not (strict or following):
-            return set(first_column(await self._database.write(self._sql["add_linked_jobs"], params)))
+            return set(first_column(await self._database.write(statement, params)))
         ids = [placed.id for placed in jobs]
         before = await self.get_states(namespace, ids)
         cancellations = [build_cancel_excess(self._sql, now, classes=strict)] if strict else []
-        await self._database.transaction([(self._sql["add_linked_jobs"], params), *cancellations, *following])
+        added, *_ = await self._database.transaction([(statement, params), *cancellations, *following])
+        if added == len(ids):
+            return set(ids)
         return (await self.get_states(namespace, ids)).keys() - before.keys()
 
     async def add_unique(

@@ -20,8 +20,14 @@ from blixard.domain.job_io.workflow_call import (
     KnownChild,
     Suspension,
 )
+from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
+
+FEW_ROWS = 8
+"""A statement that looks up this many jobs by their keys is quick."""
+MANY_CHILDREN = 1_000
+"""Counting fewer children than this reads only a few pages."""
 
 
 class StoredWorkflow(msgspec.Struct, frozen=True, array_like=True):
@@ -32,7 +38,13 @@ class StoredWorkflow(msgspec.Struct, frozen=True, array_like=True):
     submitter: str
     class_id: int
     continued_after: int
-    inputs_json: str | None = None
+    inputs_json: str | None
+    child_count: int
+    """The number of children, up to ``MANY_CHILDREN``."""
+
+    @property
+    def has_few_children(self) -> bool:
+        return self.child_count < MANY_CHILDREN
 
     @property
     def inputs(self) -> tuple[InputFile, ...]:
@@ -50,7 +62,8 @@ class ChildMark(msgspec.Struct, frozen=True):
 
 class WorkflowRepository(Repository):
     async def find(self, namespace: str, job_id: str) -> StoredWorkflow | None:
-        rows = await self._database.read(self._sql["find_workflow"], {"namespace": namespace, "id": job_id})
+        params: Params = {"namespace": namespace, "id": job_id, "many": MANY_CHILDREN}
+        rows = await self._database.read(self._sql["find_workflow"], params)
         return msgspec.convert((namespace, *rows[0]), StoredWorkflow) if rows else None
 
     async def list_enclosing(self, namespace: str, job_id: str) -> list[tuple[str, JobState]]:
@@ -59,22 +72,29 @@ class WorkflowRepository(Repository):
         return [(as_text(row[0]), JobState(as_text(row[1]))) for row in rows]
 
     async def count_children(self, workflow: StoredWorkflow) -> int:
+        if workflow.has_few_children:
+            return workflow.child_count
         rows = await self._database.read(self._sql["count_workflow_children"], {"workflow": workflow.seq})
         return as_int(rows[0][0])
 
     async def list_known(self, workflow: StoredWorkflow, offset: int, limit: int) -> list[KnownChild]:
         params: Params = {"workflow": workflow.seq, "offset": offset, "limit": limit}
-        rows = await self._database.read(self._sql["list_known_children"], params)
+        statement = self._sql["list_known_children"].quick_if(workflow.child_count <= FEW_ROWS)
+        rows = await self._database.read(statement, params)
         return [KnownChild(as_text(row[0]), as_int(row[1]), bool(row[2]), bool(row[3])) for row in rows]
 
     async def list_failed(self, workflow: StoredWorkflow, offset: int, limit: int) -> list[FailedChild]:
         params: Params = {"workflow": workflow.seq, "offset": offset, "limit": limit}
-        rows = await self._database.read(self._sql["list_failed_children"], params)
+        statement = self._sql["list_failed_children"].quick_if(
+            workflow.child_count <= FEW_ROWS and not workflow.continued_after
+        )
+        rows = await self._database.read(statement, params)
         return [FailedChild(as_text(row[0]), as_text(row[1]), as_text(row[2])) for row in rows]
 
     async def find_children(self, workflow: StoredWorkflow, ids: Sequence[str]) -> dict[str, ChildMark]:
         """Return those of the jobs that are children of the workflow."""
-        rows = await self._database.read(self._sql["find_workflow_children"], _params(workflow, ids))
+        statement = self._sql["find_workflow_children"].quick_if(len(ids) <= FEW_ROWS)
+        rows = await self._database.read(statement, _params(workflow, ids))
         return {as_text(row[0]): ChildMark(bool(row[1]), bool(row[2]), bool(row[3])) for row in rows}
 
     def require_lease(self, workflow: StoredWorkflow, lease: ParentLease) -> tuple[Statement, Params]:
@@ -108,6 +128,8 @@ class WorkflowRepository(Repository):
         attempt: Params = {**own, "attempt": lease.attempt}
         children: Params = {"namespace": workflow.namespace, "ids": encode(until.ids)}
         is_final = not (until.ids or until.steps or until.wake_at)
+        if is_final and await self._database.read(self._sql["has_nothing_to_await"], own):
+            return False
         waits: Params = {**attempt, **children, "is_final": is_final, "is_any": until.is_any, "now": now}
         timer: Params = {**attempt, "now": now, "wake_at": until.wake_at}
         changed = await self._database.transaction(
@@ -126,7 +148,8 @@ class WorkflowRepository(Repository):
 
     async def find_ends(self, namespace: str, ids: Sequence[str]) -> dict[str, ChildEnd]:
         """Return those of the jobs and maps that have ended."""
-        rows = await self._database.read(self._sql["find_child_ends"], {"namespace": namespace, "ids": encode(ids)})
+        statement = self._sql["find_child_ends"].quick_if(len(ids) <= FEW_ROWS and not any(map(is_batch_id, ids)))
+        rows = await self._database.read(statement, {"namespace": namespace, "ids": encode(ids)})
         return {as_text(row[0]): ChildEnd(as_int(row[1]), bool(row[2])) for row in rows}
 
     async def is_slot_needed(self, session: str, since: int) -> bool:
@@ -154,13 +177,13 @@ class WorkflowRepository(Repository):
         rows = await self._database.read(self._sql["list_journal"], params)
         return [JournalEntry(EntryKind(as_text(r[0])), as_text(r[1]), msgspec.Raw(as_text(r[2]))) for r in rows]
 
-    async def append_journal(
+    def build_append(
         self, workflow: StoredWorkflow, lease: ParentLease, position: int, entries: Iterable[tuple[JournalEntry, int]]
-    ) -> None:
-        """Store entries, each with the journal's size up to it. Raises ``ConstraintFailed`` like ``require_lease``."""
+    ) -> list[tuple[Statement, Params]]:
+        """Return ``require_lease`` and the write that stores entries, each with the journal's size up to it."""
         rows = [(entry.kind, entry.key, total, bytes(entry.value).decode()) for entry, total in entries]
         params: Params = {"workflow": workflow.seq, "position": position, "entries": encode(rows)}
-        await self._database.transaction([self.require_lease(workflow, lease), (self._sql["append_journal"], params)])
+        return [self.require_lease(workflow, lease), (self._sql["append_journal"], params)]
 
     async def find_later_deploy(self, workflow: StoredWorkflow) -> JobSpec | None:
         """Return the deployed spec with a top-level workflow's name, if it is newer than the workflow's own code."""

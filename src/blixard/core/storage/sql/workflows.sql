@@ -1,7 +1,9 @@
 -- name: find_workflow
--- The number, spec, priority, submitter and class of a job, the attempt that ended its previous history, and its inputs.
+-- The number, spec, priority, submitter and class of a job, the attempt that ended its previous history, its inputs,
+-- and its number of children up to :many.
 -- quick
-SELECT j.seq, j.spec_id, j.priority, c.submitter, j.class_id, j.continued_after, j.inputs
+SELECT j.seq, j.spec_id, j.priority, c.submitter, j.class_id, j.continued_after, j.inputs,
+    (SELECT count(*) FROM (SELECT 1 FROM children WHERE parent = j.seq LIMIT :many))
 FROM jobs AS j CROSS JOIN placement_classes AS c ON c.id = j.class_id
 WHERE j.namespace = :namespace AND j.id = :id;
 
@@ -79,6 +81,16 @@ UPDATE children SET is_cancelled_by_parent = 1 WHERE parent = :workflow AND chil
     WHERE namespace = :namespace AND id >= :id AND id < :id || '/' AND :id IN (id, batch) AND coalesce(finished_at, cancel_requested_at) IS NULL
 );
 
+-- name: has_nothing_to_await
+-- One row if a workflow is not cancelled, and has no unfinished child, no dependency or wait, and no timer.
+-- quick
+SELECT 1 FROM jobs WHERE seq = :workflow AND cancel_requested_at IS NULL
+    AND NOT EXISTS (
+        SELECT 1 FROM jobs AS c INDEXED BY jobs_living_children WHERE c.parent = :workflow AND c.parent IS NOT NULL AND c.finished_at IS NULL
+    )
+    AND NOT EXISTS (SELECT 1 FROM dependencies WHERE child = :workflow)
+    AND NOT EXISTS (SELECT 1 FROM steps WHERE job = :workflow AND position = -1);
+
 -- name: delete_waits
 -- Delete the waits of a workflow's previous suspension.
 DELETE FROM dependencies WHERE child = :workflow AND attempt IS NOT NULL;
@@ -147,6 +159,7 @@ WHERE e.state IS NOT NULL;
 
 -- name: is_slot_needed
 -- Whether the session is stopping or holds more jobs than slots, or a due job finds it full or has waited since :since.
+-- quick
 -- local
 SELECT state <> 'online' OR free < 0 OR EXISTS (
     SELECT 1 FROM (SELECT updated_at FROM jobs INDEXED BY jobs_ready WHERE is_ready = 1 LIMIT 16) WHERE free = 0 OR updated_at < :since

@@ -18,7 +18,7 @@ from blixard.sdk.replay.journal import Journal
 from blixard.sdk.replay.loop import SCHEDULER
 from blixard.sdk.replay.scheduler import WorkflowScheduler
 from blixard.sdk.replay.steps import WorkflowSteps
-from blixard.testing.inline_run import InlineJob, _job_info
+from blixard.testing.inline_run import InlineJob
 from blixard.testing.inline_worker import InlineResult
 from tests.conformance.services.worker import NAMESPACE, completed, failed
 from tests.conformance.services.workflows.conftest import value_of
@@ -148,7 +148,7 @@ class Trial:
                 raise Killed
             return ask(kind, payload)
 
-        job = InlineJob(_job_info(call), ask_if_alive, self.rig.clock)
+        job = InlineJob(call, ask_if_alive, self.rig.clock, files=None, directory=None)
         outcome = await asyncio.to_thread(self.rig.paused.run, call, call.spec.payload, job)
         self.stats[end := outcome.error.type if outcome.error else "completed"] += 1
         if end == "StepChanged":

@@ -66,9 +66,9 @@ async def test_waiting_jobs_are_grouped_by_reason(api, monkeypatch):
     await api.client.post("/queues/crm/pause")
     text = await read(api, "")
     assert "50 due now , 1 scheduled" in text
-    assert "Due now No worker is connected Queue default 47 Keys big 40 · small 7" in text
-    assert "The queue is paused Queue crm 3 Resume queue" in text
-    assert "Not due yet Waiting for other jobs Queue default 2 2 Scheduled for later" in text
+    assert "Due now No worker is connected Queue default Keys big 40 · small 7" in text
+    assert "The queue is paused Queue crm Resume queue Show the next job 3" in text
+    assert "Not due yet Waiting for other jobs Queue default 2 Scheduled for later" in text
 
 
 @pytest.mark.parametrize(
@@ -86,3 +86,4 @@ async def test_a_pause_counts_only_the_jobs_that_would_start(api, monkeypatch, m
     assert f"scheduled {columns} 0 0" in await read(api, "queues")
     for page in ("queues", "functions", "workload?range=24h"):
         assert f" {held} due jobs would start Resume function" in await read(api, page)
+    assert f"'mail' is paused Queue default See paused functions {held} " in await read(api, "")

@@ -17,6 +17,8 @@ from blixard.server.dashboard.remedies import Remedy, explain_waiting, find_reme
 MAX_EXPLAINED = 12
 """Number of placement classes whose next job is explained."""
 MAX_DUE_GROUPS = 6
+_DUE_NOW = "Due now"
+_SECTIONS = {**dict.fromkeys(DUE, _DUE_NOW), Cause.UNKNOWN: "Too many to tell apart"}
 _CAUSES = {
     Cause.READY: "Other reasons",
     Cause.HELD: "Their functions are paused",
@@ -42,7 +44,8 @@ class Group(msgspec.Struct, kw_only=True):
     """The jobs that wait for one reason. ``example`` is the id of one, whose page has the details."""
 
     title: str
-    is_due: bool = True
+    section: str = _DUE_NOW
+    is_exact: bool = True
     terms: str = "state:pending"
     """The closest filter of the job list."""
     remedy: Remedy | None = None
@@ -65,28 +68,31 @@ async def group_waiting(request: PageRequest, backlog: Backlog) -> list[Group]:
         group = by_class.get(part.placement.id) if part.cause is Cause.READY else None
         if group is None:
             cause = (part.cause, part.function)
-            group = by_cause.get(cause) or by_cause.setdefault(cause, _describe_cause(request, part))
+            group = by_cause.get(cause) or by_cause.setdefault(cause, _describe_cause(request, backlog, part))
         group = groups.setdefault((group.title, group.remedy), group)
         group.queues[part.placement.queue] += part.jobs
         if part.placement.key:
             group.keys[part.placement.key] += part.jobs
     others = groups.pop((_CAUSES[Cause.READY], None), Group(title=_CAUSES[Cause.READY]))
     ranked = sorted(groups.values(), key=lambda group: -group.jobs)
-    due = [group for group in ranked if group.is_due]
+    due = [group for group in ranked if group.section == _DUE_NOW]
     for group in due[MAX_DUE_GROUPS:]:
         others.queues += group.queues
         others.keys += group.keys
-    later = [group for group in ranked if not group.is_due]
+    later = [group for group in ranked if group.section != _DUE_NOW]
     return [group for group in (*due[:MAX_DUE_GROUPS], others, *later) if group.jobs]
 
 
-def _describe_cause(request: PageRequest, part: Part) -> Group:
+def _describe_cause(request: PageRequest, backlog: Backlog, part: Part) -> Group:
     remedy = find_remedy(request, FUNCTION_PAUSED) if part.cause is Cause.HELD else None
     if part.function:
         terms = f"state:pending name:{word(part.function)}"
-        return Group(title=f"Function {part.function!r} is paused", terms=terms, remedy=remedy)
+        is_exact = part.function not in backlog.undercounted
+        return Group(title=f"Function {part.function!r} is paused", is_exact=is_exact, terms=terms, remedy=remedy)
     terms = "state:blocked" if part.cause is Cause.BLOCKED else "state:pending"
-    return Group(title=_CAUSES[part.cause], is_due=part.cause in DUE, terms=terms, remedy=remedy)
+    return Group(
+        title=_CAUSES[part.cause], section=_SECTIONS.get(part.cause, "Not due yet"), terms=terms, remedy=remedy
+    )
 
 
 async def _explain_classes(request: PageRequest, classes: Sequence[WaitingClass]) -> dict[int, Group]:

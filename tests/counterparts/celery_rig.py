@@ -2,12 +2,14 @@
 
 import contextlib
 import json
+import signal
 import subprocess
 import sys
 
 import pytest
 
 import blixard
+from blixard.protocol.bulk import BulkAction, BulkRequest
 from tests.counterparts.web_rig import WebProject
 from tests.ports import hold_ports
 from tests.waiting import PATIENCE, until
@@ -18,6 +20,8 @@ VERSIONS = [
 ]
 """The packages of the supported versions of Celery."""
 QUICK = ("--without-mingle", "--without-gossip")
+UNFINISHED = ("pending", "claimed", "in_progress")
+POOLS = ("prefork", "threads", "solo", "gevent", "eventlet")
 
 
 class CeleryProject(WebProject):
@@ -28,7 +32,7 @@ class CeleryProject(WebProject):
         self._sender = None
         self.url = server or f"http://127.0.0.1:{self.port}"
         if server is None:
-            self.server = self.serve(self.port, "blixard", "serve", "--no-worker", "--port", str(self.port))
+            self.start_server()
         self.environment |= {"BLIXARD_SERVER": self.url, "CELERY_BROKER_URL": broker, "TMPDIR": str(home)}
         self.environment.pop("PYTHONDONTWRITEBYTECODE", None)
         self.client = stack.enter_context(blixard.Client(lambda: blixard.open_client(server=self.url)))
@@ -37,6 +41,29 @@ class CeleryProject(WebProject):
     @property
     def events(self):
         return (self.home / "events").read_text().splitlines()
+
+    def start_server(self, module="blixard"):
+        port = self.url.rpartition(":")[2]
+        self.server = self.serve(int(port), module, "serve", "--no-worker", "--port", port)
+
+    def stop_server(self, number=signal.SIGKILL):
+        self.server.send_signal(number)
+        self.server.wait(PATIENCE)
+
+    def wait_for_job(self, task):
+        until(lambda: self.client.job(task).state.is_terminal)
+        return self.client.job(task)
+
+    def wait_until_idle(self):
+        def list_unfinished():
+            return [job.id for job in self.client.jobs(blixard.JobFilter(states=UNFINISHED)).jobs]
+
+        until(lambda: not list_unfinished(), progress=lambda: (list_unfinished(), len(self.events)))
+
+    def apply(self, action, to_queue=None, **where):
+        """Run a bulk operation on the application's tasks."""
+        tasks = blixard.JobFilter(tag=f"celery:{self.home.name}", **where)
+        return self.client.bulk(BulkRequest(action=BulkAction(action), where=tasks, to_queue=to_queue))
 
     def evaluate(self, expression):
         """Return the value of an expression in ``sender.py``, or the name of its error. A result becomes its ID."""
@@ -92,7 +119,7 @@ def check_chord_survives_crashes(project):
     moments = ("before_task_publish", "after_task_publish")
     for moment in moments:
         assert project.evaluate(f"get(chord([part.s(1), part.s(2)])(total.s(event={moment!r})))") == 3
-    unfinished = blixard.JobFilter(queue="celery", states=("pending", "claimed", "in_progress"))
+    unfinished = blixard.JobFilter(queue="celery", states=UNFINISHED)
     until(lambda: not project.client.jobs(unfinished).jobs)
     for moment in moments:
         assert f"crash {moment}" in project.events

@@ -138,7 +138,12 @@ def test_heartbeats(shared):
     until((shared.home / "alive").exists)
 
 
-def test_own_strategy_is_refused(shared):
+def test_own_strategy_gets_a_warning(shared):
+    assert "warning: shop.quiet has its own Strategy, but runs without it" in shared.log
+    assert shared.evaluate("get(quiet.delay())") == "ran"
+
+
+def test_batches_are_refused(shared):
     assert "warning: shop.batched has its own Strategy" in shared.log
     task = shared.evaluate("batched.delay()")
     assert "worker=celery" in shared.client.result(task, timeout=PATIENCE).error.message

@@ -9,6 +9,7 @@ import pytest
 
 from tests.counterparts.celery_rig import QUICK, VERSIONS, check_chord_survives_crashes, open_native_project
 from tests.ports import hold_ports
+from tests.support.processes import is_alive
 from tests.waiting import PATIENCE, until
 
 
@@ -22,11 +23,6 @@ def shared(request, tmp_path_factory):
 
 def ask(project, command):
     return project.evaluate(f"app.control.inspect(['own@shop'], timeout=60).{command}")["own@shop"]
-
-
-def wait_for_job(project, task):
-    until(lambda: project.client.job(task).state.is_terminal)
-    return project.client.job(task)
 
 
 def kill(worker):
@@ -68,11 +64,11 @@ def test_events(shared):
 
 def test_job_has_outcome_and_log(shared):
     task = shared.evaluate("add.delay(20, 22)")
-    assert wait_for_job(shared, task).state == "completed"
+    assert shared.wait_for_job(task).state == "completed"
     before = shared.log.count("adding")
     assert shared.start("blixard", "logs", task).wait(PATIENCE) == 0
     assert shared.log.count("adding") == before + 1
-    assert wait_for_job(shared, shared.evaluate("add.delay(1, None)")).error.type == "TypeError"
+    assert shared.wait_for_job(shared.evaluate("add.delay(1, None)")).error.type == "TypeError"
 
 
 def test_max_lost(shared):
@@ -85,7 +81,54 @@ def test_cancelling_a_job_stops_its_task(shared):
     until(lambda: "cancelled" in shared.events)
     shared.client.cancel(task)
     assert shared.get(task) == "TaskRevokedError"
-    assert wait_for_job(shared, task).state == "cancelled"
+    assert shared.wait_for_job(task).state == "cancelled"
+
+
+def test_slots(shared):
+    assert {worker.offer.slots for worker in shared.client.workers() if worker.name == "own@shop"} == {2}
+
+
+def start_subprocesses(project, name, options=""):
+    """Return a task and its processes: a shell, the shell's child, and a daemon whose parent has exited."""
+    script = f"(setsid sleep 600 & echo $! >> {name}); env -i sleep 600 & echo $! $$ >> {name}; wait"
+    path = project.home / name
+    path.touch()
+    task = project.evaluate(f"run_shell.apply_async([{script!r}], {options})")
+    until(lambda: len(path.read_text().split()) >= 3)
+    return task, [int(pid) for pid in path.read_text().split()]
+
+
+def is_running(pid):
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return is_alive(psutil.Process(pid))
+    return False
+
+
+@pytest.mark.parametrize("end", ["cancel", "terminate", pytest.param("limit", marks=pytest.mark.release)])
+def test_subprocesses_end_with_their_task(shared, end):
+    task, pids = start_subprocesses(shared, end, "time_limit=5" if end == "limit" else "")
+    if end == "cancel":
+        shared.client.cancel(task)
+    elif end == "terminate":
+        shared.evaluate(f"app.control.revoke({task!r}, terminate=True)")
+    until(lambda: not any(map(is_running, pids)))
+    assert shared.get(task) == ("TimeLimitExceeded" if end == "limit" else "TaskRevokedError")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("end", ["outage", "quit"])
+def test_earlier_daemon_survives_a_kill(shared, tmp_path_factory, end):
+    with open_native_project(tmp_path_factory, "&lease=10", packages=shared.packages) as project:
+        worker = project.start_worker("-c1", *QUICK)
+        project.evaluate("get(run_shell.delay('setsid sleep 600 & echo $! > daemon; sleep 0.1'))")
+        task, pids = start_subprocesses(project, end)
+        until(lambda: project.client.job(task).state == "in_progress")
+        if end == "outage":
+            project.stop_server()
+        else:
+            worker.send_signal(signal.SIGQUIT)
+        until(lambda: not any(map(is_running, pids)))
+        assert psutil.Process(int((project.home / "daemon").read_text())).status() == psutil.STATUS_SLEEPING
 
 
 @pytest.mark.release
@@ -188,8 +231,7 @@ def test_both_workers_share_a_queue(tmp_path_factory):
     "pool", ["prefork", *(pytest.param(name, marks=pytest.mark.release) for name in ("gevent", "eventlet"))]
 )
 def test_outage(tmp_path_factory, pool):
-    options = "" if pool == "prefork" else "&lease=4"
-    with hold_ports() as port, open_native_project(tmp_path_factory, options, f"http://127.0.0.1:{port}") as project:
+    with hold_ports() as port, open_native_project(tmp_path_factory, server=f"http://127.0.0.1:{port}") as project:
         project.environment["BLIXARD_LEASES__DURATION"] = "4s"
         server = project.serve(port, "blixard", "serve", "--no-worker", "--port", str(port))
         project.start_worker("-c2", f"--pool={pool}", *QUICK)
@@ -204,13 +246,13 @@ def test_outage(tmp_path_factory, pool):
         until(lambda: project.events.count("late") >= 2)
         (project.home / "late").touch()
         assert project.get(late) >= 2
-        assert wait_for_job(project, early).state == "completed"
+        assert project.wait_for_job(early).state == "completed"
 
 
 @pytest.mark.release
 @pytest.mark.parametrize(("end", "successor"), [("kill", "own"), ("kill", "blixard"), ("quit", "own")])
 def test_killed_worker(tmp_path_factory, end, successor):
-    with open_native_project(tmp_path_factory) as project:
+    with open_native_project(tmp_path_factory, "&lease=10") as project:
         worker = project.start_worker("-c2", *QUICK)
         early = project.evaluate("block.delay('early')")
         late = project.evaluate("block_late.delay('late')")
@@ -231,7 +273,7 @@ def test_killed_worker(tmp_path_factory, end, successor):
 
 @pytest.mark.release
 def test_task_outlives_its_session(tmp_path_factory):
-    with open_native_project(tmp_path_factory) as project:
+    with open_native_project(tmp_path_factory, "&lease=10") as project:
         worker = project.start_worker("-c2", *QUICK)
         task = project.evaluate("block.delay('frozen')")
         until(lambda: "frozen" in project.events)
@@ -241,7 +283,7 @@ def test_task_outlives_its_session(tmp_path_factory):
         until(lambda: project.client.job(task).state == "in_progress")
         (project.home / "frozen").touch()
         assert project.get(task) == 1
-        assert wait_for_job(project, task).state == "completed"
+        assert project.wait_for_job(task).state == "completed"
 
 
 @pytest.mark.release

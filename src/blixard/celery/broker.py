@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import functools
 import re
+import threading
 from collections.abc import Iterator
 from urllib.parse import parse_qsl
 
 import msgspec
 from celery import _state
 
+from blixard.celery.exit_client import ExitSafeClient
 from blixard.client.blocking import Client
 from blixard.client.opening import make_client_factory
 from blixard.config import AppConfig
@@ -25,6 +27,8 @@ SENDER_PATIENCE = 2.0
 """Celery's own retry policy multiplies this."""
 TASK_PATIENCE = 3600.0
 """A task waits for the server as long as it has its lease, since an error would break its chain or chord."""
+is_process_in_task = threading.Event()
+"""Set while a process of the prefork pool runs a task, so that the task's own threads wait as it does."""
 _URL = re.compile(rf"{SCHEME}(?P<name>\w[\w.-]{{0,99}})/*(\?(?P<query>[^;]*))?")
 _OPTIONS = {
     "priorities": "rabbitmq|redis",
@@ -83,12 +87,12 @@ def parse_url(url: str) -> Broker:
 
 def get_client() -> Client:
     """Return this process's client. Raises ``ConfigError`` if no server is configured."""
-    return _create_client(TASK_PATIENCE if is_in_task() else SENDER_PATIENCE)
+    return _create_client(is_persistent=is_process_in_task.is_set() or is_in_task())
 
 
 def get_sender_client() -> Client:
     """Return the client that does not wait for the end of an outage, even in a task."""
-    return _create_client(SENDER_PATIENCE)
+    return _create_client(is_persistent=False)
 
 
 def is_in_task() -> bool:
@@ -98,12 +102,13 @@ def is_in_task() -> bool:
 
 
 @functools.cache
-def _create_client(patience: float) -> Client:
+def _create_client(*, is_persistent: bool) -> Client:
     # In embedded mode, a web server would store tasks where no worker finds them.
     if not AppConfig.load_with_layers({}).settings.server.url:
         hint = "start `blixard serve --no-worker`, and set BLIXARD_SERVER to the address that it prints"
         raise ConfigError("the broker is Blixard, but BLIXARD_SERVER is not set", hint=hint)
-    return Client(make_client_factory({}, patience))
+    patience = TASK_PATIENCE if is_persistent else SENDER_PATIENCE
+    return ExitSafeClient(make_client_factory({}, patience, is_persistent=is_persistent))
 
 
 def iter_jobs(where: JobFilter) -> Iterator[JobView]:

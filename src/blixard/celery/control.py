@@ -178,7 +178,7 @@ class Control:
     def _load(self, jobs: Iterable[JobView]) -> Iterator[tuple[JobView, kombu.Message]]:
         for job in jobs:
             with contextlib.suppress(InvalidTaskError, JobNotFound):
-                yield job, decode_message(self._app, read_argument(get_client().job(job.id)))
+                yield job, decode_message(self._app, read_argument(get_client().job(job.id)), job.queue)
 
 
 def _is_addressed(name: str, command: dict[str, Any]) -> bool:

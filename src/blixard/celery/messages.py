@@ -120,11 +120,18 @@ def read_argument(job: JobDetail) -> Any:
     return None
 
 
-def decode_message(app: Celery, text: str) -> kombu.Message:
-    """Return a task's message, whose body is subject to ``accept_content``. Raises ``InvalidTaskError``."""
+def follow_move(envelope: Envelope, queue: str) -> None:
+    """Address a message to the queue that its job was moved to, since Celery sends a retry to the same address."""
+    if envelope.get("queue", queue) != queue:
+        envelope["properties"]["delivery_info"].update(exchange="", routing_key=queue)
+
+
+def decode_message(app: Celery, text: str, queue: str) -> kombu.Message:
+    """Return the message of a job in ``queue``, subject to ``accept_content``. Raises ``InvalidTaskError``."""
     try:
         envelope = json.loads(text)
         hash((envelope["headers"]["task"], envelope["headers"]["id"]))
+        follow_move(envelope, queue)
         return kombu.Message(
             body=base64.b64decode(envelope["body"]),
             content_type=envelope["content-type"],
@@ -134,7 +141,7 @@ def decode_message(app: Celery, text: str) -> kombu.Message:
             delivery_info=dict(envelope["properties"]["delivery_info"]),
             accept=prepare_accept_content(app.conf.accept_content),
         )
-    except (ValueError, TypeError, KeyError, ArithmeticError, RecursionError) as error:
+    except (ValueError, TypeError, KeyError, AttributeError, ArithmeticError, RecursionError) as error:
         raise InvalidTaskError(f"the job does not contain a Celery message: {error!r}") from None
 
 

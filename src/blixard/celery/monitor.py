@@ -203,7 +203,7 @@ class Monitor:
         if job is None or job.state is not JobState.CANCELLED:
             return
         try:
-            message = decode_message(self._worker.app, read_argument(job))
+            message = decode_message(self._worker.app, read_argument(job), job.queue)
         except InvalidTaskError:
             return
         try:

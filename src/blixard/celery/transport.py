@@ -84,13 +84,16 @@ class Channel(virtual.Channel):
         for queue in self._route(exchange, routing_key):
             self._put(queue, message | {"queue": queue})
 
-    def _route(self, exchange: str, routing_key: str) -> list[str]:
-        if not exchange:
-            return [routing_key]
-        # A real broker also has the bindings that workers have declared.
+    def _declare_queues(self) -> None:
+        """Declare the application's queues, since a real broker also has the bindings that workers have declared."""
         for queue in list(self.app.amqp.queues.values()):
             if queue.name not in self.state.queue_index:
                 queue(self).declare()
+
+    def _route(self, exchange: str, routing_key: str) -> list[str]:
+        if not exchange:
+            return [routing_key]
+        self._declare_queues()
         if self.state.exchanges.get(exchange, {}).get("type", "direct") not in {"direct", "topic"}:
             hint = "give each worker its own queue, and send the task to each of them"
             raise NotSupportedHere(f"the exchange {exchange} is not of type direct or topic", hint=hint)

@@ -3,11 +3,14 @@
 import asyncio
 import os
 import re
+import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from celery import Celery, bootsteps, signals
+from celery import Celery, Task, bootsteps, signals
 from celery.exceptions import Reject, SoftTimeLimitExceeded
+from celery.worker import strategy
 from celery.worker.control import control_command
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
@@ -96,9 +99,42 @@ def limited():
     return time.time()
 
 
-@app.task(Strategy=lambda *_, **__: None)
+class Batches(Task):
+    __module__ = "celery_batches"
+
+
+@app.task(base=Batches, Strategy=lambda *_, **__: None)
 def batched():
     record("batched")
+
+
+@app.task(Strategy=lambda _, *arguments: strategy.default(*arguments, info=lambda *_, **__: None))
+def quiet():
+    return "ran"
+
+
+@app.task(bind=True)
+def retry_once(self, event):
+    if record(event) == 1:
+        raise self.retry(countdown=0)
+
+
+@app.task
+def fail_once(event):
+    if record(event) == 1:
+        raise ValueError(event)
+
+
+@app.task
+def send_from_thread(event, gate):
+    _block(event, gate)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(record.delay, f"{event} successor").result()
+
+
+@app.task(acks_late=True)
+def run_shell(script):
+    subprocess.run(["sh", "-c", script], check=True)
 
 
 @app.task(acks_late=True, reject_on_worker_lost=True)
@@ -113,9 +149,9 @@ def _crash_once(event):
     return "survived"
 
 
-def _block(event):
+def _block(event, gate=None, data=None):
     record(event)
-    while not Path(event).exists():
+    while not Path(gate or event).exists():
         time.sleep(0.02)
     return count(event)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import threading
 import time
 import uuid
 from collections.abc import Callable
@@ -27,7 +28,7 @@ INTERRUPTED = Outcome(
 class Phase(enum.Enum):
     WAITING = enum.auto()
     STORING = enum.auto()
-    """The task's start may have been stored, but the pool does not have it yet."""
+    """The task may have been admitted and its start stored, but the pool does not run it yet."""
     DISPATCHED = enum.auto()
     RUNNING = enum.auto()
 
@@ -55,6 +56,7 @@ class Delivery:
         self.queue = queue
         self.tag = uuid.uuid4().hex
         self.task_name = ""
+        self.task_id = ""
         self.history = History()
         self.phase = Phase.WAITING
         self.is_strict = is_strict
@@ -69,6 +71,7 @@ class Delivery:
         self.outcome: Outcome | None = None
         self.interrupt: Callable[[Outcome], None] | None = None
         """Stops the task and gives its job this outcome. It is None until Celery has made a request."""
+        self._dispatch_lock = threading.Lock()
 
     @property
     def is_prefetched(self) -> bool:
@@ -77,6 +80,20 @@ class Delivery:
     @property
     def needs_lease(self) -> bool:
         return self.acks_late or self.is_strict
+
+    def dispatch(self) -> bool:
+        """Reserve the task for the pool. Return False if its job has an outcome already."""
+        with self._dispatch_lock:
+            if self.outcome is not None:
+                return False
+            self.phase = Phase.DISPATCHED
+            return True
+
+    def recall(self) -> None:
+        """Release the task if it is still waiting."""
+        with self._dispatch_lock:
+            if self.phase is Phase.WAITING:
+                self.release()
 
     def start(self) -> None:
         self.phase = Phase.RUNNING

@@ -14,7 +14,9 @@ from typing import Any  # Celery has no type annotations.
 from celery import Task, _state, signals
 
 from blixard.celery import chords
+from blixard.celery.broker import is_process_in_task
 from blixard.celery.history import History, Waiting
+from blixard.celery.native import descendants
 from blixard.celery.native.registry import WORKERS
 from blixard.celery.sending import REPEATS_SINCE
 
@@ -94,6 +96,9 @@ def _prepare(task: Task, **_: Any) -> None:
     request = task.request
     if request.is_eager or not WORKERS:
         return
+    if all(worker.pid != os.getpid() for worker in WORKERS):
+        descendants.mark_process()
+        is_process_in_task.set()
     # Celery replaces the handlers when it sets up logging, which each process may do again.
     for logger in (logging.getLogger(), logging.getLogger("celery.task"), logging.getLogger("celery")):
         if logger.handlers and (logger.parent is None or not logger.propagate):
@@ -108,3 +113,9 @@ def _prepare(task: Task, **_: Any) -> None:
             time.sleep(1)
         else:
             return
+
+
+@signals.task_postrun.connect
+def _clean_up(task: Task, **_: Any) -> None:
+    if not task.request.is_eager:
+        is_process_in_task.clear()

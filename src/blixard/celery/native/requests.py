@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import signal
+import time
 from collections.abc import Callable
 from typing import Any  # Celery has no type annotations.
 
@@ -19,6 +21,7 @@ from celery.worker.request import Request
 from blixard.celery import chords
 from blixard.celery.history import Waiting
 from blixard.celery.messages import make_job_id
+from blixard.celery.native import descendants
 from blixard.celery.native.delivery import (
     CANCELLED,
     INTERRUPTED,
@@ -28,6 +31,7 @@ from blixard.celery.native.delivery import (
     make_failed,
     make_requeued,
 )
+from blixard.celery.native.guard import guard_message
 from blixard.celery.native.inbox import Inbox
 from blixard.celery.native.pool_process import HISTORY_PROPERTY, describe_history
 from blixard.celery.native.registry import Worker
@@ -37,6 +41,46 @@ from blixard.domain.rules.limits import MAX_RETRIES
 
 BACKEND_RETRY_SECONDS = 30.0
 FINISHED_BEFORE_LOSS = "finished before its worker was lost"
+MAX_ADMISSION_SECONDS = 5.0
+"""A longer wait for the server means an outage, which must not use up a task's time limit."""
+
+
+def protect(worker: Worker, inbox: Inbox, request: Request) -> None:
+    """Guard a request's way into the pool, and extend its time limit to its subprocesses. It need not have a job."""
+    execute = request.execute_using_pool
+    time_out = request.on_timeout
+
+    def execute_using_pool(pool: object, **options: object) -> object:
+        return _hand_over(worker, inbox, request, lambda: execute(pool, **options))
+
+    def on_timeout(soft: bool, timeout: float) -> None:
+        try:
+            time_out(soft, timeout)
+        finally:
+            if worker.is_prefork and not soft:
+                descendants.kill_soon(request.worker_pid, request.time_start)
+
+    request.execute_using_pool = execute_using_pool
+    request.on_timeout = on_timeout
+
+
+def _hand_over(worker: Worker, inbox: Inbox, request: Request, execute: Callable[[], object]) -> object:
+    """Pass a request to the pool, or free its slot if it is skipped or malformed."""
+    with guard_message(f"a task {request.type}", request.message.delivery_tag), contextlib.suppress(TaskRevokedError):
+        if worker.can_stop_tasks:
+            _check_time_limits(request)
+        return execute()
+    state.task_ready(request)
+    if semaphore := worker.controller.semaphore:
+        inbox.post(semaphore.release)  # It calls the next request, so skipping hundreds would overflow the stack.
+    return None
+
+
+def _check_time_limits(request: Request) -> None:
+    """Raise an error for limits that would otherwise fail later, in the pool's part of the event loop."""
+    for limit in filter(None, request.time_limits):
+        if not isinstance(limit, int | float) or math.isnan(limit):
+            raise TypeError(f"a time limit must be a number, not {limit!r}")
 
 
 class Observer:
@@ -74,40 +118,45 @@ class Observer:
         execute = functools.partial(original, pool, **options)
         if not self._worker.is_prefork:  # The pool may queue it, so ``_on_accepted`` waits instead.
             return execute()
+        dispatch = functools.partial(self._dispatch, execute)
         if delivery.acks_late and delivery.session.is_leased:
-            delivery.phase = Phase.DISPATCHED
-            return execute()
+            return dispatch()
         if self._request.revoked():
             raise TaskRevokedError(self._request.id)
 
         async def admit(_: AsyncClient) -> None:
             await delivery.session.admit(delivery)
-            self._inbox.post(lambda: self._dispatch(execute))
+            self._inbox.post(lambda: _hand_over(self._worker, self._inbox, self._request, dispatch))
 
         self._worker.client.begin(admit)  # The request keeps its process, but does not block the event loop.
         return None
 
-    def _dispatch(self, execute: Callable[[], object]) -> None:
-        with contextlib.suppress(TaskRevokedError):
-            if self._delivery.outcome is not None:
-                raise self._skip()
-            self._delivery.phase = Phase.DISPATCHED
-            execute()
-            return
-        if self._worker.controller.semaphore:
-            self._worker.controller.semaphore.release()
+    def _dispatch(self, execute: Callable[[], object]) -> object:
+        if not self._delivery.dispatch():
+            raise self._skip()
+        return execute()
+
+    def _wait_for_admission(self) -> bool:
+        """Return whether the task may start now. In the gevent pool, its time limit is already running."""
+        delivery = self._delivery
+        request = self._request
+        began = time.monotonic()
+        self._worker.client.call(lambda _: delivery.session.admit(delivery))
+        has_limit = request.time_limits[0] or request.task.time_limit or self._worker.controller.time_limit
+        if self._worker.is_green and has_limit and time.monotonic() - began > MAX_ADMISSION_SECONDS:
+            delivery.release()
+        return delivery.outcome is None
 
     def _on_accepted(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
-        delivery = self._delivery
-        if not self._worker.is_prefork and not self._worker.client.call(lambda _: delivery.session.admit(delivery)):
+        if not self._worker.is_prefork and not self._wait_for_admission():
             raise self._skip()
-        delivery.start()
+        self._delivery.start()
         original(*args, **kwargs)
         if self._interruption is not None:
             self._kill()
 
     def _skip(self) -> TaskRevokedError:
-        """Make Celery forget the request, and return the error after which it frees the pool's slot."""
+        """Make Celery forget the request, and return the error that keeps the task from running."""
         state.task_ready(self._request)
         return TaskRevokedError(self._request.id)
 
@@ -183,6 +232,10 @@ class Observer:
             self._conclude(error, info.traceback)
 
     def _on_timeout(self, original: Callable[..., object], soft: bool, timeout: float) -> None:
+        if self._worker.is_green and self._delivery.phase is not Phase.RUNNING:  # It has only waited for the server.
+            state.task_ready(self._request)
+            self._delivery.release()
+            return
         try:
             original(soft, timeout)
         finally:
@@ -222,8 +275,9 @@ class Observer:
     def _was_shut_down(self, error: object) -> bool:
         """Return whether a cold shutdown has ended the task, after which the next attempt decides."""
         is_cancelled = self._request._already_cancelled  # noqa: SLF001 -- Celery sends no signal for it
-        is_cold = state.should_terminate is not None and state.should_terminate is not False
-        return bool(is_cancelled) or (is_cold and isinstance(error, Terminated | WorkerLostError | SystemExit))
+        return bool(is_cancelled) or (
+            is_cold_shutdown() and isinstance(error, Terminated | WorkerLostError | SystemExit)
+        )
 
     # Interrupting
 
@@ -244,6 +298,10 @@ class Observer:
         if self._request.worker_pid and self._delivery.outcome is None and self._worker.can_stop_tasks:
             with contextlib.suppress(ProcessLookupError):
                 self._pool.terminate_job(self._request.worker_pid, signal.SIGKILL)
+
+
+def is_cold_shutdown() -> bool:
+    return state.should_terminate is not None and state.should_terminate is not False
 
 
 def _is_wrapper(error: object) -> bool:

@@ -15,7 +15,7 @@ from kombu.utils import json
 
 from blixard.celery import revocations
 from blixard.celery.history import START_STEP, read_history
-from blixard.celery.messages import Envelope, make_job_id
+from blixard.celery.messages import Envelope, follow_move, make_job_id
 from blixard.celery.native.delivery import (
     CANCELLED,
     INTERRUPTED,
@@ -27,6 +27,7 @@ from blixard.celery.native.delivery import (
 )
 from blixard.celery.native.registry import Worker
 from blixard.client.async_client import AsyncClient
+from blixard.config.settings import LeaseSettings
 from blixard.core.services.clock import SystemClock
 from blixard.domain.lease import AttemptRef, ClaimedJob, FinishedAttempt, StartedAttempt, SyncReply, SyncRequest
 from blixard.domain.outcome import Outcome
@@ -49,6 +50,9 @@ MAX_REPORTS = 50
 MAX_ORPHANS = 10_000
 STOP_MARGIN_SHARE = 0.1
 """The share of the lease duration that is left when tasks are stopped."""
+MAX_STOP_MARGIN_SECONDS = 2.0
+DEFAULT_LEASE_SECONDS = 90.0
+"""Covers an outage of a minute, wherever it starts between two renewals."""
 CHECK_SECONDS = 0.1
 R = TypeVar("R")
 _clock = SystemClock()
@@ -64,6 +68,12 @@ async def persist(call: Callable[[], Awaitable[R]], is_wanted: Callable[[], bool
             if not is_wanted():
                 raise
         await backoff.pause()
+
+
+def choose_lease(option: int | None, registered: RegisterReply) -> float:
+    """Return the lease to request: the URL's option, or else the server's ``leases.duration`` if that is set."""
+    is_set = registered.is_lease_explicit or registered.lease_seconds != LeaseSettings().duration
+    return option or (registered.lease_seconds if is_set else DEFAULT_LEASE_SECONDS)
 
 
 class Session:
@@ -86,8 +96,10 @@ class Session:
         self._id = registered.session
         self._is_retired = is_retired
         self._held: dict[AttemptRef, Delivery] = {}
+        self._wanted_lease = choose_lease(worker.broker.lease, registered)
+        self._stop_margin = min(STOP_MARGIN_SHARE * registered.lease_seconds, MAX_STOP_MARGIN_SECONDS)
         self._lease = SessionLease(
-            self._id, registered.lease_seconds, gateway, _clock, lambda: bool(self._held), worker.lease_seconds
+            self._id, registered.lease_seconds, gateway, _clock, lambda: bool(self._held), self._wanted_lease
         )
         self._logs = LogShipper(gateway, self._id, _clock, self)
         self._tasks = asyncio.TaskGroup()
@@ -115,8 +127,12 @@ class Session:
                     task.cancel()
         finally:
             self._over.set()
-            for delivery in [*self._held.values(), *(self._reporting or ())]:
+            for delivery in self.list_unreported():
                 self._abandon(delivery)
+
+    def list_unreported(self) -> list[Delivery]:
+        """Return the jobs for which the server has not confirmed an outcome."""
+        return [*self._held.values(), *(self._reporting or ())]
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
         task = self._tasks.create_task(work, name=self._id)
@@ -195,7 +211,7 @@ class Session:
             heeds_recalls=bool(self._held),
             stopping=self._worker.is_stopping,
             wants_extension=True,
-            wanted_lease=self._worker.lease_seconds,
+            wanted_lease=self._wanted_lease,
             has_offline_grace=True,
         )
         self._link.post(request)
@@ -223,8 +239,7 @@ class Session:
         for delivery in self._find_held(reply.cancelled):
             delivery.stop(CANCELLED)
         for delivery in self._find_held(reply.recalled):
-            if delivery.phase is Phase.WAITING:
-                delivery.release()
+            delivery.recall()
         if reply.drain:
             self._worker.shut_down(0)
         if reply.cancelled or reply.recalled or reply.drain:  # The server repeats these at once.
@@ -261,6 +276,7 @@ class Session:
             envelope = json.loads(msgspec.json.decode(data)[0][0])
             if job.ref.attempt > 1:
                 await self._load_history(delivery, envelope)
+            follow_move(envelope, delivery.queue)
             envelope["properties"]["delivery_tag"] = delivery.tag
             envelope["properties"]["delivery_info"]["redelivered"] = delivery.history.is_redelivered
         except (LeaseLost, SessionExpired):
@@ -294,7 +310,7 @@ class Session:
 
     @property
     def is_leased(self) -> bool:
-        return not self._over.is_set() and self._lease.seconds_left > STOP_MARGIN_SHARE * self._lease.seconds
+        return not self._over.is_set() and self._lease.seconds_left > self._stop_margin
 
     async def admit(self, delivery: Delivery) -> bool:
         """Wait until a task may start, and store its start if it may run only once. Otherwise release it."""
@@ -312,6 +328,7 @@ class Session:
             delivery.release()
         while self._is_wanted(delivery):
             if self.is_leased or not delivery.needs_lease:
+                delivery.phase = Phase.STORING  # A recall would now let it run twice.
                 return True
             await asyncio.sleep(CHECK_SECONDS)
         delivery.release()
@@ -348,7 +365,7 @@ class Session:
     async def _watch_lease(self) -> None:
         """Stop the tasks that another worker may repeat, or whose place under a limit it may take."""
         while True:
-            await asyncio.sleep(STOP_MARGIN_SHARE * self._lease.seconds / 4)
+            await asyncio.sleep(self._stop_margin / 4)
             if not self.is_leased:
                 for delivery in list(self._held.values()):
                     if delivery.needs_lease and delivery.phase in {Phase.DISPATCHED, Phase.RUNNING}:

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections import deque
 from collections.abc import Callable
-from typing import Any  # Bodies are arbitrary JSON.
 
 from celery.utils.log import worker_logger
-from kombu import serialization
-from kombu.utils import json as kombu_json
 
-from blixard.celery.messages import Envelope
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client
 from blixard.errors import BlixardError, InternalError, Unavailable
@@ -24,22 +19,6 @@ MAX_UNSENT = 10_000
 MAX_BATCH = 100
 MAX_UNREAD = 1000
 """A reader pauses while its connection has this many messages that nobody has drained."""
-
-
-def read_body(message: Envelope) -> Any:
-    """Return the body of a message that this process has just serialized."""
-    content_type = message["content-type"]
-    return serialization.loads(message["body"], content_type, message["content-encoding"], accept={content_type})
-
-
-def make_plain(value: object) -> Any:
-    """Return a value as plain JSON data, with Kombu's notation for dates and UUIDs."""
-    return json.loads(kombu_json.dumps(value))
-
-
-def restore(value: object) -> Any:
-    """Reverse ``make_plain``."""
-    return kombu_json.loads(json.dumps(value))
 
 
 async def follow(
@@ -93,5 +72,5 @@ class Publisher:
                     await client.topics.publish(batch)
                 except Unavailable:
                     self._unsent.clear()
-                except BlixardError as error:
+                except (BlixardError, UnicodeEncodeError, RecursionError) as error:
                     worker_logger.error("Cannot publish %s: %s", batch[0].kind, error)

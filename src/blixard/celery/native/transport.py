@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import uuid
 from queue import Empty
 from typing import Any  # Kombu has no type annotations.
 
@@ -12,10 +13,11 @@ from kombu import serialization
 from kombu.transport import virtual
 
 from blixard.celery import transport
-from blixard.celery.broker import get_client, get_sender_client
+from blixard.celery.broker import get_client, get_sender_client, is_in_task
 from blixard.celery.messages import Envelope
-from blixard.celery.native import topics
+from blixard.celery.native import bodies, topics
 from blixard.celery.native.control import STORED_INSPECTION, RecordedControl
+from blixard.celery.native.guard import guard_message
 from blixard.celery.native.inbox import Inbox
 from blixard.celery.native.registry import WORKERS, Worker, find_local_worker
 from blixard.client.async_client import AsyncClient
@@ -51,19 +53,21 @@ class Channel(transport.Channel):
     # Publishing
 
     def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **_: object) -> None:
+        if exchange and self._find_kind(exchange) is None:  # Celery's senders do not declare broadcast queues.
+            self._declare_queues()
         kind = self._find_kind(exchange)
         if kind is None:
             self._send_task(message, exchange, routing_key)
             return
         if kind is TopicKind.BROADCASTS:
             self._inplace_augment_message(message, exchange, routing_key)
-        body = message if kind is TopicKind.BROADCASTS else topics.read_body(message)
+        body = message if kind is TopicKind.BROADCASTS else bodies.read_body(message)
         outgoing = TopicMessage(
             kind=kind,
             topic=self._make_topic(kind, exchange, routing_key),
-            body=topics.make_plain(body),
+            body=bodies.make_plain_reply(body) if kind is TopicKind.REPLIES else bodies.make_plain(body),
             key=routing_key or "",
-            headers={} if kind is TopicKind.BROADCASTS else topics.make_plain(message["headers"] or {}),
+            headers={} if kind is TopicKind.BROADCASTS else bodies.make_plain(message["headers"] or {}),
         )
         if kind is TopicKind.COMMANDS:
             self._send_command(body, outgoing)
@@ -112,7 +116,7 @@ class Channel(transport.Channel):
         if queue in _questions:
             after, replies = _questions.pop(queue)
             for reply in replies:
-                on_message(TopicMessage(kind=kind, topic=topic, body=topics.make_plain(reply)))
+                on_message(TopicMessage(kind=kind, topic=topic, body=bodies.make_plain_reply(reply)))
             if after is None:
                 return None
         else:
@@ -128,19 +132,28 @@ class Channel(transport.Channel):
         return client.start(follow)
 
     def _deliver_from_topic(self, queue: str, exchange: str, message: TopicMessage) -> None:
-        if self.closed or (message.kind is TopicKind.EVENTS and queue not in self._lookup(exchange, message.key)):
-            return
-        body = topics.restore(message.body)
+        with contextlib.ExitStack() as guarded:
+            guarded.enter_context(guard_message(f"a message from the topic {message.topic}"))
+            if self.closed or (message.kind is TopicKind.EVENTS and queue not in self._lookup(exchange, message.key)):
+                return
+            envelope = self._make_envelope(exchange, message)
+            if find_local_worker(self.broker) is None or is_in_task():
+                guarded.close()  # The handler is the caller's own, and may raise an error to stop receiving.
+            self.deliver(queue, envelope)
+
+    def _make_envelope(self, exchange: str, message: TopicMessage) -> Envelope:
         if message.kind is TopicKind.BROADCASTS:
-            self.deliver(queue, body)
-            return
+            envelope: Envelope = bodies.restore(message.body)
+            envelope["properties"]["delivery_tag"] = uuid.uuid4().hex  # The sender's could be anything.
+            return envelope
+        body, headers = bodies.decode(message, exchange)
         # Mailboxes accept only the application's serializers. Signing here would vouch for an unsigned command.
         own = self.app.conf.task_serializer
         serializer = "json" if message.kind is TopicKind.EVENTS or own == "auth" else own
         content_type, encoding, data = serialization.dumps(body, serializer)
-        envelope = self.prepare_message(data, None, content_type, encoding, topics.restore(message.headers))
+        envelope = self.prepare_message(data, None, content_type, encoding, headers)
         self._inplace_augment_message(envelope, exchange, message.key)
-        self.deliver(queue, envelope)
+        return envelope
 
     def deliver(self, queue: str, envelope: Envelope) -> bool:
         """Pass a message to the consumer of a queue. Return False if it has none."""

@@ -8,16 +8,17 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from celery import Task, concurrency, signals
 from celery.backends.rpc import RPCBackend
+from celery.concurrency import solo
 from celery.concurrency.base import BasePool
 from celery.concurrency.prefork import TaskPool
 from celery.exceptions import InvalidTaskError, Reject, TaskRevokedError
 from celery.utils.log import worker_logger
 from celery.worker import WorkController, state
-from celery.worker.consumer import Gossip, Mingle
+from celery.worker.consumer import Consumer, Gossip, Mingle
 from celery.worker.request import Request
 from kombu import Message
 from kombu.transport.virtual import Channel
@@ -26,6 +27,7 @@ from blixard.celery import chords, revocations
 from blixard.celery.broker import get_sender_client, parse_url
 from blixard.celery.messages import Envelope
 from blixard.celery.monitor import Monitor
+from blixard.celery.native import descendants
 from blixard.celery.native.control import NATIVE_LABEL
 from blixard.celery.native.delivery import (
     INTERRUPTED,
@@ -35,16 +37,17 @@ from blixard.celery.native.delivery import (
     make_failed,
     make_requeued,
 )
+from blixard.celery.native.guard import guard_deferred_calls, guard_message
 from blixard.celery.native.inbox import Inbox
 from blixard.celery.native.pool_process import LogPipe
 from blixard.celery.native.registry import WORKERS
-from blixard.celery.native.requests import Observer
+from blixard.celery.native.requests import Observer, is_cold_shutdown, protect
 from blixard.celery.native.session import CHECK_SECONDS, Session, persist
 from blixard.celery.native.topics import Publisher
 from blixard.client.async_client import AsyncClient
 from blixard.config import AppConfig
 from blixard.domain.identifiers.ids import new_id
-from blixard.domain.outcome import Outcome
+from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.requirements import WorkerType
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.worker import APP_LABEL, ROTATION_LABEL, Registration, WorkerOffer
@@ -54,11 +57,11 @@ from blixard.execution.backends.masking import Masker
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
 from blixard.protocol.transport.connections import make_ssl_context
 
-SHARED_PROCESS_LEASE = 60.0
-"""The default lease of pools that run tasks in the main process, where native code can delay its renewal."""
 CLOSE_SECONDS = 10.0
-SLOTS = 4096
-"""The server's maximum. Celery's prefetch count limits the claims, and changes with ``--autoscale``."""
+"""How long a stopping worker tries to send what it can do without: events, and the release of unstarted tasks."""
+WARN_SECONDS = 2.0
+MAX_SLOTS = 4096
+"""The server's maximum. The slots only describe the pool, since Celery's prefetch count limits the claims."""
 
 
 def attach(controller: WorkController) -> None:
@@ -84,7 +87,6 @@ class NativeWorker:
         self.is_prefork = issubclass(pool, TaskPool)
         self.is_green = bool(pool.is_green)
         self.can_stop_tasks = self.is_prefork or pool.terminate_job is not BasePool.terminate_job
-        self.lease_seconds = float(self.broker.lease or (0 if self.is_prefork else SHARED_PROCESS_LEASE))
         self.masker = Masker(find_secrets(os.environ))
         self.publisher = Publisher(self.client)
         self._log_pipe = LogPipe(self._on_log_record)
@@ -105,7 +107,7 @@ class NativeWorker:
         if not self.can_stop_tasks and any(task.acks_late for task in app.tasks.values()):
             print(
                 "warning: this pool cannot stop a task, so one with acks_late may overlap with its repetition if the "
-                f"worker is cut off for {self.lease_seconds:g} s; use --pool prefork, or the URL option lease",
+                "worker is cut off for longer than its lease; use --pool prefork, or the URL option lease",
                 file=sys.stderr,
             )
         app.tasks[chords.UNLOCK_TASK].acks_late = True  # Otherwise a crash would leave its chord unfinished.
@@ -166,6 +168,8 @@ class NativeWorker:
         self._inbox = channel.connection.inbox
         if self._services is None:
             self._monitor.start()
+            if self.is_prefork:
+                descendants.extend_pool(self.controller.pool)
             if self.is_green:
                 threading.Thread(target=self._drain_pool_inbox, name="blixard pool", daemon=True).start()
             self._services = self.client.start(self._run_services)
@@ -231,9 +235,18 @@ class NativeWorker:
             ROTATION_LABEL: "yes",
         }
         offer = WorkerOffer(
-            capabilities={WorkerType.PROCESS: ()}, queues=(*queues, revocations.QUEUE), labels=labels, slots=SLOTS
+            capabilities={WorkerType.PROCESS: ()},
+            queues=(*queues, revocations.QUEUE),
+            labels=labels,
+            slots=self._count_slots(),
         )
         return Registration(name=self.controller.hostname, offer=offer, pid=self.pid, session=new_id("session"))
+
+    def _count_slots(self) -> int:
+        controller = self.controller
+        if isinstance(controller.pool, solo.TaskPool):
+            return 1
+        return min(int(controller.max_concurrency or controller.concurrency), MAX_SLOTS)
 
     def _close(self, on_stopped: Callable[[], None]) -> None:
         """Report what is left once the pool has stopped. After a warm shutdown, Celery has seen every start."""
@@ -241,7 +254,7 @@ class NativeWorker:
         try:
             on_stopped()
         finally:
-            is_warm = state.should_terminate is None or state.should_terminate is False
+            is_warm = not is_cold_shutdown()
             for delivery in list(self._deliveries.values()):
                 if delivery.phase is Phase.RUNNING or (delivery.phase is Phase.DISPATCHED and not is_warm):
                     delivery.finish(INTERRUPTED)
@@ -258,11 +271,25 @@ class NativeWorker:
                 WORKERS.remove(self)
 
     async def _finish_reports(self, client: AsyncClient) -> None:
+        """Wait until the server has all outcomes, since the next worker would fail or repeat their tasks."""
+        if self._serving:
+            await asyncio.wait(self._serving, timeout=WARN_SECONDS)
+        if unreported := self._list_unreported():
+            message = "Waiting for the server to store the outcomes of these jobs (SIGQUIT ends the wait): %s"
+            worker_logger.warning(message, ", ".join(unreported))
+        while self._list_unreported() and not is_cold_shutdown():  # noqa: ASYNC110 -- a signal handler sets that
+            await asyncio.sleep(CHECK_SECONDS)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 await self.publisher.flush(client)
                 if self._serving:
                     await asyncio.wait(self._serving)
+        if dropped := self._list_unreported() + _list_concluded(self.orphans.values()):
+            message = "The server did not store the outcomes of these jobs, so their tasks may fail or run again: %s"
+            worker_logger.error(message, ", ".join(dropped))
+
+    def _list_unreported(self) -> list[str]:
+        return _list_concluded(delivery for session in self._sessions for delivery in session.list_unreported())
 
     # Deliveries
 
@@ -270,18 +297,14 @@ class NativeWorker:
         """Pass a task from the client's thread to Celery's."""
 
         def deliver() -> None:
-            if envelope["properties"].get("revoked"):
-                state.revoked.add(envelope["headers"]["id"])
-            if delivery.outcome is None and not channel.deliver(delivery.queue, envelope):
-                delivery.release()
+            with guard_message(f"job {delivery.ref.job_id}", delivery.tag):
+                delivery.task_id = envelope["headers"]["id"]
+                delivery.task_name = envelope["headers"]["task"]
+                if envelope["properties"].get("revoked"):
+                    state.revoked.add(delivery.task_id)
+                if delivery.outcome is None and not channel.deliver(delivery.queue, envelope):
+                    delivery.release()
 
-        try:
-            delivery.task_name = envelope["headers"]["task"]
-            hash((delivery.task_name, envelope["headers"]["id"]))
-            channel.Message(envelope, channel=channel)
-        except Exception as error:  # noqa: BLE001 -- any error in Celery's thread would end the worker
-            delivery.finish(make_failed(InvalidTaskError(f"the job does not contain a Celery message: {error!r}")))
-            return
         self._deliveries[delivery.tag] = delivery
         if channel in self._subscriptions and self._inbox is not None:
             self._inbox.post(deliver)
@@ -301,8 +324,10 @@ class NativeWorker:
             delivery.session.write_log(delivery, data)
 
     def observe(self, request: Request) -> None:
-        if (delivery := self._deliveries.get(request.message.delivery_tag)) and self._inbox is not None:
-            Observer(self, self._inbox, delivery, request)
+        inbox = self.controller.consumer.connection.transport.inbox
+        if delivery := self._deliveries.get(request.message.delivery_tag):
+            Observer(self, inbox, delivery, request)
+        protect(self, inbox, request)
 
     def on_ack(self, tag: str) -> None:
         delivery = self._deliveries.get(tag)
@@ -324,9 +349,25 @@ class NativeWorker:
         if delivery and delivery.phase is Phase.WAITING and self._inbox is not None:
             self._inbox.post(lambda: delivery.finish(outcome))
 
+    def drop(self, tag: str | None, reason: str) -> None:
+        """Fail the job and the task of a message that Celery could not handle."""
+        delivery = self._deliveries.get(tag or "")
+        if delivery is None or delivery.outcome is not None:
+            return
+        error = InvalidTaskError(f"the worker cannot handle the job's message: {reason}")
+        if delivery.task_id:
+            with contextlib.suppress(Exception):  # The ID may be the malformed part, and the job has the error too.
+                self.controller.app.backend.mark_as_failure(delivery.task_id, error)
+        delivery.finish(make_failed(error))
+
     def fail(self, tag: str | None, error: Exception) -> None:
         if delivery := self._deliveries.get(tag or ""):
             delivery.finish(make_failed(error))
+
+
+def _list_concluded(deliveries: Iterable[Delivery]) -> list[str]:
+    """Return the IDs of the jobs with outcomes. A release does not count, since a lost lease has the same effect."""
+    return [each.ref.job_id for each in deliveries if each.outcome and each.outcome.kind is not OutcomeKind.RELEASED]
 
 
 def _open_gateway() -> HttpGateway:
@@ -343,10 +384,17 @@ def _open_gateway() -> HttpGateway:
     )
 
 
+@signals.worker_ready.connect
+def _on_ready(sender: Consumer, **_: object) -> None:
+    if any(worker.controller.consumer is sender for worker in WORKERS):
+        guard_deferred_calls(sender)
+
+
 @signals.task_received.connect
 def _on_received(request: Request, **_: object) -> None:
     for worker in WORKERS:
-        worker.observe(request)
+        if worker.owns(request.message.channel.connection):
+            worker.observe(request)
 
 
 @signals.task_revoked.connect

@@ -32,16 +32,21 @@ from blixard.celery.worker.time_limits import hard_limit, soft_limit
 from blixard.domain.job_io.job_call import CallKind
 from blixard.domain.rules.limits import MAX_RETRIES
 from blixard.errors import NotSupportedHere
+from blixard.execution.backends.installed.job import CURRENT
 from blixard.job.current import current_job
 
 
 def has_own_strategy(task: Task) -> bool:
-    """Return whether a task handles its messages itself, as those of celery-batches do."""
     return task.Strategy not in ("celery.worker.strategy:default", strategy.default)
 
 
+def is_batched(task: Task) -> bool:
+    """Return whether a task comes from celery-batches. Without its strategy, it would get the wrong arguments."""
+    return any(base.__module__.partition(".")[0] == "celery_batches" for base in type(task).__mro__)
+
+
 def _check_strategy(task: Task) -> None:
-    if has_own_strategy(task):
+    if is_batched(task):
         raise NotSupportedHere(f"{task.name} has its own Strategy; {USE_NATIVE_WORKER}")
 
 
@@ -64,8 +69,10 @@ class TaskRunner:
             raise
 
     def _receive(self, text: str, history: History) -> Request:
+        job = CURRENT.get()
+        assert job is not None
         try:
-            message = decode_message(self._worker.app, text)
+            message = decode_message(self._worker.app, text, job.task.queue)
         except Exception as error:
             worker_logger.error("Cannot run job %s: %s", current_job().id, error)
             raise

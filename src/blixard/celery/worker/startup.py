@@ -12,7 +12,7 @@ from celery.worker import WorkController
 
 from blixard.celery.broker import get_client, parse_url
 from blixard.celery.worker.consumer import Consumer, Pool
-from blixard.celery.worker.delivery import has_own_strategy
+from blixard.celery.worker.delivery import has_own_strategy, is_batched
 from blixard.celery.worker.handover import IS_TASK_PROCESS, USE_NATIVE_WORKER, find_reference
 from blixard.errors import ConfigError
 
@@ -109,8 +109,10 @@ def _list_warnings(worker: WorkController) -> Iterator[str]:
 
 def _list_differences(worker: WorkController) -> Iterator[str]:
     for task in worker.app.tasks.values():
-        if has_own_strategy(task):
+        if is_batched(task):
             yield f"{task.name} has its own Strategy, so its calls will fail"
+        elif has_own_strategy(task):
+            yield f"{task.name} has its own Strategy, but runs without it"
     if _get_pool(worker) != "prefork":
         yield "tasks run in another process, and do not see what receivers of worker signals keep in memory"
 

@@ -1,0 +1,114 @@
+"""Kills the subprocesses of a task that the prefork pool kills, so that they cannot overlap with its repetition.
+
+They are stopped first. A stopped process cannot fork, and the task cannot mistake its end for a failure of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import signal
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from celery.concurrency.base import BasePool
+from celery.worker import state
+
+from blixard.platforms import IS_LINUX
+
+MARKER_VARIABLE = "_BLIXARD_POOL_PROCESS"
+"""Identifies the descendants whose parents have exited. A subreaper would collect their zombies instead."""
+KILL_DELAY_SECONDS = 0.2
+"""Billiard gives a process half as long between SIGTERM and SIGKILL."""
+MAX_SEARCHES = 10
+"""Another user's process cannot be stopped, and may keep forking."""
+_START_TIME_FIELD = 19
+"""Counted after the command's name in ``/proc/PID/stat``."""
+_WORKER_ID = uuid.uuid4().hex
+
+
+def mark_process() -> None:
+    """Mark the programs that this process of the pool starts from now on."""
+    os.environ[MARKER_VARIABLE] = _make_marker(os.getpid())
+
+
+def extend_pool(pool: BasePool) -> None:
+    """Make a started prefork pool kill the descendants of the tasks that it terminates."""
+    if IS_LINUX:
+        pool.terminate_job = functools.partial(_terminate_job, pool.terminate_job)
+        pool.on_terminate = functools.partial(_terminate_pool, pool.on_terminate)
+
+
+def kill_soon(pid: int, started_at: float | None) -> None:
+    """Stop the descendants of a process that Billiard is about to kill, and kill them afterwards."""
+    if IS_LINUX and (stopped := _stop_descendants(pid, started_at)):
+        timer = threading.Timer(KILL_DELAY_SECONDS, _send, (stopped, signal.SIGKILL))
+        timer.daemon = False  # The worker may be exiting.
+        timer.start()
+
+
+def _terminate_job(original: Callable[..., object], pid: int, sig: int | None = None) -> None:
+    if (sig or signal.SIGTERM) not in {signal.SIGTERM, signal.SIGKILL, signal.SIGQUIT}:  # The task may handle it.
+        original(pid, sig)
+        return
+    stopped: set[int] = set()
+    _send([pid], signal.SIGSTOP)
+    try:
+        stopped = _stop_descendants(pid, _list_running().get(pid))
+        original(pid, sig)
+    finally:
+        _send(stopped, signal.SIGKILL)
+        _send([pid], signal.SIGCONT)
+
+
+def _terminate_pool(original: Callable[[], object]) -> None:
+    for pid, started_at in _list_running().items():
+        kill_soon(pid, started_at)
+    original()
+
+
+def _list_running() -> dict[int, float]:
+    """Return when each busy process of the pool started its task."""
+    return {each.worker_pid: each.time_start for each in list(state.requests.values()) if each.time_start}
+
+
+def _stop_descendants(pid: int, started_at: float | None) -> set[int]:
+    from blixard.execution.backends.zygote.kernel import list_descendants  # Imported lazily: it needs Linux.
+
+    stopped: set[int] = set()
+    for _ in range(MAX_SEARCHES):
+        found = set(_iter_marked(pid, started_at) if started_at else ())
+        for parent in (pid, *found):
+            with contextlib.suppress(PermissionError):
+                found.update(list_descendants(parent))
+        if found <= stopped:
+            break
+        _send(found - stopped, signal.SIGSTOP)
+        stopped |= found
+    return stopped
+
+
+def _iter_marked(pid: int, started_at: float) -> Iterator[int]:
+    """Yield the processes with the marker of ``pid``, except for the daemons of its earlier tasks."""
+    entry = f"{MARKER_VARIABLE}={_make_marker(pid)}\0".encode()
+    since_boot = time.clock_gettime(time.CLOCK_BOOTTIME) - (time.time() - started_at)
+    first_tick = int(since_boot * os.sysconf("SC_CLK_TCK"))
+    for name in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 -- only the names are needed
+        with contextlib.suppress(OSError):
+            fields = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()
+            if int(fields[_START_TIME_FIELD]) >= first_tick and entry in Path("/proc", name, "environ").read_bytes():
+                yield int(name)
+
+
+def _make_marker(pid: int) -> str:
+    return f"{_WORKER_ID}.{pid}"
+
+
+def _send(pids: Iterable[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)

@@ -46,7 +46,7 @@ def collector():
 
 
 @pytest.mark.parametrize("level", ["standard", "installed", pytest.param("minimal", marks=pytest.mark.release)])
-def test_one_trace_from_request_to_children(tmp_path, collector, level):
+def test_one_trace_from_request_to_children(tmp_path, collector, capfd, level):
     shutil.copy(Path(__file__).with_name("traced_shop.py"), tmp_path)
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(running(tmp_path / "data", worker=level != "installed"))
@@ -62,6 +62,7 @@ def test_one_trace_from_request_to_children(tmp_path, collector, level):
         until(lambda: sum(span["kind"] == "SpanKind.CONSUMER" for span in collector.spans) == attempts)
         until(lambda: sum("exception" in item for item in collector.sentry) >= 2)
 
+    assert "imports the app again" not in capfd.readouterr().err
     names = {span["context"]["span_id"]: span["name"] for span in collector.spans}
     traces = {span["context"]["trace_id"] for span in collector.spans}
     assert len(traces) == 2

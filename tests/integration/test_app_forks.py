@@ -12,7 +12,7 @@ from tests.waiting import PATIENCE, until
 
 FALLBACK = "imports the app again"
 FORKED = f"""{SOURCE}
-import random, signal, subprocess, sys
+import random, signal, socket, subprocess, sys, threading
 
 record("import")
 atexit.register(record, "import-atexit")
@@ -32,6 +32,35 @@ def inspects():
         template=os.getppid(),
         inputs=[VERSION, SECRET],
     )
+
+def export():
+    while not exists("export"):
+        threading.Event().wait(0.05)
+    state["connection"] = socket.socketpair()
+    state["connection"][1].send(b"for the template")
+    record("exported")
+    threading.Event().wait()
+
+threading.Thread(target=export, name="OtelBatchSpanRecordProcessor", daemon=True).start()
+
+@app.job
+def receives():
+    return state["connection"][0].recv(100).decode()
+
+@app.job
+def awaits_a_child():
+    from blixard.job.current import is_process_wanted
+    from blixard.sdk.replay.attempt import Attempt
+
+    def poll(attempt, ids, seconds=0, original=Attempt.poll):
+        if seconds:
+            record("stayed")
+        return original(attempt, ids, seconds)
+
+    Attempt.poll = poll
+    while exists("crowded") and not is_process_wanted():
+        time.sleep(0.01)
+    double.options(delay=3600).submit(1).result()
 
 @app.job
 def leaves_a_file():
@@ -95,6 +124,36 @@ def test_each_attempt_has_its_own_state_and_lifespan(served):
     pid = second["unique"][0]
     until(lambda: not psutil.pid_exists(pid))
     assert [served.pids(event).count(pid) for event in ("enter", "exit", "atexit", "import-atexit")] == [1] * 4
+
+
+def test_a_short_wait_takes_no_second_attempt(served):
+    def runs_in_one_attempt():
+        job = served.shop.async_flow.submit()
+        return job.result(PATIENCE) == 8 and outcomes(job) == ["completed"]
+
+    until(runs_in_one_attempt)
+
+
+def test_a_workflow_waits_in_place_unless_its_process_is_wanted(served):
+    lone = served.submit_named("shop:awaits_a_child", workflow=True)
+    until(lambda: "suspended" in outcomes(lone))
+    assert len(served.pids("stayed")) == 1
+    (served.home / "crowded").touch()
+    neighbor, _ = start_daemon(served)
+    job = served.submit_named("shop:awaits_a_child", workflow=True)
+    until(lambda: job.state() == "in_progress")
+    run(served)
+    (served.home / neighbor.id).touch()
+    until(lambda: "suspended" in outcomes(job))
+    assert len(served.pids("stayed")) == 1
+
+
+def test_forks_do_not_share_an_exporters_connection(served):
+    template = run(served)["template"]
+    (served.home / "export").touch()
+    until(lambda: template in served.pids("exported"))
+    (served.home / "export").unlink()
+    assert run(served, "receives") == ""
 
 
 def test_an_open_file_is_flushed_at_exit(served):
@@ -182,6 +241,17 @@ def test_max_jobs_replaces_the_template(project):
 
 
 @pytest.mark.release
+def test_a_frozen_template_cannot_keep_a_job_running(project):
+    project.work()
+    template = psutil.Process(run(project)["template"])
+    job, daemon = start_daemon(project)
+    template.suspend()
+    job.cancel()
+    until(lambda: not psutil.pid_exists(daemon))
+    assert run(project)["template"] != template.pid
+
+
+@pytest.mark.release
 def test_a_failing_lifespan_postpones_the_workflow(project):
     project.work()
     run(project)
@@ -230,6 +300,7 @@ HAZARDS = {
     "asyncio.get_event_loop().call_later(9, print)": "event loop",
     "asyncio.get_event_loop().set_exception_handler(print)": "event loop",
     "loop = asyncio.new_event_loop()": "eventpoll",
+    "odd = type('Meta', (type,), {'__hash__': None})('Odd', (), {})()": "cannot be checked",
     "signal.alarm(600)": "set a timer",
     "random.seed(os.getpid())": "computed value",
     "generator = random.Random(os.getpid())": "random number generator",

@@ -108,6 +108,8 @@ class RandomInstanceMonitor:
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
+        earlier = (each for each in gc.get_objects() if type(each) is random.Random)  # as from ``sitecustomize``
+        self._handled = {id(each): (each, True) for each in earlier}
         original = random.Random.seed
 
         @functools.wraps(original)

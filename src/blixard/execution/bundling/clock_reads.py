@@ -7,6 +7,7 @@ this, because every replay makes the same calls. Other uses of a clock are harml
 from __future__ import annotations
 
 import ast
+import functools
 from collections.abc import Iterable, Iterator
 
 from blixard.domain.rules.decorators import FunctionNode, find_function
@@ -31,8 +32,7 @@ def describe_clock_reads(source: bytes, function: str | None, *, is_workflow: bo
     """
     if not is_workflow and b"current_job" not in source:
         return []
-    tree = ast.parse(source)
-    origins = ModuleSource("", None, tree).origins
+    tree, origins = _parse(source)
     entry = tree if function is None else find_function(tree.body, function)
     bodies = [] if entry is None else _list_bodies(tree, entry)
     if not is_workflow and not any(_suspends(node, origins) for body in bodies for node in body):
@@ -43,6 +43,13 @@ def describe_clock_reads(source: bytes, function: str | None, *, is_workflow: bo
         "never end; use blixard.current_job().now() instead"
         for clock in clocks
     ]
+
+
+@functools.lru_cache(1)
+def _parse(source: bytes) -> tuple[ast.Module, dict[str, str]]:
+    """Return a module's tree and the origins of its imports. Its functions are usually checked in a row."""
+    tree = ast.parse(source)
+    return tree, ModuleSource("", None, tree).origins
 
 
 def _list_bodies(tree: ast.Module, entry: ast.Module | FunctionNode) -> list[list[ast.AST]]:

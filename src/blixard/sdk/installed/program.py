@@ -122,11 +122,11 @@ class _Program:
         with _open_loop() as loop:
             with state.importing(loop):
                 app = _load_installed(reference)
-            warm_up(app)
             if hazard := state.find_hazard():
                 send_packet(self._channel, TEMPLATE_TAG + hazard.encode(errors="replace"))
                 self._run_app(app, loop)
                 return
+        warm_up(app)
         template = Template(self._channel, state)
         template.serve()
         with _open_loop() as loop:

@@ -12,14 +12,18 @@ from blixard.job.naming import undecorate
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.app import App
 from blixard.sdk.replay.journal import JournalCommand, Observation
+from blixard.sdk.replay.open_files import ignore_open_files
+from blixard.sdk.submitting.differences import describe_unsafe_clocks
 
-_MODULES = ("blixard.sdk.replay.run", "blixard.execution.bundling.clock_reads")
+_MODULES = ("blixard.sdk.replay.run", "blixard.domain.values.typed_calls")
 _DECODED = (WorkflowState, JournalPage, JournalCommand, Observation, ChildEnds, JobResult, FailedChild)
 
 
 def warm_up(app: App) -> None:
+    ignore_open_files()  # A template has only log files, whose handlers flush each record.
     for declared in app.functions.values():
         find_version(undecorate(declared))
+        describe_unsafe_clocks(declared.template.function, is_workflow=declared.template.options.workflow)
     for module in _MODULES:
         importlib.import_module(module)
     for kind in _DECODED:

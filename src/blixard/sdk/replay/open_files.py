@@ -10,6 +10,12 @@ import stat
 
 _BUFFERED_FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)))
 """The classes that ``open`` returns, by identity, because hashing an arbitrary class may fail."""
+_unbuffered: set[tuple[int, int]] = set()
+
+
+def ignore_open_files() -> None:
+    """Declare that the files that are open now never need flushing, in this process or its forks."""
+    _unbuffered.update(_list_files() or ())
 
 
 class OpenFiles:
@@ -20,7 +26,7 @@ class OpenFiles:
 
     def __init__(self, *, owns_process: bool) -> None:
         self._owns_process = owns_process
-        self._ignored = set() if owns_process else _list_files() or set()
+        self._ignored = _unbuffered if owns_process else _list_files() or set()
 
     def flush(self) -> None:
         files = _list_files()

@@ -54,6 +54,8 @@ UNWIND_SECONDS = 1.0
 """Time for a job that must stop immediately to handle its cancellation."""
 FORCED_EXIT_SECONDS = 1.0
 """Time for the lifespan to exit while such a job is still running. It is short, because the job has no lease."""
+TEMPLATE_SECONDS = 10.0
+"""Time for a template to kill a fork. It runs the app's fork and signal handlers, which may block."""
 MAX_PACKETS = 1_000
 """Packets read at a time. The socket holds fewer, so this includes the output of every journaled result."""
 PIPE_BYTES = 1 << 16
@@ -252,6 +254,12 @@ class AppProcess:
         self.is_retiring, self.problem = True, self.problem or problem
         with contextlib.suppress(OSError):  # The supervisor has already exited.
             self._control.send(KILL)
+        if self.template is not None:
+            self._loop.call_later(TEMPLATE_SECONDS, self._kill_stuck_template)
+
+    def _kill_stuck_template(self) -> None:
+        if self.template is not None and not self.exited.is_set():
+            self.template.kill("was killed because it did not respond")
 
     def _read_control(self) -> None:
         if data := receive_after_reset(lambda: self._control.recv(65536)):

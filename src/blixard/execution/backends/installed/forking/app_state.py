@@ -63,6 +63,12 @@ class AppState:
 
     def find_hazard(self) -> str | None:
         """Describe a side effect of the import that a fork would lose or share. Return None if there is none."""
+        try:
+            return self._find_hazard()
+        except Exception as error:  # noqa: BLE001 -- it inspects arbitrary objects, and a new process always works
+            return f"created something that cannot be checked ({error!r})"
+
+    def _find_hazard(self) -> str | None:
         exporters = _list_exporters()
         hazard = self._find_open_file() or self._check.find_state_hazard(
             trust_native_code=True, restarted=exporters, generators=self._instances.list_handled()

@@ -61,10 +61,11 @@ class ImportRecord:
             return f"created a temporary file or directory ({path})"
         return f"generated a random ID or key ({self._drawn_at})" if self._drawn_at else None
 
-    def is_outdated(self) -> bool:
-        """Return whether a file that the import read has changed, or one that it wrote was rotated or deleted."""
-        has_changed = any(_read_version(path) != version for path, version in self._read.items())
-        return has_changed or any(_read_inode(path) != inode for path, inode in self._written.items() if inode)
+    def find_changed_file(self) -> str | None:
+        """Return a file that the import read and that has changed, or that it wrote and that was rotated or deleted."""
+        changed = (path for path, version in self._read.items() if _read_version(path) != version)
+        replaced = (path for path, inode in self._written.items() if inode and _read_inode(path) != inode)
+        return next(changed, None) or next(replaced, None)
 
     def _record_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "exec":

@@ -33,9 +33,11 @@ class Template:
         self._controls: dict[int, int] = {}
         """The control socket of each fork, by PID."""
         self._has_forked = False
+        self._changed_file: str | None = None
         self._inherited = list_descriptors()
         self._signals, self._wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._app_handler = signal.signal(signal.SIGCHLD, lambda *_: None)
+        self._app_mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
         signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
         self._poller = select.poll()
         self._poller.register(channel, select.POLLIN)
@@ -72,8 +74,7 @@ class Template:
         packet, descriptors = self._reader.receive() or (STOP, [])
         if packet == STOP:
             os._exit(0)  # The app's exit handlers run in the forks.
-        # The first request is always served, so that a file that keeps changing cannot stall all workflows.
-        if packet != FORK or (self._has_forked and self._state.record.is_outdated()):
+        if packet != FORK or self._is_outdated():
             close_all(descriptors)
             return False
         control, channel, output = descriptors
@@ -93,6 +94,14 @@ class Template:
         close_all([channel, output])
         return False
 
+    def _is_outdated(self) -> bool:
+        # The first request is always served, so that a file that keeps changing cannot stall all workflows.
+        if self._has_forked and self._changed_file is None:
+            self._changed_file = self._state.record.find_changed_file()
+            if self._changed_file is not None:
+                os.write(2, os.fsencode(f"{self._changed_file} changed; importing the app again for workflows\n"))
+        return self._changed_file is not None
+
     def _list_export_connections(self, request: list[int]) -> set[int]:
         """Return the sockets opened since the import. Only an exporter's thread can have done that."""
         if threading.active_count() == 1:
@@ -108,6 +117,7 @@ class Template:
         become_subreaper()  # The template then adopts only the processes of forks that have exited.
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, self._app_handler or signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._app_mask)
         os.dup2(channel, self._channel.fileno(), inheritable=False)
         os.dup2(output, 1)
         os.dup2(output, 2)

@@ -18,9 +18,9 @@ from blixard.protocol.jobs import JobFilter, SubmitRequest
 from blixard.protocol.limits import FunctionName
 from blixard.protocol.schedules import PutScheduleRequest
 from blixard.sdk.installed.outbox import decode_request
-from tests.conformance.services.conftest import clock  # noqa: F401
+from tests.conformance.services.conftest import clock  # noqa: F401 -- a fixture
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, failed, make_spec, submit
-from tests.conformance.services.workflows.conftest import plane, rig  # noqa: F401
+from tests.conformance.services.workflows.conftest import plane, rig  # noqa: F401 -- fixtures
 from tests.conformance.services.workflows.jobs import echo
 from tests.counterparts.celery_rig import open_celery_project, open_native_project
 from tests.support.bulk import run_bulk

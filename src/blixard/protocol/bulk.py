@@ -51,8 +51,8 @@ class SkipReason(enum.StrEnum):
 
 
 _SKIP_TEXTS: dict[str, str] = {
-    SkipReason.REPLACED: "replaced by a newer submission (to retry: --state cancelled --error Replaced)",
-    SkipReason.REVOKED: "revoked or expired in Celery (to retry: --error TaskRevokedError)",
+    SkipReason.REPLACED: "replaced by a newer submission (to select those, add --error Replaced to blixard retry)",
+    SkipReason.REVOKED: "revoked or expired in Celery (to select those, add --error TaskRevokedError to blixard retry)",
     SkipReason.WORKFLOW_CHILD: "submitted by a workflow (retry the workflow, or the job by its id)",
     SkipReason.DEPENDENCY: "excluded by the outcome of a dependency (to retry both: blixard retry --pipeline ID)",
     SkipReason.CLEANUP: "submitted by a workflow with cleanup=True (to cancel: blixard cancel ID)",

@@ -176,6 +176,7 @@ class World:
             with self.operation():
                 await rescuer.run_once()
             self.clock.advance(config.interval)
+        await self.maintain()
 
     def back_up(self):
         self.database.back_up()

@@ -77,7 +77,7 @@ class BulkSelector:
         if request.spread is not None:
             warnings += [
                 f"{subject} {name!r} is paused, but the period starts now, so the jobs that are due when it resumes "
-                "start together; resume it first, or set a rate with `blixard queue set QUEUE --rate`"
+                "start together; resume it now, or set a rate: blixard queue set QUEUE --rate 5/s"
                 for subject, name, _ in await self._stored.function_pauses.find_for_jobs(namespace, ids)
             ]
         children = [job_id for job_id, reason in selection.skipped.items() if reason is SkipReason.WORKFLOW_CHILD]

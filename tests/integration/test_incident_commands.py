@@ -1,0 +1,65 @@
+"""Pauses and retries by filter from the command line, with a real server and worker."""
+
+import json
+
+import pytest
+
+from tests.integration.serve_rig import running
+from tests.support.shell import run
+
+CODE = """
+import blixard
+
+app = blixard.App("shop")
+
+@app.job(name="billing.charge")
+def charge():
+    return 1
+
+@app.job(retries=0)
+def order():
+    blixard.current_job().submit(charge)
+    raise ValueError
+"""
+
+
+@pytest.fixture(scope="module")
+def blixard(tmp_path_factory):
+    home = tmp_path_factory.mktemp("incident")
+    (home / "work.py").write_text(CODE)
+
+    def call(command, code=0):
+        done = run(home, *command.split())
+        assert done.returncode == code, done.stderr
+        return done
+
+    with running(home / "data", worker=True):
+        yield call
+
+
+def test_a_pause_holds_a_child_that_its_parent_keeps(blixard):
+    for name in ("billing.charge", "urgent"):
+        blixard(f"submit --delay 1h --name {name} work.py:charge")
+    assert "does not hold its jobs named urgent" in blixard("function pause billing.charge").stderr
+    blixard("run --id order --name shop.order work.py:order", code=1)
+    child = json.loads(blixard("why last --json").stdout)
+    assert child["reasons"][0]["code"] == "function_paused"
+    blixard("function resume billing.charge")
+    blixard(f"wait {child['id']}")
+    assert "blixard prune order --children" in blixard(f"prune {child['id']}", code=1).stderr
+
+
+@pytest.mark.parametrize(
+    "flag", ["--new-code", *(pytest.param(f, marks=pytest.mark.release) for f in ("--pipeline", "-y"))]
+)
+def test_a_gradual_undo_skips_replaced_jobs(blixard, flag):
+    name = flag.strip("-")
+    blixard(f"queue pause {name}")
+    for _ in range(2):
+        blixard(f"submit --queue {name} --unique {name} --unique-policy replace work.py:charge")
+    blixard(f"cancel --queue {name}")
+    notes = blixard(f"retry --queue {name} --state cancelled --spread 20d {flag}").stderr
+    assert "skipped 1 job replaced" in notes
+    assert "is paused, but the period starts now" in notes
+    assert "not due yet" in blixard("why last").stdout
+    assert "would change 1 job:" in blixard(f"cancel --queue {name} --dry-run").stdout

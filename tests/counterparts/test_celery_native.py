@@ -88,6 +88,18 @@ def test_slots(shared):
     assert {worker.offer.slots for worker in shared.client.workers() if worker.name == "own@shop"} == {2}
 
 
+def test_default_lease(shared):
+    def choose(option, seconds, is_explicit):
+        registered = f"SimpleNamespace(lease_seconds={seconds}, is_lease_explicit={is_explicit})"
+        function = "kombu.utils.symbol_by_name('blixard.celery.native.session:choose_lease')"
+        return shared.evaluate(f"{function}({option}, {registered})")
+
+    assert choose(None, 10, is_explicit=False) == 90
+    assert choose(None, 10, is_explicit=True) == 10
+    assert choose(None, 15, is_explicit=False) == 15, "an older server does not say that it is set"
+    assert choose(30, 15, is_explicit=True) == 30
+
+
 def start_subprocesses(project, name, options=""):
     """Return a task and its processes: a shell, the shell's child, and a daemon whose parent has exited."""
     script = f"(setsid sleep 600 & echo $! >> {name}); env -i sleep 600 & echo $! $$ >> {name}; wait"

@@ -214,6 +214,7 @@ def test_no_key_is_without_a_test_of_its_effect() -> None:
 def test_the_services_are_told_leases_maintenance_and_retention(config: ControlPlaneConfig, tmp_path: Path) -> None:
     assert config.data_dir == tmp_path / "data"
     assert config.lease_seconds == REACHED["leases.duration"]
+    assert config.is_lease_explicit
     assert config.maintenance.interval == REACHED["maintenance.interval"]
     assert config.maintenance.prune_interval == REACHED["maintenance.prune_interval"]
     assert config.pruner.step == config.promoter.step == REACHED["maintenance.batch"]

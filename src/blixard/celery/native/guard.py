@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any  # Celery has no type annotations.
 
+from billiard.einfo import ExceptionInfo
+from celery.exceptions import TaskRevokedError
 from celery.utils.log import worker_logger
 
 from blixard.celery.native.registry import WORKERS
 from blixard.errors import Unavailable
 
 if TYPE_CHECKING:
+    from celery.concurrency.base import BasePool
     from celery.worker.consumer import Consumer
 
 MAX_ERROR_LENGTH = 1000
@@ -45,3 +49,30 @@ def guard_deferred_calls(consumer: Consumer) -> None:
         return original(guard_message("a deferred command")(function), *args, **kwargs)
 
     consumer.call_soon = call_soon
+
+
+def report_pool_errors(pool: BasePool) -> None:
+    """Make a pool of threads or greenlets report errors outside a task's body. Otherwise, its job would never end."""
+    original = pool.on_apply
+
+    def on_apply(target: Callable[..., object], *args: object, **options: Any) -> object:
+        on_error = options.get("error_callback")
+        on_accept = options.get("accept_callback")
+        if on_error and on_accept:
+            target = functools.partial(_call_reporting, target, on_error)
+            options["accept_callback"] = functools.partial(_call_reporting, on_accept, on_error)
+        return original(target, *args, **options)
+
+    pool.on_apply = on_apply
+
+
+def _call_reporting(
+    function: Callable[..., object], on_error: Callable[[ExceptionInfo], object], /, *args: object, **kwargs: object
+) -> object:
+    try:
+        return function(*args, **kwargs)
+    except TaskRevokedError:  # The request was skipped.
+        raise
+    except Exception:
+        on_error(ExceptionInfo())
+        raise

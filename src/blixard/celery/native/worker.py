@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 
 from celery import Task, concurrency, signals
 from celery.backends.rpc import RPCBackend
-from celery.concurrency import solo
+from celery.concurrency import solo, thread
 from celery.concurrency.base import BasePool
 from celery.concurrency.prefork import TaskPool
 from celery.exceptions import InvalidTaskError, Reject, TaskRevokedError
@@ -37,7 +37,7 @@ from blixard.celery.native.delivery import (
     make_failed,
     make_requeued,
 )
-from blixard.celery.native.guard import guard_deferred_calls, guard_message
+from blixard.celery.native.guard import guard_deferred_calls, guard_message, report_pool_errors
 from blixard.celery.native.inbox import Inbox
 from blixard.celery.native.pool_process import LogPipe
 from blixard.celery.native.registry import WORKERS
@@ -170,6 +170,8 @@ class NativeWorker:
             self._monitor.start()
             if self.is_prefork:
                 descendants.extend_pool(self.controller.pool)
+            elif self.is_green or isinstance(self.controller.pool, thread.TaskPool):
+                report_pool_errors(self.controller.pool)
             if self.is_green:
                 threading.Thread(target=self._drain_pool_inbox, name="blixard pool", daemon=True).start()
             self._services = self.client.start(self._run_services)

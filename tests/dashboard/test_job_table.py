@@ -44,7 +44,7 @@ async def test_rows_show_the_call_and_the_schedule(api: Api) -> None:
     assert "All 3 Waiting 3 Running 0 Completed 0 Failed 0 Cancelled 0" in text
     assert "All 3 that match" in text
     assert "All 1 that match" in await show(api, "jobs?filter=queue:mail")
-    assert "All that match" in await show(api, "jobs?filter=name:refund")  # no counter knows
+    assert "All 1 that match" in await show(api, "jobs?filter=name:refund")
     assert "checked" in (await api.client.get(f"{UI}jobs?ticked=1")).text
 
 

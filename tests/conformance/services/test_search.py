@@ -184,3 +184,17 @@ async def test_a_search_reads_one_row_per_statement(plane, monkeypatch):
     monkeypatch.setattr(plane.database, "read", count_rows)
     page = await plane.queries.list_id_page(NAMESPACE, JobFilter(contains="needle"), limit=9, cursor=None)
     assert (len(page.ids), sizes) == (5, {1})
+
+
+async def test_a_search_takes_larger_steps_while_it_waits_for_its_turn(plane, clock, monkeypatch):
+    monkeypatch.setattr(job_queries, "SEARCH_STEP", 2)
+    await submit(plane, 20)
+    read = plane.database.read
+
+    async def read_slowly(*args):
+        clock.advance(0.1)
+        return await read(*args)
+
+    monkeypatch.setattr(plane.database, "read", read_slowly)
+    page = await plane.queries.jobs(NAMESPACE, JobFilter(contains="needle"))
+    assert (page.search.checked, page.cursor) == (20, None)

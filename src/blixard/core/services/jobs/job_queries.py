@@ -61,6 +61,10 @@ MAX_SIGNAL_NAMES = 5
 SEARCH_STEP = 250
 """Number of jobs that one statement of a search checks."""
 MAX_SEARCH_STEPS = 200
+BUSY_SECONDS = 0.02
+"""Listing the jobs of a step takes this long only if the search waits for its turn on a busy server."""
+BUSY_STEPS = 10
+"""Number of steps that the search then takes at once, since waiting would otherwise use up its time."""
 SEARCH_SECONDS = 0.4
 """Time after which a page of a search starts no further step."""
 T = TypeVar("T")
@@ -208,9 +212,16 @@ class JobQueryService:
         found: list[str] = []
         counts: Counter[str] = Counter()
         cursor = None
-        for _ in range(MAX_SEARCH_STEPS):
+        remaining = MAX_SEARCH_STEPS
+        steps = 1
+        while steps:
             started = self._clock.monotonic()
-            listed, cursor = await self.lister.read(selection, index, start, limit=SEARCH_STEP, max_scanned=MAX_SCANNED)
+            listed, cursor = await self.lister.read(
+                selection, index, start, limit=steps * SEARCH_STEP, max_scanned=MAX_SCANNED
+            )
+            remaining -= steps
+            is_busy = self._clock.monotonic() - started > BUSY_SECONDS
+            steps = min(BUSY_STEPS if is_busy else 1, remaining)
             ids = [job.id for job in listed]
             verdicts = await self._listings.search(namespace, ids, text=where.contains, actor=where.actor)
             matches = sorted(position for position, verdict in verdicts.items() if verdict == "match")

@@ -13,11 +13,12 @@ async def show_all(request: PageRequest) -> Response:
     functions = await request.call(routes.FUNCTIONS)
     if not request.can(routes.WORKLOAD):
         return request.render("functions.html", functions=functions, workload=None, may_change=False)
+    workload = await request.call(routes.WORKLOAD, query=WorkloadQuery(range=parse_range(request)))
     paused = await request.call(routes.PAUSED_FUNCTIONS)
     return request.render(
         "functions.html",
         functions=functions,
-        workload=await request.call(routes.WORKLOAD, query=WorkloadQuery(range=parse_range(request))),
+        workload=workload,
         ranges=RANGES,
         paused=paused,
         held=(await request.read_backlog()).count_held() if paused else {},

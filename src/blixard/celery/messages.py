@@ -26,6 +26,7 @@ from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_NAME_LENGTH, MAX_RETRIES, MIB
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.spec_text import CALL_HEADER, MAX_DECLARED_CALL
+from blixard.domain.text.spellings import make_printable
 from blixard.errors import LimitExceeded
 from blixard.protocol.jobs import JobDetail
 
@@ -104,7 +105,7 @@ def describe_task(headers: dict[str, Any]) -> str:
     text = f"{_make_name(headers['task'])}({', '.join(parts)})"
     if headers.get("shadow"):
         text += f" as {headers['shadow']}"
-    return _make_printable(text)[:MAX_DECLARED_CALL]
+    return make_printable(text)[:MAX_DECLARED_CALL]
 
 
 def encode_argument(value: object) -> msgspec.Raw:
@@ -154,11 +155,7 @@ def _convert_eta(app: Celery, eta: str | None) -> int | None:
 
 
 def _make_name(task: str) -> str:
-    return _make_printable(task)[:MAX_NAME_LENGTH]
-
-
-def _make_printable(text: str) -> str:
-    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+    return make_printable(task)[:MAX_NAME_LENGTH]
 
 
 def _hash(data: bytes) -> str:

@@ -27,6 +27,7 @@ from blixard.domain.step import (
 from blixard.errors import InvalidRequest, JobCancelled, StepChanged
 from blixard.job.calls import JobCallSender, warn
 from blixard.job.fingerprints import Fingerprint, ObjectDigests, find_owner
+from blixard.job.nested_calls import SUMMARY_DIGEST, NestedCalls
 from blixard.job.step_errors import dump_error, load_error
 
 Ask = Callable[[str, object], Awaitable[Any]]
@@ -50,7 +51,7 @@ class StepRecords:
         self._calls = calls
         self._objects = ObjectDigests(salt)
         self._owners = ObjectDigests(salt)
-        self._ambiguous: set[str] = set()
+        self.ambiguous: set[str] = set()
         """The names of the steps whose owners and argument objects have pointed to different records."""
         self._queues: dict[Hashable, list[int]] = {}
         """A heap of positions for each key under which records are looked up."""
@@ -68,7 +69,7 @@ class StepRecords:
         """The lowest position that this attempt has not used."""
         self._borrowed: dict[str, set[str | None]] = {}
         """By name, the digests of the records that calls with other arguments have used."""
-        self._is_positional = False
+        self.is_positional = False
         self._unfinished: dict[int, StepRecord] = {}
         """The calls of this attempt that have not ended."""
         self._reserved: list[StepRecord] = []
@@ -83,6 +84,7 @@ class StepRecords:
             self._enqueue(_exact_key(record), record)
             if record.owner_digest is not None:
                 self._enqueue(_owner_key(record), record)
+                self._enqueue((_call_key(record), record.owner_digest), record)
             if record.object_digest.startswith(_CONCURRENT):
                 self._concurrent.add(_call_key(record))
 
@@ -95,7 +97,7 @@ class StepRecords:
                 if len(page) < RECORDS_PER_PAGE:
                     break
         except InvalidRequest:  # Servers before 0.4 and fake jobs store neither arguments nor errors.
-            self._is_positional = True
+            self.is_positional = True
         return records
 
     def _enqueue(self, key: Hashable, record: StepRecord) -> None:
@@ -135,8 +137,32 @@ class StepRecords:
             return record
 
     def _advance(self) -> None:
-        while self._next in self._used:
+        while self._next in self._used or self._is_summary(self._next):
             self._next += 1
+
+    def _is_summary(self, position: int) -> bool:
+        return position in self._records and self._records[position].digest == SUMMARY_DIGEST
+
+    def track_nested(self, record: StepRecord) -> NestedCalls:
+        return NestedCalls(self, record.position)
+
+    def list_summaries(self, name: str) -> list[StepRecord]:
+        """Return the summaries of nested calls that earlier attempts have stored under this name."""
+        return [self._records[position] for position in self._queues.get((StepKind.STEP, name, SUMMARY_DIGEST), ())]
+
+    def allocate(self) -> int:
+        """Return a position that has no record, and keep it from this attempt's calls."""
+        with self._lock:
+            position = self._next
+            while position in self._used or position in self._records:
+                position += 1
+            self.mark_used([position])
+            return position
+
+    def mark_used(self, positions: list[int]) -> None:
+        with self._lock:
+            self._used.update(positions)
+            self._advance()
 
     def finish(self, record: StepRecord) -> None:
         with self._lock:
@@ -168,10 +194,10 @@ class StepRecords:
         """Return the first record that an earlier attempt has stored and this one has neither used nor skipped."""
         with self._lock:
             unused = [self._records[position] for position in sorted(self._records.keys() - self._used)]
-        return next((record for record in unused if record.state != "new"), None)
+        return next((record for record in unused if record.state != "new" and record.digest != SUMMARY_DIGEST), None)
 
     def _digest(self, arguments: object) -> tuple[str | None, str | None]:
-        if arguments is None or self._is_positional:
+        if arguments is None or self.is_positional:
             return None, None
         fingerprint = Fingerprint((self._salt, arguments))
         if self._is_journaled or not fingerprint.objects:
@@ -218,16 +244,10 @@ class StepRecords:
         by_arguments = self._find(_exact_key(call))
         if by_arguments is not None and by_arguments.owner_digest is None:  # An earlier release stored it.
             return None
+        if by_arguments is not None and self._find((_call_key(call), call.owner_digest)) is not None:
+            self.ambiguous.add(call.name)
         oldest = self._find(_call_key(call))
-        if oldest is None or oldest.owner_digest != call.owner_digest:
-            return None
-        if by_arguments is not None and call.name not in self._ambiguous:
-            self._ambiguous.add(call.name)
-            warn(
-                f"step {call.name!r} pairs its objects differently than in an earlier attempt, and gets the results "
-                "in their original order; pass a plain argument, such as an ID, that identifies each call"
-            )
-        return oldest
+        return oldest if oldest is not None and oldest.owner_digest == call.owner_digest else None
 
     def _match_changed(self, call: StepRecord) -> StepRecord:
         if call.digest in self._borrowed.get(call.name, ()):
@@ -289,7 +309,7 @@ class StepRecords:
                 warn(f"step {record.name!r} runs again, because its error cannot be loaded: {error}")
         if (short := self.find_short_result(record)) is not None:
             return bytes(short.value)
-        if record.state == "stored" or self._is_positional:
+        if record.state == "stored" or self.is_positional:
             reply = await ask("step", FindStep(record.position, record.name))
             return msgspec.json.encode(reply.get("value")) if reply["is_over"] else None
         return None

@@ -33,6 +33,7 @@ from blixard.job.calls import JobCallSender, run_blocking
 from blixard.job.long_runs import OLD_MAX_STEP_BYTES, OLD_MAX_STEPS, HistoryReporter
 
 if TYPE_CHECKING:
+    from blixard.job.nested_calls import NestedCalls
     from blixard.job.step_records import Ask, StepRecords
 
 StepBody = Callable[[], Awaitable[bytes | Exception]]
@@ -41,6 +42,8 @@ SUBMIT = "submit"
 NOW_STEP = "now()"
 _RUNNING: ContextVar[Steps | None] = ContextVar("running_steps", default=None)
 """The owner of the step that this context is running."""
+_NESTED: ContextVar[NestedCalls] = ContextVar("nested_calls")
+"""The calls of that step."""
 
 
 class JobSuspended(BaseException):
@@ -122,11 +125,22 @@ class Steps:
     def _match(
         self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = (), function: object = None
     ) -> StepRecord:
+        is_nested = self.is_inside_step and not self._records.is_positional
+        if is_nested:
+            _NESTED.get().prepare()
         try:
             record = self._records.match(kind, name, arguments, names, function)
         except StepChanged:
             self.on_mismatch()
             raise
+        if is_nested:
+            _NESTED.get().add(record)
+        if name in self._records.ambiguous:
+            text = (
+                f"step {name!r} pairs its objects differently than in an earlier attempt, so its calls may get each "
+                "other's results; pass a plain argument, such as an ID, that identifies each call"
+            )
+            self.reporter.warn(WarningTopic.AMBIGUOUS_STEPS, text)
         self.on_match(record)
         if record.position >= OLD_MAX_STEPS:
             self.reporter.exclude_old_workers()
@@ -139,7 +153,7 @@ class Steps:
         ask = self.calls.ask_async if is_async else self._ask_blocking
         record = self._match(StepKind.STEP, name, arguments, function=function)
         with self._track_call(record):
-            stored = await self._records.load(record, ask)
+            stored = await self._load(record, ask)
             return await self._execute(record, body, ask) if stored is None else stored
 
     @contextlib.contextmanager
@@ -154,13 +168,24 @@ class Steps:
             raise
         self._records.finish(record)
 
+    async def _load(self, record: StepRecord, ask: Ask) -> bytes | Exception | None:
+        """Return a step's stored outcome, or None if it must run."""
+        stored = await self._records.load(record, ask)
+        if stored is not None:
+            await self._records.track_nested(record).skip_earlier(self._ask_blocking)
+        return stored
+
     async def _execute(self, record: StepRecord, body: StepBody, ask: Ask) -> bytes | Exception:
         started_at = read_clock()
+        nested = self._records.track_nested(record)
+        nested_token = _NESTED.set(nested)
         token = _RUNNING.set(self)
         try:
             outcome = await body()
         finally:
             _RUNNING.reset(token)
+            _NESTED.reset(nested_token)
+        await nested.store(started_at, ask)
         if isinstance(outcome, Exception):
             await self._records.store_error(record, outcome, ask)
             return outcome

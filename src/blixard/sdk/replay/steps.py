@@ -189,7 +189,7 @@ class WorkflowSteps(Steps):
         has_failed = self._journal.find_position(f"failed {key}") is not None
         if has_failed and record.state == "retried":
             record = msgspec.structs.replace(record, state="failed")
-        outcome = await self._records.load(record, self._ask_blocking)
+        outcome = await self._load(record, self._ask_blocking)
         run = partial(self._run_body, record, body)
         if is_async:
             outcome = await self._await_turn(Wait(key, action, key), outcome, run)

@@ -1,6 +1,7 @@
 """Each step gets its own result, with its type or with a warning."""
 
 import asyncio
+import contextlib
 import datetime as dt
 import types
 from decimal import Decimal
@@ -87,6 +88,37 @@ async def test_methods_get_their_own_results(rig, first, second, expected, has_o
     sleeping = await rig.run(body, workflow=False)
     assert value_of(await rig.advance(sleeping.id, 2)) == expected.split()
     assert calls == first.split()
+    is_ambiguous = second in {"a2 b1", "a2 b3 c1", "2a 1b"}
+    assert ["each other's results" in text for text in (await rig.detail(sleeping.id)).warnings] == [
+        True
+    ] * is_ambiguous
+
+
+@pytest.mark.parametrize("workflow", [False, True])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_calls_inside_a_step_are_not_replayed_outside(rig, workflow, fails):
+    def outer():
+        job().step("inner", job().sleep, 10)
+        if fails:
+            raise KeyError
+
+    def body():
+        with contextlib.suppress(KeyError):
+            job().step("outer", outer)
+        job().sleep(10)
+        job().sleep(10)
+        return job().step("last", echo, "done")
+
+    sleeping = await rig.run(body, workflow=workflow)
+    assert [(await rig.advance(sleeping.id, 11)).state for _ in range(3)] == ["pending", "pending", "completed"]
+
+
+@pytest.mark.parametrize("workflow", [False, True])
+async def test_a_retry_waits_again_inside_a_step(rig, workflow):
+    waiting = await rig.run(lambda: job().step("ask", job().wait_for, "approve", 10), workflow=workflow)
+    for _ in range(2):
+        assert (await rig.advance(waiting.id, 11)).error.type == "WaitTimedOut"
+        assert (await rig.retry(waiting.id)).state == "pending"
 
 
 @pytest.mark.parametrize("is_async", [False, True])

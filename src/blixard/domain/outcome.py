@@ -39,6 +39,8 @@ EXIT_CODE = "ExitCode"
 """Error type for a process that exited with a nonzero code."""
 GRANT_REFUSALS = ("GrantRefused", "GrantMissing")
 """Error types for a job whose granted paths a worker cannot provide. Another host may have them."""
+DOWNLOAD_FAILED = "DownloadFailed"
+"""Error type for a job that a worker requeued, because its files did not arrive or did not fit on the disk."""
 KEY_MISSING_ERROR = "KeyMissing"
 """Error type for a job that was postponed, because the server lacks the encryption key of its secrets."""
 FILES_NOT_WRITTEN = "FilesNotWritten"

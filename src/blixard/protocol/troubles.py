@@ -32,6 +32,7 @@ JOB_WARNING = "job_warns"
 WORKER_UNHEALTHY = "worker_unhealthy"
 OBJECT_STORE_SILENT = "object_store_silent"
 UPLOAD_STUCK = "upload_stuck"
+DOWNLOAD_STUCK = "download_stuck"
 WRONG_STORE = "wrong_store"
 TWO_STORES = "two_stores"
 BLOBS_NOT_OWNED = "blobs_not_owned"
@@ -63,6 +64,7 @@ FAILURES = (
     WORKER_UNHEALTHY,
     OBJECT_STORE_SILENT,
     UPLOAD_STUCK,
+    DOWNLOAD_STUCK,
     *BLOB_GUARD_CODES,
     WRONG_STORE,
     TWO_STORES,

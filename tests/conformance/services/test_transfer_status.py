@@ -1,15 +1,16 @@
-"""What ``why`` and the alerts say about uploads and the object store."""
+"""What ``why`` and the alerts say about transfers and the object store."""
 
 from unittest.mock import AsyncMock
 
 import msgspec
 
-from blixard.core.services.transfer_status import MAX_STUCK_SHOWN, REPORT_VALID_SECONDS
+from blixard.core.services.maintenance.promoter import Promoter
+from blixard.core.services.transfer_status import DOWNLOAD_ALERT_SECONDS, MAX_STUCK_SHOWN, REPORT_VALID_SECONDS
 from blixard.domain.job_io.job_warning import WARN_CALL, JobWarning, WarningTopic
-from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.domain.outcome import DOWNLOAD_FAILED, AttemptError, Outcome, OutcomeKind
 from blixard.errors import StoreUnavailable
 from blixard.protocol.workers import JobCallRequest
-from tests.conformance.services.worker import NAMESPACE, submit
+from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, submit
 
 
 async def report(worker, ref, topic):
@@ -58,3 +59,26 @@ async def test_a_silent_object_store_is_named(plane, worker):
     assert await get_codes(plane, ref) == (["object_store_silent"], ["object_store_silent"])
     await worker.start(ref)
     assert await get_codes(plane, ref) == ([], ["object_store_silent"])
+
+
+async def test_a_stuck_download_is_named_and_moves(plane, worker, clock):
+    other = ScriptedWorker(plane, "session_b", OFFER)
+    await other.register()
+    await submit(plane)
+    ref = await worker.claim_one()
+    await report(worker, ref, WarningTopic.DOWNLOAD)
+    assert await get_codes(plane, ref) == (["downloading"], [])
+    await report(worker, ref, WarningTopic.STUCK_DOWNLOAD)
+    error = AttemptError(type=DOWNLOAD_FAILED, message="no response", retry_after=2)
+    await worker.finish(ref, Outcome(kind=OutcomeKind.RELEASED, error=error))
+    reasons, alerts = await get_codes(plane, ref)
+    assert (reasons[0], alerts) == ("download_stuck", ["download_stuck"])
+
+    clock.advance(30)
+    await plane.maintenance.find(Promoter).run_once()
+    assert await worker.claim() == []
+    assert await get_codes(plane, await other.claim_one()) == ([], ["download_stuck"])
+    job = await plane.queries.job(NAMESPACE, ref.job_id)
+    assert (job.failures, job.lost, job.warnings) == (0, 0, [])
+    clock.advance(DOWNLOAD_ALERT_SECONDS)
+    assert await plane.alerts.find(NAMESPACE) == []

@@ -15,6 +15,8 @@ MESSAGE_PREFIX = "blixard: "
 """Prefix of the messages that Blixard itself writes to a job's stderr."""
 WARM_EXIT = "warm process is exiting"
 """Begins the message about a replaced warm process, which a map looks for in the logs of its first jobs."""
+INPUTS_EVICTED = "inputs were evicted from the worker's cache"
+"""Begins another such message."""
 
 
 class LogRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
@@ -20,16 +19,15 @@ from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_CALL_BYTES, MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
 from blixard.domain.spec import JobSpec
-from blixard.errors import BlixardError, InternalError, StoreFull, is_disk_full
+from blixard.errors import BlixardError, InternalError, StoreFull
 from blixard.execution.backends.contract import Execution, ExecutionBackend, OutputStream, StopReason
 from blixard.execution.backends.network.package_index import allow_pip
 from blixard.execution.backends.outcomes import not_started_outcome
 from blixard.execution.worker import outcomes
 from blixard.execution.worker.artifacts import ArtifactShipper, unreadable_output_error
 from blixard.execution.worker.bound_results import bind_results, measure_arguments
-from blixard.execution.worker.gateways.backoff import Backoff
+from blixard.execution.worker.downloads import AttemptDownloads, EvictionNotices
 from blixard.execution.worker.gateways.gateway import WorkerGateway
-from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.execution.worker.gateways.uploads import AttemptUploads
 from blixard.execution.worker.held import AttemptPhase, HeldAttempt
 from blixard.execution.worker.local_files import LocalFiles
@@ -39,9 +37,6 @@ from blixard.execution.worker.standard_input import open_input
 if TYPE_CHECKING:
     from blixard.execution.worker.job_images import JobImages
 
-DISK_FULL_DELAY = 5.0
-"""Delay before requeueing a job whose blobs do not fit on disk. Without it, the worker would churn through the queue.
-"""
 WAITING_FOR_SPACE = (
     f"{MESSAGE_PREFIX}warning: the store's disk is full, so this job is waiting to save its result or files; "
     "free up disk space, or cancel the job to discard them\n"
@@ -75,6 +70,7 @@ class AttemptRunner:
         self,
         gateway: WorkerGateway,
         session: str,
+        worker: str,
         files: LocalFiles,
         get_images: Callable[[], JobImages],
         logs: LogShipper,
@@ -82,6 +78,8 @@ class AttemptRunner:
         clock: Clock,
     ) -> None:
         self._session = session
+        self._worker = worker
+        self._evictions = EvictionNotices(files, clock)
         self._artifacts = artifacts
         self._gateway = gateway
         self._files = files
@@ -120,19 +118,15 @@ class AttemptRunner:
             return False
 
     async def execute(self, held: HeldAttempt) -> Outcome:
-        """Fetch the job's blobs and run it. Retries while the store is unreachable, until interrupted."""
+        """Fetch the job's blobs and run it. Requeues the job if their download is stuck."""
         if held.stop_reason is not None:  # interrupted before this task started
             return not_started_outcome(held.stop_reason)
         try:
             if held.digests:
-                found: dict[str, Path] | Outcome | None = self._files.pin_ready(held.digests)
-                if not found:
-                    found = await self._run_transfer(held, self._fetch(held))
-                if found is None:
-                    return not_started_outcome(held.stop_reason or StopReason.RELEASE)
-                if isinstance(found, Outcome):
-                    return found
-                held.blobs = found
+                held.blobs = self._files.pin_ready(held.digests) or {}
+                ended = None if held.blobs else await self._run_transfer(held, self._fetch(held))
+                if not held.blobs:
+                    return ended or not_started_outcome(held.stop_reason or StopReason.RELEASE)
             if held.resolved.spec.image is not None and held.image is None and held.stop_reason is None:
                 ended = await self._run_transfer(held, self._get_images().pin(held))
                 if ended is not None:
@@ -269,27 +263,13 @@ class AttemptRunner:
         finally:
             held.transfer = None
 
-    async def _fetch(self, held: HeldAttempt) -> dict[str, Path] | Outcome | None:
-        """Fetch the attempt's blobs and return their paths.
-
-        Returns a failure if the arguments are too large, and None if the disk is full.
-        """
-        backoff = Backoff(self._clock)
-        while True:
-            try:
-                size = await measure_arguments(held.claim, self._gateway.measure_blob) if held.claim.results else 0
-                if size > MAX_CALL_BYTES:
-                    return outcomes.oversized_arguments_outcome(size)
-                return await self._files.pin(held.digests, held.resolved.bundle)
-            except RETRYABLE_ERRORS as error:
-                logger.warning("failed to fetch the blobs of %s; retrying: %s", held.ref.job_id, error)
-            except OSError as error:
-                if not is_disk_full(error):
-                    raise
-                logger.warning("%s requeued: no disk space for its blobs: %s", held.ref.job_id, error)
-                await asyncio.sleep(DISK_FULL_DELAY)
-                return None
-            await backoff.pause()
+    async def _fetch(self, held: HeldAttempt) -> Outcome | None:
+        self._evictions.explain_refetch(held)
+        downloads = AttemptDownloads(self._gateway, self._session, self._worker, self._files, held, self._clock)
+        ended = await downloads.fetch()
+        if ended is None:
+            self._evictions.record_fetched(held)
+        return ended
 
     async def _store(self, held: HeldAttempt, outcome: Outcome) -> Outcome:
         if outcome.left_files or self.is_large(outcome):

@@ -1,4 +1,4 @@
-"""Detect faults of a worker's own host: a full, read-only, missing or hanging scratch directory, or replaced code."""
+"""Detect faults of a worker's own host: a scratch directory or cache that it cannot write to, or replaced code."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import errno
 import logging
+import os
 import tempfile
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from blixard.execution.worker.local_files import LocalFiles
 from blixard.upgrade_guard import OUTDATED, is_code_outdated
 
 PROBE_BYTES = 256 * 1024
@@ -20,17 +22,23 @@ PROBE_TIMEOUT = 10.0
 """Seconds after which a write that has not returned counts as a fault."""
 _UNRELATED_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN})
 """Shortages that running jobs cause, and that the backends wait out."""
+_FULL_DISK_CAUSES = frozenset(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
 logger = logging.getLogger(__name__)
 
 
 class HostProbe:
-    """Writes a file in the worker's directory, periodically and on request. Only one write is in progress at a time."""
+    """Writes a file in the worker's directory and its cache, periodically and on request, one write at a time."""
 
-    def __init__(self, directory: Path, on_change: Callable[[], None]) -> None:
+    def __init__(self, directory: Path, on_change: Callable[[], None], cache: LocalFiles | None = None) -> None:
         self.cause = ""
         """Why the last write failed, in the operating system's words, or ``OUTDATED``. Empty while healthy."""
         self._on_change = on_change
         self._directory = directory
+        self._cache = cache
+        self._probed = directory
+        """The directory of the latest write."""
+        self._faulty = directory
+        """The directory that ``cause`` refers to, or last referred to."""
         self._task: asyncio.Task[None] | None = None
         self._is_hanging = False
         self._is_requested = asyncio.Event()
@@ -42,7 +50,8 @@ class HostProbe:
         """The fault as reported to the server, or an empty string. It omits the path, which all tenants would see."""
         if self.cause == OUTDATED:
             return OUTDATED
-        return self.cause and f"it cannot write to its scratch directory: {self.cause}"
+        name = "scratch directory" if self._faulty == self._directory else "cache"
+        return self.cause and f"it cannot write to its {name}: {self.cause}"
 
     async def check(self) -> None:
         """Update ``cause`` with a new write. Concurrent calls share one. Does nothing unless the probe was started."""
@@ -80,6 +89,8 @@ class HostProbe:
                 self._next_verdict.set()  # No other write starts until this one returns.
                 self._next_verdict = asyncio.Event()
             cause = await writing
+            if cause in _FULL_DISK_CAUSES and self._cache is not None:
+                self._cache.evict_unused()
             if cause is not None:
                 self._set_cause(cause)
         finally:
@@ -96,7 +107,7 @@ class HostProbe:
                 writing.set_result(cause)
 
         def write() -> None:
-            cause = OUTDATED if is_code_outdated() else write_probe_file(self._directory)
+            cause = OUTDATED if is_code_outdated() else self._write_files()
             with contextlib.suppress(RuntimeError):  # The event loop has closed.
                 loop.call_soon_threadsafe(resolve, cause)
 
@@ -106,7 +117,20 @@ class HostProbe:
             resolve(None)
         return writing
 
+    def _write_files(self) -> str | None:
+        self._probed = self._directory
+        cause = write_probe_file(self._probed)
+        if cause != "" or self._cache is None or self._cache.downloads.is_relative_to(self._directory):
+            return cause
+        self._probed = self._cache.downloads
+        # The next download creates the directories that are missing.
+        while (cause := write_probe_file(self._probed)) == os.strerror(errno.ENOENT) and self._probed.name:
+            self._probed = self._probed.parent
+        return cause
+
     def _set_cause(self, cause: str) -> None:
+        if cause:
+            self._faulty = self._probed
         if cause == self.cause:
             return
         was_outdated = self.cause == OUTDATED
@@ -114,11 +138,11 @@ class HostProbe:
         if cause == OUTDATED:
             logger.error("this worker claims no jobs until it is restarted: %s", cause)
         elif cause:
-            logger.error("this worker claims no jobs until it can write to %s again: %s", self._directory, cause)
+            logger.error("this worker claims no jobs until it can write to %s again: %s", self._faulty, cause)
         elif was_outdated:
             logger.warning("this worker's own version is installed again, and it resumes claiming jobs")
         else:
-            logger.warning("this worker can write to %s again, and resumes claiming jobs", self._directory)
+            logger.warning("this worker can write to %s again, and resumes claiming jobs", self._faulty)
         self._on_change()
 
 

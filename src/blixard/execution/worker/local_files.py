@@ -7,16 +7,20 @@ import contextlib
 import itertools
 import os
 import secrets
+import shutil
 import time
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
+from typing import TypeVar
 
-from blixard.domain.job_io.manifest import parse_manifest
-from blixard.errors import Conflict
+from blixard.domain.job_io.manifest import Manifest, parse_manifest
+from blixard.domain.rules.limits import MIB
+from blixard.errors import BlixardError, Conflict, is_disk_full
 from blixard.execution.backends.files.input_directory import build_directory
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.worker.gateways.gateway import WorkerGateway
+from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.execution.worker.options import DEFAULT_CACHE_BYTES
 from blixard.locks import FileLock
 from blixard.protocol.transport.file_bodies import hash_file
@@ -29,6 +33,19 @@ MAX_FETCHES_PER_JOB = 64
 """Concurrent fetches of one job, so that its thousands of input files do not hold up the other jobs."""
 RECHECK_SECONDS_PER_FILE = 0.0005
 """An entry that was found complete is trusted this long per file, so that checks take under 1% of the time."""
+FREE_DISK_SHARE = 0.1
+MAX_FREE_BYTES = 1024 * MIB
+"""Unused entries leave ``FREE_DISK_SHARE`` of the disk to the jobs, up to this much."""
+T = TypeVar("T")
+
+
+class FetchInterrupted(Exception):
+    """Downloads failed with an ``error`` that allows a retry. ``fetched`` of the requested files are complete."""
+
+    def __init__(self, error: BlixardError, fetched: int) -> None:
+        super().__init__(error.message)
+        self.error = error
+        self.fetched = fetched
 
 
 class _LocalFile:
@@ -80,6 +97,14 @@ class LocalFiles:
         self._size = 0
         self._members = 0
 
+    def __contains__(self, key: str) -> bool:
+        return key in self._files
+
+    @property
+    def downloads(self) -> Path:
+        """The directory of the downloaded blobs. It may not exist."""
+        return self._downloads
+
     async def open(self) -> None:
         """Take over the blobs of an earlier worker. If ``root`` is not writable, the cache is temporary instead."""
         if self._root is None:
@@ -90,7 +115,7 @@ class LocalFiles:
             if self._downloads.is_dir():
                 self._inherited = await asyncio.to_thread(_list_blobs, self._downloads)
                 self._size += sum(self._inherited.values())
-                self._evict()
+                self._evict(self._limit)
 
     def pin_ready(self, digests: Iterable[str]) -> dict[str, Path] | None:
         """Pin cached blobs until ``unpin`` and return their paths, or return None if any is missing."""
@@ -108,8 +133,8 @@ class LocalFiles:
     async def pin(self, digests: Iterable[str], bundle: str | None) -> dict[str, Path]:
         """Fetch missing blobs, pin them all until ``unpin``, and return their paths. ``bundle`` is also unpacked.
 
-        Raises the gateway's errors, ``InvalidRequest`` for a corrupt bundle or manifest, or ``OSError``. Nothing is
-        pinned on error.
+        Raises ``FetchInterrupted``, the gateway's other errors, ``InvalidRequest`` for a corrupt bundle or manifest, or
+        ``OSError``. Nothing is pinned on error.
         """
         distinct = list(dict.fromkeys(digests))
         wanted: dict[str, _LocalFile] = {}
@@ -118,6 +143,7 @@ class LocalFiles:
             for start in range(0, len(distinct), MAX_FETCHES_PER_JOB):
                 page = distinct[start : start + MAX_FETCHES_PER_JOB]
                 wanted |= {digest: self._pin_one(digest, unpacked=digest == bundle) for digest in page}
+                await _wait_for_fetches([wanted[digest] for digest in page], fetched=start)
                 paths |= {digest: await self._path(wanted[digest]) for digest in page}
         except BaseException:
             # Unpin by object, not by digest: a failed fetch is removed from the table, and a new entry may have
@@ -129,7 +155,31 @@ class LocalFiles:
 
     def unpin(self, digests: Iterable[str]) -> None:
         self._release(digests)
-        self._evict()
+        self._evict(self._limit)
+
+    def evict_unused(self) -> None:
+        """Free all the disk space that no job is using."""
+        self._evict(0)
+
+    def leave_free_space(self, pinned: Iterable[str]) -> None:
+        """Evict unused entries until the disk has space for a job's output, and for its copy of these entries."""
+        entries = [self._files[key] for key in pinned]
+        members = [self._files[key] for entry in entries for key in entry.members]
+        with contextlib.suppress(OSError):  # The host's probe reports a missing directory.
+            disk = shutil.disk_usage(self.directory)
+            reserve = min(int(disk.total * FREE_DISK_SHARE), MAX_FREE_BYTES)
+            shortfall = reserve + sum(entry.size for entry in entries + members) - disk.free
+            if shortfall > 0:
+                self._evict(max(self._size - shortfall, 0))
+
+    async def _retry_if_full(self, write: Callable[[], Awaitable[T]]) -> T:
+        try:
+            return await write()
+        except OSError as error:
+            if not is_disk_full(error):
+                raise
+        self.evict_unused()
+        return await write()
 
     def _release(self, digests: Iterable[str]) -> None:
         for digest in digests:
@@ -194,15 +244,17 @@ class LocalFiles:
             self._size -= size
             if await asyncio.to_thread(_verify_blob, self._downloads / digest):
                 return self._downloads / digest
-        return await self._gateway.fetch_blob(digest, self._downloads)
+        return await self._retry_if_full(lambda: self._gateway.fetch_blob(digest, self._downloads))
 
     async def _fetch(self, file: _LocalFile, digest: str, *, unpacked: bool) -> None:
         path = await self._download(digest)
         if unpacked:
             target = self._directory / "bundles" / digest
-            await asyncio.to_thread(_unpack_missing, path, target)
-            if self._is_own(path):
-                path.unlink()
+            try:
+                await self._retry_if_full(lambda: asyncio.to_thread(_unpack_missing, path, target))
+            finally:
+                if self._is_own(path):
+                    path.unlink(missing_ok=True)
             path = target
         if self._is_own(path):
             file.size = await asyncio.to_thread(_get_size, path) if unpacked else path.stat().st_size
@@ -217,17 +269,20 @@ class LocalFiles:
         blobs = await self._pin_members(file, manifest.digests)
         # The name is unique, so that a sandbox that has mounted an evicted directory is not taken for one with this.
         target = self._directory / "directories" / f"{digest}.{secrets.token_hex(4)}"
-        try:
-            copied = await asyncio.to_thread(build_directory, manifest, blobs, target)
-            # A link keeps a file of the blob store on disk even after it is pruned, so it counts too.
-            counted = (path for each, path in blobs.items() if each in copied or not self._is_own(path))
-            file.size = await asyncio.to_thread(lambda: sum(map(_get_size, counted)))
-        except OSError:
-            await asyncio.to_thread(_delete, target)
-            raise
+        file.size = await self._retry_if_full(lambda: asyncio.to_thread(self._link_files, manifest, blobs, target))
         file.contents = ("", *(f"/{member.path}" for member in manifest.files))
         self._size += file.size
         file.path = target
+
+    def _link_files(self, manifest: Manifest, blobs: Mapping[str, Path], target: Path) -> int:
+        """Create an input directory, and return the size that it adds to the cache. Performs blocking I/O."""
+        try:
+            copied = build_directory(manifest, blobs, target)
+            # A link keeps a file of the blob store on disk even after it is pruned, so it counts too.
+            return sum(_get_size(path) for each, path in blobs.items() if each in copied or not self._is_own(path))
+        except OSError:
+            _delete(target)
+            raise
 
     async def _pin_members(self, file: _LocalFile, digests: list[str]) -> dict[str, Path]:
         paths = await self.pin(digests, None)
@@ -243,13 +298,13 @@ class LocalFiles:
     def _is_own(self, path: Path) -> bool:
         return path.parent == self._downloads or path.is_relative_to(self._directory)
 
-    def _evict(self) -> None:
-        while self._inherited and (self._size > self._limit or len(self._inherited) > MAX_ENTRIES + MAX_MEMBERS):
+    def _evict(self, limit: int) -> None:
+        while self._inherited and (self._size > limit or len(self._inherited) > MAX_ENTRIES + MAX_MEMBERS):
             digest, size = self._inherited.popitem(last=False)
             self._size -= size
             _delete(self._downloads / digest)
         kept = 0
-        while kept < len(self._files) and self._is_full():
+        while kept < len(self._files) and self._is_full(limit):
             digest, file = next(iter(self._files.items()))
             if file.pins > 0 or file.path is None:
                 self._files.move_to_end(digest)
@@ -258,9 +313,9 @@ class LocalFiles:
                 kept = 0 if file.members else kept  # Its members can now be evicted.
                 self._remove(digest, file)
 
-    def _is_full(self) -> bool:
+    def _is_full(self, limit: int) -> bool:
         has_too_many = len(self._files) - self._members > MAX_ENTRIES or self._members > MAX_MEMBERS
-        return self._size > self._limit or has_too_many
+        return self._size > limit or has_too_many
 
     def _remove(self, digest: str, file: _LocalFile) -> None:
         assert file.path is not None
@@ -269,6 +324,29 @@ class LocalFiles:
         self._release_members(file)
         if self._is_own(file.path):
             _delete(file.path)
+
+
+async def _wait_for_fetches(files: list[_LocalFile], fetched: int) -> None:
+    """Wait for all fetches, so that one's failure does not hide the progress of others, and raise their error.
+
+    ``fetched`` is the number of files that the caller already has.
+    """
+    tasks = [file.task for file in files if file.path is None and file.task is not None]
+    if tasks:
+        await asyncio.wait(tasks)
+    fetched += sum(1 + len(file.members) for file in files if file.path is not None)
+    failure = None
+    for task in tasks:
+        error = task.exception()
+        if isinstance(error, FetchInterrupted):
+            failure = error.error
+            fetched += error.fetched
+        elif isinstance(error, RETRYABLE_ERRORS):
+            failure = error
+        elif error is not None:
+            raise error
+    if failure is not None:
+        raise FetchInterrupted(failure, fetched)
 
 
 def _unpack_missing(archive: Path, target: Path) -> None:

@@ -114,7 +114,7 @@ class Session:
             backends=backends,
             options=options,
             clock=clock,
-            runner=AttemptRunner(gateway, session, files, get_images, self._logs, artifacts, clock),
+            runner=AttemptRunner(gateway, session, options.name, files, get_images, self._logs, artifacts, clock),
             logs=self._logs,
             calls=self._calls,
             probe=probe,

@@ -50,5 +50,6 @@ async def write_chunks(target: Path, chunks: AsyncIterator[bytes]) -> Path:
                 await asyncio.to_thread(file.write, chunk)
         partial.chmod(0o444)
         return await asyncio.to_thread(partial.replace, target)
-    finally:
+    except BaseException:
         await asyncio.to_thread(partial.unlink, missing_ok=True)
+        raise

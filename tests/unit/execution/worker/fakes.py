@@ -31,7 +31,6 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.worker import Registration, WorkerOffer
 from blixard.errors import BlobNotFound, LeaseLost, OutcomeUnknown, ServerUnreachable, SessionExpired, StoreFull
 from blixard.execution.backends.contract import Execution, OutcomeObserver
-from blixard.execution.worker.gateways.local_gateway import write_file
 from blixard.execution.worker.home import WorkerHome
 from blixard.execution.worker.options import WorkerOptions
 from blixard.execution.worker.worker import Worker
@@ -372,6 +371,14 @@ class Rig:
             await self.run
 
 
+def write_file(path: Path, content: bytes) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    path.write_bytes(content)
+    path.chmod(0o444)
+    return path
+
+
 def make_worker(
     tmp_path: Path,
     gateway: FakeGateway,
@@ -381,9 +388,10 @@ def make_worker(
     prefetch: int = 200,
     cpus: float = 2.0,
     grace: float = 30.0,
+    **settings,
 ) -> Worker:
     offer = WorkerOffer(capabilities={}, slots=backend.slots, cpus=cpus, memory_mb=1024)
-    options = WorkerOptions(name="test", offer=offer, prefetch=prefetch, grace_seconds=grace)
+    options = WorkerOptions(name="test", offer=offer, prefetch=prefetch, grace_seconds=grace, **settings)
     home = WorkerHome.create(tmp_path / "scratch", None)
     table = {(WorkerType.PROCESS, Isolation.MINIMAL): backend, (WorkerType.PROCESS, Isolation.STANDARD): backend}
     return Worker(gateway, table, options, clock or SystemClock(), home)

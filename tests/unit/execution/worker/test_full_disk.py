@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from blixard.execution.worker import attempt_runner
+from blixard.execution.worker import downloads
 from blixard.testing.fake_backend import FakeBackend
 from tests.unit.execution.worker.fakes import FakeGateway, running
 
@@ -16,7 +16,7 @@ from tests.unit.execution.worker.fakes import FakeGateway, running
 async def test_a_job_for_whose_blobs_there_is_no_room_is_given_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attempt_runner, "DISK_FULL_DELAY", 0.0)
+    monkeypatch.setattr(downloads, "DISK_FULL_DELAY", 0.0)
     gateway = FakeGateway()
 
     async def fill(digest: str, directory: Path) -> Path:

@@ -18,7 +18,7 @@ from blixard.core.storage.repositories.avoidance import FailingLease, WorkerFail
 from blixard.core.storage.repositories.placement import Lane
 from blixard.domain.job_limits import PREFER_SECONDS
 from blixard.domain.lease import AttemptRef, FinishedAttempt
-from blixard.domain.outcome import GRANT_REFUSALS, Outcome, OutcomeKind
+from blixard.domain.outcome import DOWNLOAD_FAILED, GRANT_REFUSALS, Outcome, OutcomeKind
 from blixard.domain.rules.placement import PlacementClass, list_mismatches
 from blixard.domain.spec import JobSpec
 from blixard.domain.worker import WorkerOffer, WorkerSession
@@ -161,7 +161,9 @@ def _list_alternatives(needs: PlacementClass, workers: Sequence[WorkerSession], 
 
 
 def _is_refusal(outcome: Outcome) -> bool:
-    """Return whether the worker refused the job's grants. A job that started cannot pose as refused."""
+    """Return whether the worker refused the job's grants or download. A job that started cannot pose as refused."""
+    if outcome.kind is OutcomeKind.RELEASED:
+        return outcome.error is not None and outcome.error.type == DOWNLOAD_FAILED
     is_unstarted = outcome.kind is OutcomeKind.FAILED and outcome.started_at is None
     return is_unstarted and outcome.error is not None and outcome.error.type in GRANT_REFUSALS
 
@@ -169,7 +171,7 @@ def _is_refusal(outcome: Outcome) -> bool:
 def _may_depend_on_host(outcome: Outcome) -> bool:
     """Return whether another worker might do better. A job that chose the time of its retry must not wait for one."""
     if outcome.kind not in _FAILURES:
-        return False
+        return _is_refusal(outcome)
     error = outcome.error
     return error is None or _is_refusal(outcome) or (error.retryable and error.retry_after is None)
 
@@ -181,6 +183,8 @@ def _may_run_again(lease: FailingLease, outcome: Outcome) -> bool:
 
 
 def _make_key(namespace: str, spec: JobSpec, outcome: Outcome) -> str:
+    if outcome.kind is OutcomeKind.RELEASED:  # A failed download follows the rules for refused grants.
+        return _GRANTS + _hash(namespace, DOWNLOAD_FAILED, spec.name)
     if _is_refusal(outcome):
         return _GRANTS + _hash(namespace, spec.requirements.isolation, spec.grants)
     return _FUNCTION + _hash(namespace, spec.name)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from blixard.core.services.core import Core
 from blixard.core.services.guards.hold import PAUSED, RESUME
 from blixard.core.services.jobs.waiters import Waiters
-from blixard.core.services.transfer_status import TransferStatus
+from blixard.core.services.transfer_status import DOWNLOAD_REMEDY, TransferStatus
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.repositories.dependencies import ParentJob
 from blixard.core.storage.repositories.limits import QUEUE, ClassLimit
@@ -20,7 +20,7 @@ from blixard.domain.identifiers.ids import RUN_LABEL
 from blixard.domain.image import BUILDING_IMAGE
 from blixard.domain.job import Job
 from blixard.domain.job_limits import PREFER_SECONDS
-from blixard.domain.outcome import KEY_MISSING_ERROR, OutcomeKind, describe_cancellation
+from blixard.domain.outcome import DOWNLOAD_FAILED, KEY_MISSING_ERROR, OutcomeKind, describe_cancellation
 from blixard.domain.payload import Runtime
 from blixard.domain.quota import Use, find_exceeded, format_amount, job_usage
 from blixard.domain.requirements import ANY_VALUE, WITHOUT_SANDBOX
@@ -41,7 +41,7 @@ from blixard.domain.step import StepKind
 from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.worker import APP_LABEL, SessionState, WorkerSession
 from blixard.protocol.jobs import BacklogReason, Reason, WhyView
-from blixard.protocol.troubles import FUNCTION_PAUSED, KEY_MISSING, STORE_PAUSED
+from blixard.protocol.troubles import DOWNLOAD_STUCK, FUNCTION_PAUSED, KEY_MISSING, STORE_PAUSED
 from blixard.upgrade_guard import OUTDATED
 
 MAX_COUNTED_AHEAD = 10_000
@@ -400,6 +400,8 @@ def _deadlock_reason(awaited: dict[str, str]) -> Reason:
 
 
 def _delay_reason(job: Job, wait: float) -> Reason:
+    if job.outcome is OutcomeKind.RELEASED and job.error is not None and job.error.type == DOWNLOAD_FAILED:
+        return Reason(code=DOWNLOAD_STUCK, text=job.error.message, unblock=DOWNLOAD_REMEDY)
     failures = job.metadata.failures
     why = f"it is waiting to retry after {plural(failures, 'failure')}" if failures else "it is not due yet"
     if job.outcome is OutcomeKind.RELEASED and job.error is not None:

@@ -193,9 +193,9 @@ class StepRepository(Repository):
         params: Params = {"namespace": namespace, "id": job_id}
         return first_column(await self._database.read(self._sql["list_job_warnings"], params))
 
-    async def find_upload_reports(self, namespace: str, job_id: str) -> dict[str, str]:
-        """Return the reports about the uploads of a job's current attempt, by topic."""
-        rows = await self._database.read(self._sql["find_upload_reports"], {"namespace": namespace, "id": job_id})
+    async def find_transfer_reports(self, namespace: str, job_id: str) -> dict[str, str]:
+        """Return the reports about the transfers of a job's current attempt, by topic."""
+        rows = await self._database.read(self._sql["find_transfer_reports"], {"namespace": namespace, "id": job_id})
         return {as_text(topic): as_text(text) for topic, text in rows}
 
     async def list_stuck_uploads(self, namespace: str, since: int, limit: int) -> dict[str, str]:

@@ -155,14 +155,14 @@ DELETE FROM job_warnings WHERE job = (SELECT seq FROM jobs WHERE namespace = :na
 -- quick
 -- local
 SELECT w.text FROM jobs CROSS JOIN job_warnings AS w ON w.job = jobs.seq WHERE jobs.namespace = :namespace AND jobs.id = :id
-    AND w.topic NOT IN ('quota_wait', 'upload', 'stuck_upload') ORDER BY w.topic;
+    AND w.topic NOT IN ('quota_wait', 'upload', 'stuck_upload', 'download', 'stuck_download') ORDER BY w.topic;
 
--- name: find_upload_reports
--- What a job's worker has reported about the uploads of the current attempt.
+-- name: find_transfer_reports
+-- What a job's worker has reported about the transfers of the current attempt.
 -- quick
 -- local
 SELECT w.topic, w.text FROM jobs CROSS JOIN job_warnings AS w ON w.job = jobs.seq
-WHERE jobs.namespace = :namespace AND jobs.id = :id AND w.topic IN ('upload', 'stuck_upload') AND w.at >= jobs.claimed_at;
+WHERE jobs.namespace = :namespace AND jobs.id = :id AND w.topic IN ('upload', 'stuck_upload', 'download') AND w.at >= jobs.claimed_at;
 
 -- name: list_stuck_uploads
 -- The leased jobs whose current attempts have been reported since a time to fail their uploads.

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import msgspec
 
 from blixard.domain.clock import Clock
-from blixard.domain.job_io.job_call import ONE_WAY
-from blixard.domain.job_io.job_warning import MAX_WARNING_LENGTH, WARN_CALL, JobWarning, WarningTopic
+from blixard.domain.job_io.job_warning import MAX_WARNING_LENGTH, JobWarning, WarningTopic
 from blixard.domain.lease import AttemptRef
 from blixard.domain.text.quantities import format_duration
 from blixard.errors import BlixardError, StoreFull
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
-from blixard.protocol.workers import JobCallRequest
+from blixard.execution.worker.gateways.transfer_reports import TransferReports
 
 FIRST_REPORT_SECONDS = 3.0
 REPORT_SECONDS = 10.0
@@ -48,13 +46,10 @@ class AttemptUploads:
     def __init__(
         self, gateway: WorkerGateway, session: str, ref: AttemptRef, clock: Clock, on_full: FullDiskHandler | None
     ) -> None:
-        self._gateway = gateway
-        self._session = session
-        self._ref = ref
+        self._reports = TransferReports(gateway, session, ref)
         self._clock = clock
         self._on_full = on_full
         self._failing: dict[object, _Failures] = {}
-        self._reported: set[WarningTopic] = set()
 
     async def retry(self, upload: Callable[[], Awaitable[T]]) -> T:
         """Repeat an upload while the store is unreachable or full."""
@@ -74,26 +69,10 @@ class AttemptUploads:
         finally:
             self._failing.pop(upload, None)
 
-    @contextlib.asynccontextmanager
-    async def reporting(self) -> AsyncIterator[None]:
+    def reporting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Report regularly that the attempt is uploading, which ``why`` and the alerts read, until the block exits."""
-        reporter = asyncio.create_task(self._report_regularly(), name=f"report the uploads of {self._ref.job_id}")
-        try:
-            yield
-        finally:
-            reporter.cancel()
-            await asyncio.gather(reporter, return_exceptions=True)
-        await self._withdraw()
-
-    async def _report_regularly(self) -> None:
         started_at = time.monotonic()
-        await asyncio.sleep(FIRST_REPORT_SECONDS)
-        while True:
-            warning = self._describe(started_at)
-            await self._withdraw(keep=warning.topic)
-            self._reported.add(warning.topic)
-            await self._send(warning)
-            await asyncio.sleep(REPORT_SECONDS)
+        return self._reports.sending(lambda: self._describe(started_at), FIRST_REPORT_SECONDS, REPORT_SECONDS)
 
     def _describe(self, started_at: float) -> JobWarning:
         now = time.monotonic()
@@ -104,19 +83,3 @@ class AttemptUploads:
                 return JobWarning(WarningTopic.STUCK_UPLOAD, text[:MAX_WARNING_LENGTH])
         duration = format_duration(round(now - started_at))
         return JobWarning(WarningTopic.UPLOAD, f"its worker has been uploading its result or files for {duration}")
-
-    async def _withdraw(self, keep: WarningTopic | None = None) -> None:
-        for topic in self._reported - {keep}:
-            if await self._send(JobWarning(topic, "")):
-                self._reported.discard(topic)
-
-    async def _send(self, warning: JobWarning) -> bool:
-        """Return whether the report was stored. It is not retried, and an older server rejects it."""
-        payload = msgspec.Raw(msgspec.json.encode(warning))
-        request = JobCallRequest(ref=self._ref, number=ONE_WAY, kind=WARN_CALL, payload=payload)
-        try:
-            await self._gateway.call(self._session, request)
-        except BlixardError as error:
-            logger.debug("the uploads of %s were not reported: %s", self._ref.job_id, error)
-            return False
-        return True

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import onnxruntime
-from tokenizers import Tokenizer
+import tokenizers
 
 import blixard
 
@@ -19,9 +19,13 @@ TEXTS_PER_JOB = 200
 
 
 @functools.cache
-def load_model() -> tuple[Tokenizer, onnxruntime.InferenceSession]:
-    tokenizer = Tokenizer.from_file("model/tokenizer.json")
-    tokenizer.enable_padding()
+def load_model() -> tuple:
+    tokenizer = tokenizers.Tokenizer.from_file("model/tokenizer.json")
+    if tokenizers.__version__.startswith("0."):
+        tokenizer.enable_padding()
+    else:
+        tokenizer.padding = tokenizers.Padding()
+        tokenizer = tokenizer.compile()
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1  # A worker runs one job per CPU.
     return tokenizer, onnxruntime.InferenceSession("model/onnx/model.onnx", options)

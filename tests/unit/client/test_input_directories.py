@@ -39,6 +39,24 @@ def test_a_snapshot_may_link_to_its_own_blobs(tmp_path):
     assert [file.path for file in DirectoryScan(snapshot, "input").files] == ["own"]
 
 
+def test_a_snapshot_may_link_to_shared_blobs(tmp_path):
+    weights, linked, outside = (f"blobs/{digit * 2}/{digit * 64}" for digit in "abc")
+    write(tmp_path, "token", weights, f"{weights}.refs", "blobs/notes", "blobs/bb/other", f"private/{'c' * 64}")
+    (tmp_path / linked).symlink_to("../../token")
+    (tmp_path / "blobs/cc").symlink_to("../private")
+    snapshot = tmp_path / "models--a/snapshots/rev"
+    snapshot.mkdir(parents=True)
+    (tmp_path / "models--a/blobs").mkdir()
+    for number, target in enumerate([weights, linked, outside, f"{weights}.refs", "blobs/notes"]):
+        (tmp_path / f"models--a/blobs/{number}").symlink_to(f"../../{target}")
+        (snapshot / str(number)).symlink_to(f"../../blobs/{number}")
+    (snapshot / "direct").symlink_to(tmp_path / weights)
+    assert DirectoryScan(snapshot, "input").files == []
+    write(tmp_path, "blobs/.huggingface-shared-blobs", "private/.huggingface-shared-blobs")
+    assert [file.path for file in DirectoryScan(snapshot, "input").files] == ["0"]
+    assert DirectoryScan(tmp_path / "models--a/blobs", "input").files == []
+
+
 @pytest.mark.parametrize("limit", ["MAX_DIRECTORY_FILES", "MAX_DIRECTORY_DEPTH", "MAX_BLOB_BYTES"])
 def test_limits(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(f"blixard.client.inputs.scan.{limit}", 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from pathlib import Path
 from typing import NamedTuple
@@ -13,6 +14,9 @@ from blixard.domain.text.quantities import format_sizes
 from blixard.errors import InvalidRequest, LimitExceeded
 
 MAX_NAMED_SKIPS = 10
+SHARED_BLOBS_MARKER = ".huggingface-shared-blobs"
+"""Marks the directory in which all repositories of a Hugging Face cache keep their large files."""
+_SHARED_BLOB_NAME = re.compile(r"[0-9a-f]{64}")
 
 
 class LocalFile(NamedTuple):
@@ -30,7 +34,7 @@ class DirectoryScan:
     """The contents of a local directory. Performs blocking I/O. Raises ``InvalidRequest`` or ``LimitExceeded``.
 
     Hidden entries are skipped, because they often hold credentials. So are links that could lead to any: a link is
-    followed only to a visible file in the directory, or in the ``blobs`` of the Hugging Face snapshot that it is in.
+    followed only to a visible file in the directory, or to a blob of the Hugging Face snapshot that it is in.
     """
 
     def __init__(self, root: Path, field: str) -> None:
@@ -42,6 +46,7 @@ class DirectoryScan:
         real = root.resolve()
         snapshots = [parent for parent in real.parents if parent.name == "snapshots"]
         caches = [each.parent for each in snapshots if each.parent.name.startswith(("models-", "datasets-", "spaces-"))]
+        self._repositories = caches
         self._link_roots = [real, *(cache / "blobs" for cache in caches)]
         try:
             self._scan(str(real), "")
@@ -90,6 +95,8 @@ class DirectoryScan:
     def _add_link(self, path: str, link: str) -> None:
         target = Path(os.path.realpath(link))
         root = next((root for root in self._link_roots if target.is_relative_to(root)), None)
+        if any(_is_shared_blob(Path(link), target, repository) for repository in self._repositories):
+            root = target.parent
         if root is None:
             self._skipped.append((path, "a link that leaves the directory"))
         elif any(name.startswith(".") for name in target.relative_to(root).parts):
@@ -122,3 +129,15 @@ class DirectoryScan:
             field=self.field,
             hint="pass its subdirectories separately, or combine the files into an archive",
         )
+
+
+def _is_shared_blob(link: Path, target: Path, repository: Path) -> bool:
+    """Return whether a link leads through a repository's own ``blobs`` to a blob that its Hugging Face cache shares.
+
+    ``target`` has no links in its path, so neither the marker nor a linked directory can admit any other file.
+    """
+    store = repository.parent / "blobs"
+    if not _SHARED_BLOB_NAME.fullmatch(target.name) or target.parent != store / target.name[:2]:
+        return False
+    first_hop = link.parent / link.readlink()
+    return first_hop.parent.resolve() == repository / "blobs" and (store / SHARED_BLOBS_MARKER).is_file()

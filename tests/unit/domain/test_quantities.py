@@ -54,3 +54,4 @@ def test_sizes_have_the_unit_that_suits_them(size: int, shown: str) -> None:
 def test_two_sizes_that_differ_look_different() -> None:
     assert format_sizes(16 << 30, 2_000_000 * MIB) == ("16 GiB", "1.9 TiB")
     assert format_sizes(1900 * MIB, 1950 * MIB) == ("1,900 MiB", "1,950 MiB")
+    assert format_sizes(1024 * MIB + 1, 1024 * MIB) == ("1,073,741,825 bytes", "1,073,741,824 bytes")

@@ -39,6 +39,8 @@ def format_size(size: float) -> str:
 
 
 def format_sizes(first: int, second: int) -> tuple[str, str]:
-    """Format two sizes for comparison, falling back to MiB if they would otherwise look equal."""
-    formatted = format_size(first), format_size(second)
-    return formatted if formatted[0] != formatted[1] else (f"{first / MIB:,.0f} MiB", f"{second / MIB:,.0f} MiB")
+    """Format two sizes for comparison, falling back to MiB or bytes if they would otherwise look equal."""
+    for format_one in (format_size, lambda size: f"{size / MIB:,.0f} MiB"):
+        if format_one(first) != format_one(second):
+            return format_one(first), format_one(second)
+    return f"{first:,} bytes", f"{second:,} bytes"

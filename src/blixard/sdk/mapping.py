@@ -15,21 +15,19 @@ from blixard.client.async_client import AsyncClient
 from blixard.client.maps.former_maps import choose_former_map, describe_former_map, list_former_maps
 from blixard.client.maps.map_notices import MapNotices
 from blixard.client.maps.poll_throttle import PollThrottle
-from blixard.client.maps.similar_maps import ProjectMap
+from blixard.client.maps.similar_maps import RequestedMap
 from blixard.client.maps.stale_results import find_modified_file
 from blixard.client.maps.unlisted_results import fetch_unlisted
 from blixard.client.results import index_in_batch
-from blixard.client.submission import add_named_image, check_readable, describe_ignored_options, submit_batch
-from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.client.submission import check_readable, describe_ignored_options, submit_batch
 from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.headers import measure_headers
-from blixard.domain.job_io.log import MESSAGE_PREFIX, WARM_EXIT
-from blixard.domain.rules.batch import batch_identity, batch_job_id
+from blixard.domain.job_io.log import INPUTS_EVICTED, MESSAGE_PREFIX, WARM_EXIT
+from blixard.domain.rules.batch import batch_job_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
-from blixard.domain.spec import encode_spec
 from blixard.errors import BlixardError, BlobNotFound, InvalidRequest, WaitTimedOut
-from blixard.protocol.jobs import BatchResults, BatchView, JobResult, OpenBatchRequest
+from blixard.protocol.jobs import BatchResults, BatchView, JobResult
 from blixard.sdk.awaiting.deadline import Deadline
 from blixard.sdk.awaiting.waiting import MAX_GROUP, MAX_GROUPS, CompletionWatcher
 from blixard.sdk.connection import ActiveWorkflow, current_workflow
@@ -50,6 +48,7 @@ COUNT_SECONDS = 2.0
 """Timeout for counting the remaining jobs after a call has failed."""
 MAX_STARTUP_EXCESS_SECONDS = 5.0
 WARM_EXAMPLES = 3
+_REPLACEMENT_NOTICES = tuple(f"{MESSAGE_PREFIX}this job's {start}" for start in (WARM_EXIT, INPUTS_EVICTED))
 REFILL_SHARE = 4
 """The window is refilled only once a quarter of it is free, since one request per job would be slow."""
 
@@ -179,7 +178,7 @@ class StoredBatch:
                 page = await asyncio.wait_for(client.logs(example.id), COUNT_SECONDS)
                 stderr = b"".join(entry.data for entry in page.entries if entry.stream == "stderr")
                 for line in stderr.decode(errors="replace").splitlines():
-                    if line.startswith(f"{MESSAGE_PREFIX}this job's {WARM_EXIT}") and line.isprintable():
+                    if line.startswith(_REPLACEMENT_NOTICES) and line.isprintable():
                         self._template.warn(line.removeprefix(f"{MESSAGE_PREFIX}this job's "))
 
     async def _poll(self, client: AsyncClient, deadline: Deadline) -> BatchResults:
@@ -209,15 +208,17 @@ class BatchMap(StoredBatch):
         self._template.check_allows_many()
         prepared = self._prepared = await self._template.prepare(client)
         spec = prepared.spec
-        # Encoded arguments never start with a letter, so they cannot collide with these entries.
-        files = [f"input {item.path} {item.digest}".encode() for item in prepared.inputs]
-        files += [f"input {item.path[1]} {item.job}".encode() for item in prepared.model.results]
-        identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(spec), [*self._arguments, *files])
-        identity = await add_named_image(client, spec, identity)
+        requested = RequestedMap(
+            spec=spec,
+            total=len(self._arguments),
+            calls=lambda: self._arguments,
+            inputs=prepared.inputs,
+            sources=[f"input {item.path[1]} {item.job}".encode() for item in prepared.model.results],
+        )
+        identity = await requested.compute_identity(client)
         image = self._template.options.image
-        project = None
         if self._resume and isinstance(image, Image) and image.local_files and spec.image and spec.image.requirements:
-            parts = [*self._arguments, *files]
+            parts = list(requested.iter_parts())
             bundle = self._template.bundle_code().bundle
             maps = await asyncio.to_thread(
                 list_former_maps, spec, bundle, parts, lambda older: describe_former_map(older, image, image, parts)
@@ -229,18 +230,14 @@ class BatchMap(StoredBatch):
                         f"this map was started without {former.ignored}; run without resume=True to recompute it"
                     )
             if bundle is not None and bundle.project is not None:
-                project = ProjectMap(spec, bundle, parts, len(self._arguments))
+                requested = msgspec.structs.replace(requested, project=bundle)
         ignores_files = self._resume == IGNORE_PROJECT_FILES
-        if project and ignores_files and (similar := await project.choose_similar(client, identity)):
-            identity = similar.batch.identity
-            self._template.warn(f"resuming {similar.batch.id}, although {similar.difference}")
-        request = OpenBatchRequest(
-            name=spec.name, identity=identity, total=len(self._arguments), fresh=not self._resume
+        self._batch = await requested.open(
+            client, identity, self._template.warn, fresh=not self._resume, ignores_files=ignores_files
         )
-        self._batch = await client.open_batch(request)
         self.batch_id = self._batch.id
-        if project and self._batch.created:
-            notice = await project.explain_new_map(client, self._batch, f"resume={IGNORE_PROJECT_FILES!r}")
+        if self._resume and self._batch.created:
+            notice = await requested.explain_new_map(client, self._batch, f"resume={IGNORE_PROJECT_FILES!r}")
             if notice:
                 self._template.warn(notice)
         if kept := describe_ignored_options(self._batch, prepared.model):

@@ -339,6 +339,8 @@ def _check_known(changes: Mapping[str, object]) -> None:
     for name in sorted(set(changes) - known):
         close = [_CLI_EQUIVALENTS[name]] if name in _CLI_EQUIVALENTS else difflib.get_close_matches(name, known, n=1)
         suggestion = f"did you mean {close[0]}? " if close else ""
+        if name == "id":
+            suggestion = "a fixed ID needs a deployed function, app.function(name).options(id=…); otherwise "
         raise InvalidRequest(
             f"unknown option {name!r}", field=name, hint=f"{suggestion}choose from {', '.join(sorted(known))}"
         )

@@ -344,7 +344,7 @@ def test_files_that_cannot_be_placed_are_refused(mapping: Shell, here: Path) -> 
         (["facts.py:measure", "book.xlsx"], "UTF-8 text file with one input per line"),
         (["facts.py:measure", "list.gz"], "gzip -dc list | blixard map … -"),
         (["facts.py:measure", "list.rtf"], "formatted text"),
-        (["--input", "x", "facts.py:measure", "list.txt"], "no such option: --input"),
+        (["--input", "x", "facts.py:measure", "list.txt"], "--input: file not found: x"),
         (["facts.py:measure", "binary.txt"], "line 2 of the list is not UTF-8"),
         (["facts.py:measure", "wide.txt"], "the list is utf-16 text"),
         (["facts.py:measure", "unmarked.txt"], "line 1 of the list contains nul bytes"),

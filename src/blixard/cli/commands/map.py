@@ -31,15 +31,16 @@ from blixard.cli.run.submission import (
     make_job_spec,
     make_job_template,
     make_payload,
+    map_input_files,
     warn_late_start,
 )
 from blixard.cli.run.target import Target, TargetKind
 from blixard.cli.views.progress import ProgressDisplay, Tally, choose_view, suggest_warm, summarize
 from blixard.client.async_client import AsyncClient
 from blixard.client.maps.former_maps import FormerMap, choose_former_map, list_former_maps
-from blixard.client.maps.similar_maps import ProjectMap
+from blixard.client.maps.similar_maps import RequestedMap
 from blixard.client.maps.stale_results import find_modified_file
-from blixard.client.submission import add_named_image, check_readable, describe_ignored_options
+from blixard.client.submission import add_named_image, check_readable, describe_ignored_options, upload_inputs
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation
@@ -49,7 +50,7 @@ from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.execution.bundling.bundler import split_reference
-from blixard.protocol.jobs import BatchView, OpenBatchRequest
+from blixard.protocol.jobs import BatchView
 
 app = CommandGroup()
 
@@ -61,12 +62,16 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
     code: bytes | None
     lock: bytes | None
     inputs: MapInputs
+    files: dict[str, Path]
+    """The files and directories that every job gets, by their paths in the job."""
+    requested: RequestedMap
     identity: str
+    """The identity without ``files`` and a named image."""
     former: list[FormerMap] = []
-    project: ProjectMap | None = None
     ignores_project_files: bool = False
     fresh: bool
     as_json: bool
+    keeps_order: bool = False
     concurrency: int | None = None
 
 
@@ -78,13 +83,13 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
     "failed, and 130 if interrupted.",
     epilog=examples(
         "map facts.py:measure files.txt",
-        "map --json --retries 2 facts.py:measure files.txt > results.jsonl",
+        "map --json --keep-order --retries 2 facts.py:measure files.txt > results.jsonl",
         "map --files facts.py:measure files.txt    # sends each job its file",
         "map facts.py:measure < files.txt",
     ),
     context_settings={"allow_extra_args": True},  # _check_arguments rejects them with a better hint.
 )
-@with_job_options("input", "unique_key", "unique_scope", "unique_policy")
+@with_job_options("unique_key", "unique_scope", "unique_policy")
 def map(  # noqa: A001 - the command's name
     ctx: Context,
     function: Annotated[str, argument(metavar="FILE.py:FUNCTION", help="Python function to call.")],
@@ -95,9 +100,13 @@ def map(  # noqa: A001 - the command's name
     as_json: Annotated[
         bool, option("--json", help="Print one JSON object per line: input, id, state, result.")
     ] = False,
+    keep_order: Annotated[
+        bool, option("--keep-order", "-k", help="Print the results in the order of the list, not as they finish.")
+    ] = False,
     fresh: Annotated[bool, option("--fresh", help="Start a new map instead of resuming an identical one.")] = False,
     ignore_project_files: Annotated[
-        bool, option("--ignore-project-files", help="Resume a map even if files that it does not import have changed.")
+        bool,
+        option("--ignore-project-files", help="Resume a map even if --input or unimported project files have changed."),
     ] = False,
     files: Annotated[
         bool,
@@ -130,7 +139,9 @@ def map(  # noqa: A001 - the command's name
             null_terminated=null_terminated,
             as_json=as_json,
         )
-        request = msgspec.structs.replace(request, concurrency=concurrency, ignores_project_files=ignore_project_files)
+        request = msgspec.structs.replace(
+            request, concurrency=concurrency, keeps_order=keep_order, ignores_project_files=ignore_project_files
+        )
         if not len(inputs):
             note(f"{list_name} is empty: nothing to do")
             return 0
@@ -206,9 +217,11 @@ def _prepare(
         warn_ignored_declaration(declaration, options)
         warn_wrong_arguments(target, "each job", "a line of the list")
     spec, lock = make_job_spec(payload, target, declaration, options, invocation)
-    if not invocation.quiet and not files:
+    shared = map_input_files(options.input)
+    has_inputs = files or bool(shared)
+    if not invocation.quiet and not has_inputs:
         warn_hidden_files(target, spec, find_bundle(target, options))
-    for warning in () if invocation.quiet else describe_ineffective(spec, has_inputs=files):
+    for warning in () if invocation.quiet else describe_ineffective(spec, has_inputs=has_inputs):
         note(warning)
     works_here = spec.grants.here in spec.grants.write
     if works_here and spec.requirements.isolation is Isolation.MINIMAL and not invocation.quiet:
@@ -228,7 +241,7 @@ def _prepare(
             parts = iter(listed)
             bundle = find_bundle(target, options)
             if bundle is not None and bundle.project is not None:
-                project = ProjectMap(spec, bundle, listed, len(inputs))
+                project = bundle
             former = list_former_maps(
                 spec,
                 bundle,
@@ -244,7 +257,8 @@ def _prepare(
         inputs=inputs,
         identity=identity,
         former=former,
-        project=project,
+        files=shared,
+        requested=RequestedMap(spec=explicit, total=len(inputs), calls=inputs.iter_records, project=project),
         fresh=fresh,
         as_json=as_json,
     )
@@ -284,9 +298,14 @@ async def _run_map(
     for content in (request.code, request.lock):
         if content is not None:
             await client.put_blob(content)
-    batch = await _open_batch(client, request, view, quiet=invocation.quiet)
+    shared = await upload_inputs(client, request.files, "--input", view.warn)
+    requested = msgspec.structs.replace(request.requested, inputs=shared)
+    template = msgspec.structs.replace(template, inputs=tuple(shared))
+    batch = await _open_batch(client, request, requested, view)
     if not invocation.quiet:
-        _report_batch(view, batch)
+        could_resume = batch.created and not request.fresh
+        notice = await requested.explain_new_map(client, batch, "--ignore-project-files") if could_resume else None
+        _report_batch(view, batch, notice)
         if kept := describe_ignored_options(batch, template):
             view.warn(kept)
         items = (request.inputs[index] for index in range(len(request.inputs)))
@@ -302,6 +321,7 @@ async def _run_map(
         as_json=request.as_json,
         template=template,
         concurrency=request.concurrency,
+        keeps_order=request.keeps_order,
     )
     try:
         async with monitor_store(client, view.warn):
@@ -311,34 +331,33 @@ async def _run_map(
         raise first_exception(group) from group
     if not invocation.quiet:
         view.warn(summarize(tally, time.monotonic() - started_at))
-        # A job with input files always gets its own sandbox, so the advice would not help.
-        if (advice := suggest_warm(tally, request.spec)) and request.inputs[0].input_file is None:
+        # A job with its own file always gets its own sandbox, so the advice would not help.
+        advice = suggest_warm(tally, request.spec, has_inputs=bool(shared))
+        if advice and request.inputs[0].input_file is None:
             view.warn(advice)
     return _exit_code(tally)
 
 
-async def _open_batch(client: AsyncClient, request: MapRequest, view: ProgressDisplay, *, quiet: bool) -> BatchView:
-    identity = await add_named_image(client, request.spec, request.identity)
-    if former := await choose_former_map(client, identity, request.former):
-        identity = former.identity
-        if former.changed_at is not None:
-            view.warn(f"this map was started without {former.ignored}: use --fresh to recompute it")
-    project = request.project
-    if project and request.ignores_project_files and (similar := await project.choose_similar(client, identity)):
-        identity = similar.batch.identity
-        view.warn(f"resuming {similar.batch.id}, although {similar.difference}")
-    batch = await client.open_batch(
-        OpenBatchRequest(name=request.spec.name, identity=identity, total=len(request.inputs), fresh=request.fresh)
+async def _open_batch(
+    client: AsyncClient, request: MapRequest, requested: RequestedMap, view: ProgressDisplay
+) -> BatchView:
+    if requested.inputs:  # The releases that started former maps had no --input.
+        identity = await requested.compute_identity(client)
+    else:
+        identity = await add_named_image(client, request.spec, request.identity)
+        if former := await choose_former_map(client, identity, request.former):
+            identity = former.identity
+            if former.changed_at is not None:
+                view.warn(f"this map was started without {former.ignored}: use --fresh to recompute it")
+    return await requested.open(
+        client, identity, view.warn, fresh=request.fresh, ignores_files=request.ignores_project_files
     )
-    if project and batch.created and not quiet:
-        notice = await project.explain_new_map(client, batch, "--ignore-project-files")
+
+
+def _report_batch(view: ProgressDisplay, batch: BatchView, notice: str | None) -> None:
+    if batch.created:
         if notice:
             view.warn(notice)
-    return batch
-
-
-def _report_batch(view: ProgressDisplay, batch: BatchView) -> None:
-    if batch.created:
         if batch.replaces is not None:
             view.warn(
                 f"the code, the options or the list changed: this is a new map ({batch.replaces} is not finished)"

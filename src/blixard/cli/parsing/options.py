@@ -38,10 +38,12 @@ IMAGE_FLAGS = (
 class CliJobOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Unparsed job options, which ``submission`` turns into a spec.
 
-    ``flags`` holds the supplied options from ``domain/rules/options.py``.
+    ``flags`` holds the supplied options from ``domain/rules/options.py``. ``unavailable`` names the options that
+    the command lacks.
     """
 
     flags: dict[str, object] = {}
+    unavailable: tuple[str, ...] = ()
     retries: int = 0
     retry_delay: str | None = None
     retry_factor: float | None = None
@@ -325,7 +327,7 @@ def with_job_options(
         def build_options(values: dict[str, Any]) -> CliJobOptions:
             explicit = {name: value for name, value in values.items() if value not in (None, [], shared[name].default)}
             flags = {name: explicit.pop(name) for name in FLAGS if name in explicit}
-            return CliJobOptions(flags=flags, **explicit)
+            return CliJobOptions(flags=flags, unavailable=without, **explicit)
 
         return replace_parameter(command, "options", shared, build_options)
 

@@ -111,6 +111,7 @@ def warn_ignored_declaration(declaration: Declaration, options: CliJobOptions) -
     defaults = CliJobOptions()
     flags = {name: name for name in options.__struct_fields__} | {name: parameter_name(name) for name in FLAGS}
     flags |= {"retry": "retries", "run_at": "at"}
+    flags = {name: flag for name, flag in flags.items() if flag not in options.unavailable}
     explicit = {name for name in options.__struct_fields__ if getattr(options, name) != getattr(defaults, name)}
     explicit |= {*map(parameter_name, options.flags), *(["allow_net"] if options.allow_host else [])}
     explicit |= {"image"} if options.has_image_flags else set()

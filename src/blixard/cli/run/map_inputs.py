@@ -6,6 +6,7 @@ import array
 import codecs
 import csv
 import hashlib
+import itertools
 import json
 import os
 import posixpath
@@ -96,6 +97,11 @@ class MapInputs:
             self._starts.append(self._starts[-1] + len(record))
             yield record
         self._spool.flush()
+
+    def iter_records(self) -> Iterator[bytes]:
+        """Yield the records of ``fill`` again."""
+        for start, end in itertools.pairwise(self._starts):
+            yield read_at(self._spool.fileno(), end - start, start)
 
     def describe_format(self, name: str) -> str | None:
         """Return a note if the list is a structured document, whose lines are probably not the intended inputs."""

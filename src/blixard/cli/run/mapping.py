@@ -14,6 +14,7 @@ import msgspec
 
 from blixard.cli.run.follow import LogFollower
 from blixard.cli.run.map_inputs import MapInput, MapInputs
+from blixard.cli.run.ordered_lines import OrderedLines
 from blixard.cli.views.progress import ProgressDisplay, Tally, count_running
 from blixard.client.async_client import AsyncClient
 from blixard.client.maps.map_notices import MapNotices
@@ -59,6 +60,7 @@ class MapRun:
         as_json: bool,
         template: NewJob = PLAIN,
         concurrency: int | None = None,
+        keeps_order: bool = False,
     ) -> None:
         """``concurrency`` limits concurrency by capping the number of submitted but unfinished jobs."""
         self._client = client
@@ -75,7 +77,10 @@ class MapRun:
         """The first job that lost files, or else the first that completed."""
         self._warm_examples: list[JobResult] = []
         self._template = template
+        self._shared_size = measure_headers(template.headers) + len(msgspec.json.encode(template.inputs))
         self._concurrency = concurrency
+        self._keeps_order = keeps_order
+        self._ordered: OrderedLines | None = None
         self._progressed = asyncio.Event()
         """Set whenever a page of results has been processed."""
         self._notices = MapNotices(view.warn)
@@ -84,7 +89,9 @@ class MapRun:
 
     async def run(self) -> Tally:
         """Run the map and return once all results are printed. Safe to cancel at any time."""
-        async with asyncio.TaskGroup() as group:
+        async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+            if self._keeps_order:
+                self._ordered = stack.enter_context(contextlib.closing(OrderedLines(len(self._inputs))))
             counting = group.create_task(self._count_running(), name="map: count")
             submitting = group.create_task(self._submit_remaining(), name="map: submit")
             await self._collect_results()
@@ -127,7 +134,7 @@ class MapRun:
         A request is sent only after its jobs' files are uploaded, so large files go into smaller requests.
         """
         item = self._inputs[index]
-        size = len(item.line) + measure_headers(self._template.headers)
+        size = len(item.line) + self._shared_size
         with contextlib.suppress(OSError):  # A missing file is reported by the upload.
             return size + (os.path.getsize(item.line) if item.file else 0)  # noqa: PTH202 - called for each line
         return size
@@ -146,8 +153,9 @@ class MapRun:
 
     async def _make_job(self, item: MapInput) -> NewJob:
         arguments = item.typed_arguments if self._is_typed else item.arguments
-        if item.file is None:
-            return await make_job(self._client, arguments, self._template)
+        shared = self._template.inputs
+        if item.input_file is None or item.input_file in shared:
+            return await make_job(self._client, arguments, self._template, inputs=shared)
         digest = await self._client.put_blob(Path(item.line))
         if digest != item.file:
             raise InvalidRequest(
@@ -155,8 +163,7 @@ class MapRun:
                 field="list",
                 hint="rerun the command to start a new map with the changed files",
             )
-        inputs = (item.input_file,) if item.input_file else ()
-        return await make_job(self._client, arguments, self._template, inputs=inputs)
+        return await make_job(self._client, arguments, self._template, inputs=(*shared, item.input_file))
 
     async def _collect_results(self) -> None:
         position, done, throttle = 0, False, PollThrottle()
@@ -186,7 +193,11 @@ class MapRun:
             if result.times is not None:
                 self.tally.start_seconds += result.times.starting
                 self.tally.run_seconds += result.times.running
-            lines.append(self._write(item, result, value or b"null"))
+            line = self._write(item, result, value or b"null")
+            if self._ordered is None:
+                lines.append(line)
+            else:
+                self._ordered.add(index, line)
             if result.state is JobState.COMPLETED:
                 if self._example is None or (result.not_kept and not self._example.not_kept):
                     self._example = result
@@ -194,9 +205,10 @@ class MapRun:
                     self._warm_examples.append(result)
             else:
                 self._report_failure(item, result)
-        if text := b"".join(lines).decode("utf-8", "replace"):
+        blocks = [b"".join(lines)] if self._ordered is None else iter(self._ordered.take, b"")
+        for block in filter(None, blocks):
             # Print in a thread, so that a slow reader cannot delay responses to the worker.
-            await asyncio.to_thread(self._view.print, text.removesuffix("\n"))
+            await asyncio.to_thread(self._view.print, block.decode("utf-8", "replace").removesuffix("\n"))
         self._progressed.set()
         self._view.show(self.tally)
 

@@ -191,13 +191,15 @@ def _make_bar() -> Progress:
     )
 
 
-def suggest_warm(tally: Tally, spec: JobSpec) -> str | None:
+def suggest_warm(tally: Tally, spec: JobSpec, *, has_inputs: bool = False) -> str | None:
     """Suggest ``--warm`` if most of the map's time went into starting its jobs."""
     if tally.start_seconds < max(tally.run_seconds, MIN_STARTUP_SECONDS):
         return None
     share = round(100 * tally.start_seconds / (tally.start_seconds + tally.run_seconds))
     advice = "use --warm to reuse a warm sandbox (or --warm=fork to give each job its own memory)"
-    if spec.image or spec.requirements.image:
+    if has_inputs:
+        advice = "use --warm=keep to reuse a process for jobs with the same input files"
+    elif spec.image or spec.requirements.image:
         advice = "jobs that use an image import their libraries on every run; use --warm=fork to import them once"
     return f"hint: the jobs spent {share}% of their time starting up and importing modules; {advice}"
 

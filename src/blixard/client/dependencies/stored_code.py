@@ -123,10 +123,10 @@ async def describe_changes(client: AsyncClient, bundle: Bundle, stored: JobSpec)
     if not changed or not changed.isdisjoint(bundle.imported_files) or not top_names <= bundle.project.top_names:
         return None
     names = sorted({name.removeprefix(f"{ELSEWHERE}/") for name in changed})
-    return f"it differs in {_format_names(names)}, which the job does not import"
+    return f"it differs in {format_names(names)}, which the job does not import"
 
 
-def _format_names(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     listed = ", ".join(names[:MAX_NAMED_FILES])
     return f"{listed} and {len(names) - MAX_NAMED_FILES:,} more" if len(names) > MAX_NAMED_FILES else listed
 

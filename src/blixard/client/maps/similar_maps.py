@@ -1,20 +1,24 @@
-"""Finds a map with the same inputs, options and imported code, but with other versions of a project's files."""
+"""Opens a map's batch, and says why an earlier one is not resumed, or resumes it although files have changed."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from blixard.client.dependencies.stored_code import adopt_code, describe_changes
+from blixard.client.dependencies.stored_code import adopt_code, describe_changes, format_names
+from blixard.client.submission import add_named_image
+from blixard.domain.grants import InputFile
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.domain.job_io.manifest import expand_directories
 from blixard.domain.rules.batch import batch_identity, batch_job_id
 from blixard.domain.spec import JobSpec, encode_spec
 from blixard.domain.state_machine import JobState
 from blixard.errors import Forbidden, NotFound
-from blixard.protocol.jobs import BatchView
+from blixard.protocol.jobs import BatchView, OpenBatchRequest
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -22,55 +26,172 @@ if TYPE_CHECKING:
 
 MAX_SEARCHED_MAPS = 1000
 MAX_SEARCHED_FOR_NOTICE = 20
-"""Every new map of a project pays for this search, whereas the longer one is requested."""
+"""Every new map that could have resumed one pays for this search, whereas the longer one is requested."""
+RESULTS_PER_PAGE = 100
 
 
 class SimilarMap(msgspec.Struct, frozen=True):
+    """A map with the same calls, options and imported code, but other versions of project files or inputs."""
+
     batch: BatchView
     difference: str
+    has_other_inputs: bool
 
 
-class ProjectMap(msgspec.Struct, frozen=True):
-    """A requested map of ``total`` jobs. Its identity is the hash of ``spec`` and ``parts``."""
+class RequestedMap(msgspec.Struct, frozen=True, kw_only=True):
+    """A map of ``total`` jobs that share ``inputs``. ``calls`` returns one record for each job."""
 
     spec: JobSpec
-    bundle: Bundle
-    parts: Sequence[bytes]
     total: int
+    calls: Callable[[], Iterable[bytes]]
+    inputs: Sequence[InputFile] = ()
+    sources: Sequence[bytes] = ()
+    """Records for the jobs whose artifacts are further inputs."""
+    project: Bundle | None = None
+    """The code, if it includes a project's files."""
 
-    async def choose_similar(self, client: AsyncClient, identity: str) -> SimilarMap | None:
+    def iter_parts(self) -> Iterable[bytes]:
+        """Return the records that identify the map, together with its spec."""
+        # The record of a call never starts with a letter, so it cannot collide with these.
+        files = [f"input {item.path} {item.digest}".encode() for item in self.inputs]
+        return chain(self.calls(), files, self.sources)
+
+    async def compute_identity(self, client: AsyncClient) -> str:
+        identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(self.spec), self.iter_parts())
+        return await add_named_image(client, self.spec, identity)
+
+    async def open(
+        self, client: AsyncClient, identity: str, warn: Callable[[str], None], *, fresh: bool, ignores_files: bool
+    ) -> BatchView:
+        """Open the batch ``identity``, or with ``ignores_files`` a similar one that has more results."""
+        similar = await self._choose_similar(client, identity) if ignores_files else None
+        request = OpenBatchRequest(
+            name=self.spec.name,
+            identity=similar.batch.identity if similar else identity,
+            total=self.total,
+            fresh=fresh,
+            inputs=tuple(self.inputs) if similar and similar.has_other_inputs else (),
+        )
+        batch = await client.open_batch(request)
+        if similar:
+            warn(f"resuming {batch.id}, although {similar.difference}")
+        return batch
+
+    async def explain_new_map(self, client: AsyncClient, created: BatchView, option: str) -> str | None:
+        """Return why a recent map of this function is not resumed. ``option`` is the way to resume a similar one."""
+        with contextlib.suppress(Forbidden, NotFound):
+            recent = await self._list_candidates(client, MAX_SEARCHED_FOR_NOTICE)
+            others = [batch for batch in recent if batch.identity != created.identity]
+            for batch in others:
+                if similar := await self._compare(client, batch):
+                    advice = f"; to resume it anyway, use {option}" if self._can_resume(similar) else ""
+                    return f"{batch.id} is not resumed, because {similar.difference}{advice}"
+            if others and (reason := await self._explain_dissimilar(client, others[0])):
+                return f"{others[0].id} is not resumed, because {reason}"
+        return None
+
+    async def _explain_dissimilar(self, client: AsyncClient, batch: BatchView) -> str | None:
+        """Return how a map differs, unless it has no results, or is a completed map of other calls."""
+        if not _count_completed(batch):
+            return None
+        if batch.total == self.total:
+            first = await client.recipe(batch_job_id(batch.id, 0))
+            stored = msgspec.structs.replace(self, spec=first.spec, inputs=first.inputs)
+            if first.spec != self.spec and await stored.compute_identity(client) == batch.identity:
+                return "the options have changed" if first.spec.payload == self.spec.payload else "the code has changed"
+        if _count_completed(batch) < batch.total:
+            return "the list of calls, their files or the image has changed"
+        return None
+
+    async def _choose_similar(self, client: AsyncClient, identity: str) -> SimilarMap | None:
         """Return the similar map with the most results, or None if the map ``identity`` has at least as many."""
         batches = await self._list_candidates(client, MAX_SEARCHED_MAPS)
-        batches.sort(key=lambda batch: (-batch.counts.get(JobState.COMPLETED, 0), batch.identity != identity))
+        batches.sort(key=lambda batch: (-_count_completed(batch), batch.identity != identity))
         for batch in batches:
             if batch.identity == identity:
                 break
-            if similar := await self._compare(client, batch):
+            similar = await self._compare(client, batch)
+            if similar and self._can_resume(similar):
                 return similar
         return None
 
-    async def explain_new_map(self, client: AsyncClient, created: BatchView, option: str) -> str | None:
-        """Return a notice if a recent map is similar. ``option`` is the way to resume that one."""
-        with contextlib.suppress(Forbidden):
-            for batch in await self._list_candidates(client, MAX_SEARCHED_FOR_NOTICE):
-                if batch.identity != created.identity and (similar := await self._compare(client, batch)):
-                    return f"{batch.id} is not resumed, because {similar.difference}; to resume it anyway, use {option}"
-        return None
+    def _can_resume(self, similar: SimilarMap) -> bool:
+        # Only a completed job preserves the original inputs, and a workflow's history refers to them.
+        return not similar.has_other_inputs or (_count_completed(similar.batch) > 0 and not self.spec.workflow)
 
     async def _list_candidates(self, client: AsyncClient, limit: int) -> list[BatchView]:
-        """Return the latest generation of each recent map with this name and size, newest first."""
+        """Return the latest generation of each recent map with this name, newest first."""
         latest: dict[str, BatchView] = {}
         for batch in await client.batches(limit=limit):
-            if (batch.name, batch.total) == (self.spec.name, self.total):
+            if batch.name == self.spec.name:
                 latest.setdefault(batch.identity, batch)
         return list(latest.values())
 
     async def _compare(self, client: AsyncClient, batch: BatchView) -> SimilarMap | None:
+        if batch.total != self.total or not (self.project or self.inputs):
+            return None
         with contextlib.suppress(NotFound):  # Retention has removed the job or its code.
-            # Later jobs may have been submitted with newer files.
-            first = await client.job(batch_job_id(batch.id, 0))
-            spec = adopt_code(self.spec, self.bundle, first.spec)
-            if batch_identity(DEFAULT_NAMESPACE, encode_spec(spec), self.parts) == batch.identity:
-                difference = await describe_changes(client, self.bundle, spec)
-                return None if difference is None else SimilarMap(batch, difference)
+            stored = await self._reconstruct(client, batch)
+            if stored is None or [item.path for item in stored.inputs] != [item.path for item in self.inputs]:
+                return None
+            differences = []
+            if self.project and stored.spec != self.spec:
+                changes = await describe_changes(client, self.project, stored.spec)
+                if changes is None:
+                    return None
+                differences.append(changes)
+            names = await _list_changed_inputs(client, stored.inputs, self.inputs)
+            if names:
+                differences.append(f"its inputs differ in {format_names(names)}")
+            if differences:
+                return SimilarMap(batch, ", and ".join(differences), has_other_inputs=bool(names))
         return None
+
+    async def _reconstruct(self, client: AsyncClient, batch: BatchView) -> RequestedMap | None:
+        """Return this map with the files that the batch started with, or None if anything else differs."""
+        # Later jobs may have been submitted with newer files.
+        first = await client.recipe(batch_job_id(batch.id, 0))
+        spec = adopt_code(self.spec, self.project, first.spec) if self.project else self.spec
+        stored = msgspec.structs.replace(self, spec=spec, inputs=self._select_shared(first.inputs))
+        if await stored.compute_identity(client) == batch.identity:
+            return stored
+        # An earlier resumption may have replaced the first job's inputs, but not those of a job that had completed.
+        if self.inputs and (earliest := await _find_earliest_result(client, batch)):
+            stored = msgspec.structs.replace(stored, inputs=self._select_shared((await client.recipe(earliest)).inputs))
+            if await stored.compute_identity(client) == batch.identity:
+                return stored
+        return None
+
+    def _select_shared(self, inputs: Sequence[InputFile]) -> list[InputFile]:
+        """Return a job's inputs without the file of its own line."""
+        paths = {item.path for item in self.inputs}
+        return [item for item in inputs if item.path in paths]
+
+
+def _count_completed(batch: BatchView) -> int:
+    return batch.counts.get(JobState.COMPLETED, 0)
+
+
+async def _find_earliest_result(client: AsyncClient, batch: BatchView) -> str | None:
+    """Return the ID of the job that completed first."""
+    position = 0
+    while _count_completed(batch):
+        page = await client.batch_results(batch.id, after=position, limit=RESULTS_PER_PAGE)
+        for result in page.results:
+            if result.state is JobState.COMPLETED:
+                return result.id
+        if page.position == position:
+            break
+        position = page.position
+    return None
+
+
+async def _list_changed_inputs(client: AsyncClient, old: Sequence[InputFile], new: Sequence[InputFile]) -> list[str]:
+    """Return the paths of the files that differ, or of their directory if only modes or empty directories do."""
+    names: set[str] = set()
+    for before, after in zip(old, new, strict=True):
+        if before != after:
+            old_files = await expand_directories([before], client.get_blob)
+            new_files = await expand_directories([after], client.get_blob)
+            names |= {file.path for file in set(old_files) ^ set(new_files)} or {after.path}
+    return sorted(names)

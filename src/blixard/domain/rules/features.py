@@ -24,6 +24,8 @@ class Feature(enum.StrEnum):
     """Jobs can have this option. An older node could not read their specs."""
     TOPICS = "topics"
     """Topics carry Celery's commands and events. An older leader could not keep them."""
+    BATCH_INPUTS = "batch_inputs"
+    """Resuming a batch can replace the inputs of its jobs. An older node would reject the request."""
     STORE_GUARDS = "store_guards"
     """A store can be paused, and owns its blobs. An older node would delete them whichever store is the owner."""
     PIPELINE_OPTIONS = "pipeline_options"
@@ -39,6 +41,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.BULK_CHANGES: (0, 6),
     Feature.WAIT_FOR_QUOTA: (0, 6),
     Feature.TOPICS: (0, 6),
+    Feature.BATCH_INPUTS: (0, 7),
     Feature.STORE_GUARDS: (0, 7),
     Feature.PIPELINE_OPTIONS: (0, 7),
 }

@@ -13,6 +13,7 @@ import msgspec
 from blixard.domain.artifact import Artifact
 from blixard.domain.dependency import On
 from blixard.domain.event import EventType
+from blixard.domain.grants import InputFile
 from blixard.domain.job import NewJob
 from blixard.domain.outcome import AttemptError, AttemptTimes, MaybeJson, NotKept, OutcomeKind
 from blixard.domain.payload import Runtime
@@ -80,6 +81,7 @@ class OpenBatchRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """Find or create a batch. ``fresh`` starts a new generation; ``rerun`` retries failed and cancelled jobs.
 
     ``key`` makes a ``fresh`` request idempotent: a repetition returns the batch that the first request created.
+    ``inputs`` replace those with the same paths in the batch's failed, cancelled and waiting jobs, except workflows.
     """
 
     name: str
@@ -88,6 +90,7 @@ class OpenBatchRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     fresh: bool = False
     rerun: bool = True
     key: str | None = None
+    inputs: tuple[InputFile, ...] = ()
 
 
 class BatchView(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from blixard.core.services.core import Core
 from blixard.core.services.views import batch_view
+from blixard.domain.grants import InputFile, check_input_paths
 from blixard.domain.rules.batch import BatchKey, batch_id
 from blixard.domain.rules.limits import (
     MAX_BATCH_JOBS,
+    MAX_INPUTS,
 )
-from blixard.domain.state_machine import REOPENABLE
+from blixard.domain.state_machine import REOPENABLE, JobState
 from blixard.errors import (
     InvalidRequest,
     LimitExceeded,
@@ -27,6 +30,7 @@ class BatchService:
     def __init__(self, core: Core) -> None:
         self._jobs = core.repositories.jobs
         self._batches = core.repositories.batches
+        self._blob_access = core.blob_access
         self._clock = core.clock
 
     async def open_batch(self, namespace: str, request: OpenBatchRequest) -> BatchView:
@@ -44,6 +48,8 @@ class BatchService:
             return await self._build_new_batch_view(batch, created=await self._batches.add(batch))
         if newest.total != request.total:
             raise InvalidRequest(f"the batch has {newest.total} jobs, not {request.total}", field="total")
+        if request.inputs:
+            await self._replace_inputs(newest, request.inputs)
         if request.rerun:
             await self._reopen_batch(newest)
         return await self._build_batch_view(newest)
@@ -83,6 +89,19 @@ class BatchService:
     async def _is_finished(self, batch: BatchKey) -> bool:
         return batch.is_done(await self._batches.count(batch.namespace, batch.id))
 
+    async def _replace_inputs(self, batch: BatchKey, inputs: Sequence[InputFile]) -> None:
+        """Give new versions of their inputs to the jobs that have yet to run. Raises ``BlobNotFound``."""
+        for item in inputs:
+            await self._blob_access.ensure(batch.namespace, item.digest)
+            if item.is_directory:
+                await self._blob_access.keep_directory(batch.namespace, item.digest)
+        states = (*REOPENABLE, JobState.PENDING, JobState.BLOCKED)
+        limit = MAX_BATCH_JOBS // len(inputs)
+        after = ""
+        while ids := await self._batches.list_ids(batch.namespace, batch.id, states, after=after, limit=limit):
+            await self._batches.replace_inputs(batch.namespace, ids, inputs)
+            after = ids[-1]
+
     async def _reopen_batch(self, batch: BatchKey) -> None:
         if batch.removed:
             await self._batches.mark_removed_as_missing(batch.namespace, batch.id)
@@ -109,3 +128,8 @@ def _check_batch_request(request: OpenBatchRequest) -> None:
         raise InvalidRequest("key must be 1 to 255 characters long", field="key")
     if request.key is not None and not request.fresh:
         raise InvalidRequest("key applies only to a fresh batch", field="key", hint="omit key, or set fresh")
+    if request.inputs and request.fresh:
+        raise InvalidRequest("inputs apply only to a resumed batch", field="inputs", hint="omit inputs or fresh")
+    if len(request.inputs) > MAX_INPUTS:
+        raise LimitExceeded(f"there are {len(request.inputs)} inputs; the limit is {MAX_INPUTS}", field="inputs")
+    check_input_paths([item.path for item in request.inputs])

@@ -10,6 +10,7 @@ from blixard.core.storage.database import Params, Row
 from blixard.core.storage.repositories.jobs import FAR_FUTURE, result_from_row
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode, first_column
 from blixard.core.storage.statements import Repository
+from blixard.domain.grants import InputFile
 from blixard.domain.rules.batch import BatchKey
 from blixard.domain.state_machine import JobState
 from blixard.protocol.jobs import JobResult
@@ -94,6 +95,16 @@ class BatchRepository(Repository):
         """Return the highest submitted index."""
         rows = await self._database.read(self._sql["last_batch_index"], {"namespace": namespace, "batch": batch_id})
         return as_optional_int(rows[0][0]) if rows else None
+
+    async def replace_inputs(self, namespace: str, ids: Sequence[str], inputs: Sequence[InputFile]) -> None:
+        """Replace the inputs with these paths, in those of the jobs that are neither running nor completed."""
+        jobs: Params = {"namespace": namespace, "ids": encode(ids)}
+        await self._database.transaction(
+            [
+                (self._sql["replace_batch_inputs"], {**jobs, "inputs": encode(inputs)}),
+                (self._sql["reference_batch_inputs"], jobs),
+            ]
+        )
 
     async def list_ids(
         self, namespace: str, batch_id: str, states: Sequence[JobState], *, after: str, limit: int

@@ -65,3 +65,26 @@ FROM (
 LEFT JOIN jobs ON jobs.seq = e.job
     AND NOT EXISTS (SELECT 1 FROM events AS later WHERE later.job = e.job AND later.seq > e.seq AND later.batch IS NOT NULL)
 ORDER BY e.seq;
+
+-- name: replace_batch_inputs
+-- Give jobs the digests of those :inputs whose paths they have. The history of a workflow refers to its own inputs and its children's.
+UPDATE jobs SET inputs = (
+    SELECT json_group_array(json(coalesce(
+        (SELECT given.value FROM json_each(:inputs) AS given WHERE given.value ->> 'path' = own.value ->> 'path'), own.value
+    )))
+    FROM json_each(jobs.inputs) AS own
+)
+WHERE seq IN (
+    SELECT j.seq FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
+    CROSS JOIN specs AS s ON s.id = j.spec_id
+    WHERE +j.state IN ('pending', 'blocked', 'failed', 'cancelled') AND j.inputs IS NOT NULL AND +j.parent IS NULL
+        AND s.body ->> '$.workflow' IS NOT 1
+);
+
+-- name: reference_batch_inputs
+-- Keep the current inputs of jobs from being pruned. The replaced ones stay until the job is removed.
+INSERT INTO blob_refs (digest, namespace, owner)
+SELECT own.value ->> 'digest', j.namespace, 'job:' || j.id
+FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j CROSS JOIN json_each(j.inputs) AS own
+WHERE j.namespace = :namespace AND j.id = wanted.value
+ON CONFLICT DO NOTHING;

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from blixard.domain.job_io.checkpoint import RESUME_CALL, CheckpointMetadata, HistoryPosition
 from blixard.domain.job_io.job_warning import WarningTopic
@@ -35,11 +35,12 @@ class RefusingStore:
         self._where = where
         self._hint = hint
 
-    def check_available(self, call: str) -> None:
+    def check_available(self, call: str) -> NoReturn:
         raise NotSupportedHere(f"{call} is not available {self._where}", hint=self._hint)
 
     def save_checkpoint(self, position: HistoryPosition) -> str:
-        raise NotImplementedError
+        del position
+        self.check_available("job.checkpoint()")
 
 
 class CallbackStore:

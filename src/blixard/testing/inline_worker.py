@@ -141,10 +141,10 @@ class InlineWorker:
         shipper = ArtifactShipper(self._gateway, call.session, output, self._clock)
         return await shipper.ship(call.ref, str(output), shipper.make_uploads(call.ref))
 
-    async def store_checkpoint(self, call: InlineCall, directory: str, metadata: bytes) -> None:
-        """Store a directory as a job's checkpoint, and remove it."""
+    async def store_checkpoint(self, call: InlineCall, directory: str, metadata: bytes) -> bool:
+        """Store a directory as a job's checkpoint, and remove it. Return whether the metadata was stored too."""
         shipper = ArtifactShipper(self._gateway, call.session, Path(directory), self._clock)
-        await shipper.ship_checkpoint(call.ref, directory, metadata)
+        return await shipper.ship_checkpoint(call.ref, directory, metadata)
 
     async def read_blob(self, digest: str) -> bytes:
         return await self._plane.blobs.get(digest)

@@ -19,13 +19,14 @@ from blixard.domain.job_io.log import to_single_line
 from blixard.domain.outcome import EXIT_CODE
 from blixard.domain.requirements import WITHOUT_SANDBOX
 from blixard.domain.state_machine import LEASED, WAITING, JobState
-from blixard.domain.text.quantities import format_duration
+from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.text.spec_text import describe_binary, describe_options, is_named_by
 from blixard.domain.worker import SessionState
 from blixard.errors import BlixardError
 from blixard.protocol.jobs import (
     AttemptView,
     BatchView,
+    CheckpointView,
     EventView,
     JobDetail,
     JobView,
@@ -121,6 +122,11 @@ def _plain_table(jobs: Sequence[JobView], now: dt.datetime) -> tuple[tuple[str, 
         return COLUMNS, [job_row(job, now) for job in jobs]
     rows = [(*job_row(job, now), _describe_progress(job) or "-") for job in jobs]
     return (*COLUMNS, "PROGRESS"), rows
+
+
+def _describe_checkpoint(checkpoint: CheckpointView) -> str:
+    saved = f", saved {format_time(checkpoint.saved_at)}" if checkpoint.saved_at else ""
+    return f"{format_size(checkpoint.size)} in {plural(checkpoint.files, 'file')}{saved}"
 
 
 def _describe_progress(job: JobView) -> str:
@@ -237,6 +243,7 @@ def _iter_fields(job: JobDetail, parent: str | None) -> Iterator[tuple[str, str]
     yield from describe_options(job.spec)
     lost = f", {job.lost} lost due to worker failure" if job.lost else ""
     yield "tries", f"{job.failures} failed of {job.spec.retry.retries + 1}{lost}" if job.attempt else ""
+    yield "checkpoint", _describe_checkpoint(job.checkpoint) if job.checkpoint else ""
     yield "parent", parent or ""
     yield "schedule", job.schedule or ""
     yield "batch", f"{job.batch}, number {job.batch_index}" if job.batch else ""

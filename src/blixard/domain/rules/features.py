@@ -16,6 +16,8 @@ class Feature(enum.StrEnum):
     """Jobs can have ``warm="keep"``. An older node could not read their specs."""
     JOB_CHECKPOINTS = "job_checkpoints"
     """Jobs can store checkpoints. An older node would not pass them to the next attempt."""
+    CHECKPOINT_METADATA = "checkpoint_metadata"
+    """Checkpoints have metadata, and jobs can call ``resume``. An older node would drop that and the kept stream."""
     FUNCTION_PAUSES = "function_pauses"
     """Functions can be paused. An older node would keep trying to promote their jobs."""
     BULK_CHANGES = "bulk_changes"
@@ -43,6 +45,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.TOPICS: (0, 6),
     Feature.BATCH_INPUTS: (0, 7),
     Feature.STORE_GUARDS: (0, 7),
+    Feature.CHECKPOINT_METADATA: (0, 7),
     Feature.PIPELINE_OPTIONS: (0, 7),
 }
 """The major and minor version that introduced each feature."""

@@ -167,6 +167,14 @@ class JobView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
         return self.call_with_results or self.call
 
 
+class CheckpointView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
+    """A job's checkpoint. ``size`` is in bytes, and ``saved_at`` is None if a server of release 0.6 stored it."""
+
+    saved_at: dt.datetime | None
+    size: int
+    files: int
+
+
 class JobDetail(JobView, frozen=True, kw_only=True, omit_defaults=True):
     """Everything about a job except its events. Environment values in the spec are masked."""
 
@@ -186,6 +194,8 @@ class JobDetail(JobView, frozen=True, kw_only=True, omit_defaults=True):
     headers: dict[str, str] = {}
     warnings: list[str] = []
     """Warnings about the job's steps and children, from any of its attempts."""
+    checkpoint: CheckpointView | None = None
+    """The checkpoint with which the job's next attempt would start."""
 
 
 class AttemptView(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -65,7 +65,7 @@ class ArtifactService:
         """
         if files:
             _check_artifacts(files)
-        feature = Feature.JOB_CHECKPOINTS if metadata is None else Feature.STORE_GUARDS
+        feature = Feature.JOB_CHECKPOINTS if metadata is None else Feature.CHECKPOINT_METADATA
         await self._core.cluster.require_feature(feature, "job.checkpoint()")
         await self._check_blobs(namespace, session, ref, files, token)
         if files:

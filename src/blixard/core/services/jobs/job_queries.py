@@ -23,6 +23,7 @@ from blixard.core.services.views import (
     job_view,
     step_view,
     to_datetime,
+    to_optional_datetime,
 )
 from blixard.core.storage.repositories.jobs import FAR_FUTURE
 from blixard.core.storage.repositories.listings import START, Cursor
@@ -38,6 +39,7 @@ from blixard.protocol.bulk import CHORD_WARNING, Recipe
 from blixard.protocol.jobs import (
     BatchResults,
     BatchView,
+    CheckpointView,
     EventView,
     JobDetail,
     JobFilter,
@@ -140,6 +142,15 @@ class JobQueryService:
                 warnings.append(CHORD_WARNING)
         return warnings
 
+    async def _find_checkpoint(self, job: Job) -> CheckpointView | None:
+        if job.state is JobState.COMPLETED or not job.metadata.attempt:
+            return None
+        found = await self._repositories.artifacts.measure_checkpoint(job.namespace, job.id)
+        if found is None:
+            return None
+        saved_at, size, files = found
+        return CheckpointView(saved_at=to_optional_datetime(saved_at), size=size, files=files)
+
     async def job(self, namespace: str, job_id: str) -> JobDetail:
         """Return all details of one job. Raises ``JobNotFound``."""
         job = await self.find_by_id(namespace, job_id)
@@ -149,6 +160,8 @@ class JobQueryService:
         detail = job_detail(job, await self._jobs.attempts(job), parents, steps)
         if warnings := await self._list_warnings(job):
             detail = msgspec.structs.replace(detail, warnings=warnings)
+        if checkpoint := await self._find_checkpoint(job):
+            detail = msgspec.structs.replace(detail, checkpoint=checkpoint)
         if omitted:
             detail = msgspec.structs.replace(detail, omitted_steps=omitted)
         if awaited := await self._repositories.tree.count_awaited_children(namespace, [job]):

@@ -61,7 +61,7 @@ class StreamService:
             await self._changes.wait_for_change(generation, remaining)
 
     async def _resume(self, call: LeasedCall) -> bytes:
-        await self._core.cluster.require_feature(Feature.STORE_GUARDS, "job.resume()")
+        await self._core.cluster.require_feature(Feature.CHECKPOINT_METADATA, "job.resume()")
         return msgspec.json.encode(await self._streams.resume(call.session, call.ref))
 
     async def _store_value(self, call: LeasedCall) -> bytes:

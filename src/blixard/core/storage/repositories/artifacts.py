@@ -40,6 +40,14 @@ class ArtifactRepository(Repository):
         }
         return bool(await self._database.write(self._sql["save_checkpoint"], params))
 
+    async def measure_checkpoint(self, namespace: str, job_id: str) -> tuple[int | None, int, int] | None:
+        """Return the time, the bytes and the number of files of a job's checkpoint, if it has one."""
+        rows = await self._database.read(self._sql["measure_checkpoint"], {"namespace": namespace, "id": job_id})
+        if not rows:
+            return None
+        saved_at, size, files = rows[0]
+        return None if saved_at is None else as_int(saved_at), as_int(size), as_int(files)
+
     async def remove_stale(self, namespace: str, job_id: str) -> None:
         await self._database.write(self._sql["remove_old_artifacts"], {"namespace": namespace, "id": job_id})
 

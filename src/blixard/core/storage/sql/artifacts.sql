@@ -50,3 +50,10 @@ ON CONFLICT (job) DO UPDATE SET files = excluded.files, saved_at = max(:now, coa
         stream_attempt
     )
 RETURNING job;
+
+-- name: measure_checkpoint
+-- The time of a job's checkpoint, its bytes and its number of files.
+-- quick
+-- local
+SELECT c.saved_at, (SELECT coalesce(sum(value ->> 'size'), 0) FROM json_each(c.files)), json_array_length(c.files)
+FROM jobs CROSS JOIN job_checkpoints AS c ON c.job = jobs.seq WHERE jobs.namespace = :namespace AND jobs.id = :id;

@@ -88,7 +88,7 @@ TIERS = {
     DEFAULT: Tier(
         "unit tests, conformance suites and the main job end to end",
         ("",),
-        marked_in=tuple(f"integration/test_{name}.py" for name in _MAIN_JOB),
+        marked_in=(*(f"integration/test_{name}.py" for name in _MAIN_JOB), "integration/interruptions"),
     ),
     "integration": Tier(
         "all other programs, the examples in the docs, and earlier releases",

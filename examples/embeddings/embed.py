@@ -42,6 +42,11 @@ def embed(texts: list[str]) -> list[list[float]]:
     return (sums / np.linalg.norm(sums, axis=1, keepdims=True)).tolist()
 
 
+def embed_line(line: str) -> list[float]:
+    """For `blixard map`, which passes one line to each job."""
+    return embed([line])[0]
+
+
 if __name__ == "__main__":
     from huggingface_hub import snapshot_download
 

@@ -54,6 +54,7 @@ def test_a_pause_holds_a_child_that_its_parent_keeps(blixard):
 )
 def test_a_gradual_undo_skips_replaced_jobs(blixard, flag):
     name = flag.strip("-")
+    blixard(f"queue set {name} --concurrency 1")
     blixard(f"queue pause {name}")
     for _ in range(2):
         blixard(f"submit --queue {name} --unique {name} --unique-policy replace work.py:charge")

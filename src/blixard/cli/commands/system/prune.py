@@ -195,8 +195,8 @@ async def _name_parents(client: AsyncClient, job_ids: list[str]) -> list[str]:
         with contextlib.suppress(BlixardError):
             if not (await client.why(job_id)).state.is_terminal:
                 continue
-            job = await client.job(job_id)
-            parent = await client.job(job.parent) if job.parent else None
+            tree = await client.tree(job_id)
+            parent = await client.job(tree.parent) if tree.parent else None
             if parent is not None and parent.state is not JobState.COMPLETED:
                 when = "" if parent.state.is_terminal else " once it has finished"
                 lines[parent.id] = (

@@ -57,7 +57,7 @@ def test_a_gradual_undo_skips_replaced_jobs(blixard, flag):
     blixard(f"queue set {name} --concurrency 1")
     blixard(f"queue pause {name}")
     for _ in range(2):
-        blixard(f"submit --queue {name} --unique {name} --unique-policy replace work.py:charge")
+        blixard(f"submit --queue {name} --unique-key {name} --unique-policy replace work.py:charge")
     blixard(f"cancel --queue {name}")
     notes = blixard(f"retry --queue {name} --state cancelled --spread 20d {flag}").stderr
     assert "skipped 1 job replaced" in notes

@@ -1,13 +1,15 @@
 """A job continues from its checkpoint on another worker, and a map reports a replaced warm process."""
 
 import contextlib
+import subprocess
 
 import apsw
+import httpx
 import pytest
 
 import blixard
 from tests.faults import checkpoint_jobs as jobs
-from tests.faults.plant import plant
+from tests.faults.plant import PROGRAM, plant
 from tests.waiting import PATIENCE, until
 
 
@@ -37,6 +39,43 @@ def test_training_survives_two_killed_workers(tmp_path, options):
         assert not has_saved(tmp_path, 5)
         with pytest.raises(blixard.JobFailed, match="not available in a workflow"):
             jobs.flow.submit().result(PATIENCE)
+
+
+def start_and_suspend(client, **options):
+    run = jobs.follow_link.options(**options).submit()
+    for number in range(3):
+        run.signal("approve", number)
+    until(lambda: len(client.job(run.id).steps) == 8 or run.done(), "the job waits for its fourth signal")
+    until(lambda: client.job(run.id).state == "pending" or run.done(), "the job is suspended")
+    return run
+
+
+def check_resumes(client, run):
+    run.signal("approve", 3)
+    run.result(PATIENCE)
+    assert list(run.stream()) == ["started", 90, 101, 112, 123]
+    job = client.job(run.id)
+    assert (job.warnings, job.checkpoint) == ([], None)
+
+
+def test_suspended_job_shows_its_checkpoint_and_resumes(tmp_path):
+    with plant(tmp_path) as processes, jobs.app.using(client := processes.client()):
+        processes.serve()
+        run = start_and_suspend(client)
+        environment = processes.environment | {"BLIXARD_SERVER": processes.url}
+        assert "in 3 files, saved " in subprocess.check_output([PROGRAM, "job", run.id], env=environment, text=True)
+        assert "<dt>Checkpoint</dt><dd>5 " in httpx.get(f"{processes.url}/ui/jobs/{run.id}").text
+        check_resumes(client, run)
+
+
+@pytest.mark.release
+def test_reused_processes_resume(tmp_path):
+    with plant(tmp_path) as processes, jobs.app.using(client := processes.client()):
+        processes.serve(worker__slots="1")
+        for isolation in ("minimal", "standard"):
+            for warm in (True, "fork", "keep"):
+                for _ in range(2):
+                    check_resumes(client, start_and_suspend(client, isolation=isolation, warm=warm))
 
 
 def test_map_reports_a_replaced_process(tmp_path, caplog, monkeypatch):

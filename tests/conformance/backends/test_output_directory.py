@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from blixard.domain.artifact import Artifact
+from blixard.domain.job_io.checkpoint import CheckpointMetadata, DirectoryEntry
 from blixard.domain.job_io.job_call import JobCall, JobReply
 from blixard.domain.outcome import NotKept, OutcomeKind
 from blixard.domain.rules.limits import MAX_ARTIFACTS, MAX_ARTIFACTS_BYTES
@@ -246,3 +247,39 @@ async def test_checkpoint_enters_and_leaves_a_running_job(rig: Rig) -> None:
     assert saved == {"deep/state": state, "report.txt": b"done"}
     assert left(execution, outcome) == {"deep/state": state}
     assert not list(rig.root.glob(stored.name))
+
+
+@pytest.mark.requires(Capability.CALLS)
+async def test_checkpoint_links_stay_in_the_job(rig: Rig) -> None:
+    blob = rig.root / "state"
+    blob.write_bytes(b"state")
+    entries = (
+        DirectoryEntry("absolute", "absolute_link", 0o777, 10**9, 0, "state"),
+        DirectoryEntry("last", "link", 0o777, 2 * 10**9, 0, "state"),
+        DirectoryEntry("state", "file", 0o750, 3 * 10**9, 0),
+        DirectoryEntry("logs", "directory", 0o755, 4 * 10**9, 0),
+    )
+    execution = rig.program(
+        f"import os, blixard\nos.symlink({str(blob)!r}, 'out/outside')\nblixard.current_job().checkpoint()"
+    )
+    execution = msgspec.structs.replace(
+        execution,
+        checkpoint=(Artifact(name="state", size=5, digest="state"),),
+        checkpoint_metadata=msgspec.json.encode(CheckpointMetadata(entries=entries)).decode(),
+        blobs={**execution.blobs, "state": blob},
+    )
+    saved, received = [], []
+
+    def store(call: JobCall) -> None:
+        if call.kind == "checkpoint":
+            saved.extend(msgspec.json.decode(call.payload, type=CheckpointMetadata).entries)
+            received.extend(path.name for path in Path(get_checkpoint_path(str(execution.output))).iterdir())
+        rig.backend.reply(execution.ref, JobReply(call.number))
+
+    running = rig.begin(execution)
+    running.observer.answer = store
+    outcome = await running.end()
+    assert outcome.kind is OutcomeKind.COMPLETED, outcome
+    assert tuple(msgspec.structs.replace(entry, changed_at=0) for entry in saved) == entries
+    assert received == ["state"]
+    assert "does not keep 'outside'" in running.observer.stderr

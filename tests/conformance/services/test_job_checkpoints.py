@@ -2,13 +2,17 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 from blixard.core.storage.database import Statement
 from blixard.domain.artifact import Artifact
+from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.quota import Quota
 from blixard.domain.retry import RetryPolicy
 from blixard.errors import BlobNotFound, LeaseLost, NotSupportedHere, QuotaExceeded
+from blixard.execution.worker.gateways.local_gateway import LocalGateway
+from blixard.protocol.workers import JobCallRequest
 from tests.conformance.services.worker import NAMESPACE, failed, make_spec, submit
 
 RETRIED = make_spec(retry=RetryPolicy(retries=5, delay=0, max_delay=0))
@@ -90,3 +94,41 @@ async def test_old_node_withholds_checkpoints(plane, worker, monkeypatch):
     monkeypatch.setattr(plane.cluster, "list_versions", lambda: asyncio.sleep(0, {1: "0.5.0"}))
     with pytest.raises(NotSupportedHere, match=r"job\.checkpoint"):
         await save(plane, worker, ref, b"state")
+
+
+async def call(plane, worker, ref, kind, payload=None):
+    request = JobCallRequest(ref=ref, number=1, kind=kind, payload=msgspec.Raw(msgspec.json.encode(payload)))
+    await plane.workers.call(NAMESPACE, worker.session, request)
+
+
+async def test_keeps_its_part_of_the_stream(plane, worker):
+    await submit(plane, spec=RETRIED)
+    ref = await worker.claim_one()
+    for position in range(3):
+        await call(plane, worker, ref, "yield", {"position": position, "value": position})
+    await plane.artifacts.save_checkpoint(NAMESPACE, worker.session, ref, [], EncodedMetadata("{}", 2))
+    for _ in range(2):
+        await worker.finish(ref, failed())
+        ref = await worker.claim_one()
+        await call(plane, worker, ref, "yield", {"position": 0, "value": 0})
+    for _ in range(2):
+        await call(plane, worker, ref, "resume")
+    rows = await plane.database.read(Statement("values", "SELECT attempt, value FROM stream_values"))
+    assert list(map(tuple, rows)) == [(3, "0"), (3, "1")]
+
+
+async def test_old_server_drops_stale_metadata(plane, worker):
+    await submit(plane, spec=RETRIED)
+    ref = await worker.claim_one()
+    await plane.artifacts.save_checkpoint(NAMESPACE, worker.session, ref, [], EncodedMetadata('{"position":{}}'))
+    await plane.database.write(Statement("replace", "UPDATE job_checkpoints SET files = '[]'"))
+    await worker.finish(ref, failed())
+    assert (await claim(worker)).checkpoint_metadata == "{}"
+
+
+async def test_remote_blob_is_not_loaded_at_once(plane, tmp_path, monkeypatch):
+    digest = await plane.blobs.put(b"state")
+    monkeypatch.setattr(plane.blobs, "open_verified", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr(plane.blobs, "get", None)
+    path = await LocalGateway(plane, NAMESPACE).fetch_blob(digest, tmp_path / "cache")
+    assert path.read_bytes() == b"state"

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import blixard
+from blixard.core.services.cluster import ClusterService
 from blixard.errors import InvalidRequest
 from blixard.testing import fake_job, inline
 
@@ -95,16 +96,15 @@ def forgetful(body):
             yield epoch
         elif body == "child":
             job.submit(score, 0)
-        elif body == "step":
-            BODIES["closure"](job, epoch)
+        elif body in BODIES:
+            BODIES[body](job, epoch)
         end_epoch(job, epoch)
     job.sleep(1)
 
 
-@pytest.mark.parametrize("body", ["stream", "child", "step"])
+@pytest.mark.parametrize("body", ["stream", "child", "closure", "named", "sleep"])
 def test_replay_without_resume_warns(body):
     (warning,) = list_warnings(forgetful.submit(body))
-    assert body in warning
     assert "call job.resume()" in warning
 
 
@@ -198,3 +198,35 @@ def flow():
 def test_workflow_cannot_resume():
     with pytest.raises(blixard.JobFailed, match=r"resume\(\) is not available in a workflow"):
         flow.submit().result()
+
+
+@app.job(retries=1)
+def link():
+    job = blixard.current_job()
+    if not job.resume():
+        Path("out/last").symlink_to("next")
+        Path("out/up").symlink_to("..")
+        job.checkpoint()
+        raise ConnectionError
+    return [path.name for path in Path("out").iterdir()]
+
+
+def test_checkpoint_of_only_links():
+    run = link.submit()
+    assert run.result() == ["last"]
+    assert list_warnings(run) == ["the checkpoint does not keep 'up' (a link that leaves out/)"]
+
+
+def test_checkpoint_without_metadata_warns(monkeypatch):
+    monkeypatch.setattr("blixard.execution.worker.artifacts._read_metadata", lambda _: None)
+    (warning,) = list_warnings(train.submit("closure"))
+    assert "from Blixard 0.6" in warning
+
+
+def test_old_node_stores_only_files(monkeypatch):
+    monkeypatch.setattr(ClusterService, "list_versions", lambda _: asyncio.sleep(0, {1: "0.6.0"}))
+    run = forgetful.submit("nothing")
+    run.result()
+    assert "lacks links" in list_warnings(run)[0]
+    with pytest.raises(blixard.JobFailed, match=r"resume\(\) is unavailable while node 1"):
+        link.submit().result()

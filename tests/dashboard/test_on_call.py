@@ -9,6 +9,7 @@ import re
 import pytest
 
 from blixard.core.services.jobs import backlog, listings
+from blixard.core.storage.repositories import backlog as stored_backlog
 from blixard.server.dashboard import waiting
 from blixard.server.dashboard.filter_box import parse_filter, replace_state
 
@@ -78,6 +79,7 @@ async def test_waiting_jobs_are_grouped_by_reason(api, monkeypatch):
 async def test_a_pause_counts_only_the_jobs_that_would_start(api, monkeypatch, max_held, max_delayed, held, columns):
     for name, value in {"MAX_HELD": max_held, "MIN_HELD": 1, "MAX_DELAYED": max_delayed}.items():
         monkeypatch.setattr(backlog, name, value)
+    monkeypatch.setattr(stored_backlog, "FEW_UNREADY", max_held)
     ids = await submit(api, "mail", 6)
     await submit(api, "mail", 4, {"delay": 30 * 86_400})
     await submit(api, "ship", 2)

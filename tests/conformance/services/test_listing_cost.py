@@ -11,6 +11,7 @@ from blixard.core.services.jobs import backlog, listings
 from blixard.core.services.jobs.job_queries import Budget
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
+from blixard.core.storage.repositories import backlog as stored_backlog
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job_limits import Share
 from blixard.protocol.jobs import JobFilter
@@ -33,6 +34,7 @@ async def test_pages_and_counts_do_bounded_work(tmp_path, clock, monkeypatch):
     for module, names in (
         (listings, ("MAX_COUNTED", "MAX_COMPARED")),
         (backlog, ("MAX_HELD", "MIN_HELD", "MAX_DELAYED")),
+        (stored_backlog, ("FEW_UNREADY",)),
     ):
         for name in names:
             monkeypatch.setattr(module, name, 50)

@@ -9,6 +9,9 @@ import msgspec
 from blixard.core.storage.repositories.rows import as_int, as_text, first_column
 from blixard.core.storage.statements import Repository
 
+FEW_UNREADY = 200_000
+"""Number of index entries that can be counted while a user waits for a page."""
+
 
 class Cause(enum.StrEnum):
     """What a job waits for, as far as its row shows."""
@@ -45,7 +48,9 @@ Sample = list[tuple[int, Cause | None, int]]
 
 class BacklogRepository(Repository):
     async def list_classes(self, namespace: str) -> list[WaitingClass]:
-        rows = await self._database.read(self._sql["count_waiting_by_class"], {"namespace": namespace})
+        rows = await self._database.read(
+            self._sql["count_waiting_by_class"], {"namespace": namespace, "few": FEW_UNREADY}
+        )
         return msgspec.json.decode(as_text(rows[0][0]), type=list[WaitingClass])
 
     async def sample_delayed(self, limit: int) -> Sample:

@@ -1,14 +1,18 @@
+-- list: unready
+-- The pending jobs that are held or not due.
+FROM jobs INDEXED BY jobs_waiting_by_class WHERE state = 'pending' AND is_ready = 0
+
 -- name: count_waiting_by_class
 -- The classes with waiting jobs, as [[id, lane, queue, key, pending, blocked, claimable], …].
--- No counter has the claimable jobs. If a class also has other pending jobs, they are counted in the claim index alone.
+-- No counter has the claimable jobs. The other pending jobs are counted instead, unless the store has more than :few of them.
 -- local
 SELECT json_group_array(json_array(
     c.id, coalesce(c.lane, -c.id), c.queue, coalesce(nullif(c.share, ''), c.limits ->> '$[0][1]', ''), coalesce(p.n, 0), coalesce(b.n, 0),
-    iif(
-        EXISTS (SELECT 1 FROM jobs INDEXED BY jobs_waiting_by_class WHERE class_id = c.id AND state = 'pending' AND is_ready = 0),
-        (SELECT count(*) FROM jobs INDEXED BY jobs_ready WHERE class_id = c.id AND is_ready = 1),
-        coalesce(p.n, 0)
-    )
+    CASE
+        WHEN NOT EXISTS (SELECT 1 {unready} AND class_id = c.id) THEN coalesce(p.n, 0)
+        WHEN (SELECT 1 {unready} AND class_id > 0 LIMIT 1 OFFSET :few) IS NULL THEN p.n - (SELECT count(*) {unready} AND class_id = c.id)
+        ELSE (SELECT count(*) FROM jobs INDEXED BY jobs_ready WHERE class_id = c.id AND is_ready = 1)
+    END
 ))
 FROM placement_classes AS c
 LEFT JOIN class_counts AS p ON p.class_id = c.id AND p.state = 'pending'

@@ -36,6 +36,8 @@ NEAR_LIMIT = 0.8
 """The fraction of a history's limit from which a job gets a warning."""
 CONTINUE_HINT = "a workflow can start a new history with current_job().continue_as_new(...)"
 """The end of the hint of every limit on a history."""
+SUMMARY_DIGEST = "0" * 32
+"""Distinguishes the list of a step's nested calls from a job's own step of the same name."""
 Digest = Annotated[str, msgspec.Meta(max_length=32)]
 """Identifies the arguments of a step."""
 

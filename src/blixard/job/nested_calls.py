@@ -10,13 +10,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from blixard.domain.step import StepKind, StepRecord
+from blixard.domain.step import SUMMARY_DIGEST, StepKind, StepRecord
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
-
-SUMMARY_DIGEST = "0" * 32
-"""Distinguishes a summary from a job's own step of the same name."""
 
 
 class NestedCalls:

@@ -15,6 +15,7 @@ import msgspec
 from blixard.domain.job_io.checkpoint import UsedRecords
 from blixard.domain.step import (
     RECORDS_PER_PAGE,
+    SUMMARY_DIGEST,
     FindStep,
     StepAnswer,
     StepDone,
@@ -27,7 +28,6 @@ from blixard.domain.step import (
 from blixard.errors import InvalidRequest, JobCancelled, StepChanged
 from blixard.job.calls import JobCallSender, warn
 from blixard.job.fingerprints import Fingerprint, ObjectDigests, find_owner
-from blixard.job.nested_calls import SUMMARY_DIGEST, NestedCalls
 from blixard.job.step_errors import dump_error, load_error
 
 Ask = Callable[[str, object], Awaitable[Any]]
@@ -142,9 +142,6 @@ class StepRecords:
 
     def _is_summary(self, position: int) -> bool:
         return position in self._records and self._records[position].digest == SUMMARY_DIGEST
-
-    def track_nested(self, record: StepRecord) -> NestedCalls:
-        return NestedCalls(self, record.position)
 
     def list_summaries(self, name: str) -> list[StepRecord]:
         """Return the summaries of nested calls that earlier attempts have stored under this name."""

@@ -31,9 +31,9 @@ from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest, StepChanged, WaitTimedOut
 from blixard.job.calls import JobCallSender, run_blocking
 from blixard.job.long_runs import OLD_MAX_STEP_BYTES, OLD_MAX_STEPS, HistoryReporter
+from blixard.job.nested_calls import NestedCalls
 
 if TYPE_CHECKING:
-    from blixard.job.nested_calls import NestedCalls
     from blixard.job.step_records import Ask, StepRecords
 
 StepBody = Callable[[], Awaitable[bytes | Exception]]
@@ -172,12 +172,12 @@ class Steps:
         """Return a step's stored outcome, or None if it must run."""
         stored = await self._records.load(record, ask)
         if stored is not None:
-            await self._records.track_nested(record).skip_earlier(self._ask_blocking)
+            await NestedCalls(self._records, record.position).skip_earlier(self._ask_blocking)
         return stored
 
     async def _execute(self, record: StepRecord, body: StepBody, ask: Ask) -> bytes | Exception:
         started_at = read_clock()
-        nested = self._records.track_nested(record)
+        nested = NestedCalls(self._records, record.position)
         nested_token = _NESTED.set(nested)
         token = _RUNNING.set(self)
         try:

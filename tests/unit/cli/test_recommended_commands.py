@@ -21,6 +21,7 @@ BEFORE_CALL = re.compile(r"(^ *|[`({>]|(hint|unblock)=f?\"|request\.|(\$|\||&&|:
 END_OF_CALL = re.compile(r" -- | [|#>&(]|[;,)\"<]|\$\(|  +[a-z]|\\n")
 FOREIGN_OPTIONS = {
     *("--autoscale", "--beat", "--logfile", "--max-memory-per-child", "--max-tasks-per-child", "--pool", "--statedb"),
+    *("--disable-prefetch", "--prefetch-multiplier"),
     *("--build", "--entrypoints", "--scale", "--security-opt", "--set", "--target", "--ulimit"),
     *("--extra-index-url", "--force-reinstall", "--no-deps", "--only-binary", "--script"),
     *("--crash", "--flag", "--max-old-space-size"),

@@ -145,23 +145,27 @@ def map(  # noqa: A001 - the command's name
         if not len(inputs):
             note(f"{list_name} is empty: nothing to do")
             return 0
-        if not (null_terminated or invocation.quiet) and (warning := inputs.describe_format(list_name)):
-            note(warning)
-        if inputs.empty and not files and not invocation.quiet:
-            count = plural(len(inputs.empty), "empty line")
-            note(
-                f"{count} in the list (first: line {inputs.empty[0]}); "
-                f"empty lines count as inputs, so remove them with `grep . LIST`"
-            )
-        if inputs.without_file:
-            first = inputs.without_file[0]
-            count = plural(len(inputs.without_file), "line")
-            note(f"--files: no local file for {count}, starting with line {first}: {inputs[first - 1].line}")
+        _warn_about_list(inputs, list_name, files=files, null_terminated=null_terminated, quiet=invocation.quiet)
         invocation.expect_worker(request.spec.requirements.isolation, is_map=True)
         template = make_job_template(options)
         if not invocation.quiet:
             warn_late_start(request.spec, template)
         return invocation.call(lambda client: _map(client, invocation, request, template))
+
+
+def _warn_about_list(inputs: MapInputs, list_name: str, *, files: bool, null_terminated: bool, quiet: bool) -> None:
+    if not (null_terminated or quiet) and (warning := inputs.describe_format(list_name)):
+        note(warning)
+    if inputs.empty and not files and not quiet:
+        count = plural(len(inputs.empty), "empty line")
+        note(
+            f"{count} in the list (first: line {inputs.empty[0]}); "
+            f"empty lines count as inputs, so remove them with `grep . LIST`"
+        )
+    if inputs.without_file:
+        first = inputs.without_file[0]
+        count = plural(len(inputs.without_file), "line")
+        note(f"--files: no local file for {count}, starting with line {first}: {inputs[first - 1].line}")
 
 
 def _default_input_source(function: str) -> str:

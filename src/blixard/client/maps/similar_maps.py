@@ -100,7 +100,7 @@ class RequestedMap(msgspec.Struct, frozen=True, kw_only=True):
             if first.spec != self.spec and await stored.compute_identity(client) == batch.identity:
                 return "the options have changed" if first.spec.payload == self.spec.payload else "the code has changed"
         if _count_completed(batch) < batch.total:
-            return "the list of calls, their files or the image has changed"
+            return "it has other arguments, files, code or options"
         return None
 
     async def _choose_similar(self, client: AsyncClient, identity: str) -> SimilarMap | None:

@@ -108,6 +108,14 @@ async def test_a_job_outlasts_an_outage_or_a_deleted_download(tmp_path, gateway,
         assert await gateway.run("a") == "completed"
 
 
+async def test_only_recent_inputs_are_remembered(tmp_path, gateway, monkeypatch):
+    monkeypatch.setattr(downloads, "MAX_REMEMBERED_INPUTS", 1)
+    async with running(tmp_path, gateway, FakeBackend(), cache_bytes=0):
+        for name in "aba":
+            await gateway.run(name, spec=msgspec.structs.replace(command_spec(), warm="keep"))
+    assert not gateway.logs
+
+
 async def test_a_full_disk_evicts_unused_files(tmp_path, gateway):
     async def hold_two_files(digest, directory):
         if len(gateway.blobs[digest]) == 1000 and count_files(directory) >= 2:

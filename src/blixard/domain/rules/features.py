@@ -30,6 +30,8 @@ class Feature(enum.StrEnum):
     """Resuming a batch can replace the inputs of its jobs. An older node would reject the request."""
     STORE_GUARDS = "store_guards"
     """A store can be paused, and owns its blobs. An older node would delete them whichever store is the owner."""
+    JOURNALED_SUBMISSIONS = "journaled_submissions"
+    """A workflow's submission can carry journal entries. An older node would reject it."""
     PIPELINE_OPTIONS = "pipeline_options"
     """The retry of a pipeline takes ``spread`` and ``skip_replaced``."""
 
@@ -45,6 +47,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.TOPICS: (0, 6),
     Feature.BATCH_INPUTS: (0, 7),
     Feature.STORE_GUARDS: (0, 7),
+    Feature.JOURNALED_SUBMISSIONS: (0, 7),
     Feature.CHECKPOINT_METADATA: (0, 7),
     Feature.PIPELINE_OPTIONS: (0, 7),
 }

@@ -174,7 +174,7 @@ class WorkflowService:
             wait_for_quota=workflow.spec.wait_for_quota,
             inputs=workflow.stored.inputs,
             journal=await self._build_journal_page(workflow, 0, length) if size <= SHORT_JOURNAL_BYTES else None,
-            has_journaled_submissions=Feature.STORE_GUARDS in await self._core.cluster.list_features(),
+            has_journaled_submissions=Feature.JOURNALED_SUBMISSIONS in await self._core.cluster.list_features(),
         )
 
     async def _submit(self, workflow: _Workflow, submission: ChildSubmission) -> list[str]:

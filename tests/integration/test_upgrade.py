@@ -30,9 +30,9 @@ from tests.waiting import PATIENCE, until
 PACKAGE = Path(blixard.__file__).parent
 TELLS_READY = """
 QUIET_SECONDS = 0.0
-_load_all = _load
+_load_all = load_modules
 
-def _load(modules):
+def load_modules(modules):
     _load_all(modules)
     open(f"{_HERE}-{os.getpid()}.ready", "x").close()
 """

@@ -59,7 +59,7 @@ def test_a_gradual_undo_skips_replaced_jobs(blixard, flag):
     for _ in range(2):
         blixard(f"submit --queue {name} --unique-key {name} --unique-policy replace work.py:charge")
     blixard(f"cancel --queue {name}")
-    notes = blixard(f"retry --queue {name} --state cancelled --spread 20d {flag}").stderr
+    notes = blixard(f"retry --queue {name} --state cancelled --spread 6d {flag}").stderr
     assert "skipped 1 job replaced" in notes
     assert "is paused, but the period starts now" in notes
     assert "not due yet" in blixard("why last").stdout

@@ -113,11 +113,13 @@ def test_malformed_commands(project):
         {"method": "cancel_consumer", "arguments": {"queue": [[]]}},
         *({"method": "add_consumer", "arguments": {"queue": name}} for name in (7, "x" * 100_000)),
     ]
+    publish(project, TopicKind.COMMANDS, "celery.pidbox", fixed)
     for clock in ("text", UNKNOWN_TYPE, 10**4300 - 1):
         publish(project, TopicKind.COMMANDS, "celery.pidbox", [{"method": "ping"}], headers={"clock": clock})
-    publish(project, TopicKind.COMMANDS, "celery.pidbox", [*fixed, *choose(project, commands)])
+    publish(project, TopicKind.COMMANDS, "celery.pidbox", choose(project, commands))
     check_worker(project)
     assert "Dropping a message from the topic" in project.log
+    assert "Control command error" not in project.log, "Celery has reset its mailbox, and skipped commands"
 
 
 def test_malformed_events(project):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 from collections.abc import Callable
 from typing import Any, TypeVar  # The executor's functions are arbitrary.
 
@@ -30,7 +29,8 @@ class ExitSafeClient(Client):
     """Once the main thread has exited, each call opens a connection of its own in the caller's thread."""
 
     def ask(self, work: Work[R], *, waits: bool = False) -> R:
-        return self._run(functools.partial(super().ask, waits=waits), work)
+        del waits  # ``Client.ask`` ignores it too.
+        return self._run(super().ask, work)
 
     def _call(self, work: Work[R]) -> R:
         return self._run(super()._call, work)

@@ -8,7 +8,7 @@ from typing import Any  # Bodies are arbitrary JSON.
 
 import msgspec
 from celery.utils.saferepr import saferepr
-from kombu import serialization
+from kombu import matcher, serialization
 from kombu.utils import json as kombu_json
 from kombu.utils.encoding import safe_repr
 
@@ -77,6 +77,8 @@ def _check_command(command: _Command, exchange: str) -> None:
     address = command.reply_to
     if address and address.exchange != f"reply.{exchange}":  # The worker may publish where the sender may not.
         raise ValueError("the command names another exchange for its reply")
+    if command.pattern and command.matcher:
+        matcher.match("", command.pattern, command.matcher)  # It raises an error if either is invalid.
     if command.method == "add_consumer":  # The server could refuse the worker's next registration.
         check_queue(msgspec.convert((command.arguments or {}).get("queue"), str))
 

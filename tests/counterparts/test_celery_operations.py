@@ -1,0 +1,149 @@
+"""Blixard's bulk operations on the real tasks of both Celery workers, and what a task costs the server."""
+
+import re
+from collections import Counter
+
+import httpx
+import pytest
+
+import blixard
+from tests.counterparts.celery_rig import QUICK, open_celery_project, open_native_project
+from tests.ports import hold_ports
+from tests.release import cells
+from tests.waiting import until
+
+UNRELATED_ROUTES = ("jobs", "workers", "publish_messages", "read_topic", "live", "metrics", "resume_queue")
+"""The test's own requests, and those that a worker repeats at intervals."""
+
+
+@pytest.fixture(scope="module", params=["own", "replacement"])
+def project(request, tmp_path_factory):
+    home = tmp_path_factory.mktemp("operations")
+    with hold_ports() as port, open_celery_project(home, f"http://127.0.0.1:{port}") as project:
+        project.start_server("counting_server")
+        if request.param == "own":
+            project.environment["CELERY_BROKER_URL"] += "?worker=celery"
+        project.start_worker("-c1", "-nfirst@shop", *QUICK)
+        yield project
+
+
+def count_costs(project):
+    """Return the server's requests by route, and its commits."""
+    costs = Counter(commits=(project.home / "commits").stat().st_size)
+    metrics = httpx.get(f"{project.url}/metrics", trust_env=False).text
+    for route, count in re.findall(r'^blixard_http_requests_total\{route="(\w+)".*\} (\S+)', metrics, re.MULTILINE):
+        costs[route] += float(count)
+    return costs
+
+
+@pytest.mark.parametrize("task", ["block", "block_late"])
+def test_cost_of_a_task(project, task):
+    count = 50
+    project.evaluate(f"get({task}.delay('warm', '.'))")
+    project.wait_until_idle()
+    project.client.queues.pause("celery")
+    before = count_costs(project)
+    project.evaluate(f"[{task}.delay('cost', '.') for _ in range({count})]")
+    project.client.queues.resume("celery")
+    project.wait_until_idle()
+    costs = count_costs(project) - before
+    starts = count if task == "block" else 0
+    assert (costs["submit"], costs["worker_call"]) == (count, starts)
+    assert costs.keys() <= {"submit", "worker_call", "sync", "commits", *UNRELATED_ROUTES}
+    # A sync reports one start or end at worst, and then replaces a long poll. An idle machine needs far fewer.
+    assert costs["sync"] <= 4 * count
+    assert count + starts <= costs["commits"] <= count + starts + 2 * costs["sync"]
+
+
+def test_cancel_and_undo(project):
+    running = project.evaluate("block.delay('undo running', 'undone')")
+    until(lambda: "undo running" in project.events)
+    waiting = project.evaluate("block.delay('undo waiting', 'undone')")
+    assert project.apply("cancel", contains="undo ").changed == 2
+    assert project.get(running) == project.get(waiting) == "TaskRevokedError"
+    project.wait_until_idle()
+    (project.home / "undone").touch()
+    assert project.apply("retry", contains="undo ", states=("cancelled",)).changed == 2
+    project.wait_until_idle()
+    assert [project.get(running), project.get(waiting)] == [2, 1]
+
+
+def test_retry_skips_revoked_tasks(project):
+    failed = project.evaluate("fail_once.delay('mixed failed')")
+    running = project.evaluate("block.delay('mixed running')")
+    until(lambda: project.client.job(running).state == "in_progress")
+    waiting = project.evaluate("record.delay('mixed revoked')")
+    delayed = project.evaluate("record.apply_async(['mixed revoked'], countdown=600)")
+    project.evaluate(f"app.control.revoke({[waiting, delayed]})")
+    assert project.get(waiting) == "TaskRevokedError"
+    project.evaluate(f"app.control.revoke({running!r}, terminate=True)")
+    project.wait_until_idle()
+    assert [project.client.job(task).state for task in (waiting, delayed)] == ["failed", "cancelled"]
+
+    reply = project.apply("retry", contains="mixed ", states=("failed", "cancelled"))
+    assert (reply.changed, reply.skipped) == (1, {"revoked": 3})
+    assert project.wait_for_job(failed).state == "completed"
+    assert "mixed revoked" not in project.events
+    assert project.apply("retry", contains="mixed revoked", error="TaskRevokedError", states=("failed",)).changed == 1
+
+
+@pytest.mark.parametrize("source", ["old", "news"])
+def test_moved_task_retries_in_its_new_queue(project, source):
+    project.evaluate("get(add.apply_async((1, 2), queue='news'))")
+    project.client.queues.pause("news")
+    task = project.evaluate(f"retry_once.apply_async(['from {source}'], queue={source!r})")
+    assert project.apply("move", "celery", queue=source).changed == 1
+    project.client.queues.resume("news")
+    project.wait_for_job(task)
+    assert project.client.job(f"{task}:1").queue == "celery"
+    assert project.wait_for_job(f"{task}:1").state == "completed"
+
+
+def test_pause_holds_a_successor(project):
+    project.evaluate("get(total.delay([]))")
+    project.client.functions.pause("shop.total")
+    task = project.evaluate("(add.s([1], [2]).set(task_id='head') | total.s(event='paused'))()")
+    project.wait_for_job("head")
+    assert project.evaluate("get(add.delay(1, 2))") == 3
+    assert project.client.job(task).state == "pending"
+    project.client.functions.resume("shop.total")
+    assert project.get(task) == 3
+
+
+def test_search_and_delete(project):
+    done = project.evaluate("record.delay('ada@example.com')")
+    other = project.evaluate("record.delay('bob@example.com')")
+    project.wait_until_idle()
+    delayed = project.evaluate("record.apply_async(['ada@example.com'], countdown=600)")
+    search = blixard.JobFilter(contains="ada@example.com")
+    assert {job.id for job in project.client.jobs(search).jobs} == {done, delayed}
+    assert project.apply("delete", contains=search.contains).changed == 1
+    assert [job.id for job in project.client.jobs(search).jobs] == [delayed]
+    assert project.client.job(other).state == "completed"
+    assert project.get(done) == 1, "the result backend keeps its own copy"
+    project.client.cancel(delayed)
+
+
+@pytest.mark.parametrize("operation", cells(["pause", "cancel", "revoke"], ci=["pause"]))
+def test_skipping_many_prefetched_tasks(tmp_path_factory, operation):
+    count = 600
+    with open_native_project(tmp_path_factory) as project:
+        project.environment["CELERY_RESULT_BACKEND"] = "disabled"
+        worker = project.start_worker("-c1", "--prefetch-multiplier=700", "-lINFO", "-nown@shop", *QUICK)
+        project.evaluate("block.delay('busy')")
+        until(lambda: "busy" in project.events)
+        tasks = project.evaluate(f"[record.delay('skipped') for _ in range({count})]")
+        until(lambda: project.log.count("] received") > count)
+        if operation == "revoke":
+            project.evaluate(f"app.control.revoke({tasks}, destination=['own@shop'], reply=True, timeout=60)")
+        else:
+            if operation == "pause":
+                project.client.functions.pause("shop.record")
+            else:
+                project.apply("cancel", name="shop.record")
+            until(lambda: not project.client.jobs(blixard.JobFilter(name="shop.record", states=("claimed",))).jobs)
+        (project.home / "busy").touch()
+        project.evaluate("block.delay('next', '.')")
+        until(lambda: worker.poll() is not None or "next" in project.events)
+        assert worker.poll() is None
+        assert "skipped" not in project.events

@@ -77,3 +77,8 @@ async def test_pipelines_are_spread(plane, clock):
         await plane.new_code.retry(NAMESPACE, job_id, NewCodeRequest(spread=300))
     delays = [job.run_at - to_datetime(clock.now()) for job in await plane.queries.find(NAMESPACE, ids)]
     assert {delay.total_seconds() // 60 for delay in delays} == set(range(5))
+
+
+async def test_problem_zero_selects_no_ungrouped_failures(rig):
+    await rig.run(lambda: 1 / 0)
+    assert (await run_bulk(rig.plane, "retry", {"problem": 0})).changed == 0

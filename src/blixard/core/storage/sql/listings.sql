@@ -16,7 +16,7 @@ SELECT (
         AND (:batch IS NULL OR j.batch = :batch) AND (:schedule IS NULL OR substr(j.id, 1, 30) = :schedule)
         AND (:parent IS NULL OR EXISTS (SELECT 1 FROM children WHERE parent = {parent} AND child = j.seq))
         AND (:error IS NULL OR (SELECT error_type FROM job_failures WHERE job = j.seq) = :error)
-        AND (:problem IS NULL OR (SELECT problem FROM job_failures WHERE job = j.seq) = :problem)
+        AND (:problem IS NULL OR (SELECT problem FROM job_failures WHERE job = j.seq) = nullif(:problem, 0))  -- 0 marks ungrouped failures
         AND (:name IS NULL OR EXISTS (
             SELECT 1 FROM specs INDEXED BY specs_by_name WHERE namespace = :namespace AND name = :name AND id = j.spec_id
         ))
@@ -130,7 +130,7 @@ WHERE namespace = :namespace AND state NOT IN ('claimed', 'in_progress')
 -- name: scan_by_problem
 -- Failed jobs of a problem, latest first.
 -- local
-{candidates} (SELECT job, failed_at, job FROM job_failures INDEXED BY job_failures_by_problem WHERE problem = :problem AND {last_failed})
+{candidates} (SELECT job, failed_at, job FROM job_failures INDEXED BY job_failures_by_problem WHERE problem = nullif(:problem, 0) AND {last_failed})
 {matches};
 
 -- name: scan_by_id

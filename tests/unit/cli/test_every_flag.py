@@ -76,7 +76,7 @@ FUNCTION = "facts.py:measure"
 # The command line, and the flags that it refuses. It must apply all others.
 COMMANDS = {
     f"run --no-stdin {{}} {FUNCTION}": {"clean-env"},
-    f"map {{}} {FUNCTION} list.txt": {"clean-env", "input", *UNIQUE},
+    f"map {{}} {FUNCTION} list.txt": {"clean-env", *UNIQUE},
     f"transaction {{}} {FUNCTION}": {"clean-env"},
     f"schedule add pulse --every 1m {{}} {FUNCTION}": {"clean-env", "at", "delay", *UNIQUE, *AFTER},
     f"trigger add push --from github {{}} {FUNCTION}": {"clean-env", "at", *UNIQUE, *AFTER},

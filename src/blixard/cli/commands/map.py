@@ -77,13 +77,13 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 @app.command(
     shape=Shape.SECTIONED,
-    help="Call a function once per input line. Each line is the only argument of one durable job.\n\n"
+    help="Call a function with each input line as its argument, as one durable job.\n\n"
     "Rerunning the command with the same function, code, options and inputs resumes the same map: only jobs that have "
     "not completed are run, and existing results are printed again. Exits with 0 if all jobs completed, 1 if any "
     "failed, and 130 if interrupted.",
     epilog=examples(
         "map facts.py:measure files.txt",
-        "map --json --keep-order --retries 2 facts.py:measure files.txt > results.jsonl",
+        "map --json -k --retries 2 facts.py:measure files.txt > results.jsonl",
         "map --files facts.py:measure files.txt    # sends each job its file",
         "map facts.py:measure < files.txt",
     ),
@@ -101,7 +101,7 @@ def map(  # noqa: A001 - the command's name
         bool, option("--json", help="Print one JSON object per line: input, id, state, result.")
     ] = False,
     keep_order: Annotated[
-        bool, option("--keep-order", "-k", help="Print the results in the order of the list, not as they finish.")
+        bool, option("--keep-order", "-k", help="Print the results in the order of the list.")
     ] = False,
     fresh: Annotated[bool, option("--fresh", help="Start a new map instead of resuming an identical one.")] = False,
     ignore_project_files: Annotated[

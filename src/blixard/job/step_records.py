@@ -74,6 +74,8 @@ class StepRecords:
         """The calls of this attempt that have not ended."""
         self._reserved: list[StepRecord] = []
         """The calls that were running at the checkpoint from which this attempt has resumed."""
+        self._spare: list[int] = []
+        """Skipped positions without a record, such as those that a running step had allocated."""
         for record in self._read_records():
             self._add(record)
 
@@ -150,6 +152,8 @@ class StepRecords:
     def allocate(self) -> int:
         """Return a position that has no record, and keep it from this attempt's calls."""
         with self._lock:
+            if self._spare:  # The next free position may be that of a call that an earlier attempt left unfinished.
+                return self._spare.pop()
             position = self._next
             while position in self._used or position in self._records:
                 position += 1
@@ -179,7 +183,9 @@ class StepRecords:
     def skip(self, used: UsedRecords) -> None:
         """Continue after a checkpoint. The records in its gaps still match equal calls, but never by position."""
         with self._lock:
-            self._used.update(position for position in range(used.end) if position in used)
+            skipped = {position for position in range(used.end) if position in used}
+            self._spare = sorted(skipped - self._used - self._records.keys())
+            self._used |= skipped
             self._next = max(self._next, used.end)
             self._advance()
             self._reserved = list(used.unfinished)

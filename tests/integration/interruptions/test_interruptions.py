@@ -43,6 +43,11 @@ FIXED = [
     Case(Program(loop=["named_step", "child", "yield"], layout="time", interruptions=KILLED)),
     Case(Program(loop=["script", "now"], layout="link", interruptions=KILLED)),
     Case(Program(loop=["nested_steps", "wait"], interval=None, interruptions=KILLED)),
+    Case(
+        Program(
+            loop=["concurrent_steps"], loop_in_step=True, interruptions=[Interruption("suspend", "epoch 2.0a inside")]
+        )
+    ),
 ]
 
 

@@ -373,7 +373,6 @@ async def test_a_filter_spares_cleanup_jobs(rig, names_parent):
 @pytest.mark.parametrize("page", [2, 1000])
 async def test_a_filter_retries_a_chain_in_order(plane, worker, monkeypatch, page, on):
     monkeypatch.setattr("blixard.core.services.jobs.bulk.MAX_BATCH_JOBS", page)
-    monkeypatch.setattr("blixard.core.services.jobs.job_queries.MAX_BATCH_JOBS", page)
     chain = await submit(plane)
     for _ in range(4):
         chain += await submit(plane, after=[{"job": chain[-1], "on": on}])

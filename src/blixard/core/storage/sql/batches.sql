@@ -87,4 +87,5 @@ INSERT INTO blob_refs (digest, namespace, owner)
 SELECT own.value ->> 'digest', j.namespace, 'job:' || j.id
 FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j CROSS JOIN json_each(j.inputs) AS own
 WHERE j.namespace = :namespace AND j.id = wanted.value
+ORDER BY j.seq, own.key
 ON CONFLICT DO NOTHING;

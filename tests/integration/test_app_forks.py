@@ -12,7 +12,7 @@ from tests.waiting import PATIENCE, until
 
 FALLBACK = "imports the app again"
 FORKED = f"""{SOURCE}
-import random, signal, socket, subprocess, sys, threading
+import logging.handlers, random, signal, socket, subprocess, sys, threading
 
 record("import")
 atexit.register(record, "import-atexit")
@@ -21,6 +21,14 @@ signal.signal(signal.SIGCHLD, on_child := lambda *_: None)
 sys.__stdout__.write("buffered by the import\\n")
 UNSEEDED, SEEDED = random.Random(), random.Random(7)
 SECRET = Path("secret").read_text()
+Path("plugins").mkdir(exist_ok=True)
+PLUGINS = [path.name for path in Path("plugins").glob("*")]
+DAILY = logging.handlers.TimedRotatingFileHandler("daily.log", "D", delay=True)
+DAILY.rolloverAt -= 86400  # as if the import were a day old
+
+@app.job
+def logs_daily():
+    DAILY.handle(logging.makeLogRecord(dict(msg="line")))
 
 @app.job
 def inspects():
@@ -31,6 +39,7 @@ def inspects():
         unique=[os.getpid(), os.getsid(0), random.random(), UNSEEDED.random()],
         template=os.getppid(),
         inputs=[VERSION, SECRET],
+        plugins=PLUGINS,
     )
 
 def export():
@@ -170,6 +179,14 @@ def test_an_attempt_takes_only_its_own_processes_with_it(served):
         until(lambda daemon=daemon: not psutil.pid_exists(daemon))
 
 
+def test_a_stopped_daemon_disappears_while_its_attempt_runs(served):
+    job, daemon = start_daemon(served)
+    psutil.Process(daemon).kill()
+    until(lambda: not psutil.pid_exists(daemon))
+    (served.home / job.id).touch()
+    job.result(PATIENCE)
+
+
 def test_the_template_outlives_crashes_and_timeouts(served):
     template = run(served)["template"]
     with pytest.raises(blixard.WorkerLost, match="exited with code 9"):
@@ -202,6 +219,18 @@ def test_the_next_attempt_sees_changed_files(served):
     assert outcomes(job) == ["completed"]
     until(lambda: not psutil.pid_exists(template))
     assert "cannot start" not in served.log
+
+
+def test_the_next_attempt_sees_a_new_plugin(served):
+    assert run(served)["plugins"] == []
+    (served.home / "plugins/new.py").touch()
+    assert run(served)["plugins"] == ["new.py"]
+
+
+def test_forks_do_not_repeat_a_timed_rotation(served):
+    for _ in range(3):
+        run(served, "logs_daily")
+    assert (served.home / "daily.log").read_text() == "line\n" * 3
 
 
 def test_a_rotated_log_is_reopened(served):
@@ -311,6 +340,8 @@ HAZARDS = {
     "tempfile.TemporaryDirectory(dir='.').cleanup()": "None",
     "asyncio.run(asyncio.sleep(0))": "None",
     "random.seed(7)": "None",
+    "handler = logging.FileHandler('log', 'a+')": "None",
+    "sink = type('Sink', (), {'__module__': 'loguru._file_sink'})(); sink._file = open('log', 'a', 1)": "None",
     "handler = logging.handlers.RotatingFileHandler('log', maxBytes=9)": "None",
     "handler = logging.Handler(); handler.socket = socket.socket(type=socket.SOCK_DGRAM)": "None",
 }

@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from logging.handlers import TimedRotatingFileHandler
 
 from blixard.execution.backends.fork_safety import ForkCheck, list_descriptors
 from blixard.execution.backends.generators import RandomInstanceMonitor, RandomStateMonitor, seed_generators
@@ -24,8 +25,8 @@ EXPORT_SECONDS = 1.0
 """How long a fork waits for an export. One that takes longer is waiting for the network, and holds no global lock."""
 _EXPORTERS = ("OtelBatch", "OtelPeriodicExportingMetricReader")
 """Prefixes of the names of OpenTelemetry's threads, which it restarts in a fork."""
-_SENDERS = ("statsd.", "datadog.dogstatsd.")
-"""Modules whose clients only send datagrams."""
+_SENDERS = ("statsd.", "datadog.dogstatsd.", "loguru._file_sink")
+"""Modules whose objects only send datagrams or append records, like log handlers."""
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 
 
@@ -41,6 +42,7 @@ class AppState:
         self._opened_early = list_descriptors().keys() - {0, 1, 2, channel.fileno()}
         self._own: dict[int, str] = {}
         self._uses_loop = False
+        self._timed_logs: list[TimedRotatingFileHandler] = []
 
     @contextlib.contextmanager
     def importing(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
@@ -58,6 +60,7 @@ class AppState:
             references += asyncio.get_event_loop() is loop
         is_configured = loop.get_exception_handler() is not None or loop.get_task_factory() is not None
         self._uses_loop = is_configured or sys.getrefcount(loop) > references
+        self._timed_logs = [each for each in gc.get_objects() if issubclass(type(each), TimedRotatingFileHandler)]
         if "random" in self._generators.seeded:
             self._random_state = random.getstate()
 
@@ -100,6 +103,15 @@ class AppState:
         if self._random_state is not None:
             random.setstate(self._random_state)  # Undo Python's reseeding after a fork.
 
+    def reschedule_rotations(self) -> None:
+        """Schedule each log's rotation as a new handler would. Otherwise, every fork would overwrite the backup."""
+        for handler in self._timed_logs:
+            try:
+                written_at = os.stat(handler.baseFilename).st_mtime
+            except OSError:
+                written_at = time.time()
+            handler.rolloverAt = handler.computeRollover(int(written_at))
+
 
 def wait_for_exporters() -> None:
     """Wait until OpenTelemetry's threads are idle, because a lock that one of them holds stays locked in a fork."""
@@ -128,16 +140,22 @@ def _list_log_descriptors() -> Iterator[int]:
     """Yield the descriptors to which log handlers and StatsD clients only add whole records, as any process may."""
     objects = gc.get_objects()
     kinds = {id(type(each)): type(each) for each in objects}  # Hashing an arbitrary class may fail.
-    senders = {key for key, kind in kinds.items() if issubclass(kind, logging.Handler) or _is_statsd_client(kind)}
+    senders = {key for key, kind in kinds.items() if _is_sender(kind)}
     for sender in (each for each in objects if id(type(each)) in senders):
         for name, value in getattr(sender, "__dict__", {}).items():
-            is_log = name == "stream" and type(value) is io.TextIOWrapper and getattr(value, "mode", "") == "a"
-            if (is_log and not value.closed) or (type(value) is socket.socket and value.type == socket.SOCK_DGRAM):
+            if _is_log_file(name, value) or (type(value) is socket.socket and value.type == socket.SOCK_DGRAM):
                 yield value.fileno()
 
 
-def _is_statsd_client(kind: type) -> bool:
-    return str(getattr(kind, "__module__", "")).startswith(_SENDERS)
+def _is_sender(kind: type) -> bool:
+    return issubclass(kind, logging.Handler) or str(getattr(kind, "__module__", "")).startswith(_SENDERS)
+
+
+def _is_log_file(attribute: str, value: object) -> bool:
+    """Return whether a sender's attribute is a file that is appended to, and flushed after each record."""
+    if type(value) is not io.TextIOWrapper or value.closed:
+        return False
+    return getattr(value, "mode", "").startswith("a") and (attribute == "stream" or bool(value.line_buffering))
 
 
 def _find_peer(descriptor: int) -> str | None:

@@ -19,7 +19,8 @@ _LIBRARIES = (os.path.dirname(os.__file__) + os.sep, os.path.dirname(blixard.__f
 _PACKAGE_DIRECTORIES = ("site-packages", "dist-packages")
 _NOT_FILES = ("/proc/", "/sys/", "/dev/", "<")
 _RANDOM_SOURCES = ((os, "urandom"), (random.SystemRandom, "randbytes"), (random.SystemRandom, "getrandbits"))
-_RANDOM_MODULES = frozenset({__name__, "random", "secrets", "uuid"})
+_RANDOM_MODULES = frozenset({"random", "secrets", "uuid"})
+_LISTING_MODULES = frozenset({"os", "glob", "pathlib", "pkgutil"})
 
 
 class ImportRecord:
@@ -27,6 +28,7 @@ class ImportRecord:
         self._is_recording = False
         self._read: dict[str, tuple[int, ...] | None] = {}
         self._written: dict[str, int | None] = {}
+        self._listed: dict[str, set[str]] = {}
         self._temporary: list[str] = []
         self._drawn_at = ""
 
@@ -49,6 +51,7 @@ class ImportRecord:
                 yield
             finally:
                 self._is_recording = False
+        self._listed = {path: _list_names(path) for path in self._listed}
         self._written = {path: _read_inode(path) for path in self._written}
         self._read = {path: version for path, version in self._read.items() if path not in self._written}
 
@@ -65,7 +68,8 @@ class ImportRecord:
         """Return a file that the import read and that has changed, or that it wrote and that was rotated or deleted."""
         changed = (path for path, version in self._read.items() if _read_version(path) != version)
         replaced = (path for path, inode in self._written.items() if inode and _read_inode(path) != inode)
-        return next(changed, None) or next(replaced, None)
+        directories = (path for path, names in self._listed.items() if _list_names(path) != names)
+        return next(changed, None) or next(replaced, None) or next(directories, None)
 
     def _record_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "exec":
@@ -74,6 +78,8 @@ class ImportRecord:
             self._record_file(arguments[0], is_written=bool(arguments[2] & (os.O_WRONLY | os.O_RDWR)))
         elif event == "os.mkdir":
             self._record_file(arguments[0], is_written=True)
+        elif event in {"os.listdir", "os.scandir"}:
+            self._record_listing(arguments[0] or os.curdir)
         elif event in {"tempfile.mkdtemp", "tempfile.mkstemp"}:
             self._temporary.append(os.fsdecode(arguments[0]))
 
@@ -86,21 +92,29 @@ class ImportRecord:
         elif path not in self._read and not os.path.isdir(path):
             self._read[path] = _read_version(path)
 
+    def _record_listing(self, directory: object) -> None:
+        """Record a search for plugins or settings. Libraries list directories that change for unrelated reasons."""
+        if isinstance(directory, str | bytes | os.PathLike) and _find_project_caller(_LISTING_MODULES):
+            path = os.path.abspath(os.fsdecode(directory))
+            if _is_project_file(path + os.sep):
+                self._listed[path] = set()
+
     def _watch_draws(self, source: Callable[..., object]) -> Callable[..., object]:
         @functools.wraps(source)
         def draw(*args: object, **kwargs: object) -> object:
             if self._is_recording and not self._drawn_at:
-                self._drawn_at = _find_project_caller()
+                self._drawn_at = _find_project_caller(_RANDOM_MODULES)  # A library must expect to be forked.
             return source(*args, **kwargs)
 
         # Unlike a function, a built-in does not become a method if a class stores it.
         return staticmethod(draw) if inspect.isbuiltin(source) else draw
 
 
-def _find_project_caller() -> str:
-    """Return the line that requested a random value, unless it is in a library, which must expect to be forked."""
+def _find_project_caller(packages: frozenset[str]) -> str:
+    """Return the line that called into these packages, unless it is in a library."""
     for frame, line in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_globals.get("__name__") not in _RANDOM_MODULES:
+        module = str(frame.f_globals.get("__name__"))
+        if module != __name__ and module.partition(".")[0] not in packages:
             file = frame.f_code.co_filename
             return f"{file}:{line}" if _is_project_file(file) else ""
     return ""
@@ -109,6 +123,13 @@ def _find_project_caller() -> str:
 def _is_project_file(path: str) -> bool:
     is_library = path.startswith(_LIBRARIES) or any(name in path for name in _PACKAGE_DIRECTORIES)
     return not (is_library or path.startswith(_NOT_FILES) or "__pycache__" in path)
+
+
+def _list_names(directory: str) -> set[str]:
+    try:
+        return set(os.listdir(directory)) - {"__pycache__"}
+    except OSError:
+        return set()
 
 
 def _read_version(path: str) -> tuple[int, ...] | None:

@@ -14,10 +14,11 @@ import warnings
 from blixard.execution.backends.executor.shutdown import flush_native, run_exit_handlers
 from blixard.execution.backends.fork_safety import list_descriptors
 from blixard.execution.backends.installed.forking.app_state import AppState, disconnect, wait_for_exporters
+from blixard.execution.backends.installed.forking.orphans import mark_descendants, reap_orphans
 from blixard.execution.backends.installed.messages import FORK, STOP, TEMPLATE_TAG
 from blixard.execution.backends.packets import PacketReader, close_all, send_packet
 from blixard.execution.backends.sandbox.kernel import die_with_parent
-from blixard.execution.backends.zygote.kernel import become_subreaper, list_children
+from blixard.execution.backends.zygote.kernel import become_subreaper
 from blixard.execution.backends.zygote.memory import freeze_memory
 from blixard.execution.backends.zygote.messages import ControlMessage, Exited, SpawnFailed, encode
 
@@ -114,7 +115,7 @@ class Template:
         """Detach from the template. The control socket stays open, so the worker sees no EOF while this fork lives."""
         die_with_parent(signal.SIGKILL, self._pid)
         os.setsid()
-        become_subreaper()  # The template then adopts only the processes of forks that have exited.
+        mark_descendants()
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, self._app_handler or signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._app_mask)
@@ -125,6 +126,7 @@ class Template:
             disconnect(connection)
         close_all([channel, output, self._signals, self._wakeup, *self._controls.values()])
         self._state.reseed()
+        self._state.reschedule_rotations()
 
     def _reap(self) -> None:
         """Report the forks that have exited, after killing the processes that they left."""
@@ -133,24 +135,12 @@ class Template:
             exited, status = os.waitpid(pid, os.WNOHANG)
             if exited:
                 codes[pid] = os.waitstatus_to_exitcode(status)
-        while orphans := set(list_children(self._pid)) - self._controls.keys():
-            if not sum(map(_kill_child, orphans)):
-                break
+        reap_orphans(running=self._controls.keys() - codes.keys(), exited=codes.keys())
         for pid, code in codes.items():
             control = self._controls.pop(pid)
             with contextlib.suppress(KeyError):  # The fork was killed.
                 self._poller.unregister(control)
             _report_end(control, Exited(code))
-
-
-def _kill_child(pid: int) -> bool:
-    """Kill and reap a child. Return False if it keeps running because it has changed its user."""
-    try:
-        os.kill(pid, signal.SIGKILL)
-    except PermissionError:
-        return bool(os.waitpid(pid, os.WNOHANG)[0])
-    os.waitpid(pid, 0)
-    return True
 
 
 def _report_end(control: int, message: ControlMessage) -> None:

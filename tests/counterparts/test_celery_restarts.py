@@ -123,6 +123,23 @@ def test_incident(tmp_path_factory, seed):
         assert [worker.poll() for worker in workers] == [None] * len(workers)
 
 
+@pytest.mark.parametrize("packages", cells(["celery_stack", "celery_oldest"], ci=["celery_stack"]))
+def test_outage_does_not_use_up_time_limits(tmp_path_factory, packages):
+    with open_native_project(tmp_path_factory, packages=packages) as project:
+        project.start_worker("-c3", *QUICK)
+        for name, limits in (("hard", "time_limit=6"), ("soft", "soft_time_limit=6, time_limit=6.5")):
+            project.evaluate(f"(block.si({name!r}, 'down').set({limits}) | record.si('tail')).delay()")
+        project.evaluate("block.si('hung', 'never').set(time_limit=7).delay()")
+        until(lambda: {"hard", "soft", "hung"} <= set(project.events))
+        project.stop_server()
+        (project.home / "down").touch()
+        until(lambda: "Hard time limit (7s) exceeded" in project.log)
+        project.start_server()
+        project.wait_until_idle()
+        assert project.events.count("tail") == 2
+        assert len(project.client.jobs(blixard.JobFilter(states=("failed",))).jobs) == 1
+
+
 def occupy_pool(project, pool):
     """Start a worker whose tasks end in an outage, outlast it, or are due to start in it. Return their events."""
     signatures = {

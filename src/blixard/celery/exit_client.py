@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, TypeVar  # The executor's functions are arbitrary.
 
+from blixard.celery.server_waits import record_wait
 from blixard.client.blocking import Client
 from blixard.client.calls import Work
 from blixard.client.links.direct import main_thread_ended
@@ -38,7 +39,8 @@ class ExitSafeClient(Client):
     def _run(self, call: Callable[[Work[R]], R], work: Work[R]) -> R:
         if not main_thread_ended.is_set():
             try:
-                return call(work)
+                with record_wait():
+                    return call(work)
             except (InvalidRequest, RuntimeError):  # The exit may have interrupted it. Submissions are idempotent.
                 if not main_thread_ended.is_set():
                     raise

@@ -13,7 +13,7 @@ from typing import Any  # Celery has no type annotations.
 
 from celery import Task, _state, signals
 
-from blixard.celery import chords
+from blixard.celery import chords, server_waits
 from blixard.celery.broker import is_process_in_task
 from blixard.celery.history import History, Waiting
 from blixard.celery.native import descendants
@@ -98,6 +98,7 @@ def _prepare(task: Task, **_: Any) -> None:
         return
     if all(worker.pid != os.getpid() for worker in WORKERS):
         descendants.mark_process()
+        server_waits.start_task()
         is_process_in_task.set()
     # Celery replaces the handlers when it sets up logging, which each process may do again.
     for logger in (logging.getLogger(), logging.getLogger("celery.task"), logging.getLogger("celery")):

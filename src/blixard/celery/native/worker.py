@@ -23,7 +23,7 @@ from celery.worker.request import Request
 from kombu import Message
 from kombu.transport.virtual import Channel
 
-from blixard.celery import chords, revocations
+from blixard.celery import chords, revocations, server_waits
 from blixard.celery.broker import get_sender_client, parse_url
 from blixard.celery.messages import Envelope
 from blixard.celery.monitor import Monitor
@@ -170,6 +170,7 @@ class NativeWorker:
             self._monitor.start()
             if self.is_prefork:
                 descendants.extend_pool(self.controller.pool)
+                server_waits.extend_time_limits(self.controller)
             elif self.is_green or isinstance(self.controller.pool, thread.TaskPool):
                 report_pool_errors(self.controller.pool)
             if self.is_green:

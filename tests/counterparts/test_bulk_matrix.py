@@ -40,6 +40,7 @@ CALLS = {
     "stamped": "(s := part.s(1), s.stamp(customer=77), s.delay())",
     "revoke": "app.control.revoke(['mail', 'an unusual id'])",
     "revoke stamp": "app.control.revoke_by_stamped_headers({'customer': 77})",
+    "chunks": "part.chunks([(n,) for n in range(2000)], 1000).apply_async()",
     "group": "group(part.s(1), part.s(2)).delay()",
     "chord": "chord([part.s(1), part.s(2)])(total.s())",
     "chain in chord": "chord([part.s(1) | part.s(), part.s(2) | part.s()])(total.s())",
@@ -195,6 +196,16 @@ class TestCelery:
         assert (done.changed, done.skipped) == (0, {"revoked": 1})
         assert (await run_bulk(plane, "retry", naming)).changed == 1
 
+    async def test_a_revoked_task_that_fails_by_itself_is_skipped(self, plane, job, send, kind):
+        worker = await join(plane, job)
+        ref = await worker.claim_one()
+        await send(kind, "revoke")
+        await worker.finish(ref, failed(retryable=False))
+        done = await run_bulk(plane, "retry")
+        assert (done.changed, done.skipped) == (0, {"revoked": 1})
+        assert (await run_bulk(plane, "delete", error_type="TaskRevokedError")).changed == 0
+        assert (await run_bulk(plane, "retry", error_type="TaskRevokedError")).changed == 1
+
     async def test_undo_skips_revoked_tasks(self, plane, clock, send, kind, monkeypatch):
         monkeypatch.setattr(celery_tasks, "MAX_BATCH_JOBS", 1)
         for name in ("task", "retry", "large", "stamped", "other", "revoke", "revoke stamp"):
@@ -223,6 +234,12 @@ class TestCelery:
         for arguments in ([[], {}], [["{"], {}], [['{"ids": 1}'], {}], [['{"x":' + "[" * 9999], {}]):
             await submit(plane, spec=expired.spec, arguments=arguments)
         assert (await run_bulk(plane, "retry", CANCELLED)).changed == 1
+
+    async def test_a_pause_lists_chunks(self, plane, send, kind):
+        for name in ("task", "group", "chunks"):
+            await send(kind, name)
+        for name, expected in (("shop.part", ("celery.starmap",)), ("shop.mail", ())):
+            assert (await plane.function_pauses.pause(NAMESPACE, FunctionName(name=name))).not_held == expected
 
     async def test_revocations_are_not_moved(self, plane, send, kind):
         await send(kind, "revoke")

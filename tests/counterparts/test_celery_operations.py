@@ -1,6 +1,8 @@
 """Blixard's bulk operations on the real tasks of both Celery workers, and what a task costs the server."""
 
 import re
+import subprocess
+import sys
 from collections import Counter
 
 import httpx
@@ -79,6 +81,10 @@ def test_retry_skips_revoked_tasks(project):
     project.evaluate(f"app.control.revoke({running!r}, terminate=True)")
     project.wait_until_idle()
     assert [project.client.job(task).state for task in (waiting, delayed)] == ["failed", "cancelled"]
+
+    selection = ["--state", "cancelled", "--error", "TaskRevokedError", "--dry-run", "--json"]
+    command = [sys.executable, "-m", "blixard", "retry", "--pipeline", *selection]
+    assert delayed in subprocess.check_output(command, env=project.environment, text=True)
 
     reply = project.apply("retry", contains="mixed ", states=("failed", "cancelled"))
     assert (reply.changed, reply.skipped) == (1, {"revoked": 3})

@@ -32,7 +32,7 @@ from blixard.domain.state_machine import StateWord, expand_states
 from blixard.domain.text.quantities import format_duration, plural
 from blixard.domain.text.terminal_text import escape_controls
 from blixard.errors import BlixardError, InvalidRequest
-from blixard.protocol.bulk import BulkAction, BulkReply, BulkRequest, describe_skipped
+from blixard.protocol.bulk import REVOKED_ERROR, BulkAction, BulkReply, BulkRequest, SkipReason, describe_skipped
 from blixard.protocol.jobs import JobFilter
 
 if TYPE_CHECKING:
@@ -219,20 +219,29 @@ async def select_jobs(client: AsyncClient, selection: BulkOptions, spread: float
         note("nothing was changed")
         return None
     _print_notices(planned)
-    skipped = set(planned.skipped_ids)
     where = msgspec.structs.replace(request.where, states=tuple(planned.matched)) if planned.matched else None
     found: list[str] = []
     cursor: str | None = None
     while where is not None:
         page = await client.jobs(where, cursor=cursor)
-        found += [job.id for job in page.jobs if job.id not in skipped]
+        found += [job.id for job in page.jobs if job.id not in planned.skipped_ids]
         cursor = page.cursor
         if cursor is None:
             break
     if selection.error is not None:
         errors = {job_id: (await client.job(job_id)).error for job_id in found}
-        found = [job_id for job_id, error in errors.items() if error is not None and error.type == selection.error]
+        named = {job_id for job_id, error in errors.items() if error is not None and error.type == selection.error}
+        if selection.error == REVOKED_ERROR:
+            named |= await _find_revoked(client, request)
+        found = [job_id for job_id in found if job_id in named]
     return found[::-1]
+
+
+async def _find_revoked(client: AsyncClient, request: BulkRequest) -> set[str]:
+    """Return the revoked tasks that match a retry's filter. Only the server can tell those with another error."""
+    unnamed = msgspec.structs.replace(request, error_type=None, everything=True, dry_run=True)
+    planned = await client.bulk(unnamed)
+    return {job_id for job_id, reason in planned.skipped_ids.items() if reason == SkipReason.REVOKED}
 
 
 async def _run(client: AsyncClient, request: BulkRequest, *, quiet: bool = False) -> BulkReply:

@@ -21,6 +21,7 @@ MUST_BE_NEEDED = ("ended_until", "key", "actor", "contains")
 _NEWER_FILTERS = ("schedule", "ended_since", "error", "problem", "parent", "workflows", *MUST_BE_NEEDED)
 _ANY = JobFilter()
 MAX_WARNINGS = 10
+REVOKED_ERROR = "TaskRevokedError"
 CHORD_WARNING = (
     "retrying a task of a Celery chord does not run the chord's body if Celery has already failed the chord; "
     "send the chord again"
@@ -106,7 +107,7 @@ class BulkReply(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaul
     names up to ten. They are not part of ``matched``.
 
     ``skipped`` counts the jobs that the other actions leave, by reason: ``replaced``, ``revoked``, ``workflow_child``,
-    ``cleanup`` or ``revocation``. These are not part of ``matched`` either, and a dry run lists them in
+    ``cleanup`` or ``revocation``. These are not part of ``matched`` either, and a dry run has each one's reason in
     ``skipped_ids``. The reason ``dependency`` counts matched jobs that a retry then could not reopen.
     """
 
@@ -119,7 +120,7 @@ class BulkReply(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaul
     kept: int = 0
     kept_ids: list[str] = []
     skipped: dict[str, int] = {}
-    skipped_ids: list[str] = []
+    skipped_ids: dict[str, str] = {}
     warnings: list[str] = []
 
 

@@ -244,9 +244,9 @@ class BulkService:
 
 
 def _add_skipped(reply: BulkReply, request: BulkRequest, selection: Selection) -> BulkReply:
-    counts = Counter(reason.value for reason in selection.skipped.values())
-    ids = list(selection.skipped) if request.dry_run else []
-    return msgspec.structs.replace(reply, skipped=dict(counts), skipped_ids=ids)
+    reasons = {job_id: reason.value for job_id, reason in selection.skipped.items()}
+    counts = Counter(reasons.values())
+    return msgspec.structs.replace(reply, skipped=dict(counts), skipped_ids=reasons if request.dry_run else {})
 
 
 def _chain_ticks(jobs: Sequence[PipelineJob], later: Collection[str]) -> list[PipelineJob]:

@@ -8,10 +8,10 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from blixard.core.services.core import Core
-from blixard.core.services.jobs.celery_tasks import REVOKE, REVOKED_ERROR, CeleryTasks
+from blixard.core.services.jobs.celery_tasks import REVOKE, CeleryTasks
 from blixard.domain.state_machine import JobState
 from blixard.domain.unique import REPLACED_ERROR
-from blixard.protocol.bulk import CHORD_WARNING, MAX_WARNINGS, BulkAction, BulkRequest, SkipReason
+from blixard.protocol.bulk import CHORD_WARNING, MAX_WARNINGS, REVOKED_ERROR, BulkAction, BulkRequest, SkipReason
 
 
 class Selection(msgspec.Struct, frozen=True):
@@ -31,7 +31,7 @@ class BulkSelector:
         if not ids:
             return Selection({}, {})
         error_type = request.error_type
-        if error_type == REVOKED_ERROR:  # A revocation may have cancelled the job, which then has no such error.
+        if request.action is BulkAction.RETRY and error_type == REVOKED_ERROR:  # A revoked job may have another error.
             named = await self._celery.find_revoked(namespace, ids)
             named.update(await self._stored.jobs.filter_states(namespace, ids, error_type))
             ids = [job_id for job_id in ids if job_id in named]

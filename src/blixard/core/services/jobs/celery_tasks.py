@@ -17,12 +17,11 @@ from blixard.core.services.jobs.pacing import split
 from blixard.core.storage.repositories.bulk import Caller
 from blixard.core.storage.repositories.listings import Index, Selection
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
-from blixard.domain.state_machine import JobState
 from blixard.errors import BlobNotFound, StoreUnavailable
+from blixard.protocol.bulk import REVOKED_ERROR
 
 RUN_TASK = "blixard.celery.worker.process:run_task"
 REVOKE = "blixard.celery.worker.process:revoke"
-REVOKED_ERROR = "TaskRevokedError"
 REVOCATION_MICROSECONDS = 3 * 3600 * 10**6
 """How long a revocation applies to tasks that are sent after it. This is Celery's default."""
 MESSAGES_PER_READ = 100
@@ -66,15 +65,15 @@ class CeleryTasks:
         self._blobs = core.blobs
 
     async def find_revoked(self, namespace: str, ids: Sequence[str]) -> set[str]:
-        """Return those of the finished jobs whose tasks were revoked."""
+        """Return those of the failed or cancelled jobs whose tasks were revoked."""
         tasks = await self._bulk.find_callers(namespace, ids, RUN_TASK)
         if not tasks:
             return set()
         revoked = set(await self._jobs.filter_states(namespace, [task.id for task in tasks], REVOKED_ERROR))
-        # A cancelled job does not record who cancelled it, so only the stored revocations can tell.
-        cancelled = [task for task in tasks if task.state is JobState.CANCELLED]
-        for app in {task.app for task in cancelled}:
-            starts = {task.id: _get_earliest_revocation(task) for task in cancelled if task.app == app}
+        # A job does not record who cancelled it, and a task that is revoked while it runs may fail by itself.
+        others = [task for task in tasks if task.id not in revoked]
+        for app in {task.app for task in others}:
+            starts = {task.id: _get_earliest_revocation(task) for task in others if task.app == app}
             revoked |= await self._match_revocations(namespace, f"{app}:revoke", starts)
         return revoked
 

@@ -8,14 +8,12 @@ from typing import NamedTuple
 from blixard.core.storage.database import Row
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_optional_text, as_text, encode
 from blixard.core.storage.statements import Repository
-from blixard.domain.state_machine import JobState
 
 
 class Caller(NamedTuple):
     """A job that calls a certain function. ``reopened_at`` is the time of its last retry by hand."""
 
     id: str
-    state: JobState
     app: str | None
     created_at: int
     reopened_at: int | None
@@ -25,7 +23,7 @@ class BulkRepository(Repository):
     async def find_callers(self, namespace: str, ids: Sequence[str], function: str) -> list[Caller]:
         """Return those of the jobs that call the function ``module:name``."""
         return [
-            Caller(as_text(r[0]), JobState(as_text(r[1])), as_optional_text(r[2]), as_int(r[3]), as_optional_int(r[4]))
+            Caller(as_text(r[0]), as_optional_text(r[1]), as_int(r[2]), as_optional_int(r[3]))
             for r in await self._read("find_callers", namespace, ids, function=function)
         ]
 

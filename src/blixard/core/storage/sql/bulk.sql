@@ -3,8 +3,8 @@
 FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value CROSS JOIN specs AS s ON s.id = j.spec_id
 
 -- name: find_callers
--- Those of the given jobs that call a function: state, app, creation time, and the time of the last retry by hand.
-SELECT j.id, j.state, s.body ->> '$.requirements.app', j.created_at, (SELECT max(at) FROM events WHERE job = j.seq AND type = 'reopened')
+-- Those of the given jobs that call a function: app, creation time, and the time of the last retry by hand.
+SELECT j.id, s.body ->> '$.requirements.app', j.created_at, (SELECT max(at) FROM events WHERE job = j.seq AND type = 'reopened')
 {wanted}
 WHERE s.body ->> '$.payload.function' = :function
 ORDER BY wanted.key;

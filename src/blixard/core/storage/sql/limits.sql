@@ -210,6 +210,7 @@ ORDER BY 1 LIMIT :limit;
 -- name: list_other_names
 -- For each pause, the other names of its functions that are not paused themselves, and whether it holds their jobs.
 -- Of the first :names job names, this examines the newest spec and its newest 100 jobs.
+-- Celery's map, starmap and chunks call a task inside one of Celery's own, whose declared call quotes the task's name.
 WITH RECURSIVE names (name) AS (
     SELECT min(name) FROM specs WHERE namespace = :namespace
     UNION ALL
@@ -236,7 +237,16 @@ SELECT p.name, u.name, min(u.name GLOB '*.py:*' OR coalesce((
 ), 0))
 FROM paused AS p JOIN used AS u ON u.function = p.function
 WHERE u.name NOT IN (SELECT name FROM function_pauses WHERE namespace = :namespace AND paused_at IS NOT NULL)
-GROUP BY 1, 2 ORDER BY 1, 2;
+GROUP BY 1, 2
+UNION
+SELECT p.name, u.name, 0 FROM used AS u CROSS JOIN function_pauses AS p ON p.namespace = :namespace AND p.paused_at IS NOT NULL
+WHERE u.name IN ('celery.map', 'celery.starmap')
+    AND u.name NOT IN (SELECT name FROM function_pauses WHERE namespace = :namespace AND paused_at IS NOT NULL)
+    AND EXISTS (
+        SELECT 1 FROM (SELECT headers FROM jobs INDEXED BY jobs_by_spec WHERE spec_id = u.spec_id ORDER BY created_at DESC LIMIT 100) AS recent
+        WHERE instr(recent.headers, '''' || p.name || '''')
+    )
+ORDER BY 1, 2;
 
 -- name: find_pauses_of_jobs
 -- The paused queues of some jobs, and then their paused functions.

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from blixard.core.services.jobs.backlog import DUE, Backlog, Part
-from blixard.core.storage.repositories.backlog import Cause, WaitingClass
+from blixard.domain.backlog import Cause, WaitingClass
 from blixard.protocol.troubles import FUNCTION_PAUSED
 from blixard.server.dashboard.filters import word
 from blixard.server.dashboard.page_request import PageRequest

@@ -12,7 +12,8 @@ import msgspec
 
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.listings import Count
-from blixard.core.storage.repositories.backlog import Cause, Sample, WaitingClass
+from blixard.core.storage.repositories.backlog import Sample
+from blixard.domain.backlog import Cause, WaitingClass
 
 MAX_DELAYED = 10_000
 MAX_HELD = 15_000

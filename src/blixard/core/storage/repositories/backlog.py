@@ -2,46 +2,14 @@
 
 from __future__ import annotations
 
-import enum
-
 import msgspec
 
 from blixard.core.storage.repositories.rows import as_int, as_text, first_column
 from blixard.core.storage.statements import Repository
+from blixard.domain.backlog import Cause, WaitingClass
 
 FEW_UNREADY = 200_000
 """Number of index entries that can be counted while a user waits for a page."""
-
-
-class Cause(enum.StrEnum):
-    """What a job waits for, as far as its row shows."""
-
-    READY = "ready"
-    """It is due and in the claim index."""
-    HELD = "held"
-    """It is due, but its function is paused."""
-    SCHEDULED = "scheduled"
-    RETRY = "retry"
-    SUSPENDED = "suspended"
-    LATER = "later"
-    """One of the previous three."""
-    UNKNOWN = "unknown"
-    """``HELD`` or ``LATER``."""
-    BLOCKED = "blocked"
-
-
-class WaitingClass(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A placement class with waiting jobs. ``key`` is its fair-share key, or else its first limit's key."""
-
-    id: int
-    lane: int
-    queue: str
-    key: str
-    pending: int
-    blocked: int
-    ready: int
-
-
 Sample = list[tuple[int, Cause | None, int]]
 """The class, cause and number of the jobs that were inspected."""
 

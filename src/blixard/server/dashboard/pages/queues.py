@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from blixard.core.services.jobs.backlog import DUE, NOT_DUE
-from blixard.core.storage.repositories.backlog import Cause
+from blixard.domain.backlog import Cause
 from blixard.domain.job_limits import LimitRule, WhenOver
 from blixard.domain.quota import format_amount, iter_limits
 from blixard.errors import InvalidRequest

@@ -17,7 +17,7 @@ from blixard.domain.job_io.manifest import expand_directories
 from blixard.domain.rules.batch import batch_identity, batch_job_id
 from blixard.domain.spec import JobSpec, encode_spec
 from blixard.domain.state_machine import JobState
-from blixard.errors import Forbidden, NotFound
+from blixard.errors import Forbidden, NotFound, NotSupportedHere
 from blixard.protocol.jobs import BatchView, OpenBatchRequest
 
 if TYPE_CHECKING:
@@ -70,9 +70,14 @@ class RequestedMap(msgspec.Struct, frozen=True, kw_only=True):
             identity=similar.batch.identity if similar else identity,
             total=self.total,
             fresh=fresh,
-            inputs=tuple(self.inputs) if similar and similar.has_other_inputs else (),
+            inputs=() if fresh else tuple(self.inputs),  # An earlier resumption may have replaced the original ones.
         )
-        batch = await client.open_batch(request)
+        try:
+            batch = await client.open_batch(request)
+        except NotSupportedHere:  # An older server has never replaced any.
+            if similar and similar.has_other_inputs:
+                raise
+            batch = await client.open_batch(msgspec.structs.replace(request, inputs=()))
         if similar:
             warn(f"resuming {batch.id}, although {similar.difference}")
         return batch

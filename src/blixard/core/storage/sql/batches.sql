@@ -77,7 +77,7 @@ UPDATE jobs SET inputs = (
 WHERE seq IN (
     SELECT j.seq FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
     CROSS JOIN specs AS s ON s.id = j.spec_id
-    WHERE +j.state IN ('pending', 'blocked', 'failed', 'cancelled') AND j.inputs IS NOT NULL AND +j.parent IS NULL
+    WHERE +j.state IN ('pending', 'blocked', 'failed', 'cancelled') AND j.inputs <> :inputs AND +j.parent IS NULL
         AND s.body ->> '$.workflow' IS NOT 1
 );
 

@@ -10,7 +10,11 @@ from blixard.domain.job_io.checkpoint import RESUME_CALL, CheckpointMetadata, Hi
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.step import StepRecord
 from blixard.errors import InvalidRequest, NotSupportedHere
+from blixard.job.long_runs import HistoryReporter
 from blixard.job.steps import Steps
+
+MAX_WATCHED_STEPS = 50
+"""Only an attempt's first steps are checked for changing ``out/``, since each check lists the directory."""
 
 
 class CheckpointStore(Protocol):
@@ -24,6 +28,9 @@ class CheckpointStore(Protocol):
 
     def save_checkpoint(self, position: HistoryPosition) -> str:
         """Durably store a checkpoint. Return a warning about what it lacks, or an empty string."""
+
+    def take_snapshot(self) -> int:
+        """Return a number that changes when the directory's files do."""
 
 
 class RefusingStore:
@@ -42,6 +49,9 @@ class RefusingStore:
         del position
         self.check_available("job.checkpoint()")
 
+    def take_snapshot(self) -> int:
+        return 0
+
 
 class CallbackStore:
     """The store of a fake job, which calls a function instead of storing anything."""
@@ -59,12 +69,43 @@ class CallbackStore:
         self._callback()
         return ""
 
+    def take_snapshot(self) -> int:
+        return 0
+
 
 IN_WORKFLOW = RefusingStore("in a workflow", "call it in a child job")
 IN_INSTALLED_APP = RefusingStore(
     "in an installed app, whose jobs have no out/ directory",
     "use job.step(), or declare the function on a second App without installed=True",
 )
+
+
+class StepFiles:
+    """Warns about a step that ends with unsaved changes in ``out/``, because a replay would not make them again."""
+
+    def __init__(self, take_snapshot: Callable[[], int], reporter: HistoryReporter) -> None:
+        self._take_snapshot = take_snapshot
+        self._reporter = reporter
+        self._watched = 0
+        self._saved: int | None = None
+
+    def mark_saved(self) -> None:
+        if self._watched:
+            self._saved = self._take_snapshot()
+
+    def watch(self, name: str) -> Callable[[], None]:
+        """Return the check to call if the step succeeds. A retry runs a failed step again."""
+        self._watched += 1
+        before = self._take_snapshot() if self._watched <= MAX_WATCHED_STEPS else None
+        return lambda: self._check(name, before)
+
+    def _check(self, name: str, before: int | None) -> None:
+        if before is not None and self._take_snapshot() not in {before, self._saved}:
+            text = (
+                f"out/ changed during step {name!r}; if the attempt ends before its next checkpoint, the step is "
+                "skipped and those changes are lost, so write the files outside steps"
+            )
+            self._reporter.warn(WarningTopic.CHECKPOINT_ORDER, text, key="files of a step")
 
 
 class Checkpoints:
@@ -74,7 +115,7 @@ class Checkpoints:
         self._store = store
         self._steps = steps
         self._lock = threading.Lock()
-        self._children = 0
+        self._step_files = StepFiles(store.take_snapshot, steps.reporter)
         self._stream_length = 0
         self._earlier_stream_length = 0
         self._has_resumed = False
@@ -94,9 +135,10 @@ class Checkpoints:
             position = restored  # The files are already there, although this attempt has yet to skip ahead.
         else:
             records = self._steps.list_used_records()
-            position = HistoryPosition(records, self._children, self._stream_length, self._has_resumed)
+            position = HistoryPosition(records, self._steps.child_numbers.count, self._stream_length, self._has_resumed)
         if warning := self._store.save_checkpoint(position):
             self._steps.reporter.warn(WarningTopic.CHECKPOINT_FILES, warning)
+        self._step_files.mark_saved()
         if self._has_resumed and restored is not None:
             self._warn_of_unused()
 
@@ -111,9 +153,10 @@ class Checkpoints:
             self._earlier_stream_length = self._resume_stream()
             if position is not None:
                 self._steps.skip_records(position.records)
-                self._children = max(self._children, position.children)
+                self._steps.child_numbers.skip(range(position.children + 1))
                 self._stream_length = max(self._stream_length, position.stream_length)
             self._has_resumed = True
+        self._steps.watch_step = self._step_files.watch
         if self._has_warned_of_replay:  # Those calls were meant to replay.
             self._has_warned_of_replay = False
             self._steps.reporter.store_warning(WarningTopic.CHECKPOINT_REPLAY, "")
@@ -132,9 +175,7 @@ class Checkpoints:
 
     def count_child(self) -> int:
         """Return the number of the next child that has no key, starting at 1."""
-        with self._lock:
-            self._children += 1
-            number = self._children
+        number = self._steps.take_child_number()
         self._check_replay(f"child {number}", lambda saved: number <= saved.children)
         return number
 

@@ -1,11 +1,13 @@
-"""Keeps the steps, sleeps and waits inside a step from being matched with later calls.
+"""Keeps the steps, sleeps, waits and children inside a step from being matched with later calls.
 
 A replay skips a stored step's function, and so would leave their records unused. Such a step therefore stores a
-*summary* before its outcome: one more record, whose result lists their positions.
+*summary* before its outcome: one more record, whose result lists their positions and the children's numbers.
 """
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -16,13 +18,43 @@ if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
 
 
+class ChildNumbers:
+    """Numbers the children that have no key, from 1, and leaves out those of skipped calls. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._skipped: set[int] = set()
+        self.count = 0
+        """All numbers up to this one are taken."""
+
+    def take(self) -> int:
+        with self._lock:
+            number = self.count + 1
+            self.skip([number])
+            return number
+
+    def skip(self, numbers: Iterable[int]) -> None:
+        with self._lock:
+            self._skipped.update(number for number in numbers if number > self.count)
+            while self.count + 1 in self._skipped:
+                self.count += 1
+                self._skipped.remove(self.count)
+
+
+class _Summary(msgspec.Struct, omit_defaults=True):
+    positions: list[int] = []
+    children: list[int] = []
+
+
 class NestedCalls:
     """The calls that the step at ``position`` makes directly."""
 
-    def __init__(self, records: StepRecords, position: int) -> None:
+    def __init__(self, records: StepRecords, numbers: ChildNumbers, position: int) -> None:
         self._records = records
+        self._numbers = numbers
         self._name = f"calls in step {position + 1}"
         self._positions: set[int] = set()
+        self._children: set[int] = set()
         self._summary_position: int | None = None
 
     def prepare(self) -> None:
@@ -33,20 +65,27 @@ class NestedCalls:
     def add(self, record: StepRecord) -> None:
         self._positions.add(record.position)
 
+    def add_child(self, number: int) -> None:
+        self.prepare()
+        self._children.add(number)
+
     async def skip_earlier(self, ask: Ask) -> None:
         """Mark the step's calls in earlier attempts as used, at any depth."""
-        for summary in self._records.list_summaries(self._name):
-            data = await self._records.load(summary, ask)
-            positions = msgspec.json.decode(data, type=list[int]) if isinstance(data, bytes) else []
-            self._records.mark_used([summary.position, *positions])
-            self._positions.difference_update(positions)
-            for position in positions:
-                await NestedCalls(self._records, position).skip_earlier(ask)
+        for record in self._records.list_summaries(self._name):
+            data = await self._records.load(record, ask)
+            summary = msgspec.json.decode(data, type=_Summary) if isinstance(data, bytes) else _Summary()
+            self._records.mark_used([record.position, *summary.positions])
+            self._numbers.skip(summary.children)
+            self._positions.difference_update(summary.positions)
+            self._children.difference_update(summary.children)
+            for position in summary.positions:
+                await NestedCalls(self._records, self._numbers, position).skip_earlier(ask)
 
     async def store(self, started_at: int, ask: Ask) -> None:
         """Store a summary of the calls that no earlier one lists."""
         await self.skip_earlier(ask)
-        if self._positions:
+        if self._positions or self._children:
             position = self._records.allocate() if self._summary_position is None else self._summary_position
-            summary = StepRecord(position, StepKind.STEP, self._name, SUMMARY_DIGEST)
-            await self._records.store_result(summary, started_at, msgspec.json.encode(sorted(self._positions)), ask)
+            record = StepRecord(position, StepKind.STEP, self._name, SUMMARY_DIGEST)
+            summary = _Summary(sorted(self._positions), sorted(self._children))
+            await self._records.store_result(record, started_at, msgspec.json.encode(summary), ask)

@@ -31,7 +31,7 @@ from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest, StepChanged, WaitTimedOut
 from blixard.job.calls import JobCallSender, run_blocking
 from blixard.job.long_runs import OLD_MAX_STEP_BYTES, OLD_MAX_STEPS, HistoryReporter
-from blixard.job.nested_calls import NestedCalls
+from blixard.job.nested_calls import ChildNumbers, NestedCalls
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
@@ -63,6 +63,9 @@ class Steps:
         self._job_id = job_id
         self._lock = threading.Lock()
         self._loaded: StepRecords | None = None
+        self.child_numbers = ChildNumbers()
+        self.watch_step: Callable[[str], Callable[[], None]] | None = None
+        """Called with the name of a step that starts. Its result is called if the step succeeds."""
         self.on_match: Callable[[StepRecord], None] = lambda _: None
         self.on_mismatch: Callable[[], None] = lambda: None
 
@@ -80,6 +83,12 @@ class Steps:
     @property
     def is_inside_step(self) -> bool:
         return _RUNNING.get() is self
+
+    def take_child_number(self) -> int:
+        number = self.child_numbers.take()
+        if self.is_inside_step and not self._records.is_positional:
+            _NESTED.get().add_child(number)
+        return number
 
     def list_used_records(self) -> UsedRecords:
         return UsedRecords() if self._loaded is None else self._loaded.list_used()
@@ -172,12 +181,13 @@ class Steps:
         """Return a step's stored outcome, or None if it must run."""
         stored = await self._records.load(record, ask)
         if stored is not None:
-            await NestedCalls(self._records, record.position).skip_earlier(self._ask_blocking)
+            await NestedCalls(self._records, self.child_numbers, record.position).skip_earlier(self._ask_blocking)
         return stored
 
     async def _execute(self, record: StepRecord, body: StepBody, ask: Ask) -> bytes | Exception:
         started_at = read_clock()
-        nested = NestedCalls(self._records, record.position)
+        nested = NestedCalls(self._records, self.child_numbers, record.position)
+        on_success = self.watch_step(record.name) if self.watch_step else None
         nested_token = _NESTED.set(nested)
         token = _RUNNING.set(self)
         try:
@@ -189,6 +199,8 @@ class Steps:
         if isinstance(outcome, Exception):
             await self._records.store_error(record, outcome, ask)
             return outcome
+        if on_success is not None:
+            on_success()
         if len(outcome) > OLD_MAX_STEP_BYTES:
             self.reporter.exclude_old_workers()
         total = await self._records.store_result(record, started_at, outcome, ask)

@@ -1,6 +1,10 @@
 """A job that resumes from a checkpoint continues at the same place in its history."""
 
 import asyncio
+import contextlib
+import sqlite3
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -230,3 +234,49 @@ def test_old_node_stores_only_files(monkeypatch):
     assert "lacks links" in list_warnings(run)[0]
     with pytest.raises(blixard.JobFailed, match=r"resume\(\) is unavailable while node 1"):
         link.submit().result()
+
+
+@app.job
+def submit_in_steps():
+    job = blixard.current_job()
+    inner = job.step("outer", lambda: job.step("inner", lambda: job.submit(score, 1)))
+    job.sleep(1)
+    return [inner, job.submit(score, 1)]
+
+
+def test_a_skipped_step_keeps_its_children():
+    assert len(set(submit_in_steps.submit().result())) == 2
+
+
+@app.job
+def write_in_step(saves):
+    job = blixard.current_job()
+    job.resume()
+    job.step("write", lambda: end_epoch(job, 0) if saves else Path("out/model").touch())
+
+
+def test_unsaved_files_of_a_step_warn():
+    assert "step 'write'" in list_warnings(write_in_step.submit(saves=False))[0]
+    assert not list_warnings(write_in_step.submit(saves=True))
+
+
+@app.job
+def insert_rows():
+    read = "import sqlite3; c = sqlite3.connect('out/db'); print(*c.execute('SELECT count(*) FROM t')); c.close()"
+    with contextlib.closing(sqlite3.connect("out/db", isolation_level=None)) as database:
+        database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (x)")
+        for _ in range(2):
+            database.execute("INSERT INTO t VALUES (1)")
+            blixard.current_job().checkpoint()
+            yield subprocess.check_output([sys.executable, "-Sc", read], text=True)
+
+
+def test_a_checkpoint_keeps_the_locks_of_sqlite():
+    assert list(insert_rows.submit().stream()) == ["(1,)\n", "(2,)\n"]
+
+
+def test_checkpoint_during_a_checkpoint_raises(monkeypatch):
+    target = "blixard.execution.backends.executor.output_directory.find_files"
+    monkeypatch.setattr(target, lambda _: blixard.current_job().checkpoint())
+    with pytest.raises(blixard.JobFailed, match="signal handler"):
+        write_in_step.submit(saves=True).result()

@@ -6,8 +6,10 @@ change, and the same code works in a VM. ``../files/exchange.py`` is the other e
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
@@ -17,7 +19,7 @@ from blixard.domain.job_io.file_parts import PART_BYTES, FilePart, decode_part, 
 from blixard.domain.job_io.job_call import CallKind
 from blixard.domain.rules.limits import KIB, MAX_JOB_CALL_BYTES
 from blixard.errors import Conflict, LimitExceeded
-from blixard.execution.backends.executor.output_metadata import apply_entries, list_entries
+from blixard.execution.backends.executor.output_metadata import apply_entries, hash_file_times, list_entries
 from blixard.execution.backends.files.output_files import OutputLimitExceeded, find_files
 from blixard.job.calls import JobCallSender, WorkerChannel
 
@@ -31,7 +33,8 @@ class OutputDirectory:
     def __init__(self, working_directory: str, channel: WorkerChannel) -> None:
         self._path = os.path.join(working_directory, OUTPUT)
         self._calls = JobCallSender(channel)
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        self._is_saving = False
         self._is_finished = False
         self.restored: CheckpointMetadata | None = None
 
@@ -43,10 +46,22 @@ class OutputDirectory:
         """Durably store the directory as the job's checkpoint. Return a warning about what it lacks, if anything."""
         with self._lock:
             self.check_available("job.checkpoint()")
-            self._send()
-            entries, dropped = list_entries(self._path, MAX_JOB_CALL_BYTES - len(encode(position)) - KIB)
-            reply = self._calls.ask_json(CallKind.CHECKPOINT, encode(CheckpointMetadata(position, entries)))
+            if self._is_saving:
+                raise Conflict(
+                    "job.checkpoint() has interrupted another call of it",
+                    hint="in a signal handler, set a flag, and store the checkpoint from the loop",
+                )
+            try:
+                self._is_saving = True
+                self._send()
+                entries, dropped = list_entries(self._path, MAX_JOB_CALL_BYTES - len(encode(position)) - KIB)
+                reply = self._calls.ask_json(CallKind.CHECKPOINT, encode(CheckpointMetadata(position, entries)))
+            finally:
+                self._is_saving = False
         return _ONLY_FILES if reply == b"false" else _describe_dropped(dropped)
+
+    def take_snapshot(self) -> int:
+        return hash_file_times(self._path)
 
     def restore_checkpoint(self) -> None:
         """Fill the directory from the job's checkpoint."""
@@ -77,16 +92,44 @@ class OutputDirectory:
             raise LimitExceeded(f"the job's output directory: {error.message}") from None
         finally:
             os.close(directory)
+        descriptors = _list_descriptors() if files else {}
         for file in files:
-            self._send_file(file.name)
-
-    def _send_file(self, name: str) -> None:
-        with open(os.path.join(self._path, name), "rb") as file:
-            while True:
-                data = file.read(PART_BYTES)
-                self._calls.ask_json(CallKind.WRITE_PART, encode(FilePart(name, data)))
+            for data in _read_parts(os.path.join(self._path, file.name), descriptors):
+                self._calls.ask_json(CallKind.WRITE_PART, encode(FilePart(file.name, data)))
                 if len(data) < PART_BYTES:
-                    return
+                    break
+
+
+def _list_descriptors() -> dict[tuple[int, int], int]:
+    """Return this process's file descriptors by device and inode."""
+    found = {}
+    with contextlib.suppress(OSError):
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            with contextlib.suppress(OSError):
+                status = os.fstat(descriptor)
+                found[status.st_dev, status.st_ino] = descriptor
+    return found
+
+
+def _read_parts(path: str, descriptors: Mapping[tuple[int, int], int]) -> Iterator[bytes]:
+    """Yield a file's parts and then empty ones, if possible from a descriptor that the job already has.
+
+    Closing a second descriptor would release the process's POSIX locks on the file, on which SQLite relies.
+    """
+    status = os.stat(path)
+    descriptor = descriptors.get((status.st_dev, status.st_ino))
+    offset = 0
+    with contextlib.suppress(OSError):  # The descriptor is write-only, or another thread has closed it.
+        while descriptor is not None:
+            data = os.pread(descriptor, PART_BYTES, offset) if status.st_size else b""
+            if not os.path.samestat(status, os.fstat(descriptor)):
+                break
+            offset += len(data)
+            yield data
+    with open(path, "rb") as file:
+        file.seek(offset)
+        while True:
+            yield file.read(PART_BYTES)
 
 
 def _describe_dropped(dropped: list[str]) -> str:

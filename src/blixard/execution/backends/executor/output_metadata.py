@@ -46,6 +46,15 @@ def list_entries(directory: str, max_bytes: int) -> tuple[tuple[DirectoryEntry, 
     return tuple(entries), dropped
 
 
+def hash_file_times(directory: str) -> int:
+    """Return a hash of the names, sizes and modification times of a directory's files, or 0 if it is unreadable."""
+    try:
+        files = [(name, status) for name, status in _walk(directory, "") if not stat.S_ISDIR(status.st_mode)]
+    except OSError:
+        return 0
+    return hash(tuple((name, status.st_size, status.st_mtime_ns) for name, status in files))
+
+
 def _walk(root: str, prefix: str) -> Iterator[tuple[str, os.stat_result]]:
     for child in sorted(os.listdir(os.path.join(root, prefix))):
         name = prefix + child

@@ -45,6 +45,8 @@ def rebuild(names: tuple[str, ...], state: dict[str, object]) -> BlixardError:
     error = errors.restore(combine(names), (), state)
     with contextlib.suppress(TypeError):  # Some exceptions, such as UnicodeDecodeError, need more than a message.
         super(BlixardError, error).__init__(error.message)
+    if isinstance(error, SyntaxError):  # A traceback prints this instead of str(error).
+        error.msg = str(error)
     return error
 
 

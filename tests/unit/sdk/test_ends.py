@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import builtins
 import pickle
+import traceback
 
 import msgspec
 import pytest
@@ -141,3 +142,9 @@ def test_a_job_that_another_ones_end_has_cancelled_says_who_knows_the_first_caus
     error = error_from_result(ended(JobState.CANCELLED, OutcomeKind.CANCELLED, None, because))
     assert error is not None
     assert "`blixard why " in (error.hint or "")
+
+
+def test_a_syntax_error_shows_the_jobs_traceback() -> None:
+    cause = AttemptError(type="ParseError", message="no", classes=("ParseError", "SyntaxError"), traceback="in parse")
+    error = error_from_result(ended(JobState.FAILED, OutcomeKind.FAILED, 1, cause))
+    assert "in parse" in "".join(traceback.format_exception_only(error))

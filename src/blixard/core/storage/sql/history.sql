@@ -182,12 +182,16 @@ WITH counted AS MATERIALIZED (
 {busiest};
 
 -- name: sum_run_times_by_hour
--- The run-time buckets of each name, as sum_run_times_by_minute.
+-- The run-time buckets of each name, as sum_run_times_by_minute. A month has many rows, and sorting them by one number is faster than by three columns.
 -- local
 WITH counted AS MATERIALIZED (
-    SELECT s.name, h.hour >= :since AS is_current, h.measure, sum(h.n) AS n
-    FROM history_hours AS h CROSS JOIN history_series AS s ON s.id = h.series
-    WHERE h.hour >= :before AND h.hour < :until AND h.measure >= :first AND s.namespace = :namespace AND s.name <> ''
+    SELECT s.name, h.packed % 2 AS is_current, h.packed / 2 % 1000 AS measure, sum(h.n) AS n
+    FROM (
+        SELECT (series * 1000 + measure) * 2 + (hour >= :since) AS packed, sum(n) AS n FROM history_hours
+        WHERE hour >= :before AND hour < :until AND measure >= :first
+            AND +series IN (SELECT id FROM history_series WHERE namespace = :namespace AND name <> '')
+        GROUP BY 1
+    ) AS h CROSS JOIN history_series AS s ON s.id = h.packed / 2000
     GROUP BY 1, 2, 3
 )
 {busiest};

@@ -52,7 +52,7 @@ def test_only_failed_calls_run_with_the_new_files(tmp_path, command):
         check("b2", a="broken", b="2", c="broken")
         assert "although its inputs differ in data/a, data/b" in check("a1b2", "--ignore-project-files", a="1", b="9")
         check("a1b2", "--ignore-project-files", c="worse")
-        assert "worse" not in check("a1b2", a="broken", b="2", c="broken")
+        assert "have run with other input files" in check("b2", a="broken", b="2", c="broken")
         check("a1b2c3", "--ignore-project-files", a="1", b="9", c="3")
         assert "because its inputs differ in data/a, data/b, data/c; to resume it anyway" in check("a1b9c3")
         (work / "shop.py").write_text(PROGRAM.replace("return int", "return -int"))

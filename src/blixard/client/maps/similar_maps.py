@@ -14,7 +14,7 @@ from blixard.client.submission import add_named_image
 from blixard.domain.grants import InputFile
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.job_io.manifest import expand_directories
-from blixard.domain.rules.batch import batch_identity, batch_job_id
+from blixard.domain.rules.batch import batch_id, batch_identity, batch_job_id
 from blixard.domain.spec import JobSpec, encode_spec
 from blixard.domain.state_machine import JobState
 from blixard.errors import Forbidden, NotFound, NotSupportedHere
@@ -71,19 +71,23 @@ class RequestedMap(msgspec.Struct, frozen=True, kw_only=True):
             total=self.total,
             fresh=fresh,
             inputs=() if fresh else tuple(self.inputs),  # An earlier resumption may have replaced the original ones.
+            exact_inputs=bool(self.inputs) and not fresh and not ignores_files,
         )
         try:
             batch = await client.open_batch(request)
         except NotSupportedHere:  # An older server has never replaced any.
             if similar and similar.has_other_inputs:
                 raise
-            batch = await client.open_batch(msgspec.structs.replace(request, inputs=()))
+            batch = await client.open_batch(msgspec.structs.replace(request, inputs=(), exact_inputs=False))
         if similar:
             warn(f"resuming {batch.id}, although {similar.difference}")
         return batch
 
     async def explain_new_map(self, client: AsyncClient, created: BatchView, option: str) -> str | None:
         """Return why a recent map of this function is not resumed. ``option`` is the way to resume a similar one."""
+        if created.generation > 1:
+            previous = batch_id(created.identity, created.generation - 1)
+            return f"{previous} is not resumed, because some of its calls have run with other input files"
         with contextlib.suppress(Forbidden, NotFound):
             recent = await self._list_candidates(client, MAX_SEARCHED_FOR_NOTICE)
             others = [batch for batch in recent if batch.identity != created.identity]

@@ -82,6 +82,7 @@ class OpenBatchRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
     ``key`` makes a ``fresh`` request idempotent: a repetition returns the batch that the first request created.
     ``inputs`` replace those with the same paths in the batch's failed, cancelled and waiting jobs, except workflows.
+    With ``exact_inputs``, a new generation starts instead if the batch has kept work from other versions of them.
     """
 
     name: str
@@ -91,6 +92,7 @@ class OpenBatchRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     rerun: bool = True
     key: str | None = None
     inputs: tuple[InputFile, ...] = ()
+    exact_inputs: bool = False
 
 
 class BatchView(msgspec.Struct, JsonView, frozen=True, kw_only=True):

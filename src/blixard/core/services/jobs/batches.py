@@ -43,7 +43,7 @@ class BatchService:
         if request.fresh and request.key is not None:
             return await self._open_fresh_batch(namespace, request, request.key)
         newest = await self._batches.find_newest(namespace, request.identity)
-        if newest is None or request.fresh:
+        if newest is None or request.fresh or await self._has_unwanted_work(newest, request):
             batch = self._make_next_batch(namespace, request, newest)
             return await self._build_new_batch_view(batch, created=await self._batches.add(batch))
         if newest.total != request.total:
@@ -89,6 +89,17 @@ class BatchService:
     async def _is_finished(self, batch: BatchKey) -> bool:
         return batch.is_done(await self._batches.count(batch.namespace, batch.id))
 
+    async def _has_unwanted_work(self, batch: BatchKey, request: OpenBatchRequest) -> bool:
+        if not request.exact_inputs:
+            return False
+        limit = MAX_BATCH_JOBS // len(request.inputs)
+        after = ""
+        while ids := await self._batches.list_ids(batch.namespace, batch.id, list(JobState), after=after, limit=limit):
+            if await self._batches.has_used_other_inputs(batch.namespace, ids, request.inputs):
+                return True
+            after = ids[-1]
+        return False
+
     async def _replace_inputs(self, batch: BatchKey, inputs: Sequence[InputFile]) -> None:
         """Give new versions of their inputs to the jobs that have yet to run. Raises ``BlobNotFound``."""
         for item in inputs:
@@ -130,6 +141,8 @@ def _check_batch_request(request: OpenBatchRequest) -> None:
         raise InvalidRequest("key applies only to a fresh batch", field="key", hint="omit key, or set fresh")
     if request.inputs and request.fresh:
         raise InvalidRequest("inputs apply only to a resumed batch", field="inputs", hint="omit inputs or fresh")
+    if request.exact_inputs and not request.inputs:
+        raise InvalidRequest("exact_inputs requires inputs", field="exact_inputs", hint="pass inputs, or omit it")
     if len(request.inputs) > MAX_INPUTS:
         raise LimitExceeded(f"there are {len(request.inputs)} inputs; the limit is {MAX_INPUTS}", field="inputs")
     check_input_paths([item.path for item in request.inputs])

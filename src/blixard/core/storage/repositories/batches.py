@@ -96,6 +96,11 @@ class BatchRepository(Repository):
         rows = await self._database.read(self._sql["last_batch_index"], {"namespace": namespace, "batch": batch_id})
         return as_optional_int(rows[0][0]) if rows else None
 
+    async def has_used_other_inputs(self, namespace: str, ids: Sequence[str], inputs: Sequence[InputFile]) -> bool:
+        """Return whether a job with other versions of these inputs runs, or has a result, steps or a checkpoint."""
+        params: Params = {"namespace": namespace, "ids": encode(ids), "inputs": encode(inputs)}
+        return bool(await self._database.read(self._sql["find_work_from_other_inputs"], params))
+
     async def replace_inputs(self, namespace: str, ids: Sequence[str], inputs: Sequence[InputFile]) -> None:
         """Replace the inputs with these paths, in those of the jobs that are neither running nor completed."""
         jobs: Params = {"namespace": namespace, "ids": encode(ids)}

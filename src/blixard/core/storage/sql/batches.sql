@@ -66,6 +66,17 @@ LEFT JOIN jobs ON jobs.seq = e.job
     AND NOT EXISTS (SELECT 1 FROM events AS later WHERE later.job = e.job AND later.seq > e.seq AND later.batch IS NOT NULL)
 ORDER BY e.seq;
 
+-- name: find_work_from_other_inputs
+-- One row if one of the jobs has another version of one of the :inputs, and has done work that a resumption would keep.
+SELECT 1 FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
+CROSS JOIN json_each(j.inputs) AS own CROSS JOIN json_each(:inputs) AS given
+WHERE j.inputs <> :inputs AND given.value ->> 'path' = own.value ->> 'path' AND given.value ->> 'digest' <> own.value ->> 'digest'
+    AND (
+        +j.state IN ('claimed', 'in_progress', 'completed')
+        OR EXISTS (SELECT 1 FROM steps WHERE job = j.seq) OR EXISTS (SELECT 1 FROM job_checkpoints WHERE job = j.seq)
+    )
+LIMIT 1;
+
 -- name: replace_batch_inputs
 -- Give jobs the digests of those :inputs whose paths they have. The history of a workflow refers to its own inputs and its children's.
 UPDATE jobs SET inputs = (

@@ -6,10 +6,11 @@ import threading
 from collections.abc import Callable
 from typing import NoReturn, Protocol
 
-from blixard.domain.job_io.checkpoint import RESUME_CALL, CheckpointMetadata, HistoryPosition
+from blixard.domain.job_io.checkpoint import HAS_CHILD_CALL, RESUME_CALL, CheckpointMetadata, HistoryPosition
 from blixard.domain.job_io.job_warning import WarningTopic
-from blixard.domain.step import StepRecord
+from blixard.domain.step import StepKind, StepRecord
 from blixard.errors import InvalidRequest, NotSupportedHere
+from blixard.job.children import numbered_key
 from blixard.job.long_runs import HistoryReporter
 from blixard.job.steps import Steps
 
@@ -118,6 +119,7 @@ class Checkpoints:
         self._step_files = StepFiles(store.take_snapshot, steps.reporter)
         self._stream_length = 0
         self._earlier_stream_length = 0
+        self._iterations = 0
         self._has_resumed = False
         self._has_warned_of_replay = False
         steps.on_match = self._check_record
@@ -135,7 +137,10 @@ class Checkpoints:
             position = restored  # The files are already there, although this attempt has yet to skip ahead.
         else:
             records = self._steps.list_used_records()
-            position = HistoryPosition(records, self._steps.child_numbers.count, self._stream_length, self._has_resumed)
+            children = self._steps.child_numbers.count
+            if self._has_resumed:
+                self._iterations += 1
+            position = HistoryPosition(records, children, self._stream_length, self._has_resumed, self._iterations)
         if warning := self._store.save_checkpoint(position):
             self._steps.reporter.warn(WarningTopic.CHECKPOINT_FILES, warning)
         self._step_files.mark_saved()
@@ -152,6 +157,7 @@ class Checkpoints:
                 raise InvalidRequest("job.resume() was already called", hint="call it once, just before the loop")
             self._earlier_stream_length = self._resume_stream()
             if position is not None:
+                self._iterations = position.iterations
                 self._steps.skip_records(position.records)
                 self._steps.child_numbers.skip(range(position.children + 1))
                 self._stream_length = max(self._stream_length, position.stream_length)
@@ -192,6 +198,20 @@ class Checkpoints:
         """Warn if a call was matched with a record that may belong to an iteration before the checkpoint."""
         if record.state in {"stored", "failed"}:
             self._check_replay(_describe(record), lambda saved: record.position in saved.records)
+        elif record.kind is StepKind.STEP and self._repeats_skipped(record):
+            text = (
+                f"step {record.name!r} runs again, because job.resume() has skipped its result; if it is outside the "
+                "loop, call it before job.resume() or record in out/ that it has run, and otherwise pass it the "
+                "iteration's number"
+            )
+            self._steps.reporter.warn(WarningTopic.CHECKPOINT_REPLAY, text, key="repeated step")
+
+    def _repeats_skipped(self, call: StepRecord) -> bool:
+        """Return whether a call on the way back into the loop was made only once during several iterations."""
+        position = self._restored_position
+        if position is None or self._iterations != position.iterations:
+            return False
+        return position.iterations > 1 and self._steps.count_skipped(call) == 1
 
     def _check_replay(self, subject: str, precedes: Callable[[HistoryPosition], bool]) -> None:
         if self._store.restored is None or self._has_warned_of_replay:
@@ -210,11 +230,22 @@ class Checkpoints:
         )
         self._steps.reporter.warn(WarningTopic.CHECKPOINT_REPLAY, text, key=f"{text} {self._has_resumed}")
 
+    def _has_unused_child(self) -> bool:
+        """Return whether the attempt's first checkpoint precedes a child that an earlier attempt has submitted."""
+        position = self._restored_position
+        if position is None or self._iterations != position.iterations + 1:
+            return False
+        count = self._steps.child_numbers.count
+        exists = self._steps.calls.ask(HAS_CHILD_CALL, numbered_key(count + 1))
+        return bool(exists) and self._steps.child_numbers.count == count  # Another thread may just have submitted it.
+
     def _warn_of_unused(self) -> None:
         if (record := self._steps.find_unused_record()) is not None:
             subject = _describe(record)
         elif self._stream_length < self._earlier_stream_length:
             subject = "a yielded value"
+        elif self._has_unused_child():
+            subject = "a child"
         else:
             return
         text = (

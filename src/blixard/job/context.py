@@ -302,6 +302,7 @@ class JobContext:
 def replace_steps(job: JobContext, steps: Steps) -> None:
     """Route a workflow's durable calls through its journal."""
     job._steps = steps  # noqa: SLF001 -- not part of the class's public interface
+    job._children = ChildRequests(steps.take_child_number)  # noqa: SLF001 -- as above
 
 
 def get_calls(job: JobContext) -> JobCallSender:

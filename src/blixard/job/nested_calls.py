@@ -2,17 +2,20 @@
 
 A replay skips a stored step's function, and so would leave their records unused. Such a step therefore stores a
 *summary* before its outcome: one more record, whose result lists their positions and the children's numbers.
+A summary takes its position only then, so an unfinished step has the same history as in release 0.6.
 """
 
 from __future__ import annotations
 
+import base64
+import contextlib
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from blixard.domain.step import SUMMARY_DIGEST, StepKind, StepRecord
+from blixard.domain.step import SUMMARY_DIGEST, StepFailed, StepKind, StepRecord
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
@@ -41,6 +44,34 @@ class ChildNumbers:
                 self._skipped.remove(self.count)
 
 
+class StepThreads:
+    """Recognizes the threads that a step has started, whose calls lack its context.
+
+    Only a step that blocks the main thread is watched. Beside any other, the job itself may start threads.
+    """
+
+    def __init__(self) -> None:
+        self._watched: tuple[str, list[threading.Thread]] | None = None
+
+    @contextlib.contextmanager
+    def watch(self, name: str) -> Iterator[None]:
+        if self._watched is not None or threading.current_thread() is not threading.main_thread():
+            yield
+            return
+        self._watched = name, threading.enumerate()
+        try:
+            yield
+        finally:
+            self._watched = None
+
+    def find_step(self) -> str | None:
+        """Return the name of the running step during which the current thread has started, if any."""
+        if (watched := self._watched) is None:
+            return None
+        name, earlier_threads = watched
+        return None if threading.current_thread() in earlier_threads else name
+
+
 class _Summary(msgspec.Struct, omit_defaults=True):
     positions: list[int] = []
     children: list[int] = []
@@ -55,25 +86,17 @@ class NestedCalls:
         self._name = f"calls in step {position + 1}"
         self._positions: set[int] = set()
         self._children: set[int] = set()
-        self._summary_position: int | None = None
-
-    def prepare(self) -> None:
-        """Place the summary before the first call, because a retry repeats a timed-out wait only if that is last."""
-        if self._summary_position is None and not self._records.list_summaries(self._name):
-            self._summary_position = self._records.allocate()
 
     def add(self, record: StepRecord) -> None:
         self._positions.add(record.position)
 
     def add_child(self, number: int) -> None:
-        self.prepare()
         self._children.add(number)
 
     async def skip_earlier(self, ask: Ask) -> None:
         """Mark the step's calls in earlier attempts as used, at any depth."""
         for record in self._records.list_summaries(self._name):
-            data = await self._records.load(record, ask)
-            summary = msgspec.json.decode(data, type=_Summary) if isinstance(data, bytes) else _Summary()
+            summary = await self._load(record, ask)
             self._records.mark_used([record.position, *summary.positions])
             self._numbers.skip(summary.children)
             self._positions.difference_update(summary.positions)
@@ -81,11 +104,23 @@ class NestedCalls:
             for position in summary.positions:
                 await NestedCalls(self._records, self._numbers, position).skip_earlier(ask)
 
-    async def store(self, started_at: int, ask: Ask) -> None:
+    async def _load(self, record: StepRecord, ask: Ask) -> _Summary:
+        if record.state == "stored":
+            data = await self._records.load(record, ask)
+        else:
+            data = base64.b64decode(await ask("step_error", record.position))
+        return msgspec.json.decode(data, type=_Summary) if isinstance(data, bytes) else _Summary()
+
+    async def store(self, started_at: int, ask: Ask, *, has_failed: bool) -> None:
         """Store a summary of the calls that no earlier one lists."""
         await self.skip_earlier(ask)
         if self._positions or self._children:
-            position = self._records.allocate() if self._summary_position is None else self._summary_position
-            record = StepRecord(position, StepKind.STEP, self._name, SUMMARY_DIGEST)
-            summary = _Summary(sorted(self._positions), sorted(self._children))
-            await self._records.store_result(record, started_at, msgspec.json.encode(summary), ask)
+            position = self._records.allocate()
+            data = msgspec.json.encode(_Summary(sorted(self._positions), sorted(self._children)))
+            if has_failed:  # Stored as an error, because a retry repeats a timed-out wait only if no result follows it.
+                await ask(
+                    "step_failed", StepFailed(position, self._name, SUMMARY_DIGEST, base64.b64encode(data).decode())
+                )
+            else:
+                record = StepRecord(position, StepKind.STEP, self._name, SUMMARY_DIGEST)
+                await self._records.store_result(record, started_at, data, ask)

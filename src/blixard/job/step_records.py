@@ -7,6 +7,7 @@ import contextlib
 import heapq
 import sys
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any  # Replies are arbitrary JSON.
 
@@ -74,13 +75,16 @@ class StepRecords:
         """The calls of this attempt that have not ended."""
         self._reserved: list[StepRecord] = []
         """The calls that were running at the checkpoint from which this attempt has resumed."""
-        self._spare: list[int] = []
-        """Skipped positions without a record, such as those that a running step had allocated."""
+        self._end = 0
+        """The position after the last record of earlier attempts."""
+        self._skipped: Counter[Hashable] = Counter()
+        """How many stored steps with each key the resumption from a checkpoint has skipped."""
         for record in self._read_records():
             self._add(record)
 
     def _add(self, record: StepRecord) -> None:
         self._records[record.position] = record
+        self._end = max(self._end, record.position + 1)
         self._enqueue(_call_key(record), record)
         if record.object_digest is not None:
             self._enqueue(_exact_key(record), record)
@@ -150,12 +154,10 @@ class StepRecords:
         return [self._records[position] for position in self._queues.get((StepKind.STEP, name, SUMMARY_DIGEST), ())]
 
     def allocate(self) -> int:
-        """Return a position that has no record, and keep it from this attempt's calls."""
+        """Take a position after all records. A free one among them belongs to a step that was left unfinished."""
         with self._lock:
-            if self._spare:  # The next free position may be that of a call that an earlier attempt left unfinished.
-                return self._spare.pop()
-            position = self._next
-            while position in self._used or position in self._records:
+            position = max(self._next, self._end)
+            while position in self._used:
                 position += 1
             self.mark_used([position])
             return position
@@ -184,7 +186,8 @@ class StepRecords:
         """Continue after a checkpoint. The records in its gaps still match equal calls, but never by position."""
         with self._lock:
             skipped = {position for position in range(used.end) if position in used}
-            self._spare = sorted(skipped - self._used - self._records.keys())
+            records = [self._records[position] for position in (skipped - self._used) & self._records.keys()]
+            self._skipped.update(_call_key(record) for record in records if record.state == "stored")
             self._used |= skipped
             self._next = max(self._next, used.end)
             self._advance()
@@ -192,6 +195,13 @@ class StepRecords:
             for record in used.unfinished:
                 if record.position not in self._records:
                     self._add(record)
+
+    def count_skipped(self, call: StepRecord) -> int:
+        return self._skipped[_call_key(call)]
+
+    def has_borrowed(self, name: str) -> bool:
+        """Return whether a step with this name in an ordinary job has got the outcome for other arguments."""
+        return name in self._borrowed and not self._is_journaled
 
     def find_unused(self) -> StepRecord | None:
         """Return the first record that an earlier attempt has stored and this one has neither used nor skipped."""
@@ -272,7 +282,7 @@ class StepRecords:
                     f"this attempt has skipped calls of step {call.name!r}, and a new call would get their results",
                     hint=ORDER_HINT,
                 )
-            if call.name not in self._borrowed:
+            if call.name not in self._borrowed and self._is_journaled:  # An ordinary job gets a stored warning.
                 warn(
                     f"step {call.name!r} has other arguments than in an earlier attempt, whose result it returns; "
                     "compute changing values inside the step"

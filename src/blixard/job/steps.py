@@ -31,7 +31,7 @@ from blixard.domain.values.json_text import require_json
 from blixard.errors import InvalidRequest, StepChanged, WaitTimedOut
 from blixard.job.calls import JobCallSender, run_blocking
 from blixard.job.long_runs import OLD_MAX_STEP_BYTES, OLD_MAX_STEPS, HistoryReporter
-from blixard.job.nested_calls import ChildNumbers, NestedCalls
+from blixard.job.nested_calls import ChildNumbers, NestedCalls, StepThreads
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
@@ -40,6 +40,7 @@ StepBody = Callable[[], Awaitable[bytes | Exception]]
 """Runs a step's function, and returns its result as JSON or its error."""
 SUBMIT = "submit"
 NOW_STEP = "now()"
+_THREAD_ADVICE = "run each call in a step's threads with contextvars.copy_context().run or asyncio.to_thread"
 _RUNNING: ContextVar[Steps | None] = ContextVar("running_steps", default=None)
 """The owner of the step that this context is running."""
 _NESTED: ContextVar[NestedCalls] = ContextVar("nested_calls")
@@ -63,6 +64,7 @@ class Steps:
         self._job_id = job_id
         self._lock = threading.Lock()
         self._loaded: StepRecords | None = None
+        self._threads = StepThreads()
         self.child_numbers = ChildNumbers()
         self.watch_step: Callable[[str], Callable[[], None]] | None = None
         """Called with the name of a step that starts. Its result is called if the step succeeds."""
@@ -85,10 +87,22 @@ class Steps:
         return _RUNNING.get() is self
 
     def take_child_number(self) -> int:
+        self._check_thread()
         number = self.child_numbers.take()
         if self.is_inside_step and not self._records.is_positional:
             _NESTED.get().add_child(number)
         return number
+
+    def _check_thread(self) -> None:
+        if not self.is_inside_step and (name := self._threads.find_step()) is not None:
+            text = (
+                f"step {name!r} makes durable calls in a thread that lacks its context, so later calls may get their "
+                f"results in a replay; {_THREAD_ADVICE}"
+            )
+            self.reporter.warn(WarningTopic.THREADS, text, key="threads of a step")
+
+    def count_skipped(self, call: StepRecord) -> int:
+        return self._records.count_skipped(call)
 
     def list_used_records(self) -> UsedRecords:
         return UsedRecords() if self._loaded is None else self._loaded.list_used()
@@ -102,7 +116,8 @@ class Steps:
     def step(self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         async def body() -> bytes | Exception:
             try:
-                return self._encode(name, function(*args, **kwargs))
+                with self._threads.watch(name):
+                    return self._encode(name, function(*args, **kwargs))
             except Exception as error:  # noqa: BLE001 -- stored, then raised
                 return error
 
@@ -134,20 +149,24 @@ class Steps:
     def _match(
         self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = (), function: object = None
     ) -> StepRecord:
-        is_nested = self.is_inside_step and not self._records.is_positional
-        if is_nested:
-            _NESTED.get().prepare()
+        self._check_thread()
         try:
             record = self._records.match(kind, name, arguments, names, function)
         except StepChanged:
             self.on_mismatch()
             raise
-        if is_nested:
+        if self.is_inside_step and not self._records.is_positional:
             _NESTED.get().add(record)
         if name in self._records.ambiguous:
             text = (
                 f"step {name!r} pairs its objects differently than in an earlier attempt, so its calls may get each "
                 "other's results; pass a plain argument, such as an ID, that identifies each call"
+            )
+            self.reporter.warn(WarningTopic.AMBIGUOUS_STEPS, text)
+        if self._records.has_borrowed(name):
+            text = (
+                f"step {name!r} has other arguments than in an earlier attempt, whose result it returns; "
+                f"compute changing values inside the step, and {_THREAD_ADVICE}"
             )
             self.reporter.warn(WarningTopic.AMBIGUOUS_STEPS, text)
         self.on_match(record)
@@ -195,7 +214,7 @@ class Steps:
         finally:
             _RUNNING.reset(token)
             _NESTED.reset(nested_token)
-        await nested.store(started_at, ask)
+        await nested.store(started_at, ask, has_failed=isinstance(outcome, Exception))
         if isinstance(outcome, Exception):
             await self._records.store_error(record, outcome, ask)
             return outcome

@@ -5,6 +5,8 @@ import contextlib
 import sqlite3
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ import pytest
 import blixard
 from blixard.core.services.cluster import ClusterService
 from blixard.errors import InvalidRequest
+from blixard.job.steps import Steps
 from blixard.testing import fake_job, inline
 
 app = blixard.App("resume")
@@ -126,11 +129,14 @@ def misordered(subject):
         end_epoch(job, epoch)
         if subject == "a sleep":
             job.sleep(1)
-        yield epoch
+        if subject == "a child":
+            job.submit(score, 0)
+        else:
+            yield epoch
         assert job.attempt > 1
 
 
-@pytest.mark.parametrize("subject", ["a sleep", "a yielded value"])
+@pytest.mark.parametrize("subject", ["a sleep", "a yielded value", "a child"])
 def test_call_after_the_checkpoint_warns(subject):
     (warning,) = list_warnings(misordered.submit(subject))
     assert f"without reaching {subject}" in warning
@@ -244,8 +250,9 @@ def submit_in_steps():
     return [inner, job.submit(score, 1)]
 
 
-def test_a_skipped_step_keeps_its_children():
-    assert len(set(submit_in_steps.submit().result())) == 2
+@pytest.mark.parametrize("workflow", [False, True])
+def test_a_skipped_step_keeps_its_children(workflow):
+    assert len(set(submit_in_steps.options(workflow=workflow).submit().result())) == 2
 
 
 @app.job
@@ -280,3 +287,82 @@ def test_checkpoint_during_a_checkpoint_raises(monkeypatch):
     monkeypatch.setattr(target, lambda _: blixard.current_job().checkpoint())
     with pytest.raises(blixard.JobFailed, match="signal handler"):
         write_in_step.submit(saves=True).result()
+
+
+@app.job(retries=2)
+def two_loops(skips_phase):
+    job = blixard.current_job()
+    job.resume()
+    for epoch in list_epochs(1):
+        end_epoch(job, epoch)
+    if not skips_phase or list_epochs().start == 1:
+        job.step("between", score, 0)
+    for epoch in list_epochs():
+        end_epoch(job, epoch)
+
+
+def test_repeated_step_between_loops_warns():
+    assert "step 'between' runs again" in list_warnings(two_loops.submit(skips_phase=False))[0]
+    assert not list_warnings(two_loops.submit(skips_phase=True))
+
+
+@app.job
+def wait_deep():
+    job = blixard.current_job()
+    first = job.step("outer", lambda: job.step("inner", lambda: job.wait_for("go")))
+    return [first, job.wait_for("go")]
+
+
+@pytest.mark.parametrize("workflow", [False, True])
+def test_deep_wait_of_an_older_release(monkeypatch, workflow):
+    with monkeypatch.context() as patch:
+        patch.setattr(Steps, "is_inside_step", False)  # Release 0.6 does not track nested calls.
+        run = wait_deep.options(workflow=workflow).submit()
+        assert not run.done()
+    run.signal("go", 1)
+    run.signal("go", 2)
+    assert run.result() == [1, 2]
+
+
+@pytest.mark.parametrize("has_context", [False, True])
+def test_thread_without_the_steps_context_warns(capsys, has_context):
+    def outer():
+        wrapper = [copy_context().run] if has_context else []
+        return pool.submit(*wrapper, fake.context.step, "inner", score, 1).result()
+
+    with fake_job() as fake, ThreadPoolExecutor() as pool:
+        fake.context.step("outer", outer)
+        pool.submit(fake.context.step, "later", score, 2).result()
+    assert ("lacks its context" in capsys.readouterr().err) != has_context
+
+
+@app.job
+def pooled():
+    job = blixard.current_job()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        job.step("outer", lambda: pool.submit(job.step, "score", score, 1).result())
+    job.sleep(1)
+    return job.step("score", score, 2)
+
+
+def test_result_for_other_arguments_warns():
+    assert "step 'score' has other arguments" in list_warnings(pooled.submit())[0]
+
+
+@app.job
+def read_number(index):
+    return int(Path("data").read_text()[index])
+
+
+def test_map_drops_results_of_other_inputs(tmp_path, caplog):
+    def run(content, resume):
+        (tmp_path / content).write_text(content)
+        function = read_number.options(input={"data": tmp_path / content})
+        return [each for each in function.map([0, 1], resume=resume, return_exceptions=True) if isinstance(each, int)]
+
+    assert run("1x", True) == run("2y", "ignore-project-files") == run("1x", True) == [1]
+    assert run("23", "ignore-project-files") == run("1x", "ignore-project-files") == [1, 3]
+    assert "not resumed" not in caplog.text
+    assert run("1x", True) == [1]
+    assert "have run with other input files" in caplog.text

@@ -11,6 +11,8 @@ from blixard.domain.step import StepRecord
 
 RESUME_CALL = "resume"
 """Call type that gives an attempt the checkpoint's part of the stream, and returns the length of the earlier stream."""
+HAS_CHILD_CALL = "has_child"
+"""Call type that returns whether any attempt has submitted the child with a key."""
 StreamLength = Annotated[int, msgspec.Meta(ge=0, le=MAX_STREAM_VALUES)]
 
 
@@ -34,6 +36,8 @@ class HistoryPosition(msgspec.Struct, frozen=True, omit_defaults=True):
     stream_length: StreamLength = 0
     follows_resume: bool = False
     """Whether the job had called ``resume``, so that its next attempt is expected to call it too."""
+    iterations: int = 0
+    """The number of checkpoints that have followed ``resume``, in all attempts."""
 
 
 class DirectoryEntry(msgspec.Struct, frozen=True, array_like=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from blixard.core.services.dispatch.job_calls import CallHandlers, LeasedCall
+from blixard.core.services.dispatch.job_calls import CallHandlers, LeasedCall, decode_payload
 from blixard.core.services.dispatch.placement import PlacementService
 from blixard.core.services.jobs.steps import StepService
 from blixard.core.services.jobs.submissions import SubmissionService
@@ -15,6 +15,7 @@ from blixard.core.storage.repositories.events import EventRepository
 from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.domain.event import EventType
 from blixard.domain.job import Job, NewJob
+from blixard.domain.job_io.checkpoint import HAS_CHILD_CALL
 from blixard.domain.job_io.job_call import CHILD_INHERITS, CHILD_OPTIONS, ChildRequest
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.workflow_call import child_id
@@ -46,7 +47,11 @@ class ChildService:
         self._steps = steps
 
     def handlers(self) -> CallHandlers:
-        return {SUBMIT: self.submit, CHILD_OPTIONS: self.check_options}
+        return {SUBMIT: self.submit, CHILD_OPTIONS: self.check_options, HAS_CHILD_CALL: self._has_child}
+
+    async def _has_child(self, call: LeasedCall) -> bytes:
+        job_id = child_id(call.ref.job_id, decode_payload(call.payload, str))
+        return msgspec.json.encode(await self._jobs.find_by_id(call.ref.namespace, job_id) is not None)
 
     async def check_options(self, call: LeasedCall) -> bytes:
         """Return the names of the requested options that a child would not inherit.

@@ -12,6 +12,7 @@ from blixard.core.services.jobs.job_queries import Budget
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.core.storage.repositories import backlog as stored_backlog
+from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job_limits import Share
 from blixard.protocol.jobs import JobFilter
@@ -70,6 +71,19 @@ async def test_pages_and_counts_do_bounded_work(tmp_path, clock, monkeypatch):
     finally:
         await plane.close()
     assert all(0 < large <= 1.2 * small for small, large in zip(few, many, strict=True)), (few, many)
+
+
+@pytest.mark.parametrize("name", ["count_held_jobs", "count_delayed_jobs"])
+async def test_sampled_jobs_are_not_sorted(name):
+    (statement,) = [each for each in STATEMENTS if each.name == name]
+    database = SqliteDatabase(":memory:")
+    await database.open()
+    try:
+        (connection,) = database._connections
+        plan = connection.execute(f"EXPLAIN QUERY PLAN {statement.sql}", {"pause": 1, "now": 0, "limit": 1}).fetchall()
+    finally:
+        await database.close()
+    assert "TEMP B-TREE" not in str(plan)
 
 
 @pytest.mark.parametrize("max_specs", [1, 100])

@@ -31,7 +31,6 @@ from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.state_machine import JobState
 from blixard.errors import StoreUnavailable
-from blixard.protocol.history import HistoryRange
 from blixard.protocol.jobs import Reason
 from blixard.protocol.schedules import MAX_RECENT_RUNS
 from blixard.protocol.troubles import (
@@ -211,11 +210,11 @@ class AlertService:
 
     async def _find_failing_jobs(self, namespace: str) -> list[Trouble]:
         """Return an alert if many jobs are failing. Jobs that were retried and ignored problems do not count."""
-        past = await self._history.history(namespace, HistoryRange.HOUR)
+        past = await self._history.sum_last_hour(namespace)
         now = sum(
             counts.get(JobState.FAILED, 0) for counts in (await self._repositories.jobs.count(namespace)).values()
         )
-        failed, ended = min(past.total.failed, now), past.total.failed + past.total.completed
+        failed, ended = min(past.failed, now), past.failed + past.completed
         if failed < MIN_FAILED_JOBS:
             return []
         recent = await self._problems.summarize_recent(namespace)
@@ -223,7 +222,7 @@ class AlertService:
         if failed < MIN_FAILED_JOBS:
             return []
         if failed < ended * MIN_FAILURE_RATE:
-            return await self._find_failing_names(namespace, dismissed=past.total.failed - failed)
+            return await self._find_failing_names(namespace, dismissed=past.failed - failed)
         detail = ""
         if recent.worst is not None and recent.worst[1] * 2 > failed:
             worst = recent.worst[0]

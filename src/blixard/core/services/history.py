@@ -56,6 +56,14 @@ class HistoryService:
             failing=[FailingKind(name=name, queue=queue_name, failed=failed) for queue_name, name, failed in failing],
         )
 
+    async def sum_last_hour(self, namespace: str) -> HistoryPoint:
+        """Return the total of the last hour's history, without the cost of its points."""
+        span, _ = self._get_span(HistoryRange.HOUR)
+        measures: Counter[int] = Counter()
+        for _, measure, n in await self._history.sum_by_interval(namespace, "", span):
+            measures[measure] += n
+        return _build_point(_minute_to_datetime(span.since), measures)
+
     async def workload(self, namespace: str, time_range: HistoryRange) -> Workload:
         """Return each job name's run times beside those of the previous period, and the largest backlogs by key."""
         length, _ = RANGES[time_range]

@@ -20,14 +20,16 @@ LEFT JOIN class_counts AS b ON b.class_id = c.id AND b.state = 'blocked'
 WHERE c.namespace = :namespace AND (p.n > 0 OR b.n > 0);
 
 -- name: count_delayed_jobs
--- The next :limit jobs of all namespaces that wait for a time or an event, as [[class, cause, count], …].
+-- The classes of the next :limit jobs of all namespaces that wait for a time or an event: scheduled, suspended and retried ones.
+-- The caller counts them, because GROUP BY would sort the jobs.
 -- local
-SELECT json_group_array(json_array(class_id, cause, n)) FROM (
-    SELECT class_id, cause, count(*) AS n FROM (
-        SELECT class_id, CASE WHEN attempt = 0 OR outcome IS NULL THEN 'scheduled' WHEN outcome = 'suspended' THEN outcome ELSE 'retry' END AS cause
-        FROM jobs INDEXED BY jobs_delayed WHERE state = 'pending' AND is_ready = 0 AND held_by IS NULL AND run_at >= 0 LIMIT :limit
-    )
-    GROUP BY class_id, cause
+SELECT
+    json_group_array(class_id) FILTER (WHERE outcome IS NULL),
+    json_group_array(class_id) FILTER (WHERE outcome = 'suspended'),
+    json_group_array(class_id) FILTER (WHERE outcome <> 'suspended')
+FROM (
+    SELECT class_id, iif(attempt = 0, NULL, outcome) AS outcome
+    FROM jobs INDEXED BY jobs_delayed WHERE state = 'pending' AND is_ready = 0 AND held_by IS NULL AND run_at >= 0 LIMIT :limit
 );
 
 -- name: list_holding_pauses
@@ -36,14 +38,11 @@ SELECT json_group_array(json_array(class_id, cause, n)) FROM (
 SELECT id, name FROM function_pauses WHERE namespace = :namespace ORDER BY name;
 
 -- name: count_held_jobs
--- The newest :limit jobs that a pause has marked, as [[class, cause, count], …]. Those that have ended or sleep have no cause.
+-- The classes of the newest :limit jobs that a pause has marked: those that are due, and those that have ended or sleep.
 -- local
-SELECT json_group_array(json_array(class_id, cause, n)) FROM (
-    SELECT class_id, cause, count(*) AS n FROM (
-        SELECT class_id, iif(state = 'pending' AND is_ready = 0 AND run_at <= :now, 'held', NULL) AS cause
-        FROM jobs INDEXED BY jobs_held WHERE held_by = :pause ORDER BY seq DESC LIMIT :limit
-    )
-    GROUP BY class_id, cause
+SELECT json_group_array(class_id) FILTER (WHERE is_due), json_group_array(class_id) FILTER (WHERE NOT is_due) FROM (
+    SELECT class_id, state = 'pending' AND is_ready = 0 AND run_at <= :now AS is_due
+    FROM jobs INDEXED BY jobs_held WHERE held_by = :pause ORDER BY seq DESC LIMIT :limit
 );
 
 -- name: find_next_of_class

@@ -122,6 +122,16 @@ def test_malformed_commands(project):
     assert "Control command error" not in project.log, "Celery has reset its mailbox, and skipped commands"
 
 
+def test_costly_patterns(project):
+    costly = [("pcre", "(|){99}!"), ("pcre", ".*" * 99 + "!"), ("glob", "[" * 500_000)]
+    commands = [{"method": "ping", "matcher": matcher, "pattern": pattern} for matcher, pattern in costly]
+    publish(project, TopicKind.COMMANDS, "celery.pidbox", commands)
+    wait(project, lambda: project.log.count("pattern takes more than") == len(costly))
+    for matcher, pattern in (("glob", "o*@sh?p"), ("pcre", r"(own|other)\d*@(\w+\.)*shop$")):
+        ping = f"app.control.inspect(pattern={pattern!r}, matcher={matcher!r}, limit=1, timeout=60).ping()"
+        assert project.evaluate(ping) == {"own@shop": {"ok": "pong"}}
+
+
 def test_malformed_events(project):
     common = {"hostname": "other", "clock": 1, "timestamp": 1.0, "utcoffset": 0, "pid": 1, "freq": 2.0}
     election = {"id": "a", "topic": "a", "action": "a", "cver": 1}

@@ -123,10 +123,16 @@ def test_incident(tmp_path_factory, seed):
         assert [worker.poll() for worker in workers] == [None] * len(workers)
 
 
-@pytest.mark.parametrize("packages", cells(["celery_stack", "celery_oldest"], ci=["celery_stack"]))
-def test_outage_does_not_use_up_time_limits(tmp_path_factory, packages):
+TIMED_POOLS = [
+    pytest.param("prefork", "celery_oldest", marks=pytest.mark.release),
+    pytest.param("gevent", "celery_stack", marks=pytest.mark.release),
+]
+
+
+@pytest.mark.parametrize(("pool", "packages"), [("prefork", "celery_stack"), *TIMED_POOLS])
+def test_outage_does_not_use_up_time_limits(tmp_path_factory, pool, packages):
     with open_native_project(tmp_path_factory, packages=packages) as project:
-        project.start_worker("-c3", *QUICK)
+        project.start_worker("-c3", f"--pool={pool}", *QUICK)
         for name, limits in (("hard", "time_limit=6"), ("soft", "soft_time_limit=6, time_limit=6.5")):
             project.evaluate(f"(block.si({name!r}, 'down').set({limits}) | record.si('tail')).delay()")
         project.evaluate("block.si('hung', 'never').set(time_limit=7).delay()")
@@ -138,6 +144,32 @@ def test_outage_does_not_use_up_time_limits(tmp_path_factory, packages):
         project.wait_until_idle()
         assert project.events.count("tail") == 2
         assert len(project.client.jobs(blixard.JobFilter(states=("failed",))).jobs) == 1
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("pool", "packages"), [("prefork", "celery_stack"), *TIMED_POOLS])
+def test_errbacks_survive_outage_and_shutdown(tmp_path_factory, pool, packages):
+    with open_native_project(tmp_path_factory, packages=packages) as project:
+        worker = project.start_worker("-c2", f"--pool={pool}", *QUICK)
+        tasks = {"hung": "block.si('hung', 'never').set(time_limit=5)"}
+        expected = {"hung": 1}
+        if pool == "prefork":
+            expected = {"hung": 2, "crashed": 1}  # Celery calls errbacks in both ``on_failure`` and ``on_timeout``.
+            script = "echo crashed >> events; until [ -e down ]; do sleep 0.1; done; kill -9 $PPID"
+            tasks["crashed"] = f"run_shell.si({script!r})"
+        for name, task in tasks.items():
+            project.evaluate(f"{task}.on_error(record.si('errback {name}')).delay()")
+        until(lambda: set(tasks) <= set(project.events))
+        project.stop_server()
+        (project.home / "down").touch()
+        until(lambda: project.log.count("will be sent when the server is available") == sum(expected.values()))
+        worker.terminate()
+        until(lambda: "SIGQUIT ends the wait" in project.log)
+        project.start_server()
+        assert worker.wait(PATIENCE) == 0
+        project.start_worker("-c1", *QUICK)
+        project.wait_until_idle()
+        assert {name: project.events.count(f"errback {name}") for name in tasks} == expected
 
 
 def occupy_pool(project, pool):

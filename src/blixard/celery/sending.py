@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from contextvars import ContextVar
 
 import msgspec
@@ -17,6 +19,10 @@ from blixard.errors import IdTaken
 
 REPEATS_SINCE: ContextVar[float | None] = ContextVar("blixard.celery repeats since", default=None)
 """While a task runs again after a crash, the time after which it may already have sent its successors."""
+ERRBACK_SENDER: ContextVar[Callable[[JobSpec, NewJob], None] | None] = ContextVar(
+    "blixard.celery errback sender", default=None
+)
+"""Replaces ``send`` while Celery's own worker handles a failure outside the task."""
 
 
 def send(spec: JobSpec, job: NewJob) -> None:
@@ -29,13 +35,13 @@ def send(spec: JobSpec, job: NewJob) -> None:
 
 
 def submit(spec: JobSpec, job: NewJob) -> None:
+    get_client().ask(Eager(functools.partial(store, spec, job)))
+
+
+async def store(spec: JobSpec, job: NewJob, client: AsyncClient) -> None:
     """Store a job, with large arguments as a blob."""
-
-    async def store(client: AsyncClient) -> None:
-        template = msgspec.structs.replace(job, arguments=msgspec.Raw(b"[]"))
-        await client.submit(spec, await make_job(client, bytes(job.arguments), template, job_id=job.id))
-
-    get_client().ask(Eager(store))
+    template = msgspec.structs.replace(job, arguments=msgspec.Raw(b"[]"))
+    await client.submit(spec, await make_job(client, bytes(job.arguments), template, job_id=job.id))
 
 
 def _is_repeated(spec: JobSpec, job: NewJob) -> bool:

@@ -1,17 +1,19 @@
-"""Keeps an outage of the server from using up a task's time limits in the prefork pool.
+"""Keeps an outage of the server from using up a task's time limits in the prefork and gevent pools.
 
-A task that has succeeded would otherwise be killed while it sends its successor. Each process of the pool records its
-waits in shared memory, and the main process postpones the task's timers by as much.
+A task that has succeeded would otherwise be killed while it sends its successor. Each task records its waits, and
+its timers are postponed by as much. The prefork pool has its timers in the main process, so it uses shared memory.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
+import importlib
 import mmap
-import threading
 import time
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from typing import Any  # Celery has no type annotations.
 
 from billiard.process import current_process
@@ -21,36 +23,85 @@ MIN_WAIT_SECONDS = 1.0
 """Shorter calls count toward the limits, so that a task which sends in an endless loop is still stopped."""
 MIN_DELAY_SECONDS = 0.1
 
-# Both arrays have an entry for each index of a process.
-_waited = memoryview(mmap.mmap(-1, 8 * MAX_PROCESSES)).cast("d")
-_waiting_since = memoryview(mmap.mmap(-1, 8 * MAX_PROCESSES)).cast("d")
-_task_thread = threading.local()
+
+class _Waits(ctypes.Structure):
+    """The seconds that a task has waited for the server, and the start of its current call, or zero."""
+
+    _fields_ = (("seconds", ctypes.c_double), ("since", ctypes.c_double))
+
+    def get_used_seconds(self, started_at: float) -> float:
+        counted_until = self.since or time.monotonic()
+        return float(counted_until - started_at - self.seconds)
+
+
+_waits_by_process = (_Waits * MAX_PROCESSES).from_buffer(mmap.mmap(-1, ctypes.sizeof(_Waits) * MAX_PROCESSES))
+_task_waits: ContextVar[_Waits | None] = ContextVar("blixard.celery waits", default=None)
 
 
 def start_task() -> None:
     """Record the waits of this thread of a pool's process, starting from zero."""
     index = getattr(current_process(), "index", MAX_PROCESSES)
     if index < MAX_PROCESSES:
-        _task_thread.index = index
-        _waited[index] = 0.0
-        _waiting_since[index] = 0.0
+        _waits_by_process[index] = _Waits()
+        _task_waits.set(_waits_by_process[index])
 
 
 @contextlib.contextmanager
 def record_wait() -> Iterator[None]:
-    """Record a call to the server, if this thread runs a task and is not already in a call."""
-    index = getattr(_task_thread, "index", None)
-    if index is None or _waiting_since[index]:
+    """Record a call to the server, if the caller is a task and is not already in a call."""
+    waits = _task_waits.get()
+    if waits is None or waits.since:
         yield
         return
     began = time.monotonic()
     try:
-        _waiting_since[index] = began
+        waits.since = began
         yield
     finally:
         if (seconds := time.monotonic() - began) >= MIN_WAIT_SECONDS:
-            _waited[index] += seconds
-        _waiting_since[index] = 0.0
+            waits.seconds += seconds
+        waits.since = 0.0
+
+
+def extend_gevent_time_limits(pool: Any) -> None:
+    """Replace the timers of a started gevent pool with ones that allow for the recorded waits."""
+    original = pool._quick_put  # noqa: SLF001 -- Celery has no interface for its timers
+
+    def spawn(apply: Callable[..., object], target: Callable[..., object], *args: object, **options: Any) -> object:
+        if limit := options.get("timeout"):
+            on_timeout = options["timeout_callback"]
+            options["timeout"] = None  # Celery still catches the exception.
+            options["timeout_callback"] = lambda soft, _: on_timeout(soft, limit)
+            target = _limit_greenlet(limit)(target)
+        return original(apply, target, *args, **options)
+
+    pool._quick_put = spawn  # noqa: SLF001 -- as above
+
+
+@contextlib.contextmanager
+def _limit_greenlet(limit: float) -> Iterator[None]:
+    gevent = importlib.import_module("gevent")
+    task = gevent.getcurrent()
+    started_at = time.monotonic()
+    waits = _Waits()
+    _task_waits.set(waits)
+
+    def watch() -> None:
+        while (remaining := limit - waits.get_used_seconds(started_at)) > 0:
+            gevent.sleep(max(remaining, MIN_DELAY_SECONDS))
+        gevent.get_hub().loop.run_callback(expire)  # Only the hub may switch to another greenlet.
+
+    def expire() -> None:
+        if is_running:
+            task.throw(gevent.Timeout(limit))
+
+    is_running = True
+    watcher = gevent.spawn(watch)
+    try:
+        yield
+    finally:
+        is_running = False
+        watcher.kill(block=False)
 
 
 def extend_time_limits(controller: Any) -> None:
@@ -77,6 +128,5 @@ def _get_remaining_seconds(pool: Any, job: int, limit: str) -> float:
     process, _ = pool._process_by_pid(result._worker_pid)  # noqa: SLF001 -- as above
     if process is None or process.index >= MAX_PROCESSES:
         return 0.0
-    counted_until = _waiting_since[process.index] or time.monotonic()
-    used = counted_until - result._time_accepted - _waited[process.index]  # noqa: SLF001 -- as above
+    used = _waits_by_process[process.index].get_used_seconds(result._time_accepted)  # noqa: SLF001 -- as above
     return float(getattr(result, limit) - used)

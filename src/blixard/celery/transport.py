@@ -112,7 +112,8 @@ class Channel(virtual.Channel):
             if outbox.applies(self.broker.outbox):
                 outbox.add(self.broker.outbox, spec, job)
                 return
-        sending.send(spec, job)
+        send = sending.ERRBACK_SENDER.get() or sending.send
+        send(spec, job)
 
     def _run_command(self, message: Envelope) -> None:
         content_type = message["content-type"]
@@ -177,7 +178,8 @@ class Transport(virtual.Transport):
         return __version__
 
     def establish_connection(self) -> Any:
-        if not self.broker.outbox:  # Applications connect to check the health of their broker.
+        can_send_later = self.broker.outbox or sending.ERRBACK_SENDER.get()
+        if not can_send_later:  # Applications connect to check the health of their broker.
             get_client().whoami()
         return super().establish_connection()
 

@@ -8,11 +8,12 @@ from typing import Any  # Bodies are arbitrary JSON.
 
 import msgspec
 from celery.utils.saferepr import saferepr
-from kombu import matcher, serialization
+from kombu import serialization
 from kombu.utils import json as kombu_json
 from kombu.utils.encoding import safe_repr
 
 from blixard.celery.messages import Envelope
+from blixard.celery.native.patterns import check_pattern
 from blixard.domain.rules.limits import KIB, MAX_PUBLISH_BYTES
 from blixard.domain.spec import check_queue
 from blixard.protocol.topics import TopicKind, TopicMessage
@@ -78,7 +79,7 @@ def _check_command(command: _Command, exchange: str) -> None:
     if address and address.exchange != f"reply.{exchange}":  # The worker may publish where the sender may not.
         raise ValueError("the command names another exchange for its reply")
     if command.pattern and command.matcher:
-        matcher.match("", command.pattern, command.matcher)  # It raises an error if either is invalid.
+        check_pattern(command.pattern, command.matcher)
     if command.method == "add_consumer":  # The server could refuse the worker's next registration.
         check_queue(msgspec.convert((command.arguments or {}).get("queue"), str))
 

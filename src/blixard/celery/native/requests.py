@@ -6,7 +6,6 @@ import contextlib
 import functools
 import math
 import signal
-import time
 from collections.abc import Callable
 from typing import Any  # Celery has no type annotations.
 
@@ -26,7 +25,6 @@ from blixard.celery.native.delivery import (
     CANCELLED,
     INTERRUPTED,
     Delivery,
-    Phase,
     make_completed,
     make_failed,
     make_requeued,
@@ -41,12 +39,10 @@ from blixard.domain.rules.limits import MAX_RETRIES
 
 BACKEND_RETRY_SECONDS = 30.0
 FINISHED_BEFORE_LOSS = "finished before its worker was lost"
-MAX_ADMISSION_SECONDS = 5.0
-"""A longer wait for the server means an outage, which must not use up a task's time limit."""
 
 
 def protect(worker: Worker, inbox: Inbox, request: Request) -> None:
-    """Guard a request's way into the pool, and extend its time limit to its subprocesses. It need not have a job."""
+    """Guard a request's dispatch and errbacks, and extend its time limit to subprocesses. It need not have a job."""
     execute = request.execute_using_pool
     time_out = request.on_timeout
 
@@ -62,6 +58,8 @@ def protect(worker: Worker, inbox: Inbox, request: Request) -> None:
 
     request.execute_using_pool = execute_using_pool
     request.on_timeout = on_timeout
+    for name in ("on_failure", "on_timeout", "_announce_revoked"):
+        setattr(request, name, functools.partial(worker.call_with_errbacks, getattr(request, name)))
 
 
 def _hand_over(worker: Worker, inbox: Inbox, request: Request, execute: Callable[[], object]) -> object:
@@ -137,14 +135,9 @@ class Observer:
         return execute()
 
     def _wait_for_admission(self) -> bool:
-        """Return whether the task may start now. In the gevent pool, its time limit is already running."""
+        """Return whether the task may start now."""
         delivery = self._delivery
-        request = self._request
-        began = time.monotonic()
         self._worker.client.call(lambda _: delivery.session.admit(delivery))
-        has_limit = request.time_limits[0] or request.task.time_limit or self._worker.controller.time_limit
-        if self._worker.is_green and has_limit and time.monotonic() - began > MAX_ADMISSION_SECONDS:
-            delivery.release()
         return delivery.outcome is None
 
     def _on_accepted(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
@@ -167,7 +160,8 @@ class Observer:
         history = delivery.history
         limit = self._worker.broker.max_lost
         if history.failures >= MAX_RETRIES - 1 or (delivery.acks_late and limit is not None and history.losses > limit):
-            self._give_up(WorkerLostError(f"Worker exited prematurely: gave up after {history.losses} crashes."))
+            error = WorkerLostError(f"Worker exited prematurely: gave up after {history.losses} crashes.")
+            self._worker.call_with_errbacks(self._give_up, error)
             return True
         if not history.crash and (delivery.acks_late or not delivery.was_started):
             return False
@@ -232,10 +226,6 @@ class Observer:
             self._conclude(error, info.traceback)
 
     def _on_timeout(self, original: Callable[..., object], soft: bool, timeout: float) -> None:
-        if self._worker.is_green and self._delivery.phase is not Phase.RUNNING:  # It has only waited for the server.
-            state.task_ready(self._request)
-            self._delivery.release()
-            return
         try:
             original(soft, timeout)
         finally:

@@ -23,7 +23,7 @@ from celery.worker.request import Request
 from kombu import Message
 from kombu.transport.virtual import Channel
 
-from blixard.celery import chords, revocations, server_waits
+from blixard.celery import chords, revocations, sending, server_waits
 from blixard.celery.broker import get_sender_client, parse_url
 from blixard.celery.messages import Envelope
 from blixard.celery.monitor import Monitor
@@ -37,6 +37,7 @@ from blixard.celery.native.delivery import (
     make_failed,
     make_requeued,
 )
+from blixard.celery.native.errbacks import ErrbackSender
 from blixard.celery.native.guard import guard_deferred_calls, guard_message, report_pool_errors
 from blixard.celery.native.inbox import Inbox
 from blixard.celery.native.pool_process import LogPipe
@@ -55,6 +56,7 @@ from blixard.errors import BlixardError, ConfigError
 from blixard.execution.backends.installed.app_log import find_secrets
 from blixard.execution.backends.masking import Masker
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
+from blixard.greenlets import uses_gevent
 from blixard.protocol.transport.connections import make_ssl_context
 
 CLOSE_SECONDS = 10.0
@@ -89,6 +91,7 @@ class NativeWorker:
         self.can_stop_tasks = self.is_prefork or pool.terminate_job is not BasePool.terminate_job
         self.masker = Masker(find_secrets(os.environ))
         self.publisher = Publisher(self.client)
+        self._errbacks = ErrbackSender(self.client)
         self._log_pipe = LogPipe(self._on_log_record)
         if self.is_prefork:
             self._log_pipe.allow_forks()
@@ -144,6 +147,14 @@ class NativeWorker:
         worker_logger.critical("%s; set BLIXARD_TOKEN, with the scopes worker, submit and read", error)
         self.shut_down(1)
 
+    def call_with_errbacks(self, function: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        """Call a function that handles a failure, so that the tasks which it sends survive an outage."""
+        token = sending.ERRBACK_SENDER.set(self._errbacks.send)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            sending.ERRBACK_SENDER.reset(token)
+
     def call_in_pool(self, function: Callable[[], None]) -> None:
         """Call a function that uses the pool, from the client's thread.
 
@@ -173,6 +184,8 @@ class NativeWorker:
                 server_waits.extend_time_limits(self.controller)
             elif self.is_green or isinstance(self.controller.pool, thread.TaskPool):
                 report_pool_errors(self.controller.pool)
+            if uses_gevent() and isinstance(self.controller.pool, concurrency.get_implementation("gevent")):
+                server_waits.extend_gevent_time_limits(self.controller.pool)
             if self.is_green:
                 threading.Thread(target=self._drain_pool_inbox, name="blixard pool", daemon=True).start()
             self._services = self.client.start(self._run_services)
@@ -280,7 +293,7 @@ class NativeWorker:
         if unreported := self._list_unreported():
             message = "Waiting for the server to store the outcomes of these jobs (SIGQUIT ends the wait): %s"
             worker_logger.warning(message, ", ".join(unreported))
-        while self._list_unreported() and not is_cold_shutdown():  # noqa: ASYNC110 -- a signal handler sets that
+        while (self._list_unreported() or self._errbacks.list_unsent()) and not is_cold_shutdown():  # noqa: ASYNC110 -- a signal handler sets that
             await asyncio.sleep(CHECK_SECONDS)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
@@ -290,6 +303,8 @@ class NativeWorker:
         if dropped := self._list_unreported() + _list_concluded(self.orphans.values()):
             message = "The server did not store the outcomes of these jobs, so their tasks may fail or run again: %s"
             worker_logger.error(message, ", ".join(dropped))
+        if unsent := self._errbacks.list_unsent():
+            worker_logger.error("The server did not store these errbacks: %s", ", ".join(unsent))
 
     def _list_unreported(self) -> list[str]:
         return _list_concluded(delivery for session in self._sessions for delivery in session.list_unreported())

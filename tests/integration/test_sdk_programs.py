@@ -445,8 +445,12 @@ begun.wait()
 
 
 def test_a_program_that_ends_amid_a_map_leaves_the_rest_to_the_next(place: Place) -> None:
-    place.python("results = total.map(range(2000), resume=True)\nprint(next(results))")
-    assert place.python("print(sum(total.map(range(2000), resume=True)))") == f"{sum(range(2000))}\n"
+    program = place.guarded(
+        "import sys\nresults = total.map(range(2000), resume=True)\n"
+        "print(next(results) if 'first' in sys.argv else sum(results))"
+    )
+    place.run("python", str(program), "first")
+    assert place.run("python", str(program)) == f"{sum(range(2000))}\n"
 
 
 def test_an_error_in_the_program_is_the_only_traceback(place: Place) -> None:

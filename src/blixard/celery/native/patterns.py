@@ -38,7 +38,7 @@ def _limit_cpu_time() -> Iterator[None]:
         signal.setitimer(signal.ITIMER_VIRTUAL, TICK_SECONDS)
 
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(ValueError):  # Other threads cannot handle signals.
+        with contextlib.suppress(ValueError, AttributeError):  # Other threads and Windows lack this signal.
             handler = signal.signal(signal.SIGVTALRM, on_tick)
             # With the default action, a late tick would end the process.
             stack.callback(signal.signal, signal.SIGVTALRM, handler or signal.SIG_IGN)

@@ -14,7 +14,7 @@ from tests.ports import hold_ports
 from tests.release import cells
 from tests.waiting import until
 
-UNRELATED_ROUTES = ("jobs", "workers", "publish_messages", "read_topic", "live", "metrics", "resume_queue")
+UNRELATED_ROUTES = ("jobs", "workers", "publish_messages", "read_topic", "live", "ready", "metrics", "resume_queue")
 """The test's own requests, and those that a worker repeats at intervals."""
 
 

@@ -158,11 +158,11 @@ async def test_threads_share_one_context(backend, place):
 from blixard.execution.backends.executor import main
 create = main.JobContext
 is_creating = threading.Event()
-def create_slowly(*arguments):
+def create_slowly(*arguments, **options):
     if not is_creating.is_set():
         is_creating.set()
         time.sleep(0.2)
-    return create(*arguments)
+    return create(*arguments, **options)
 main.JobContext = create_slowly
 threads = []
 def work():

@@ -285,8 +285,7 @@ def _confirm(planned: BulkReply, request: BulkRequest) -> bool:
     total = sum(planned.matched.values())
     if total <= (0 if request.action is BulkAction.DELETE else CONFIRM_THRESHOLD):
         return True
-    for warning in planned.warnings:
-        note(f"warning: {warning}")
+    _print_warnings(planned)
     question = f"{request.action} {plural(total, 'job')} ({_format_counts(planned)}){_format_options(request)}?"
     return click.confirm(escape_controls(question), err=True)
 
@@ -298,6 +297,10 @@ def print_skipped(counts: Mapping[str, int]) -> None:
 
 def _print_notices(reply: BulkReply) -> None:
     print_skipped(reply.skipped)
+    _print_warnings(reply)
+
+
+def _print_warnings(reply: BulkReply) -> None:
     for warning in reply.warnings:
         note(f"warning: {warning}")
 

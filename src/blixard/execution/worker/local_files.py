@@ -327,7 +327,7 @@ class LocalFiles:
 
 
 async def _wait_for_fetches(files: list[_LocalFile], fetched: int) -> None:
-    """Wait for all fetches, so that one's failure does not hide the progress of others, and raise their error.
+    """Wait for all fetches before raising an error, so that every completed file counts as progress.
 
     ``fetched`` is the number of files that the caller already has.
     """

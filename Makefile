@@ -1,6 +1,6 @@
 # The commands for development. CONTRIBUTING.md explains them; scripts/venv keeps the environments outside the checkout.
-SHELL := /bin/bash
-.SHELLFLAGS := -euo pipefail -c
+# macOS has Make 3.81, which ignores .SHELLFLAGS.
+SHELL := /bin/bash -euo pipefail
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-host demo check format test test-integration test-browser test-vm test-kvm test-cluster test-faults \
 	counterparts test-deploy test-engines test-slow test-all test-release coverage stress soak soak-apps bench docs site reference dist lock clean
@@ -14,7 +14,7 @@ CI_VERSIONS = --quick 3.14
 RELEASE_VERSIONS = 3.12 3.13 3.14 lowest newest
 
 help: ## Show this list
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 26
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo "ARGS=… passes arguments to pytest, PYTHON=… selects the interpreter, BLIXARD_CACHE=… moves the cache."
 

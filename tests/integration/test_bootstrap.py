@@ -1,7 +1,9 @@
 """``scripts/venv`` refuses an altered installer and an unusable interpreter."""
 
+import hashlib
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -27,3 +29,13 @@ def test_a_selected_python_is_not_replaced(tmp_path):
     done = run_venv("demo", tmp_path, PYTHON="false")
     assert done.returncode == 1
     assert "PYTHON=false is not Python 3.11 or newer" in done.stderr
+
+
+def test_setup_needs_no_gnu_tools(tmp_path):
+    for name in ("bash", "cat", "cut", "dirname", "grep", "mkdir", "paste", "tr"):
+        (tmp_path / name).symlink_to(shutil.which(name))
+    digest = hashlib.sha256((SCRIPTS / "installers.txt").read_bytes()).hexdigest()
+    (tmp_path / "venv-uv").mkdir()
+    (tmp_path / "venv-uv/installed").write_text(f"{digest}  -\n")
+    done = run_venv("uv", tmp_path, PYTHON=sys.executable, PATH=str(tmp_path))
+    assert (done.stdout, done.stderr) == (f"{tmp_path}/venv-uv\n", "")

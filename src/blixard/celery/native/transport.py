@@ -142,8 +142,9 @@ class Channel(transport.Channel):
             self.deliver(queue, envelope)
 
     def _make_envelope(self, exchange: str, message: TopicMessage) -> Envelope:
+        envelope: Envelope
         if message.kind is TopicKind.BROADCASTS:
-            envelope: Envelope = bodies.restore(message.body)
+            envelope = bodies.restore(message.body)
             envelope["properties"]["delivery_tag"] = uuid.uuid4().hex  # The sender's could be anything.
             return envelope
         body, headers = bodies.decode(message, exchange)

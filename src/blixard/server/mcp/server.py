@@ -131,7 +131,7 @@ class McpServer:
                 for part in found:
                     self._dispatch_part(bytes(part), batch, send)
             else:
-                for request_id in dict.fromkeys(find_id(bytes(part)) for part in found or [b""]):
+                for request_id in dict.fromkeys(find_id(bytes(part)) for part in found or [msgspec.Raw()]):
                     send(_error(request_id, INVALID_REQUEST, "send each message on its own line"))
 
     def _dispatch_part(self, message: bytes, batch: ResponseBatch, send: Send) -> None:

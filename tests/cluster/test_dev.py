@@ -109,6 +109,7 @@ async def find_unreachable(client: HttpClient) -> list[int]:
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.release
 async def test_a_cluster_for_trying_out_lives_and_dies_as_one(dev: Dev, tmp_path: Path) -> None:
     await dev.start()
     first_urls = dev.urls

@@ -279,6 +279,7 @@ class TestBackport(BackendCases):
         site.eval("manage('blixard', 'outbox', 'delete', '--failed')")
 
 
+@pytest.mark.release
 class TestWagtail(BackendCases):
     create = Site.create_wagtail
 

@@ -38,7 +38,8 @@ def test_a_javascript_program_runs_unchanged(port: E2bPort, clients: Path, versi
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("framework", cells(["smolagents", "openai", "deepagents"], ci=["openai"]))
+@pytest.mark.parametrize("framework", ["smolagents", "openai", "deepagents"])
+@pytest.mark.release
 def test_an_agent_works_in_the_directories_that_its_framework_chooses(
     port: E2bPort, clients: Path, framework: str
 ) -> None:

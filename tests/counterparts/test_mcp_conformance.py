@@ -13,6 +13,11 @@ from tests.counterparts.node_rig import NODE, clients
 from tests.integration.serve_rig import running
 
 TOOLS = ("tools-list", *(f"tools-call-{kind}" for kind in ("simple-text", "image", "error", "with-progress")))
+SCENARIOS = {
+    "2025-11-25": ("server-initialize", "server-session-lifecycle", "ping", *TOOLS),
+    "2026-07-28": ("server-stateless", "http-header-validation", "dns-rebinding-protection", "caching", *TOOLS),
+}
+IN_CI = {"server-session-lifecycle", "server-stateless", "dns-rebinding-protection"}
 OTHERS = {
     "server-stateless": {
         # Of tools that only the suite's own example has.
@@ -34,12 +39,9 @@ def server(tmp_path_factory):
 @pytest.mark.parametrize(
     ("revision", "scenario"),
     [
-        *(("2025-11-25", name) for name in ("server-initialize", "server-session-lifecycle", "ping", TOOLS[0])),
-        *(pytest.param("2025-11-25", name, marks=pytest.mark.release) for name in TOOLS[1:]),
-        *(
-            ("2026-07-28", name)
-            for name in ("server-stateless", "http-header-validation", "dns-rebinding-protection", "caching", *TOOLS)
-        ),
+        pytest.param(revision, name, marks=() if name in IN_CI else pytest.mark.release)
+        for revision, names in SCENARIOS.items()
+        for name in names
     ],
 )
 def test_the_official_suite_finds_no_fault(server, tmp_path: Path, revision: str, scenario: str) -> None:

@@ -41,8 +41,9 @@ def run(words: list[Path | str]) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize(
     ("framework", "said"),
-    [("langchain", "42"), pytest.param("smolagents", "out\n[exit code 3]", marks=pytest.mark.release)],
+    [("langchain", "42"), ("smolagents", "out\n[exit code 3]")],
 )
+@pytest.mark.release
 def test_an_agent_sees_variables_and_exit_codes(server: list[str], framework: str, said: str) -> None:
     assert said in run([clients() / "python/bin/python", FRAMEWORKS, framework, json.dumps(server)]).stdout
 

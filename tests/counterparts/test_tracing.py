@@ -21,6 +21,7 @@ import blixard
 from blixard import integrations
 from blixard.testing import inline
 from tests.integration.serve_rig import running
+from tests.release import cells
 from tests.waiting import PATIENCE, until
 
 
@@ -45,7 +46,7 @@ def collector():
         server.shutdown()
 
 
-@pytest.mark.parametrize("level", ["standard", "installed", pytest.param("minimal", marks=pytest.mark.release)])
+@pytest.mark.parametrize("level", cells(["standard", "installed", "minimal"], ci=["standard"]))
 def test_one_trace_from_request_to_children(tmp_path, collector, capfd, level):
     shutil.copy(Path(__file__).with_name("traced_shop.py"), tmp_path)
     with contextlib.ExitStack() as stack:

@@ -63,6 +63,7 @@ def test_entry_point_and_data_files(shop):
     assert ("key.json" in uploaded, "key.json" in ignored) == (False, True)
 
 
+@pytest.mark.release
 def test_map_of_0_4_resumes(shop):
     shop.write({"job.py": MAP, "list": "a\n"})
     command = f"map {PROJECT} job.py:draw list"

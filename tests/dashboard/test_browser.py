@@ -188,6 +188,7 @@ def test_files_of_a_sandbox_are_looked_through_and_downloaded(browser: Browser, 
         expect(page.get_by_role("link", name="report.csv")).to_be_visible()
 
 
+@pytest.mark.release
 def test_more_tabs_than_a_browser_has_connections_all_hear_of_changes(browser: Browser, site: Site) -> None:
     with open_tab(browser, site.url) as page:
         tabs = [page, *(page.context.new_page() for _ in range(TABS - 1))]

@@ -21,6 +21,7 @@ SUGGESTED = re.compile(r"<pre>(.*?)</pre>", re.DOTALL)
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.release
 def test_commands_on_empty_pages_work_when_copied(tmp_path: Path) -> None:
     place = tmp_path / "place"
     place.mkdir()

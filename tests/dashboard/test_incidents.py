@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from blixard.domain.identifiers.ids import new_id
@@ -63,6 +64,7 @@ async def test_revoking_names_the_jobs_of_schedules_and_triggers(api):
     ]
 
 
+@pytest.mark.release
 def test_a_slow_function_and_a_busy_tenant(site, browser):
     worker = Worker(site)
     worker.register()

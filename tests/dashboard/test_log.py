@@ -45,6 +45,7 @@ def test_a_long_output_is_read_from_either_end(browser: Browser, site: Site, job
         expect(page.get_by_text("red alert")).to_have_class("ink-red")
 
 
+@pytest.mark.release
 def test_a_search_leads_to_each_line_and_a_link_to_a_colleague(browser: Browser, site: Site, job: str) -> None:
     with open_tab(browser, site.url) as page:
         page.goto(f"/ui/jobs/{job}")

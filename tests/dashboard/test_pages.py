@@ -85,6 +85,7 @@ def test_every_page_is_whole(browser: Browser, site: Site, places: list[str], vi
     assert not found, "\n".join(f"{what}: {how}" for what, how in found.items())
 
 
+@pytest.mark.release
 def test_pages_with_nothing_to_show_are_whole(browser: Browser, tmp_path: Path) -> None:
     found: dict[str, object] = {}
     with running(tmp_path) as server, open_tab(browser, server.url, width=390, allowed="404") as page:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from difflib import SequenceMatcher
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Browser
 
 from tests.dashboard.pictures import FOLDER, make
@@ -14,6 +15,7 @@ MOST_BYTES = 150_000
 LEAST_ALIKE = 0.9
 
 
+@pytest.mark.release
 def test_pictures_show_what_pages_show(browser: Browser, site: Site, tmp_path: Path) -> None:
     make(browser, site, tmp_path)
     for now in tmp_path.glob("*.txt"):

@@ -79,6 +79,7 @@ def slow_site(tmp_path):
         yield Site(server.url)
 
 
+@pytest.mark.release
 def test_a_search_stays_on_its_page_and_survives_a_failed_slice(slow_site, browser):
     site = slow_site
     site.submit("pack", payload=SPEC["payload"], jobs=[{"arguments": [[n], {}]} for n in (815, 1, 2, 815, 3, 4, 815)])

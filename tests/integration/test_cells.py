@@ -237,6 +237,7 @@ def test_output_comes_as_it_is_written(box: Sandbox) -> None:
     assert "".join(seen) == "one\ntwo\n"
 
 
+@pytest.mark.release
 def test_the_command_line_passes_on_what_the_code_says(tmp_path: Path) -> None:
     run(tmp_path, "sandbox", "create", "report")
     done = run(tmp_path, "sandbox", "code", "report", "print(1)\n20 + 22")

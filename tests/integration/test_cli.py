@@ -330,6 +330,7 @@ def test_without_a_server_a_schedule_and_a_rerun_say_what_they_need(terminal: Te
     assert f"`blixard wait {said.out.strip()}` will run it" in said.err
 
 
+@pytest.mark.release
 def test_the_name_of_a_schedule_where_that_of_a_job_is_wanted_is_pointed_out(terminal: Terminal) -> None:
     alarm = ["webhook", "add", "https://example.com/alarm", "--events", "failed"]
     assert terminal.run(*alarm, "--job-name", "nightly", "--name", "old").code == 0

@@ -16,7 +16,6 @@ from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Pa
 from blixard.domain.spec import JobSpec
 from blixard.protocol.bulk import Recipe
 from tests.integration.terminal_rig import Terminal
-from tests.release import cells
 from tests.support.shell import environment, run
 from tests.vm.leaser import default_image
 from tests.waiting import PATIENCE
@@ -62,7 +61,8 @@ def test_a_shell_where_the_failed_job_ran(tmp_path: Path, isolation: str, target
 
 @pytest.mark.vm
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("target", cells([["broken.py"], ["--", "sh", "-c", "exit 3"]], ci=[["broken.py"]]))
+@pytest.mark.parametrize("target", [["broken.py"], ["--", "sh", "-c", "exit 3"]])
+@pytest.mark.release
 def test_a_shell_in_a_machine_as_the_job_would_have(tmp_path: Path, target: list[str]) -> None:
     default_image()
     (tmp_path / "broken.py").write_text("import helper\nhelper.fail()\n")

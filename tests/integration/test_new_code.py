@@ -139,6 +139,7 @@ def test_a_plain_retry_tells_of_changed_code(run: Run, tmp_path: Path) -> None:
     assert run("wait", parse).returncode == 1
 
 
+@pytest.mark.release
 def test_a_filter_chooses_jobs_that_go_on(run: Run, tmp_path: Path) -> None:
     first, second = (run("pipeline.py", module=None).stdout.split() for _ in range(2))
     mend(tmp_path, "rows / 0", "rows")
@@ -148,6 +149,7 @@ def test_a_filter_chooses_jobs_that_go_on(run: Run, tmp_path: Path) -> None:
     assert run("wait", first[2], second[2]).returncode == 0
 
 
+@pytest.mark.release
 def test_a_pipeline_of_commands_goes_on_after_its_cause_is_gone(run: Run, tmp_path: Path) -> None:
     (tmp_path / "work" / "steps.txt").write_text(
         "--isolation minimal --id first -- true\n"
@@ -174,6 +176,7 @@ def test_a_pipeline_of_commands_goes_on_after_its_cause_is_gone(run: Run, tmp_pa
     assert json.loads(run("job", "first", "--json").stdout)["attempt"] == 1
 
 
+@pytest.mark.release
 def test_a_map_is_named_by_its_id(run: Run, tmp_path: Path) -> None:
     (tmp_path / "work" / "facts.py").write_text("def invert(word):\n    return 1 / int(word)\n")
     (tmp_path / "work" / "words.txt").write_text("1\n0\n")

@@ -127,6 +127,7 @@ async def test_the_hint_for_links_out_of_a_grant_names_a_grant_that_works(backen
     assert heard.stdout == "config"
 
 
+@pytest.mark.release
 def test_pip_works_in_an_environment_without_it(place, index):
     venv.create(place / "venv", symlinks=True)
     packages = Path(sysconfig.get_path("purelib", vars={"base": place / "venv"}))

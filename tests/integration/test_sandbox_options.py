@@ -209,6 +209,7 @@ def test_pip_reaches_what_it_is_configured_for_and_nothing_else(tmp_path: Path, 
     )
 
 
+@pytest.mark.release
 def test_the_command_line_has_the_same_options(tmp_path: Path) -> None:
     environment = {
         **os.environ,

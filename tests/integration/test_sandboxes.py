@@ -310,6 +310,7 @@ def test_a_backup_names_what_it_lacks_and_why_tells_of_it(data_dir: Path, tmp_pa
     assert (tmp_path / "copy/a.txt").read_text() == "kept"
 
 
+@pytest.mark.release
 def test_a_program_that_cannot_start_gives_the_exit_codes_of_a_shell(data_dir: Path) -> None:
     with Client(lambda: open_client(data_dir=data_dir)) as client:
         Sandbox.create("report", client=client, files={"a.txt": "no program"})
@@ -333,6 +334,7 @@ def test_a_program_that_cannot_start_gives_the_exit_codes_of_a_shell(data_dir: P
     assert subprocess.run([*command, "--cwd", "nowhere", "--", "true"], check=False).returncode == 2
 
 
+@pytest.mark.release
 def test_a_person_looks_at_one_without_waking_it_and_resumes_it(data_dir: Path, tmp_path: Path) -> None:
     def say(*words: str) -> tuple[str, str]:
         command = [PROGRAM, "--data-dir", data_dir, "sandbox", *words]

@@ -77,6 +77,7 @@ def test_what_runs_goes_on_and_its_caller_hears_the_rest(
             assert len((place / "begun").read_text().split()) == 1
 
 
+@pytest.mark.release
 def test_an_upload_goes_on(first: Running, tmp_path: Path) -> None:
     with connect(first) as client, ThreadPoolExecutor(1) as pool:
         box = Sandbox.create("one", client=client)

@@ -336,6 +336,7 @@ def test_a_grant_that_is_missing_is_named(app: App, tmp_path_factory: pytest.Tem
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_many_apps_at_once(tmp_path: Path) -> None:
     """Each with a directory and a worker of its own; one that is closed opens again."""
     with leaving_nothing() as stack:

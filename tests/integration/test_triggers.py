@@ -14,6 +14,7 @@ import sys
 from pathlib import Path
 
 import httpx
+import pytest
 
 from tests.integration.serve_rig import running
 from tests.waiting import until
@@ -52,6 +53,7 @@ def send(address: str, secret: str, delivery: str) -> str:
     return job
 
 
+@pytest.mark.release
 def test_a_trigger_works_in_a_restored_directory_as_before(tmp_path: Path) -> None:
     data, restored = tmp_path / "data", tmp_path / "restored"
     (tmp_path / "deploy.py").write_text(CODE)

@@ -153,6 +153,7 @@ def work():
     assert [await function() for _ in range(10)] == list(range(1, 11))
 
 
+@pytest.mark.release
 async def test_threads_share_one_context(backend, place):
     source = """
 from blixard.execution.backends.executor import main

@@ -9,6 +9,7 @@ from tests.support.microvm import vm_settings
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.release
 def test_root_and_memory(tmp_path):
     others = {"vm": vm_settings(tmp_path / "vm"), "sandbox": {"disk": "64MiB"}}
     with (

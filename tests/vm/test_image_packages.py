@@ -59,6 +59,7 @@ async def vm_cache(service, tmp_path):  # noqa: F811 -- the fixture
     await cache.close()
 
 
+@pytest.mark.release
 async def test_a_function_and_its_commands_find_the_packages(service, index):  # noqa: F811 -- the fixture
     cache = ImageCache(service.root / "images", ImageSettings(), service.settings)
     for executes in (False, True):

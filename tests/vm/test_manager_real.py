@@ -195,6 +195,7 @@ def is_alive(pid: int) -> bool:
         return False
 
 
+@pytest.mark.release
 async def test_from_the_command_line(tmp_path: Path) -> None:
     given = settings(tmp_path)
     environment = {

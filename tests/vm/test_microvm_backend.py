@@ -70,6 +70,7 @@ async def test_a_machine_gives_way_with_its_job(rig: Rig) -> None:
     assert {os.getpriority(os.PRIO_PROCESS, thread.id) for thread in machine.threads()} == {10}
 
 
+@pytest.mark.release
 async def test_a_service_machine_gives_way_as_long_as_the_job_that_asks_for_it(service: Rig) -> None:
     running = service.begin(service.program("import os\nprint(os.getpid())", nice=19))
     await running.observer.wait(lambda: running.observer.started_at is not None)

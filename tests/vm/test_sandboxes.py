@@ -97,6 +97,7 @@ def test_a_pause_keeps_programs_variables_and_ports(create, client, data_dir):
     assert counted == [str(number + 1) for number in range(len(counted))] == box.files.read("count").split()
 
 
+@pytest.mark.release
 def test_forks_and_snapshots_are_independent_copies(create, client):
     box = create(env={"ROLE": "first"})
     box.run_code("import os, random; x = 41")

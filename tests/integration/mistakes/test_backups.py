@@ -47,6 +47,7 @@ def test_systemd_accepts_the_timer(tmp_path):
     assert subprocess.check_output(command, stderr=subprocess.STDOUT) == b""
 
 
+@pytest.mark.release
 async def test_the_timer_rotates_only_its_own_store(host):
     command = re.search("ExecStart=(.*)", (UNITS / "blixard-backup.service").read_text())[1]
 

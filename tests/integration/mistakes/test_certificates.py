@@ -49,6 +49,7 @@ async def test_an_alert_precedes_the_expiry(host, port):
     assert host.log.count("certificate expires on") == 1
 
 
+@pytest.mark.release
 async def test_renewal_ends_the_alert(host, port):
     make_certificate(host.home / "crt", host.home / "key", age=90, days_left=-1)
     await host.start()

@@ -43,6 +43,7 @@ async def test_a_backup_is_not_opened_as_a_store(host):
     await host.run(f"cp monday/manifest.* {host.data_dir} && blixard jobs")
 
 
+@pytest.mark.release
 async def test_restored_blobs_are_readable_before_a_server_uploads_them(host, port):
     host.variables[DATA_DIR] = str(host.home / "new")
     host.variables["BLIXARD_STORAGE__BLOB_URL"] = f"file://{host.home}/bucket"
@@ -54,6 +55,7 @@ async def test_restored_blobs_are_readable_before_a_server_uploads_them(host, po
 
 
 @pytest.mark.parametrize("option", ["--link", "--symbolic-link"])
+@pytest.mark.release
 async def test_a_linked_database_is_not_paused(host, option):
     await host.run(f"cp -a {option} {host.data_dir} copy")
     _, _, error = await host.attempt("blixard --data-dir copy restore --paused copy")

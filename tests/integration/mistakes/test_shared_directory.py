@@ -80,6 +80,7 @@ def test_uninstall_knows_a_servers_files(site, tmp_path):
 
 
 @pytest.mark.parametrize("archive", RELEASED, ids=lambda path: path.name)
+@pytest.mark.release
 def test_uninstall_knows_released_directories(tmp_path, archive):
     with tarfile.open(archive) as files:
         files.extraction_filter = lambda member, _: member

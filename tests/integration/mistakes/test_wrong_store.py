@@ -73,6 +73,7 @@ def test_a_worker_waits_for_its_store(site):
     assert server.log.count("created a new, empty store") == 2
 
 
+@pytest.mark.release
 def test_a_rejected_token_names_the_empty_store(site):
     server = site.serve("server")
     worker = site.work("worker", server.url)

@@ -407,6 +407,7 @@ def test_a_line_at_the_limit_is_taken_and_one_beyond_is_refused(inputs: MapInput
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_a_hundred_thousand_inputs_take_next_to_no_memory(inputs: MapInputs) -> None:
     tracemalloc.start()
     _fill(inputs, b"".join(b"some/path/number/%d.txt\n" % n for n in range(100_000)))

@@ -106,6 +106,7 @@ def test_a_refused_transaction_stores_nothing(jobs: Submissions) -> None:
     assert len(jobs) == 0
 
 
+@pytest.mark.release
 def test_a_large_transaction_is_one(jobs: Submissions) -> None:
     with app.transaction():
         handles = [add.submit(n) for n in range(MAX_BATCH_JOBS + 5)]

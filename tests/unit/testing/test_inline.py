@@ -158,6 +158,7 @@ def test_files_in_out_are_artifacts(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.integration
+@pytest.mark.release
 def test_tests_of_several_processes_may_run_in_one_directory(tmp_path: Path) -> None:
     program = """if True:
         from blixard.testing import inline

@@ -10,8 +10,8 @@ SEED ?= random
 MINUTES ?= 90
 SOAK_APPS = BLIXARD_TEST_SOAK_MINUTES=$(MINUTES) scripts/test --cases all soak -- -n 0 -s
 TEST_DEPLOY = scripts/test --cases all deploy -- -n 0
-CI_VERSIONS = --quick 3.14
-RELEASE_VERSIONS = 3.12 3.13 3.14 lowest newest
+CI_VERSIONS = --quick 3.15
+RELEASE_VERSIONS = 3.12 3.13 3.14 3.15 lowest newest
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)

@@ -14,7 +14,8 @@ from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 
-from blixard.execution.vm.image.debian import KEYRING, MIRROR
+from blixard.execution.vm.image.debian import MIRROR, list_sources
+from blixard.execution.vm.image.spec import ImageSpec
 from tests.cache import CACHE
 
 HERE = Path(__file__).parent
@@ -84,12 +85,22 @@ def install_prometheus(directory: Path) -> None:
 
 def install_newer_qemu(directory: Path) -> None:
     """Unpack QEMU from Debian's backports. It runs with the libraries and firmware of the installed version."""
+    unpack_debian_package(directory, "qemu-system-x86", "bookworm-backports")
+
+
+def install_gvisor(directory: Path) -> None:
+    unpack_debian_package(directory, "runsc", "trixie")
+
+
+def unpack_debian_package(directory: Path, package: str, suite: str) -> None:
+    """Unpack a package of any suite from this host's mirror, without changing the host's package lists."""
+    *source, _suite, component = list_sources(ImageSpec())[0].split()
     (directory / "lists/partial").mkdir(parents=True)
-    (directory / "sources.list").write_text(f"deb [signed-by={KEYRING}] {MIRROR} bookworm-backports main\n")
+    (directory / "sources.list").write_text(" ".join([*source, suite, component]) + "\n")
     places = {"Etc::SourceList": "sources.list", "Etc::SourceParts": "none", "State::Lists": "lists", "Cache": "."}
     options = [f"--option=Dir::{name}={directory / path}" for name, path in places.items()]
     run("apt-get", *options, "--option=Acquire::Check-Valid-Until=false", "update", "-q")
-    run("apt-get", *options, "download", "-q", "qemu-system-x86/bookworm-backports", cwd=directory)
+    run("apt-get", *options, "download", "-q", f"{package}/{suite}", cwd=directory)
     run("dpkg-deb", "--extract", *directory.glob("*.deb"), directory)
 
 
@@ -157,6 +168,7 @@ ON_DEMAND = {
     "celery_oldest": install_python_packages,
     "deploy_base": install_deploy_base,
     "deploy_tools": install_conda_packages,
+    "gvisor": install_gvisor,
     "newer_qemu": install_newer_qemu,
     "windows_python": install_windows_python,
 }

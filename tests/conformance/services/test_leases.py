@@ -219,8 +219,9 @@ async def test_a_worker_is_told_whether_its_leases_stand_while_it_cannot_renew(
     assert await pass_lease_time(plane, clock, LEASE) == others_may_take_them
 
 
+@pytest.mark.parametrize("is_dangling", [False, True])
 async def test_a_free_lock_ends_a_session_of_this_machine_at_once(
-    plane: ControlPlane, worker: ScriptedWorker, tmp_path: Path
+    plane: ControlPlane, worker: ScriptedWorker, tmp_path: Path, *, is_dangling: bool
 ) -> None:
     await submit(plane)
     local = ScriptedWorker(plane, "session_local")
@@ -229,7 +230,9 @@ async def test_a_free_lock_ends_a_session_of_this_machine_at_once(
     ref = await local.claim_one()
     await local.start(ref)
     assert (await plane.maintenance.run_once())["leases_lost"] == 0
-    lock.release()
+    lock.release(remove=is_dangling)
+    if is_dangling:
+        lock.path.symlink_to("removed.lock")
     assert (await plane.maintenance.run_once())["leases_lost"] == 1
     job = await plane.queries.find_by_id(NAMESPACE, ref.job_id)
     assert (job.state, job.metadata.lost) == (JobState.PENDING, 1)

@@ -224,7 +224,8 @@ class Runner:
         for stream, role in ((OutputStream.STDOUT, Role.STDOUT), (OutputStream.STDERR, Role.STDERR)):
             self._pipes[stream], child_ends[role] = os.pipe2(os.O_CLOEXEC)
             os.set_blocking(self._pipes[stream], False)
-            os.fchmod(child_ends[role], OPEN_TO_JOB)
+            with contextlib.suppress(PermissionError):  # gVisor refuses this, but its jobs run as the worker's user.
+                os.fchmod(child_ends[role], OPEN_TO_JOB)
             with contextlib.suppress(OSError):  # the total size of a user's pipes is limited
                 fcntl.fcntl(self._pipes[stream], fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 

@@ -19,7 +19,7 @@ from blixard.locks import FileLock, is_free
 class WorkerHome:
     """The private directory of one worker process and its lock.
 
-    All sessions of the process share the lock: each ``sessions/<id>.lock`` is a hard link to it. A session is therefore
+    All sessions of the process share the lock: each ``sessions/<id>.lock`` is a link to it. A session is therefore
     locked as soon as its file exists, and job supervisors inherit a single file descriptor.
     """
 
@@ -54,8 +54,27 @@ class WorkerHome:
         self._sessions.mkdir(parents=True, exist_ok=True, mode=0o700)
         path = self._sessions / f"{session}.lock"
         with contextlib.suppress(FileExistsError):
-            os.link(self.lock.path, path)
+            if self._can_use_hard_link():
+                os.link(self.lock.path, path)
+            else:
+                path.symlink_to(os.path.relpath(self.lock.path.resolve(), self._sessions.resolve()))
             self._links.append(path)
+
+    def _can_use_hard_link(self) -> bool:
+        """Return whether a hard link shares the lock. On gVisor's overlay, each name has its own.
+
+        A hard link is preferred because it outlives its target. After a crash, a server of version 0.6.0 takes a
+        dangling link for a missing lock, and waits for the lease to expire.
+        """
+        trial = self.directory / "trial.lock"
+        try:
+            os.link(self.lock.path, trial)
+        except OSError:  # Some file systems have no hard links.
+            return False
+        try:
+            return not is_free(trial)
+        finally:
+            trial.unlink()
 
     def unlink(self, session: str) -> None:
         """Remove the lock file of an ended session."""

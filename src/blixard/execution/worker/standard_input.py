@@ -38,7 +38,8 @@ class StandardInput:
         self._clock = clock
         self.reading, self.writing = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self.writing, False)
-        os.fchmod(self.reading, OPEN_TO_JOB)
+        with contextlib.suppress(PermissionError):  # gVisor refuses this, but its jobs run as the worker's user.
+            os.fchmod(self.reading, OPEN_TO_JOB)
         self.problem = ""
         """Why the rest of the input is unavailable, or an empty string."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from blixard.execution.worker.home import WorkerHome, remove_leftovers
+from blixard.locks import is_free
 
 NOBODY = 65534
 
@@ -42,3 +44,19 @@ def test_directories_that_a_job_has_closed_are_removed_too(scratch: Path, *, was
     else:
         home.remove()
     assert list(scratch.iterdir()) == []
+
+
+def refuse_link(*_):
+    raise PermissionError
+
+
+@pytest.mark.parametrize("link", [os.link, shutil.copy, refuse_link], ids=["usual", "locks per name", "no links"])
+def test_session_shares_the_lock(link, tmp_path, monkeypatch):
+    needs_symlink = link is not os.link
+    monkeypatch.setattr(os, "link", link)
+    home = WorkerHome.create(tmp_path / "data/scratch", tmp_path / "data/sessions")
+    home.link("one")
+    path = (tmp_path / "data").rename(tmp_path / "mounted elsewhere") / "sessions/one.lock"
+    assert (is_free(path), path.is_symlink()) == (False, needs_symlink)
+    home.lock.release()
+    assert is_free(path)

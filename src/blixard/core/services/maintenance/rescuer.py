@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -143,12 +144,13 @@ class Rescuer:
     def _is_lock_free(self, session: WatchedSession) -> bool:
         """Return whether a worker from this host and boot is known to be dead, along with all its supervisors.
 
-        A missing lock file proves nothing: the worker may be about to create it.
+        A missing lock file proves nothing: the worker may be about to create it. A dangling link does, because
+        a worker's lock is removed only after it has exited.
         """
         if self._lock_directory is None or not self._host or session.host != self._host:
             return False
         path = self._lock_directory / f"{session.id}.lock"
-        return path.exists() and is_free(path)
+        return os.path.lexists(path) and is_free(path)
 
     def _is_sandbox_host_gone(self) -> bool:
         return self._lock_directory is not None and is_free(self._lock_directory.parent / "boxes/host.lock")

@@ -8,6 +8,7 @@ kill all the processes that it started.
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import itertools
 import os
@@ -54,6 +55,8 @@ _UNNAMED = ("Invalid argument", "Operation not permitted")
 """How errors start that name no call. They come from changing user."""
 _DENIED = ("Operation not permitted", "Permission denied", "Function not implemented")
 _COUNT = Path("/proc/sys/user/max_user_namespaces")
+_GVISOR_VERSION = "#1 SMP Sun Jan 10 15:06:54 PST 2016"
+"""The fixed kernel version that gVisor reports. It selects only the advice."""
 _decode_obstacle: Callable[[bytes], str | None] = msgspec.json.Decoder(str | None).decode
 
 
@@ -159,7 +162,10 @@ def _try_in_child(step: Callable[[int], None], flags: int = 0) -> str | None:
         _run_and_exit(step, writing)
     os.close(writing)
     with open(reading, encoding="utf-8", errors="replace") as stderr:
-        reason = stderr.read().strip()
+        messages = stderr.read().strip().splitlines()
+    # Several processes may report. A broken pipe only means that another one has failed.
+    causes = [message for message in messages if message != os.strerror(errno.EPIPE)]
+    reason = ", ".join(dict.fromkeys(causes or messages))
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     return None if code == 0 else reason or f"the test job exited with code {code}"
 
@@ -170,7 +176,8 @@ def _run_and_exit(step: Callable[[int], None], writing: int) -> None:
         step(writing)
         code = 0
     except (SandboxFailed, OSError) as error:
-        os.write(writing, (format_setup_error(error) if isinstance(error, OSError) else str(error)).encode())
+        message = format_setup_error(error) if isinstance(error, OSError) else str(error)
+        os.write(writing, f"{message}\n".encode())
     finally:
         os._exit(code)
 
@@ -179,6 +186,8 @@ def suggest_fix(reason: str) -> str:
     """Suggest a fix for a sandbox error, based on the kernel's settings and the container engine."""
     from blixard.execution.backends.sandbox.profiles import describe_container_fix, find_engine
 
+    if os.uname().version == _GVISOR_VERSION:
+        return "gVisor lacks kernel features that sandboxes need, so run the worker outside gVisor"
     if _is_set(_UNPRIVILEGED, "0"):
         return "allow user namespaces: sysctl -w kernel.unprivileged_userns_clone=1"
     if _is_set(_COUNT, "0"):

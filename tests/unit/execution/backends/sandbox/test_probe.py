@@ -171,3 +171,18 @@ def test_what_refuses_namespaces_is_named(
     for user in (0, 1000):
         monkeypatch.setattr(os, "geteuid", lambda user=user: user)
         assert fix in suggest_fix(reason)
+
+
+TWO_FAILURES = """
+import os
+from blixard.execution.backends.sandbox import probe
+def step(_):
+    if os.fork() == 0:
+        raise BrokenPipeError(32, "Broken pipe")
+    raise probe.SandboxFailed("the cause")
+print(probe._try_in_child(step))
+"""
+
+
+def test_broken_pipe_is_not_a_cause() -> None:
+    assert subprocess.check_output([sys.executable, "-c", TWO_FAILURES], text=True) == "the cause\n"

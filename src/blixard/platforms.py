@@ -9,6 +9,7 @@ import sys
 from blixard.errors import InvalidRequest, NotSupportedHere
 
 IS_LINUX = sys.platform == "linux"
+IS_MACOS = sys.platform == "darwin"
 IS_WINDOWS = sys.platform == "win32"
 REMOTE_SIGKILL = 9
 """The signal's number on workers. Windows has no ``signal.SIGKILL``."""

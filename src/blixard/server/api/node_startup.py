@@ -26,6 +26,7 @@ from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.listeners import HttpListener, bind_tcp
 from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.http.response import Response, problem_response
+from blixard.server.api.http.uvicorn_check import check_uvicorn
 from blixard.server.api.operation import get_exchange
 from blixard.telemetry import Logger
 
@@ -44,7 +45,9 @@ async def prepare_node(settings: Settings, clock: Clock) -> ClusterIdentity | No
         if identity is None:
             formation.check_empty()
             with formation.temporary_certificate() as pem, bind_tcp(formation.listen, settings.server.port) as tcp:
-                async with respond_while_starting(tcp, Certificate(pem, pem), formation.confirm_empty):
+                certificate = Certificate(pem, pem)
+                await check_uvicorn([formation.listen], certificate)
+                async with respond_while_starting(tcp, certificate, formation.confirm_empty):
                     identity = await formation.run()
         formation.check_member(identity)
     if names and (identity is None or identity.tls is None):

@@ -46,13 +46,15 @@ class _OnDemandDate(ListenerState):
 
 
 class HttpListener(uvicorn.Server):
-    """A uvicorn server on one bound socket. Signal handling is left to the owner."""
+    """A uvicorn server on one bound socket. The owner handles signals, and calls ``check_uvicorn`` first."""
+
+    connection_class = HttpConnection
 
     def __init__(self, app: Application, bound: socket.socket, *, certificate: Certificate | None = None) -> None:
         super().__init__(
             uvicorn.Config(
                 app,
-                http=HttpConnection,
+                http=self.connection_class,
                 ws="none",
                 lifespan="off",
                 interface="asgi3",
@@ -107,6 +109,7 @@ class HttpListener(uvicorn.Server):
 
     async def main_loop(self) -> None:
         """Wait for shutdown and reload the certificate periodically. uvicorn's own loop polls ten times a second."""
+        self._ready.set()  # in case an untested uvicorn has bypassed ``startup``
         while not self.should_exit:
             if self.certificate is not None:
                 self.certificate.renew()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from http.client import responses
 
 import msgspec
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
 from blixard.errors import Unavailable
 from blixard.protocol.routes import JSON, PROBLEM_JSON
@@ -17,6 +17,7 @@ from blixard.server.api.waits import ClientDisconnected
 from blixard.telemetry import Logger
 
 Header = tuple[bytes, bytes]
+_STATUS_LINES = {status: f"HTTP/1.1 {status} {responses.get(status, '')}\r\n".encode() for status in range(100, 600)}
 _encoder = msgspec.json.Encoder()
 _log = Logger("blixard.api")
 
@@ -114,4 +115,4 @@ def serialize_response(response: Response, headers: list[Header], *, has_body: b
     head = b"".join([b"%b: %b\r\n" % header for header in headers])
     if head.count(b"\n") != len(headers) or head.count(b"\r") != len(headers):
         return None
-    return b"".join((STATUS_LINE[response.status], head, b"\r\n", response.body if has_body else b""))
+    return b"".join((_STATUS_LINES[response.status], head, b"\r\n", response.body if has_body else b""))

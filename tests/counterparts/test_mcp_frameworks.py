@@ -18,7 +18,7 @@ from tests.support.mcp_agent import BLIXARD
 FRAMEWORKS = Path(__file__).parent / "mcp_clients/frameworks.py"
 
 
-@pytest.fixture(params=["command", pytest.param("address", marks=pytest.mark.release)])
+@pytest.fixture(params=["command", "address"])
 def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[str]]:
     """The words by which a client names the server."""
     data = tmp_path / "data"

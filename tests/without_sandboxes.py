@@ -9,7 +9,10 @@ from collections import Counter
 
 import pytest
 
-from blixard.execution.backends.sandbox.probe import probe
+from blixard.platforms import IS_LINUX
+
+if IS_LINUX:
+    from blixard.execution.backends.sandbox.probe import probe
 
 REASON = "needs a sandbox"
 ENVIRONMENT_ERRORS = ("Operation not permitted", "Permission denied", "Function not implemented", "No space left")
@@ -17,6 +20,8 @@ ENVIRONMENT_ERRORS = ("Operation not permitted", "Permission denied", "Function 
 
 def find_obstacle():
     """Return why the host denies sandboxes. Any other failure of the probe is a bug, which must fail the tests."""
+    if not IS_LINUX:
+        return "sandboxes require Linux"
     return probe() if any(text in (probe() or "") for text in ENVIRONMENT_ERRORS) else None
 
 
@@ -59,4 +64,4 @@ def pytest_terminal_summary(terminalreporter):
         terminalreporter.section(f"SANDBOXES DO NOT WORK HERE: {len(ours)} tests were skipped", yellow=True, bold=True)
         for path, count in sorted(Counter(report.nodeid.partition("::")[0] for report in ours).items()):
             terminalreporter.line(f"{count:5} {path}")
-        terminalreporter.line(f"Cause and fix: {probe()}")
+        terminalreporter.line(f"Cause and fix: {find_obstacle()}")

@@ -134,6 +134,17 @@ def install_conda_packages(directory: Path) -> None:
     run("micromamba", "create", "-qy", "--prefix", directory / "env", *channel, "--file", directory / "conda.txt")
 
 
+def run_go(installed: Path, *arguments: str | Path, cwd: Path) -> None:
+    """Run the Go of ``oapi_codegen``, which keeps its modules and build cache in its own directory."""
+    caches = (f"GOPATH={installed / 'modules'}", f"GOCACHE={installed / 'cache'}", "GOFLAGS=-modcacherw")
+    run("env", "-u", "GOROOT", *caches, "CGO_ENABLED=0", installed / "env/bin/go", *arguments, cwd=cwd)
+
+
+def install_oapi_codegen(directory: Path) -> None:
+    install_conda_packages(directory)
+    run_go(directory, "mod", "download", cwd=directory)
+
+
 def install_deploy_base(directory: Path) -> None:
     """Create a stand-in for the bases of ``deploy/Dockerfile``, which already has the packages that it installs."""
     excluded = (f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man"))
@@ -170,6 +181,8 @@ ON_DEMAND = {
     "deploy_tools": install_conda_packages,
     "gvisor": install_gvisor,
     "newer_qemu": install_newer_qemu,
+    "oapi_codegen": install_oapi_codegen,
+    "openapi_typescript": npm_install,
     "windows_python": install_windows_python,
 }
 """Only ``make test-deploy`` and ``make test-release`` need these."""

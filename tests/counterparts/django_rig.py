@@ -1,12 +1,14 @@
 """A Django project on loopback, with its database, web server, mail server, Blixard server and worker."""
 
 import contextlib
+import io
 import json
 import os
 import shutil
 import signal
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import httpx
@@ -46,9 +48,9 @@ class ProjectError(Exception):
 
 
 class Site:
-    def __init__(self, directory, stack):
-        self.bin = install_with_dependencies("wagtail_packages").parent
-        self.python = self.bin / "python"
+    def __init__(self, directory, stack, python=None):
+        self.python = python or install_with_dependencies("wagtail_packages")
+        self.bin = self.python.parent
         self.root, self.project = directory, directory / "project"
         self.project.mkdir()
         first = stack.enter_context(hold_ports())
@@ -165,3 +167,25 @@ class Site:
             return rows + len(self.jobs(states=("pending", "claimed", "in_progress")))
 
         until(lambda: not count(), "all tasks have finished", progress=count)
+
+
+def check_uploads_example(site):
+    """Run the copy of ``examples/django_uploads`` that is the site's project."""
+
+    def inspect(content):
+        url = f"/uploads/{site.web.post('/uploads/', files={'file': content}).json()['id']}/"
+        return until(lambda: site.web.get(url).json()["report"])
+
+    with zipfile.ZipFile(archive := io.BytesIO(), "w") as writer:
+        writer.writestr("notes.txt", "one\ntwo\n")
+    site.run(site.python, "manage.py", "migrate")
+    site.start("server", site.python, "manage.py", "blixard", "serve", "--processes", "1")
+    site.start("web", site.python, "manage.py", "runserver", "--noreload", str(site.ports["web"]))
+    assert inspect(archive.getvalue()) == {"lines": {"notes.txt": 2}}
+    assert inspect(b"no archive") == {"error": "BadZipFile"}
+    with contextlib.closing(blixard.App("test", server=site.url)) as app:
+        assert {job.name: job.isolation for job in app.client.jobs().jobs} == {
+            "uploads.tasks.inspect_upload": "minimal",
+            "archives.count_lines": "standard",
+        }
+        assert app.job(shutil.which).submit(str(site.project / "db.sqlite3"), mode=0).result(PATIENCE) is None

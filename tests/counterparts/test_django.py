@@ -1,7 +1,6 @@
 """The task backend in two real projects: Wagtail on Django 6 and PostgreSQL, and Django 5.2 on SQLite."""
 
 import contextlib
-import io
 import json
 import random
 import shutil
@@ -9,7 +8,6 @@ import signal
 import subprocess
 import threading
 import uuid
-import zipfile
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
@@ -17,7 +15,7 @@ import psutil
 import pytest
 
 import blixard
-from tests.counterparts.django_rig import ProjectError, Site
+from tests.counterparts.django_rig import ProjectError, Site, check_uploads_example
 from tests.support.processes import ROOT, descendants, is_alive
 from tests.waiting import PATIENCE, until
 
@@ -387,23 +385,7 @@ class TestWagtail(BackendCases):
 
 
 def test_example(tmp_path):
-    def inspect(content):
-        url = f"/uploads/{site.web.post('/uploads/', files={'file': content}).json()['id']}/"
-        return until(lambda: site.web.get(url).json()["report"])
-
-    with zipfile.ZipFile(archive := io.BytesIO(), "w") as writer:
-        writer.writestr("notes.txt", "one\ntwo\n")
     with contextlib.ExitStack() as stack:
         site = Site(tmp_path, stack)
         shutil.copytree(ROOT / "examples/django_uploads", site.project, dirs_exist_ok=True)
-        site.run(site.python, "manage.py", "migrate")
-        site.start("server", site.python, "manage.py", "blixard", "serve", "--processes", "1")
-        site.start("web", site.python, "manage.py", "runserver", "--noreload", str(site.ports["web"]))
-        assert inspect(archive.getvalue()) == {"lines": {"notes.txt": 2}}
-        assert inspect(b"no archive") == {"error": "BadZipFile"}
-        app = stack.enter_context(contextlib.closing(blixard.App("test", server=site.url)))
-        assert {job.name: job.isolation for job in app.client.jobs().jobs} == {
-            "uploads.tasks.inspect_upload": "minimal",
-            "archives.count_lines": "standard",
-        }
-        assert app.job(shutil.which).submit(str(site.project / "db.sqlite3"), mode=0).result(PATIENCE) is None
+        check_uploads_example(site)

@@ -36,6 +36,13 @@ async def test_first_job_names_cause_and_fixes():
     assert all(text in err for text in ADVICE), err
 
 
+@pytest.mark.parametrize("flags", [[], ["--isolation", "minimal"]])
+async def test_packages_need_other_advice(flags, monkeypatch):
+    monkeypatch.setenv(SETTING, "minimal")
+    code, _, err = await run([*BLIXARD, "run", *flags, "--with", "six", "--", "true"])
+    assert (code, "packages in the worker's Python" in err) == (2, True), err
+
+
 async def test_first_job_on_a_local_server(tmp_path):
     server = Daemon(tmp_path / "server.log")
     (inputs := tmp_path / "inputs").write_text("1\n")

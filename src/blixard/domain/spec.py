@@ -379,7 +379,10 @@ def _check_image_supported(spec: JobSpec) -> None:
         )
     if needs.isolation is Isolation.MINIMAL and not image.if_missing:
         raise InvalidRequest(
-            "an image requires a sandbox", field="image", hint="use standard isolation, or remove the image"
+            "an image requires a sandbox",
+            field="image",
+            hint="install the packages in the worker's Python, and omit --with or the image; or use standard "
+            "isolation on a host that supports it",
         )
     if needs.in_vm and needs.image is not None and not image.if_missing:
         raise InvalidRequest(

@@ -29,6 +29,7 @@ from blixard.domain.rules.limits import MAX_AFTER, MIB
 from blixard.domain.rules.placement import (
     EXCLUDING,
     FEATURES,
+    IMAGE_LABEL,
     WANTS_OWN,
     WANTS_VM_NETWORK,
     PlacementClass,
@@ -476,7 +477,10 @@ def _missing_sandbox_reason(needs: PlacementClass, workers: list[WorkerSession])
 
 def _suggest_sandbox_fix(placement_class: PlacementClass, worker: WorkerSession) -> str:
     _, fix = find_sandbox_obstacle(placement_class, worker.offer)
-    return fix and f"to enable sandboxes: {fix}; or, {WITHOUT_SANDBOX}"
+    alternative = WITHOUT_SANDBOX
+    if IMAGE_LABEL in placement_class.labels:
+        alternative += " and without --with or an image, after installing its packages in the worker's Python"
+    return fix and f"to enable sandboxes: {fix}; or, {alternative}"
 
 
 def _suggest_worker(placement_class: PlacementClass, unfit: WorkerSession) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import enum
+import functools
 import os
 import platform
 import shutil
@@ -19,15 +20,20 @@ import msgspec
 
 from blixard.cli.invocation import Invocation
 from blixard.core.services.cluster import MIN_FREE_BYTES
-from blixard.domain.requirements import Isolation, WorkerType
-from blixard.errors import BlixardError, NotSupportedHere
-from blixard.platforms import IS_LINUX, USE_A_SERVER
+from blixard.domain.requirements import WITHOUT_SANDBOX, Isolation, JobRequirements, WorkerType, check_policy
+from blixard.domain.spec import DEFAULT_QUEUE
+from blixard.errors import BlixardError, ConfigError, NotSupportedHere, StoreUnavailable
+from blixard.platforms import IS_LINUX, IS_MACOS, USE_A_SERVER
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import E2bUse, TokenView
 
 if TYPE_CHECKING:
     from blixard.execution.backends.contract import BackendInfo, ExecutionBackend
 
+DEFAULT_JOBS = "default jobs"
+"""The check of jobs that request no isolation level. Its status is ``LIMITED`` if they could not be tested."""
+_CLIENT_CHECKS = {"python", "server", "clock"}
+_LINUX_CHECKS = {"user namespaces", "bubblewrap", "cgroups", "virtual machines"}
 SERVER_SECONDS = 5.0
 MAX_NAMED_TOKENS = 10
 CLONE_SECONDS = 30.0
@@ -72,9 +78,79 @@ def run_checks(invocation: Invocation) -> list[CheckResult]:
         ("E2B keys", lambda: _check_e2b_keys(invocation)),
         ("clock", _check_clock),
     ]
-    if not IS_LINUX:  # only a client
-        checks = [(name, check) for name, check in checks if name in {"python", "server", "clock"}]
-    return [finding for name, check in checks for finding in _run_guarded(name, check)]
+    if not (IS_LINUX or IS_MACOS):
+        return [finding for name, check in checks if name in _CLIENT_CHECKS for finding in _run_guarded(name, check)]
+    skipped = set() if IS_LINUX else _LINUX_CHECKS
+    findings = [finding for name, check in checks if name not in skipped for finding in _run_guarded(name, check)]
+    if _find_missing(findings, "hypervisor"):
+        for isolation in Isolation:
+            _mark_missing(findings, f"{WorkerType.MICROVM} jobs, {isolation}", "the hypervisor does not work")
+    default_jobs = _run_guarded(DEFAULT_JOBS, lambda: _check_default_jobs(invocation, findings))
+    return findings + default_jobs
+
+
+def _find_missing(findings: list[CheckResult], name: str) -> CheckResult | None:
+    return next((item for item in findings if item.check == name and item.status is Status.MISSING), None)
+
+
+def _mark_missing(findings: list[CheckResult], name: str, found: str, fix: str = "") -> None:
+    """Correct the result of a probe that a later, more thorough check has disproved."""
+    for index, item in enumerate(findings):
+        if item.check == name and item.status is not Status.MISSING:
+            findings[index] = CheckResult(check=name, status=Status.MISSING, found=found, fix=fix)
+
+
+def _check_default_jobs(invocation: Invocation, findings: list[CheckResult]) -> Iterator[CheckResult]:
+    """Run a job at the default level. Suggest ``minimal`` instead only if a job has run at that level."""
+    result = functools.partial(CheckResult, check=DEFAULT_JOBS)
+    try:
+        isolation = _read_default_isolation(invocation)
+        if _try_job(invocation, isolation, findings):
+            yield result(status=Status.OK, found=f"a test job ran with {isolation} isolation")
+            return
+        allows_minimal = invocation.config.settings.sandbox.minimum_isolation == Isolation.MINIMAL
+        has_minimal = allows_minimal and _try_job(invocation, Isolation.MINIMAL, findings)
+        # A client's setting would also turn off the sandboxes on the server's workers.
+        fix = WITHOUT_SANDBOX if has_minimal and not invocation.is_remote else ""
+        yield result(status=Status.MISSING, found=f"{isolation} isolation does not work on this host", fix=fix)
+    except (OSError, StoreUnavailable) as error:
+        fix = "set TMPDIR to a writable directory on a local disk"
+        yield result(status=Status.LIMITED, found=f"no temporary store for a test job: {error}", fix=fix)
+    except BlixardError as error:
+        yield result(status=Status.MISSING, found=error.message, fix=error.hint or "")
+
+
+def _read_default_isolation(invocation: Invocation) -> Isolation:
+    """Return the level of default jobs. Raises ``BlixardError`` if the settings rule them out on this host."""
+    settings = invocation.config.settings
+    isolation = Isolation(invocation.config.get_default_isolation())
+    check_policy(JobRequirements(isolation=isolation), Isolation(settings.sandbox.minimum_isolation))
+    for key, values, needed in (
+        ("worker.types", settings.worker.types, WorkerType.PROCESS),
+        ("worker.queues", settings.worker.queues, DEFAULT_QUEUE),
+    ):
+        if values and needed not in values:
+            raise ConfigError(f"{key} excludes them", hint=f"to run them on this host, add {needed} to {key}")
+    return isolation
+
+
+def _try_job(invocation: Invocation, isolation: Isolation, findings: list[CheckResult]) -> bool:
+    """Return whether a job runs at this level, and record a failure in ``findings``."""
+    from blixard.cli.trial_job import run_trial_job
+
+    name = f"{WorkerType.PROCESS} jobs, {isolation}"
+    if _find_missing(findings, name):
+        return False
+    try:
+        invocation.run(run_trial_job(invocation.config.settings, isolation))
+    except StoreUnavailable:
+        raise  # The temporary store says nothing about jobs.
+    except BlixardError as error:
+        hint = error.hint or ""
+        fix = "" if "blixard doctor" in hint else hint
+        _mark_missing(findings, name, f"a test job failed: {error.message}", fix)
+        return False
+    return True
 
 
 def _run_guarded(name: str, check: Callable[[], Iterator[CheckResult]]) -> list[CheckResult]:
@@ -212,13 +288,18 @@ def _read(path: str) -> str:
 
 def _check_backends(invocation: Invocation) -> Iterator[CheckResult]:
     from blixard.execution.backends.contract import BackendSettings
+    from blixard.execution.worker.microvm import VM_ISOLATIONS, UnavailableVmBackend
     from blixard.infrastructure import WORKER_TYPES, ProductionInfrastructureFactory
 
     factory = ProductionInfrastructureFactory(invocation.config.settings)
     with tempfile.TemporaryDirectory(prefix="blixard-doctor-") as scratch:
         for worker_type in WORKER_TYPES:
+            backends: dict[Isolation, ExecutionBackend]
             try:
-                backends = factory.create_backends(worker_type, BackendSettings(scratch=Path(scratch)))
+                if worker_type is WorkerType.MICROVM and (reason := factory.missing_for_vms()):
+                    backends = dict.fromkeys(VM_ISOLATIONS, UnavailableVmBackend(reason))  # The factory would log it.
+                else:
+                    backends = factory.create_backends(worker_type, BackendSettings(scratch=Path(scratch)))
             except Exception as error:  # noqa: BLE001 -- any error is reported as a failed check
                 yield CheckResult(
                     check=f"{worker_type} jobs", status=Status.MISSING, found=f"{type(error).__name__}: {error}"
@@ -332,8 +413,8 @@ def _check_server(invocation: Invocation) -> Iterator[CheckResult]:
     from blixard.client.embedded import is_served
 
     settings = invocation.config.settings
-    if not settings.server.url and not IS_LINUX:
-        found = "not configured, and jobs run only on Linux"
+    if not settings.server.url and not (IS_LINUX or IS_MACOS):
+        found = "not configured, and jobs run only on Linux and macOS"
         yield CheckResult(check="server", status=Status.MISSING, found=found, fix=USE_A_SERVER, essential=True)
         return
     if not settings.server.url and not is_served(settings.storage.data_dir):

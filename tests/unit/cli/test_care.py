@@ -298,6 +298,13 @@ def test_prune_stats_and_workers_answer(shell: Shell) -> None:
     assert "no worker is online" in shell.run("workers").err
 
 
+@pytest.fixture
+def _no_trial_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """test_doctor.py tests the job."""
+    monkeypatch.setattr(checks, "_try_job", lambda *_: True)
+
+
+@pytest.mark.usefixtures("_no_trial_job")
 def test_doctor_says_what_works(shell: Shell, here: Path) -> None:
     said = shell.run("--data-dir", str(here / "data"), "doctor", "--json")
     found = {item["check"]: item for item in json.loads(said.out)}
@@ -311,6 +318,7 @@ def test_doctor_says_what_works(shell: Shell, here: Path) -> None:
     assert text.startswith("Blixard works here")
 
 
+@pytest.mark.usefixtures("_no_trial_job")
 def test_doctor_ends_with_1_when_something_essential_is_missing(shell: Shell, here: Path) -> None:
     said = shell.run("--data-dir", str(here / "hello.py/data"), "doctor")
     assert said.code == 1
@@ -319,6 +327,7 @@ def test_doctor_ends_with_1_when_something_essential_is_missing(shell: Shell, he
 
 
 @pytest.mark.sandboxed
+@pytest.mark.usefixtures("_no_trial_job")
 def test_doctor_gives_each_piece_of_advice_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SKIP_VM_MANAGER", "1")
     monkeypatch.setattr("blixard.execution.backends.sandbox.cgroups.find_hierarchies", tuple)
@@ -339,7 +348,7 @@ def test_doctor_gives_the_remedy_of_several_failures_once(shell: Shell, monkeypa
 def test_doctor_names_each_missing_feature_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     findings = [checks.CheckResult(check="virtual machines", status=Status.MISSING, found=name) for name in "ab"]
     monkeypatch.setattr("blixard.cli.commands.system.doctor.run_checks", lambda _: findings)
-    assert shell.run("doctor").out.startswith("Blixard works here; missing: virtual machines.\n")
+    assert shell.run("doctor").out.splitlines()[0].endswith("; missing: virtual machines.")
 
 
 @pytest.mark.parametrize(("refusal", "status"), [(None, Status.OK), ("Operation not permitted", Status.MISSING)])

@@ -5,7 +5,8 @@ from __future__ import annotations
 import enum
 from typing import Annotated
 
-from blixard.cli.checks import CheckResult, Status, run_checks
+from blixard.cli.checks import DEFAULT_JOBS, CheckResult, Status, run_checks
+from blixard.cli.invocation import Invocation
 from blixard.cli.output import print_json, print_line, print_table, print_text
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, examples, option
 from blixard.errors import InvalidRequest
@@ -19,8 +20,8 @@ class Profile(enum.StrEnum):
 
 
 @app.command(
-    help="Diagnose this host and suggest fixes, without changing anything. Exits with 1 if an essential requirement "
-    "is missing.",
+    help="Diagnose this host and suggest fixes, without changing anything. Runs a test job in a temporary store; the "
+    "first line says whether default jobs run. Exits with 1 if an essential requirement is missing.",
     epilog=examples(
         "doctor", "doctor --json", "doctor --profile seccomp > blixard.json", "--server http://127.0.0.1:3020 doctor"
     ),
@@ -45,13 +46,27 @@ def doctor(
     if as_json:
         print_json(findings)
     else:
-        _print(findings, is_usable=is_usable)
+        verdict = _describe_default_jobs(findings, ctx.obj) if is_usable else "Blixard cannot run on this host yet"
+        _print(findings, verdict)
     return 0 if is_usable else 1
 
 
-def _print(findings: list[CheckResult], *, is_usable: bool) -> None:
+def _describe_default_jobs(findings: list[CheckResult], invocation: Invocation) -> str:
+    status = next((item.status for item in findings if item.check == DEFAULT_JOBS), Status.MISSING)
+    if invocation.is_remote:
+        if status is Status.OK:
+            return "Blixard works here: default jobs go to the server, and can also run on this host"
+        locally = "cannot run" if status is Status.MISSING else "could not be tested"
+        return f"Blixard works here as a client: default jobs go to the server, and {locally} on this host"
+    if status is Status.OK:
+        is_minimal = invocation.config.get_default_isolation() == "minimal"
+        return f"Blixard works here: default jobs run{', without a sandbox' if is_minimal else ''}"
+    return "Default jobs cannot run here" if status is Status.MISSING else "Default jobs could not be tested here"
+
+
+def _print(findings: list[CheckResult], verdict: str) -> None:
     missing = dict.fromkeys(item.check for item in findings if item.status is Status.MISSING)
-    verdict = "Blixard works here" if is_usable else "Blixard cannot run on this host yet"
+    missing.pop(DEFAULT_JOBS, None)
     print_line(f"{verdict}; missing: {'; '.join(missing)}.\n" if missing else f"{verdict}.\n")
     print_table(("CHECK", "STATUS", "DETAILS"), [(f.check, str(f.status), f.found) for f in findings], state="STATUS")
     _print_section(

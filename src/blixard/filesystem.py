@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import IO
 
 from blixard.errors import ConfigError, StoreFull, StoreUnavailable, is_disk_full
-from blixard.platforms import IS_WINDOWS
+from blixard.platforms import IS_MACOS, IS_WINDOWS
+from blixard.system.storage import sync_file
 
 MIN_OPEN_BYTES = 64 * 1024
 """Free space needed to open a database, in addition to the database file."""
@@ -48,6 +49,7 @@ NETWORK_TYPES = frozenset(
         "smb2",
         "smb3",
         "smbfs",
+        "webdav",
     }
 )
 LOCAL_FUSE_TYPES = frozenset(
@@ -72,8 +74,13 @@ def check_local(path: Path, mounts: str | None = None) -> None:
     SQLite cannot rely on locks and shared memory there. FUSE file systems are accepted only if they are known to be
     local. ``mounts`` overrides the content of /proc/self/mountinfo.
     """
-    kind = filesystem_type(path, _read_mounts() if mounts is None else mounts)
-    fuse = kind == "fuse" or kind.startswith("fuse.")
+    if IS_MACOS and mounts is None:
+        from blixard.system.darwin_host import read_filesystem_type
+
+        kind = read_filesystem_type(path)
+    else:
+        kind = filesystem_type(path, _read_mounts() if mounts is None else mounts)
+    fuse = kind in {"fuse", "macfuse"} or kind.startswith("fuse.")
     if kind in NETWORK_TYPES or (fuse and kind not in LOCAL_FUSE_TYPES):
         raise StoreUnavailable(
             f"{path} is on a network file system ({kind}), which can corrupt the database",
@@ -145,6 +152,8 @@ def make_private_directory(path: Path) -> None:
 
 def count_inodes(directory: Path) -> tuple[int, int] | None:
     """Return the free and total inodes of a file system, or None if they are unknown or, as on Btrfs, unlimited."""
+    if IS_MACOS:  # APFS has no fixed number, and statvfs truncates its estimate to 32 bits.
+        return None
     try:
         disk = os.statvfs(directory)
     except OSError:
@@ -175,7 +184,8 @@ def translate_os_errors(directory: Path, what: str) -> Iterator[None]:
             raise StoreFull(f"the disk is full: {directory} could not be written", hint="free up disk space") from error
         hint = "check the disk and the permissions"
         if isinstance(error, PermissionError):
-            hint += "; if root has used the data directory, run `chown -R --from=root USER: DIR` on it"
+            owner = "USER" if IS_MACOS else "--from=root USER:"
+            hint += f"; if root has used the data directory, run `chown -R {owner} DIR` on it"
         raise StoreUnavailable(f"{what} in {directory} cannot be used: {error}", hint=hint) from error
 
 
@@ -203,7 +213,7 @@ def sync_path(path: Path) -> None:
     """Call fsync on a file or directory. Syncing a directory makes changes to its entries survive a power failure."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
@@ -224,7 +234,7 @@ def identify_file(path: Path) -> str:
     """Return a value that a file keeps when it is written, renamed or remounted, and that its copies lack.
 
     It includes the creation time where the system reports one, because a deleted file's inode number is soon reused.
-    Raises ``OSError``.
+    APFS does not reuse them. Raises ``OSError``.
     """
     import ctypes  # Imported lazily: it would slow down short commands.
 
@@ -267,7 +277,7 @@ def write_private(path: Path, content: bytes, *, replace: bool = True) -> None:
         with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(content)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         if replace:
             fresh.replace(path)
         else:

@@ -17,11 +17,13 @@ import os
 import re
 import socket
 import struct
+import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from blixard.errors import Forbidden
+from blixard.system.unix_sockets import ConnectedSocket, find_darwin_peer_user
 
 NOBODY = 65534
 """The user of a root worker's jobs. The kernel also reports it for users outside the reader's user namespace."""
@@ -42,12 +44,6 @@ class PeerKind(enum.Enum):
     HOST = enum.auto()
     SANDBOX = enum.auto()
     UNKNOWN = enum.auto()
-
-
-class ConnectedSocket(Protocol):
-    """The subset of the socket interface that asyncio's and uvloop's wrappers provide."""
-
-    def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
 
 
 def create_relay_socket(address_info: tuple[Any, ...]) -> socket.socket:
@@ -93,6 +89,8 @@ def identify_unix_peer(connection: ConnectedSocket) -> PeerKind:
 
     Call it as soon as the connection is accepted: a process that has exited is ``UNKNOWN``.
     """
+    if sys.platform == "darwin":  # It has no sandboxes, so the user decides.
+        return PeerKind.HOST if find_darwin_peer_user(connection) in {0, os.geteuid()} else PeerKind.UNKNOWN
     try:
         pid, user, _ = _CREDENTIALS.unpack(
             connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
@@ -178,6 +176,7 @@ def _is_unambiguous(process: int, descriptor: str, inode: int) -> bool:
 
     Inode numbers wrap at 32 bits, so a job that creates enough sockets can get the number of another process's socket.
     """
+    assert sys.platform == "linux"
     if b"TCP" not in os.getxattr(f"/proc/self/fd/{process}/fd/{descriptor}", "system.sockprotoname"):
         return False
     if os.readlink("ns/net", dir_fd=process) != os.readlink("/proc/thread-self/ns/net"):

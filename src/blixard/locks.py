@@ -101,6 +101,10 @@ def find_free(directory: Path) -> dict[str, Path]:
 
 def boot_id() -> str:
     """Return the kernel's boot id, or an empty string if it is unavailable."""
+    if sys.platform == "darwin":
+        from blixard.system.darwin_host import read_boot_id
+
+        return read_boot_id()
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

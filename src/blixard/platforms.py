@@ -1,4 +1,4 @@
-"""What clients do differently on macOS and Windows. Servers and workers run only on Linux."""
+"""Which features each platform has, and what clients do differently on Windows."""
 
 from __future__ import annotations
 
@@ -17,13 +17,19 @@ USE_A_SERVER = (
     "start a server with `docker compose up` in Blixard's deploy/ directory, and set BLIXARD_SERVER and BLIXARD_TOKEN "
     "(see docs/how-to/containers.md)"
 )
+USE_LINUX = f"run Blixard in {'WSL 2' if IS_WINDOWS else 'a Linux virtual machine'}, or {USE_A_SERVER}"
 _SPECIAL_ON_WINDOWS = r'(?i)[\\:*?"<>|]|[. ]$|^(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[0-9¹²³]) *(\.|$)'
 """Separators, drives, streams and devices. Windows also strips trailing dots and spaces."""
 
 
-def require_linux(feature: str, hint: str = USE_A_SERVER) -> None:
+def require_linux(feature: str, hint: str = USE_LINUX) -> None:
     if not IS_LINUX:
         raise NotSupportedHere(f"{feature} requires Linux", hint=hint)
+
+
+def require_unix(feature: str, hint: str = USE_LINUX) -> None:
+    if not (IS_LINUX or IS_MACOS):
+        raise NotSupportedHere(f"{feature} requires Linux or macOS", hint=hint)
 
 
 def to_posix(path: str) -> str:

@@ -267,11 +267,6 @@ async def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     assert "BLIXARD_STORAGE__DATA_DIR" in (caught.value.hint or "")
 
 
-async def test_a_path_too_long_for_a_socket_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="too long for a Unix socket"):
-        await idle_server(settings_for(tmp_path / ("x" * 120))).start()
-
-
 async def test_a_start_that_failed_gives_everything_back(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other, pytest.raises(ConfigError):
         await idle_server(settings_for(tmp_path, port=other.getsockname()[1])).start()

@@ -109,9 +109,12 @@ def check_sdk():
 
 def check_without_server():
     del os.environ["BLIXARD_SERVER"]
-    for line in ("serve", "worker", "vm setup", "cluster dev", "backup copy", "jobs", "run -- true"):
+    for line in ("vm setup", "cluster dev"):
         assert "docker compose up" in cli(*line.split(), code=2)
-    assert "docker compose up" in cli("doctor", code=1)
+    if IS_WINDOWS:
+        for line in ("serve", "worker", "backup copy", "jobs", "run -- true"):
+            assert "WSL" in cli(*line.split(), code=2)
+        assert "docker compose up" in cli("doctor", code=1)
     assert "pivot_root" in cli("doctor", "--profile", "seccomp")
 
 

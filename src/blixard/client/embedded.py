@@ -232,9 +232,11 @@ class DirectoryLink(Link):
     async def _connect_to_server(self) -> Link:
         from blixard.client.links.http_link import HttpLink, ServerAddress
         from blixard.client.links.outage import GIVE_UP_SECONDS
+        from blixard.system.unix_sockets import are_peers_anonymous
 
         address = ServerAddress(
             socket=self._data_dir / "server.sock",
+            token=self._settings.server.token if are_peers_anonymous() else "",
             namespace="" if self._namespace == DEFAULT_NAMESPACE else self._namespace,
             store_id=self._settings.storage.id,
             retry_window=GIVE_UP_SECONDS if self._is_node else RESTART_SECONDS,

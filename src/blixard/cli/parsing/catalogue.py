@@ -78,11 +78,13 @@ IN_SHORT_HELP = (
     *("serve", "worker", "status", "top", "doctor"),
 )
 """Commands that `blixard --help` shows."""
+UNIX_ONLY = ("serve", "worker", "backup", "restore", "verify", "compact")
+"""Commands that work on this host's store or workers."""
 LINUX_ONLY = (
-    *("serve", "worker", "vm", "vms", "backup", "restore", "verify", "compact"),
+    *("vm", "vms"),
     *(f"cluster {name}" for name in ("setup", "init", "join", "dev", "backup", "restore", "verify")),
 )
-"""Commands and groups that work on this host's store, workers or VMs."""
+"""Commands and groups that work on this host's VMs or cluster nodes."""
 
 GLOBAL_OPTIONS = {"--server": "server", "--data-dir": "data_dir", "--config": "config", "--namespace": "namespace"}
 """The global options that take a value, and their parameter names."""
@@ -101,13 +103,15 @@ def load_group(name: str) -> CommandGroup:
 
 
 def _guard_commands(group: CommandGroup, parents: tuple[str, ...]) -> None:
-    """Make the commands that need Linux say so. Their help still works."""
-    from blixard.platforms import require_linux
+    """Make the commands that need another platform say so. Their help still works."""
+    from blixard.platforms import require_linux, require_unix
 
     for name, inner in group.groups.items():
         _guard_commands(inner, (*parents, name))
     for command in group.commands:
         path = " ".join((*parents, command.name or command_name(command.function)))
-        if path in LINUX_ONLY or path.split()[0] in LINUX_ONLY:
-            wrap = functools.wraps(command.function)
+        wrap = functools.wraps(command.function)
+        if path.split()[0] in UNIX_ONLY and sys.platform != "darwin":
+            command.function = wrap(lambda _path=path, **_: require_unix(f"`blixard {_path}`"))
+        elif path in LINUX_ONLY or path.split()[0] in LINUX_ONLY:
             command.function = wrap(lambda _path=path, **_: require_linux(f"`blixard {_path}`"))

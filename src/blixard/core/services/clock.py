@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import random
+import sys
 import time
 
-from blixard.platforms import IS_LINUX
-
 MAX_STEP_SECONDS = 2.0
+if sys.platform == "linux":
+    _BOOT_CLOCK = time.CLOCK_BOOTTIME
+elif sys.platform == "darwin":
+    _BOOT_CLOCK = time.CLOCK_MONOTONIC  # Unlike ``time.monotonic``, it advances while a Mac sleeps.
+else:
+    _BOOT_CLOCK = None
 
 
 class SystemClock:
@@ -18,7 +23,7 @@ class SystemClock:
         return time.monotonic()
 
     def boottime(self) -> float:
-        return time.clock_gettime(time.CLOCK_BOOTTIME) if IS_LINUX else time.monotonic()
+        return time.monotonic() if _BOOT_CLOCK is None else time.clock_gettime(_BOOT_CLOCK)
 
     def random(self) -> float:
         return random.random()  # noqa: S311 -- used for retry jitter, not for security

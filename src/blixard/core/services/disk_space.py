@@ -16,6 +16,7 @@ from blixard.core.storage.free_pages import PAGE_BYTES, count_pages, release_pag
 from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import StoreFull
 from blixard.filesystem import count_inodes, is_full, translate_os_errors
+from blixard.system.storage import allocate
 
 DEFAULT_RESERVE = 64 << 20
 DISK_FRACTION = 4
@@ -153,6 +154,6 @@ def _create_ballast(path: Path, size: int) -> None:
     with contextlib.suppress(OSError):
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
-            os.posix_fallocate(descriptor, 0, size)
+            allocate(descriptor, size)
         finally:
             os.close(descriptor)

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from blixard.errors import ConfigError
 from blixard.filesystem import is_exposed, make_private_directory, remove_group_access, write_private
+from blixard.system.storage import sync_file
 
 KEY_BYTES = 32
 NONCE_BYTES = 12
@@ -178,7 +179,7 @@ def _write_if_empty(path: Path, key: bytes) -> None:
         if not file.read(1):
             file.write(key)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
 
 def _read_file(path: Path) -> str:

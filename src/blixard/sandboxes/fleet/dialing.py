@@ -27,6 +27,7 @@ from blixard.protocol.transport.tcp_options import configure_tcp
 from blixard.protocol.transport.token_file import read_token_file
 from blixard.protocol.workers import LINK_PROTOCOL
 from blixard.sandboxes.fleet.link import Link
+from blixard.system.unix_sockets import socket_address
 
 DIAL_SECONDS = 5.0
 MAX_ERROR_BYTES = 16 * KIB
@@ -74,7 +75,8 @@ class Dialer(msgspec.Struct, frozen=True, kw_only=True):
         self, url: SplitResult, undo: contextlib.ExitStack
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         if self.socket is not None:
-            reader, writer = await asyncio.open_unix_connection(self.socket)
+            with socket_address(self.socket) as path:
+                reader, writer = await asyncio.open_unix_connection(path)
             undo.callback(writer.transport.abort)
             return reader, writer
         proxy = find_proxy(url.scheme, url.netloc) if self.use_proxies else None

@@ -11,9 +11,9 @@ from blixard.cli.parsing.grammar import CommandGroup, Context, examples, option
 from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import InvalidRequest, StoreUnavailable
 from blixard.installation import uninstall_command
-from blixard.platforms import IS_LINUX, require_linux
+from blixard.platforms import IS_WINDOWS, require_unix
 
-if IS_LINUX:
+if not IS_WINDOWS:
     from blixard.cli.local_data import LocalData, check_unused, find_local_data, remove
 
 app = CommandGroup()
@@ -33,7 +33,7 @@ def uninstall(
     dry_run: Annotated[bool, option("--dry-run", help="Show what would be deleted, without deleting it.")] = False,
     as_json: Annotated[bool, option("--json", help="Print JSON. Requires --yes or --dry-run.")] = False,
 ) -> int:
-    require_linux("`blixard uninstall`", "a client stores only ~/.config/blixard: delete it, and uninstall the package")
+    require_unix("`blixard uninstall`", "a client stores only ~/.config/blixard: delete it, and uninstall the package")
     locations = find_local_data(ctx.obj)
     removable = [location for location in locations if not location.strangers]
     if not as_json:

@@ -19,6 +19,7 @@ import msgspec
 from blixard.domain.rules.limits import KIB, MAX_BLOB_BYTES, MAX_QUARANTINE_SECONDS, MIB
 from blixard.errors import DAMAGED_BLOB_HINT, BlobNotFound, InvalidRequest, LimitExceeded, StoreUnavailable
 from blixard.filesystem import make_private_directory, sync_path, translate_os_errors, write_all
+from blixard.system.storage import sync_file
 
 CHUNK_BYTES = 1 * MIB
 READ_BYTES = 256 * KIB
@@ -301,7 +302,7 @@ class _TempBlob:
         target = locate(digest)
         if not _renew(target, self._size):
             os.fchmod(self._file.fileno(), 0o444)
-            os.fsync(self._file.fileno())
+            sync_file(self._file.fileno())
             if not target.parent.is_dir():
                 make_private_directory(target.parent)
                 sync_path(self._directory)

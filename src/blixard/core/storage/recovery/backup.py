@@ -42,6 +42,7 @@ from blixard.errors import (
 )
 from blixard.filesystem import identify_file, make_private_directory, sync_path, sync_tree
 from blixard.locks import is_free
+from blixard.system.storage import sync_file
 
 FORMAT = 1
 DATABASE = "blixard.db"
@@ -310,7 +311,7 @@ def _finalize_backup(partial: Path, manifest: BackupManifest, target: Path) -> N
     (partial / MANIFEST_CHECKSUM).write_text(f"{hashlib.sha256(text).hexdigest()}  {MANIFEST}\n")
     for path in (partial / DATABASE, partial / MANIFEST, partial / MANIFEST_CHECKSUM):
         with path.open("rb") as file:
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
     sync_path(partial)
     partial.rename(target)
     sync_path(target.parent)
@@ -519,7 +520,7 @@ def _restore_database(backup: Path, partial: Path, *, pins_sandboxes: bool, is_p
     with closing(apsw.Connection(str(partial / DATABASE))) as connection:
         _mark_restored(connection, pins_sandboxes=pins_sandboxes, is_paused=is_paused)
     with (partial / DATABASE).open("rb") as file:
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 def _publish(partial: Path, data_dir: Path) -> None:

@@ -12,6 +12,7 @@ import msgspec
 
 from blixard.errors import ConfigError, StoreUnavailable
 from blixard.filesystem import identify_file
+from blixard.platforms import IS_MACOS
 
 _log = logging.getLogger(__name__)
 PAGE = 4096
@@ -27,7 +28,9 @@ def open_existing(path: Path) -> apsw.Connection:
     """
     check_not_lost(path)
     if os.access(path.parent, os.W_OK):  # SQLite creates auxiliary files even for reading
-        return apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+        connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+        enable_full_sync(connection)  # The last connection to close makes a checkpoint.
+        return connection
     wal = path.with_name(f"{path.name}-wal")
     if wal.exists() and wal.stat().st_size:
         raise ConfigError(
@@ -36,6 +39,12 @@ def open_existing(path: Path) -> apsw.Connection:
         )
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     return apsw.Connection(f"{path.absolute().as_uri()}?immutable=1", flags=flags)
+
+
+def enable_full_sync(connection: apsw.Connection) -> None:
+    """Make commits and checkpoints flush the drive's cache, which ``fsync`` does not do on macOS."""
+    if IS_MACOS:
+        connection.pragma("fullfsync", True)
 
 
 def read_table(path: Path, table: str) -> list[dict[str, object]]:

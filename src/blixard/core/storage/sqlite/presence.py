@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import fcntl
 import os
-import struct
 import threading
 from contextlib import suppress
 from pathlib import Path
+
+from blixard.system.storage import lock_range
 
 HEADER_BYTES = 100
 _LOCK_RANGES = (("", 0x40000002, 510), ("-shm", 128, 1))
@@ -33,12 +34,13 @@ class _Locks:
     def take(self, path: Path) -> None:
         for suffix, start, length in _LOCK_RANGES:
             with suppress(OSError):  # without OFD lock support, rely on SQLite's own locks
-                _lock(self.open(path, suffix), fcntl.F_RDLCK, start, length)
+                lock_range(self.open(path, suffix), fcntl.F_RDLCK, start, length)
 
     def free(self) -> None:
         for suffix, start, length in _LOCK_RANGES:
             if suffix in self.descriptors:
-                _lock(self.descriptors[suffix], fcntl.F_UNLCK, start, length)
+                with suppress(OSError):  # It was not taken either.
+                    lock_range(self.descriptors[suffix], fcntl.F_UNLCK, start, length)
 
     def close(self) -> None:
         while self.descriptors:
@@ -98,7 +100,3 @@ class UsageLock:
             if not self._locks.users:
                 del _locks_by_inode[self._key]
                 self._locks.close()
-
-
-def _lock(fd: int, kind: int, start: int, length: int) -> None:
-    fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0))

@@ -9,6 +9,7 @@ import msgspec
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.worker import AppOptions
+from blixard.system.unix_sockets import are_peers_anonymous
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
@@ -62,6 +63,8 @@ def build_program_config(settings: Settings, **fields: object) -> WorkerProgramC
         settings = inherit_retention(settings)  # The worker prunes the store, and cannot tell which values were unset.
     raw = msgspec.Raw(settings.model_dump_json(exclude_none=True).encode())
     ca_file = str(settings.server.ca_file or "")
+    if fields.get("socket") and are_peers_anonymous():
+        fields["token"] = settings.server.token
     if fields.get("server") and settings.server.token_file:
         fields["token_file"] = str(settings.server.token_file)
     fields["store_id"] = settings.storage.id

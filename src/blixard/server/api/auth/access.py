@@ -5,7 +5,8 @@
 3. The Unix socket is accessible only to the server's user (mode 0600) and needs no token.
 4. Until a token exists, a server on a loopback address accepts processes of its own user and of root. It rejects
    proxies, detected by their user or headers, because they may forward requests from anyone. It also validates
-   the host name, so that web pages in a local browser cannot call it.
+   the host name, so that web pages in a local browser cannot call it. macOS identifies no TCP client, so
+   there this rule only refers clients to the Unix socket.
 5. Everything else needs a token.
 """
 
@@ -26,6 +27,7 @@ from blixard.domain.network.address import is_loopback
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.errors import BlixardError, Forbidden, InvalidRequest, Unauthenticated
 from blixard.local_peers import PeerKind
+from blixard.platforms import IS_MACOS
 from blixard.protocol.ports import parse_host
 from blixard.protocol.route import NAMESPACE_HEADER, OWNER_SCOPE, Route, Scope
 from blixard.protocol.sign_ins import SIGN_OUT
@@ -51,6 +53,10 @@ _JOB_AUTH_HINT = (
     f"{_AUTH_HINT}. To give it to a job or sandbox, store it with `blixard secret set JOB_TOKEN`, "
     "add `--secret JOB_TOKEN`, and have the job send `Authorization: Bearer $JOB_TOKEN`"
 )
+_CREATE_TOKEN = "run `blixard token create NAME --scope admin`"
+_MACOS_TCP_HINT = f"{_CREATE_TOKEN} as the server's user, then set BLIXARD_TOKEN or send `Authorization: Bearer TOKEN`"
+_MACOS_SOCKET_HINT = f"stop the server, {_CREATE_TOKEN}, and set BLIXARD_TOKEN for the server and its clients"
+_UNKNOWN_USER = "the local user who sent the request cannot be identified"
 _PEER_REASONS = {
     PeerKind.SANDBOX: "the request came from a sandbox or virtual machine",
     PeerKind.UNKNOWN: "the process that sent the request cannot be identified, so it may run in a sandbox",
@@ -80,7 +86,7 @@ def access_from_permissions(rights: CallerPermissions) -> Access:
 
 
 class SocketNeedsNoToken(Unauthenticated):
-    """The client runs as the server's user and may retry without a token on the Unix socket named in the response."""
+    """A client that runs as the server's user may retry without a token on the Unix socket named in the response."""
 
     def __init__(self, socket: Path, message: str = _AUTH_REQUIRED, hint: str = _AUTH_HINT) -> None:
         super().__init__(message, hint=hint)
@@ -165,6 +171,8 @@ class Authenticator:
         if not trusted:
             await self._check_loopback(headers, caller)
         elif (peer := await caller.find_peer()) is not PeerKind.HOST:
+            if IS_MACOS:
+                raise Unauthenticated(f"{_AUTH_REQUIRED}: {_UNKNOWN_USER}", hint=_MACOS_SOCKET_HINT)
             raise Unauthenticated(f"{_AUTH_REQUIRED}: {_PEER_REASONS[peer]}", hint=_JOB_AUTH_HINT)
         return TRUSTED
 
@@ -176,6 +184,8 @@ class Authenticator:
         has_tokens = await self.token_exists()
         if not has_tokens:
             self._check_host_and_origin(headers)
+        if IS_MACOS and untrusted_reason == _UNKNOWN_USER:
+            raise SocketNeedsNoToken(self._socket, f"{_AUTH_REQUIRED}: {_UNKNOWN_USER}", _MACOS_TCP_HINT)
         if untrusted_reason:  # includes the jobs of a worker that runs as root
             raise Unauthenticated(
                 _AUTH_REQUIRED if has_tokens else f"{_AUTH_REQUIRED}: {untrusted_reason}", hint=_JOB_AUTH_HINT
@@ -273,7 +283,7 @@ async def _untrusted_reason(headers: Mapping[bytes, bytes], caller: Caller) -> s
             )
     user, own = await caller.find_user(), os.geteuid()
     if user is None:
-        return "the local user who sent the request cannot be identified"
+        return _UNKNOWN_USER
     return "" if user in {0, own} else f"the request came from local user {user}, but the server runs as user {own}"
 
 

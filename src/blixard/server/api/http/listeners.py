@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import os
 import socket
 import time
 from collections.abc import Iterator
@@ -18,11 +17,10 @@ from blixard.errors import ConfigError
 from blixard.server.api.http.asgi import Application
 from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.connection import HttpConnection, ListenerState
+from blixard.system.unix_sockets import socket_address
 
 BACKLOG = 2048
 KEEP_ALIVE_SECONDS = 75
-MAX_SOCKET_PATH_BYTES = 107
-"""Size of ``sun_path`` in unix(7), excluding the terminating NUL."""
 SHUTDOWN_SECONDS = 5
 CERTIFICATE_SECONDS = 10.0
 """Interval between checks for changed certificate files."""
@@ -160,16 +158,12 @@ def bind_unix(path: Path) -> socket.socket:
     """
     # Bind under a hidden name, and rename only after the mode is set.
     hidden = path.with_name(f".{path.name}")
-    if len(os.fsencode(hidden)) > MAX_SOCKET_PATH_BYTES:
-        raise ConfigError(
-            f"{path} is too long for a Unix socket ({MAX_SOCKET_PATH_BYTES} bytes)",
-            hint="choose a data directory with a shorter path: BLIXARD_STORAGE__DATA_DIR",
-        )
     path.unlink(missing_ok=True)
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     hidden.unlink(missing_ok=True)
     try:
-        bound.bind(str(hidden))
+        with socket_address(hidden) as address:
+            bound.bind(address)
         hidden.chmod(0o600)
         bound.listen(BACKLOG)
         hidden.rename(path)

@@ -1,0 +1,51 @@
+"""Durable writes, reserved disk space and byte-range locks."""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+import sys
+
+if sys.platform != "win32":  # Clients there only sync files.
+    import fcntl
+
+# xnu's bsd/sys/fcntl.h. Whether Python has a name for them depends on the SDK that it was built with.
+_DARWIN_F_FULLFSYNC = 51
+_DARWIN_F_OFD_SETLK = 90
+_UNSUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
+_CHUNK_BYTES = 1 << 20
+
+
+def sync_file(descriptor: int) -> None:
+    """Make a file or directory survive a power failure. Raises ``OSError``.
+
+    On macOS, ``fsync`` leaves the data in the drive's cache, so it is used only where the file system has nothing
+    better.
+    """
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(descriptor, _DARWIN_F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
+def allocate(descriptor: int, size: int) -> None:
+    """Make an empty file occupy ``size`` bytes of the disk. Raises ``OSError``."""
+    if sys.platform == "linux":
+        os.posix_fallocate(descriptor, 0, size)
+    else:
+        while size:
+            size -= os.write(descriptor, bytes(min(size, _CHUNK_BYTES)))
+
+
+def lock_range(descriptor: int, kind: int, start: int, length: int) -> None:
+    """Set an open file description lock, such as ``F_RDLCK`` or ``F_UNLCK``, without waiting. Raises ``OSError``."""
+    if sys.platform == "darwin":
+        fcntl.fcntl(descriptor, _DARWIN_F_OFD_SETLK, struct.pack("qqihh", start, length, 0, kind, os.SEEK_SET))
+    else:
+        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0))

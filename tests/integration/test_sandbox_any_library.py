@@ -284,7 +284,7 @@ libraries.load_libraries(["library"])
 def test_a_library_that_crashes_is_not_loaded_again_for_each_job() -> None:
     program = """
 import os, signal
-from blixard.execution.backends.packets import create_socket_pair
+from blixard.system.packet_socket import create_socket_pair
 from blixard.execution.backends.zygote import server
 from blixard.execution.backends.zygote.messages import Outside
 

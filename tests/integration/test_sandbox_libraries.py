@@ -142,7 +142,7 @@ async def test_a_job_imports_what_could_not_be_loaded_ahead(
 def test_a_process_that_cannot_load_them_is_heard_although_a_request_waits_in_its_line() -> None:
     program = """
 import os
-from blixard.execution.backends.packets import create_socket_pair
+from blixard.system.packet_socket import create_socket_pair
 from blixard.execution.backends.zygote.messages import Outside
 from blixard.execution.backends.zygote.server import Zygote
 

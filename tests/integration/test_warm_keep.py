@@ -12,9 +12,10 @@ from blixard.domain.grants import InputFile
 from blixard.domain.job_io.job_call import JobReply
 from blixard.execution.backends.executor.channels import JobCallChannel
 from blixard.execution.backends.executor.process_state import MAX_KEPT_THREADS
-from blixard.execution.backends.packets import close_all, create_socket_pair
+from blixard.execution.backends.packets import close_all
 from blixard.execution.backends.runner import Runner
 from blixard.execution.backends.zygote.client import ZygoteClient
+from blixard.system.packet_socket import create_socket_pair
 from tests.conformance.backends.harness import Recorder
 from tests.support.warm_functions import Function, any_backend, backend, place
 from tests.waiting import PATIENCE, until_async

@@ -190,3 +190,68 @@ def adapt_socket(module):
         setattr(module.socket, name, checking_path(getattr(linux, name)))
     module.LOCAL_PEERCRED = LOCAL_PEERCRED
     module.TCP_KEEPALIVE = hidden["_socket"]["TCP_KEEPIDLE"]
+
+
+def read_process(pid):
+    """Return a process's state and parent. One that no longer exists is dead and has none."""
+    try:
+        with open(f"{PROC}/{pid}/stat", "rb", buffering=0) as file:  # noqa: PTH123 -- imports nothing
+            state, parent, _ = file.read().rpartition(b")")[2].split(maxsplit=2)
+    except (FileNotFoundError, ProcessLookupError):
+        return b"X", None
+    return state, int(parent)
+
+
+@c_function
+def proc_listpids(kind, value, buffer, size):
+    import ctypes
+
+    kind, value, size = (ctypes.c_int(each).value for each in (kind, value, size))
+    pids = [int(name) for name in posix.listdir(PROC) if name.isdigit()]
+    if not buffer:
+        return 4 * (len(pids) + 20)
+    selects = {1: lambda _: True, 6: lambda pid: read_process(pid)[1] == value}[kind]  # PROC_ALL_PIDS, PROC_PPID_ONLY
+    pids = list(filter(selects, [*pids, 0]))[: size // 4]
+    (ctypes.c_int * len(pids)).from_address(buffer)[:] = pids
+    return 4 * len(pids)
+
+
+@adapts("os")
+def adapt_os(os):
+    def getsid(pid):
+        session = posix.getsid(pid)
+        if pid and session and read_process(pid)[0] in b"ZX":
+            raise error(errno.ESRCH)
+        return session
+
+    def fstat(fd):
+        status = posix.fstat(fd)
+        if not os.st.S_ISFIFO(status.st_mode):
+            return status
+        import fcntl
+
+        unread = int.from_bytes(fcntl.ioctl(fd, FIONREAD, bytes(4)), sys.byteorder)
+        fields, named = status.__reduce__()[1]
+        return os.stat_result((*fields[:6], unread, *fields[7:]), named)
+
+    def fchmod(fd, mode):
+        if os.st.S_ISFIFO(posix.fstat(fd).st_mode):
+            raise error(errno.EINVAL)
+        posix.fchmod(fd, mode)
+
+    def mkdir(path, mode=0o777, *, dir_fd=None):
+        posix.mkdir(path, mode & 0o777, dir_fd=dir_fd)
+
+    vars(os).update(getsid=getsid, fstat=fstat, fchmod=fchmod, mkdir=mkdir)
+    os.supports_dir_fd.add(mkdir)
+
+
+@adapts("resource")
+def adapt_resource(resource):
+    linux_getrusage = resource.getrusage
+
+    def getrusage(who):
+        usage = linux_getrusage(who)
+        return resource.struct_rusage((*usage[:2], usage.ru_maxrss * 1024, *usage[3:]))
+
+    resource.getrusage = getrusage

@@ -18,7 +18,7 @@ from pathlib import Path
 from celery.concurrency.base import BasePool
 from celery.worker import state
 
-from blixard.platforms import IS_LINUX
+from blixard.platforms import IS_LINUX, IS_WINDOWS
 
 MARKER_VARIABLE = "_BLIXARD_POOL_PROCESS"
 """Identifies the descendants whose parents have exited. A subreaper would collect their zombies instead."""
@@ -38,14 +38,14 @@ def mark_process() -> None:
 
 def extend_pool(pool: BasePool) -> None:
     """Make a started prefork pool kill the descendants of the tasks that it terminates."""
-    if IS_LINUX:
+    if not IS_WINDOWS:
         pool.terminate_job = functools.partial(_terminate_job, pool.terminate_job)
         pool.on_terminate = functools.partial(_terminate_pool, pool.on_terminate)
 
 
 def kill_soon(pid: int, started_at: float | None) -> None:
     """Stop the descendants of a process that Billiard is about to kill, and kill them afterwards."""
-    if IS_LINUX and (stopped := _stop_descendants(pid, started_at)):
+    if not IS_WINDOWS and (stopped := _stop_descendants(pid, started_at)):
         timer = threading.Timer(KILL_DELAY_SECONDS, _send, (stopped, signal.SIGKILL))
         timer.daemon = False  # The worker may be exiting.
         timer.start()
@@ -77,11 +77,11 @@ def _list_running() -> dict[int, float]:
 
 
 def _stop_descendants(pid: int, started_at: float | None) -> set[int]:
-    from blixard.execution.backends.zygote.kernel import list_descendants  # Imported lazily: it needs Linux.
+    from blixard.system.processes import list_descendants  # Imported lazily: Windows lacks its modules.
 
     stopped: set[int] = set()
     for _ in range(MAX_SEARCHES):
-        found = set(_iter_marked(pid, started_at) if started_at else ())
+        found = set(_iter_marked(pid, started_at) if started_at and IS_LINUX else ())
         for parent in (pid, *found):
             with contextlib.suppress(PermissionError):
                 found.update(list_descendants(parent))

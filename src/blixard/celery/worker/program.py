@@ -9,6 +9,8 @@ import sys
 from blixard.cli.main import main
 from blixard.execution.backends.installed import app_log
 from blixard.execution.backends.sandbox.kernel import die_with_parent
+from blixard.platforms import IS_MACOS
+from blixard.system.processes import watch_parent
 from blixard.telemetry import LogStream, get_output_line
 
 
@@ -28,7 +30,10 @@ class _OutputHandler(logging.Handler):
 
 
 if __name__ == "__main__":
-    die_with_parent(signal.SIGKILL, int(sys.argv.pop(1)))
+    _parent = int(sys.argv.pop(1))
+    die_with_parent(signal.SIGKILL, _parent)
+    if IS_MACOS:
+        watch_parent(_parent)
     _logger = logging.getLogger(app_log.__name__)
     _logger.addHandler(_OutputHandler())
     _logger.setLevel(logging.INFO)

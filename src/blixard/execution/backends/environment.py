@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from blixard.domain.artifact import OUTPUT, OUTPUT_VARIABLE
 from blixard.domain.job_io.report_line import REPORT_VARIABLE
+from blixard.platforms import IS_MACOS
 
 if TYPE_CHECKING:
     from blixard.execution.backends.contract import Execution
@@ -22,6 +23,8 @@ TICK_VARIABLE = "BLIXARD_SCHEDULED_FOR"
 TRACE_VARIABLES = {"TRACEPARENT": "traceparent", "TRACESTATE": "tracestate"}
 """The variables that carry W3C trace context to a program, and the headers that they come from."""
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+if IS_MACOS:
+    SYSTEM_PATH = f"/opt/homebrew/bin:{SYSTEM_PATH}"
 
 
 def base_environment(*, home: str, temporary: str, working_directory: str) -> dict[str, str]:

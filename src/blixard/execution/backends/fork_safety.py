@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Iterator
 
 from blixard.execution.backends.generators import has_generators
-from blixard.execution.backends.zygote.kernel import list_children
+from blixard.system.processes import list_children
 
 TESTED = frozenset(
     {"numpy", "pandas", "scipy", "matplotlib", "mpl_toolkits", "sklearn", "torch", "pyarrow"}

@@ -7,6 +7,8 @@ import os
 from collections.abc import Sequence
 
 from blixard.execution.backends.linux import pidfd_open, pidfd_wait
+from blixard.platforms import IS_MACOS
+from blixard.system.processes import poll_for_exit
 
 FINISH_SECONDS = 3.0
 """Time that a job's leftover processes, such as the last stage of a pipeline, get to finish."""
@@ -17,6 +19,8 @@ MAX_NAMED = 5
 
 def has_exited(pid: int, seconds: float = 0.0) -> bool:
     """Return whether a child process has exited, waiting up to ``seconds``."""
+    if IS_MACOS:
+        return poll_for_exit(pid, seconds)
     try:
         descriptor = pidfd_open(pid)
     except ProcessLookupError:

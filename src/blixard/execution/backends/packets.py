@@ -1,11 +1,10 @@
-"""Send packets and file descriptors over SEQPACKET sockets, using a memfd for large packets.
+"""Send packets and file descriptors over packet sockets, using a memfd for large packets.
 
 Both ends of a socket use this module.
 """
 
 from __future__ import annotations
 
-import array
 import contextlib
 import fcntl
 import os
@@ -14,6 +13,9 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from blixard.execution.backends import linux
+from blixard.platforms import IS_MACOS
+from blixard.system.descriptors import open_unlinked_file
+from blixard.system.packet_socket import RECEIVE_FLAGS, unpack_descriptors
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -24,14 +26,9 @@ MAX_PACKET_BYTES = 33 * 1024 * 1024
 """Larger than any valid call or result. A bigger packet can only come from malicious code and is not read."""
 MAX_DESCRIPTORS = 8
 _IN_MEMORY = b"M"
-_BLOCKING_FLAGS = int(socket.MSG_CMSG_CLOEXEC)
-_NONBLOCKING_FLAGS = int(socket.MSG_CMSG_CLOEXEC | socket.MSG_DONTWAIT)
+_NONBLOCKING_FLAGS = RECEIVE_FLAGS | int(socket.MSG_DONTWAIT)
 _ANCILLARY = socket.CMSG_SPACE(MAX_DESCRIPTORS * 4)
 _T = TypeVar("_T")
-
-
-def create_socket_pair() -> tuple[socket.socket, socket.socket]:
-    return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
 def send_packet(sock: socket.socket, data: bytes, descriptors: tuple[int, ...] = ()) -> None:
@@ -80,7 +77,7 @@ class PacketReader:
 
     def __init__(self, sock: socket.socket, *, is_nonblocking: bool = False, buffer: bytearray | None = None) -> None:
         self._socket = sock
-        self._flags = _NONBLOCKING_FLAGS if is_nonblocking else _BLOCKING_FLAGS
+        self._flags = _NONBLOCKING_FLAGS if is_nonblocking else RECEIVE_FLAGS
         self._buffer = new_buffer() if buffer is None else buffer
         self._view = memoryview(self._buffer)
         self._buffers = [self._buffer]
@@ -97,7 +94,7 @@ class PacketReader:
             return None
         if not ancillary:
             return (self._view[:size], []) if size else None
-        descriptors = _unpack_descriptors(ancillary)
+        descriptors = unpack_descriptors(ancillary)
         if self._view[:size] != _IN_MEMORY:
             return self._view[:size], descriptors
         try:
@@ -121,7 +118,7 @@ def short_path(path: Path) -> Iterator[str]:
 
 def create_memfd(data: bytes) -> int:
     """Return the file descriptor of a new memfd that contains ``data``. Raises ``OSError``."""
-    memory = linux.memfd_create("blixard-packet", linux.MFD_CLOEXEC)
+    memory = open_unlinked_file() if IS_MACOS else linux.memfd_create("blixard-packet", linux.MFD_CLOEXEC)
     view = memoryview(data)
     while view:
         view = view[os.write(memory, view) :]
@@ -135,7 +132,8 @@ def close_all(descriptors: list[int]) -> None:
 
 def read_memfd(memory: int) -> bytes:
     """Return the content of a memfd. Other files are rejected, because reading them might block."""
-    fcntl.fcntl(memory, linux.F_GET_SEALS)
+    if not IS_MACOS:  # It has no seals, and no sandboxed senders.
+        fcntl.fcntl(memory, linux.F_GET_SEALS)
     size = os.fstat(memory).st_size
     if size > MAX_PACKET_BYTES:
         raise InvalidPacket(f"packet of {size} bytes exceeds the limit of {MAX_PACKET_BYTES} (MAX_PACKET_BYTES)")
@@ -148,13 +146,3 @@ def read_memfd(memory: int) -> bytes:
             raise InvalidPacket("packet was truncated while being read")
         done += count
     return bytes(data)
-
-
-def _unpack_descriptors(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
-    found: list[int] = []
-    for level, kind, data in ancillary:
-        if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-            numbers = array.array("i")
-            numbers.frombytes(data[: len(data) - len(data) % numbers.itemsize])
-            found.extend(numbers)
-    return found

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 
 from blixard.execution.backends.executor.messages import JOIN, LENGTH_BYTES, NUMBER_BYTES, CallResult, decode_result
 from blixard.execution.backends.packets import InvalidPacket, send_packet
-from blixard.execution.backends.zygote.kernel import count_unread
+from blixard.system.descriptors import count_unread, open_nonblocking_pipe
 
 _ALL_BYTES = 64 * 1024
 """More than the capacity of either pipe."""
@@ -23,9 +23,9 @@ class Pipeline:
     """Sends tickets and reads results without blocking."""
 
     def __init__(self) -> None:
-        self._tickets, self._new_tickets = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._tickets, self._new_tickets = open_nonblocking_pipe()
         try:
-            self._journal, self._child_journal = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+            self._journal, self._child_journal = open_nonblocking_pipe()
         except OSError:
             os.close(self._tickets)
             os.close(self._new_tickets)

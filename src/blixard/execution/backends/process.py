@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from functools import cached_property
 
 import msgspec
@@ -24,28 +23,30 @@ from blixard.execution.backends.requests import (
     list_input_placements,
 )
 from blixard.execution.backends.runner_backend import Plan, RunnerBackend
-from blixard.execution.backends.zygote.messages import Launch, MemoryRule
+from blixard.execution.backends.zygote.messages import PYTHON_ENTRY, Launch, MemoryRule
+from blixard.platforms import IS_MACOS
+from blixard.system.processes import IS_FORK_SAFE
 
 NOTES = (
     "minimal: memory_mb limits the private memory of each of a job's processes separately",
     "minimal: cpus pins a job to whole CPUs; fractions are rounded up",
     "minimal: disk usage and process count are not limited, and nothing on the host is hidden",
 )
+MACOS_NOTES = ("minimal: jobs with memory_mb or cpus are refused, and a daemon can outlive its job", NOTES[-1])
+_ENTRY = PYTHON_ENTRY if IS_FORK_SAFE else "blixard.execution.backends.executor.new_interpreter:start"
 
 
 class ProcessBackend(RunnerBackend):
     """Runs functions in warm executors, shared by similar jobs, and each script or command in a new process."""
 
     def info(self) -> BackendInfo:
-        if sys.platform != "linux":
-            reason = "running jobs requires Linux (subreapers, SEQPACKET sockets)"
-            return BackendInfo(
-                name="process", runtimes=frozenset(), isolations=frozenset(), missing={Isolation.MINIMAL: reason}
-            )
         runtimes = frozenset({Runtime.PYTHON, Runtime.COMMAND})
-        return BackendInfo(name="process", runtimes=runtimes, isolations=frozenset({Isolation.MINIMAL}), notes=NOTES)
+        notes = MACOS_NOTES if IS_MACOS else NOTES
+        return BackendInfo(name="process", runtimes=runtimes, isolations=frozenset({Isolation.MINIMAL}), notes=notes)
 
     def plan(self, execution: Execution) -> Plan:
+        if IS_MACOS:
+            _refuse_limits(execution)
         match execution.spec.payload:
             case FunctionPayload(bundle=bundle):
                 return self._plan_function(execution, bundle)
@@ -80,6 +81,7 @@ class ProcessBackend(RunnerBackend):
         spec = execution.spec
         directory = self.new_directory()
         launch = Launch(
+            entry=_ENTRY,
             directory=directory,
             working_directory=os.path.join(directory, "work"),
             environment=_build_environment(directory, self._short_scratch),
@@ -116,6 +118,7 @@ class ProcessBackend(RunnerBackend):
         directory = self.new_directory()
         spec = execution.spec
         launch = Launch(
+            entry=_ENTRY,
             directory=directory,
             working_directory=os.path.join(directory, "work") if granted is None else granted.source,
             environment=_build_environment(directory, self._short_scratch)
@@ -129,6 +132,15 @@ class ProcessBackend(RunnerBackend):
             processors=get_cpu_limit(spec),
         )
         return self._limit_memory(launch, execution)
+
+
+def _refuse_limits(execution: Execution) -> None:
+    """Raise ``AttemptRefused`` if the job has a limit that macOS cannot apply."""
+    requirements = execution.spec.requirements
+    for option, limit in (("memory_mb (--memory)", requirements.memory_mb), ("cpus (--cpus)", requirements.cpus)):
+        if limit is not None:
+            message = f"macOS cannot enforce {option}; remove this limit, or run the job on a Linux worker"
+            raise AttemptRefused(refused_outcome("NotSupportedHere", message))
 
 
 def _build_environment(directory: str, short_parent: str | None = None) -> dict[str, str]:

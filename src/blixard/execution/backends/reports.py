@@ -14,6 +14,7 @@ from blixard.domain.job_io.report_line import ToldLine, parse_report_line
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_REPORT_LINE_BYTES
 from blixard.errors import InvalidRequest
+from blixard.platforms import IS_MACOS
 
 MAX_COMPLAINTS = 10
 """Maximum number of warnings about invalid lines per attempt. The job continues regardless."""
@@ -101,7 +102,11 @@ class ReportPipe:
         self._listen()
 
     def _listen(self) -> None:
-        self._loop.add_reader(self._descriptor, self._on_readable)
+        if IS_MACOS:  # libuv refuses to watch a FIFO there.
+            self._read()
+            self._pause = self._loop.call_later(_PAUSE_SECONDS, self._listen)
+        else:
+            self._loop.add_reader(self._descriptor, self._on_readable)
 
     def _on_readable(self) -> None:
         if self._read() == _READ_BYTES:

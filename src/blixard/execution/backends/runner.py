@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import socket
 import time
@@ -37,7 +36,6 @@ from blixard.execution.backends.packets import (
     PacketReader,
     close_all,
     create_memfd,
-    create_socket_pair,
     receive_after_reset,
     send_packet,
 )
@@ -46,7 +44,6 @@ from blixard.execution.backends.readiness import add_socket_reader
 from blixard.execution.backends.reports import ReportPipe
 from blixard.execution.backends.sandbox.plan import SELF_CONTAINED
 from blixard.execution.backends.zygote.client import ZygoteClient
-from blixard.execution.backends.zygote.kernel import count_unread
 from blixard.execution.backends.zygote.messages import (
     KILL,
     OPEN_TO_JOB,
@@ -64,6 +61,8 @@ from blixard.execution.backends.zygote.messages import (
     Unfinished,
     decode_control,
 )
+from blixard.system.descriptors import count_unread, resize_pipe, set_pipe_mode
+from blixard.system.packet_socket import RECEIVE_FLAGS, create_socket_pair
 
 CHANNEL_BYTES = 128 * 1024
 """A channel's buffer size in each direction. Linux doubles it and charges at least 800 bytes per packet."""
@@ -222,12 +221,10 @@ class Runner:
                 self._pipeline.join(self._channel, *(sock.fileno() for sock in self._queue[1:]))
             child_ends[Role.CHANNEL] = os.dup(self._child_end.fileno())
         for stream, role in ((OutputStream.STDOUT, Role.STDOUT), (OutputStream.STDERR, Role.STDERR)):
-            self._pipes[stream], child_ends[role] = os.pipe2(os.O_CLOEXEC)
+            self._pipes[stream], child_ends[role] = os.pipe()
             os.set_blocking(self._pipes[stream], False)
-            with contextlib.suppress(PermissionError):  # gVisor refuses this, but its jobs run as the worker's user.
-                os.fchmod(child_ends[role], OPEN_TO_JOB)
-            with contextlib.suppress(OSError):  # the total size of a user's pipes is limited
-                fcntl.fcntl(self._pipes[stream], fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+            set_pipe_mode(child_ends[role], OPEN_TO_JOB)
+            resize_pipe(self._pipes[stream], PIPE_BYTES)
 
     @property
     def has_channel(self) -> bool:
@@ -563,7 +560,7 @@ class Runner:
         assert control is not None
         try:
             data, descriptors, _, _ = receive_after_reset(
-                lambda: socket.recv_fds(control, 65536, MAX_ALLOWED_HOSTS, socket.MSG_CMSG_CLOEXEC)
+                lambda: socket.recv_fds(control, 65536, MAX_ALLOWED_HOSTS, RECEIVE_FLAGS)
             )
         except BlockingIOError:
             return

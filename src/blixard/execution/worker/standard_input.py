@@ -20,6 +20,7 @@ from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.protocol.workers import JobCallRequest
+from blixard.system.descriptors import find_reopening_path, set_pipe_mode
 
 WAIT_SECONDS = 2.0
 """Long-poll wait for more input. Must be shorter than the gateway's timeout."""
@@ -36,17 +37,16 @@ class StandardInput:
         self._session = session
         self._ref = ref
         self._clock = clock
-        self.reading, self.writing = os.pipe2(os.O_CLOEXEC)
+        self.reading, self.writing = os.pipe()
         os.set_blocking(self.writing, False)
-        with contextlib.suppress(PermissionError):  # gVisor refuses this, but its jobs run as the worker's user.
-            os.fchmod(self.reading, OPEN_TO_JOB)
+        set_pipe_mode(self.reading, OPEN_TO_JOB)
         self.problem = ""
         """Why the rest of the input is unavailable, or an empty string."""
 
     @property
     def path(self) -> Path:
         """The path at which this process can open the pipe."""
-        return Path(f"/proc/self/fd/{self.reading}")
+        return Path(find_reopening_path(self.reading))
 
     async def feed(self, abort: Callable[[], None]) -> None:
         """Write all input into the pipe and close it. ``abort`` is called if the input is incomplete."""

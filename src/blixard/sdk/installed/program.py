@@ -9,7 +9,6 @@ import gc
 import inspect
 import logging
 import os
-import socket
 import sys
 import threading
 import traceback
@@ -43,6 +42,7 @@ from blixard.sdk.app import App
 from blixard.sdk.installed.installation import Service
 from blixard.sdk.installed.loading import find_declared, load_app
 from blixard.sdk.installed.step_errors import load_plain_error
+from blixard.system.packet_socket import adopt_socket
 
 RESTART_SECONDS = 1.0
 JOIN_SECONDS = 0.5
@@ -93,7 +93,7 @@ class _Program:
     def __init__(self, concurrency: int) -> None:
         self._concurrency, self._is_ready = concurrency, False
         self._main_thread: MainThread | None = None
-        self._channel = socket.socket(fileno=os.dup(0))
+        self._channel = adopt_socket(os.dup(0))
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
     def run(self, reference: str, *, as_template: bool) -> None:

@@ -14,10 +14,10 @@ from blixard.execution.backends.packets import (
     InvalidPacket,
     PacketReader,
     close_all,
-    create_socket_pair,
     receive_after_reset,
     send_packet,
 )
+from blixard.system.packet_socket import create_socket_pair
 
 
 @pytest.fixture

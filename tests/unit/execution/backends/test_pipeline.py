@@ -26,8 +26,9 @@ from blixard.execution.backends.executor.messages import (
     decode_result,
     encode,
 )
-from blixard.execution.backends.packets import InvalidPacket, create_socket_pair, send_packet
+from blixard.execution.backends.packets import InvalidPacket, send_packet
 from blixard.execution.backends.pipeline import Pipeline
+from blixard.system.packet_socket import create_socket_pair
 
 pytestmark = pytest.mark.integration
 

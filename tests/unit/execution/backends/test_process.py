@@ -30,11 +30,11 @@ from blixard.execution.backends import shortage
 from blixard.execution.backends.attempt import MAX_PIPELINE, MAX_SPAWNS, CallDurationTracker
 from blixard.execution.backends.contract import Execution, StopReason
 from blixard.execution.backends.executor.main import MAX_CALLS
-from blixard.execution.backends.packets import create_socket_pair
 from blixard.execution.backends.process import ProcessBackend
 from blixard.execution.backends.zygote import client as zygote_client
 from blixard.execution.backends.zygote.client import ZygoteClient
 from blixard.execution.backends.zygote.messages import Launch, Role, SpawnFailed, encode
+from blixard.system.packet_socket import create_socket_pair
 from tests.seeds import seeded
 from tests.support.process_backend import MINIMAL, Ear, Jobs, backend, jobs, make, run, value
 from tests.waiting import PATIENCE, until_async
@@ -229,7 +229,7 @@ HOST = """
 import asyncio, sys
 from pathlib import Path
 from blixard.execution.backends.contract import BackendSettings, Execution
-from blixard.execution.backends.packets import create_socket_pair
+from blixard.system.packet_socket import create_socket_pair
 from blixard.execution.backends.process import ProcessBackend
 from blixard.domain.lease import AttemptRef
 from blixard.domain.payload import CommandPayload

@@ -38,7 +38,7 @@ from blixard.job.naming import undecorate
 from blixard.job.steps import JobSuspended
 from blixard.job.stream import drain, drain_async, encode_yielded
 
-if sys.platform == "linux":  # Elsewhere, only ``blixard.testing`` uses this module, and it runs no scripts.
+if sys.platform != "win32":  # There, only ``blixard.testing`` uses this module, and it runs no scripts.
     from blixard.execution.backends.executor.shutdown import finalize_process
 
 if TYPE_CHECKING:

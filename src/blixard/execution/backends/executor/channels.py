@@ -24,6 +24,7 @@ from blixard.execution.backends.executor.messages import (
     encode,
 )
 from blixard.execution.backends.packets import PacketReader, new_buffer, send_packet
+from blixard.system.packet_socket import adopt_socket
 
 MAX_DELAY_MICROSECONDS = 1_000
 """Maximum delay before a result is sent to the backend while more calls are queued in the executor."""
@@ -77,7 +78,7 @@ class PipelinedChannel:
         if received is None or received[0] != JOIN:
             raise ConnectionError("the backend disconnected before the handshake")
         self._tickets, self._journal, *queue = received[1]
-        self._queue = PacketReader(socket.socket(fileno=queue[0])) if queue else None
+        self._queue = PacketReader(adopt_socket(queue[0])) if queue else None
         """The call queue of a forking executor. Its children read the channel and could not put a call back."""
         self._late_replies = PacketReader(channel, is_nonblocking=True, buffer=_BUFFER)
         self._poll = select.poll()

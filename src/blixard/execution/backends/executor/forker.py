@@ -24,6 +24,7 @@ from blixard.execution.backends.packets import create_memfd, read_memfd
 from blixard.execution.backends.sandbox.namespaces import exit_with_status
 from blixard.execution.backends.zygote.kernel import become_subreaper, kill_descendants
 from blixard.execution.backends.zygote.memory import freeze_memory
+from blixard.system.processes import IS_FORK_SAFE
 
 PerformedCall = tuple[CallOutcome, float, str | None]
 """A call's ending, its duration in seconds, and the reason why its process must not be reused, if any."""
@@ -42,7 +43,7 @@ class Forker:
     """Forks this process for each call and waits for the result. Create it before importing the function."""
 
     def __init__(self) -> None:
-        self._check = ForkCheck()
+        self._check = ForkCheck() if IS_FORK_SAFE else None
         self.generators = RandomStateMonitor()
         """Import the function inside this context."""
         self._random_state: tuple[object, ...] | None = None
@@ -51,6 +52,8 @@ class Forker:
 
     def prepare(self) -> str | None:
         """Prepare for cheap forks. If a fork would differ from a fresh import of the function, return why."""
+        if self._check is None:
+            return 'warm="fork" is unsafe on macOS; warm=True does not fork'
         obstacle = self._check.find_fork_hazard()
         if obstacle is None and not all(self.generators.seeded.values()):
             obstacle = "seeded a random number generator with a computed value"

@@ -14,6 +14,7 @@ from blixard.execution.backends.executor.main import serve
 from blixard.execution.backends.packets import create_memfd, read_memfd
 from blixard.execution.backends.sandbox.plan import ImagePython
 from blixard.execution.backends.zygote.messages import Launch, decode_launch, encode
+from blixard.system.packet_socket import adopt_socket
 
 _KEPT = frozenset({"__main__", "__mp_main__", "blixard", "msgspec"})
 _BOUND_TO_PREFIX = ("sysconfig", "multiprocessing.spawn")
@@ -72,4 +73,4 @@ def resume(channel: int, launch_file: int) -> NoReturn:
     launch = decode_launch(read_memfd(launch_file))
     os.close(launch_file)
     os.set_inheritable(channel, False)
-    os._exit(serve(socket.socket(fileno=channel), launch))
+    os._exit(serve(adopt_socket(channel), launch))

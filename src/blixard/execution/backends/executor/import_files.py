@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import stat
 from collections.abc import Iterator
 
 from blixard.domain.artifact import OUTPUT
 from blixard.execution.backends.files.workspace import snapshot_paths
+from blixard.system.descriptors import list_open_descriptors, read_path
 
 _FAILED = "an import wrote files and then failed"
 
@@ -84,8 +86,7 @@ def _read_state(path: str) -> tuple[int, ...] | None:
 
 def list_open_files(*, only_writable: bool = False) -> Iterator[str]:
     """Yield the path of every file that this process has open, including those opened by C code."""
-    for descriptor in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):  # The descriptor used by listdir() is already closed.
-            link = f"/proc/self/fd/{descriptor}"
-            if not only_writable or os.lstat(link).st_mode & stat.S_IWUSR:  # The link has the descriptor's mode.
-                yield os.readlink(link)
+    for descriptor in list_open_descriptors():
+        with contextlib.suppress(OSError):  # It has no path, or is the one that listed the others.
+            if not only_writable or fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
+                yield read_path(descriptor)

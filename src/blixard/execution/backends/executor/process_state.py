@@ -25,7 +25,9 @@ from blixard.execution.backends.executor.messages import LEFT_OUTPUT_FILES
 from blixard.execution.backends.executor.shutdown import first_free_descriptor
 from blixard.execution.backends.files.output_files import find_stray_files, move_output
 from blixard.execution.backends.files.workspace import empty_directory
-from blixard.execution.backends.zygote.kernel import DirectoryMonitor, count_unread, kill_descendants
+from blixard.execution.backends.zygote.kernel import DirectoryMonitor, kill_descendants
+from blixard.system.descriptors import O_PATH, count_unread
+from blixard.system.processes import measure_peak_kib
 
 MAX_GROWTH_KB = 256 * 1024
 """An executor is replaced once its peak RSS has grown by this much since the end of a function's first call."""
@@ -180,7 +182,7 @@ class Directories:
             empty_directory(path, kept)
         os.makedirs(self._output, 0o700, exist_ok=True)
         self._close_descriptor()
-        self._descriptor = os.open(self._paths[0], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._descriptor = os.open(self._paths[0], O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         if self._watch is not None:
             self._watch.add(self.imported.directories())
             self._watch.restart()
@@ -199,7 +201,8 @@ class Directories:
 
 def disable_message_queues() -> None:
     """Forbid POSIX message queues in this process and its children, because leftover ones could not be detected."""
-    resource.setrlimit(resource.RLIMIT_MSGQUEUE, (0, 0))
+    if sys.platform == "linux":
+        resource.setrlimit(resource.RLIMIT_MSGQUEUE, (0, 0))
 
 
 def _has_ipc_objects() -> bool:
@@ -286,7 +289,7 @@ class ProcessSnapshot:
         if _locale.setlocale(_locale.LC_ALL) != self._locale:
             _locale.setlocale(_locale.LC_ALL, self._locale)
         if self._memory is None:  # the first call may load a model
-            self._memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+            self._memory = measure_peak_kib()
         retire_reason = self._check_leftovers() or (self._check_growth(self._memory) if is_thorough else None)
         return self.restore_files(output) or retire_reason
 
@@ -314,7 +317,7 @@ class ProcessSnapshot:
         return None
 
     def _check_growth(self, memory: int) -> str | None:
-        if resource.getrusage(resource.RUSAGE_SELF).ru_maxrss > memory + MAX_GROWTH_KB:
+        if measure_peak_kib() > memory + MAX_GROWTH_KB:
             return f"the process grew by more than {MAX_GROWTH_KB // 1024} MiB"
         if first_free_descriptor() > self._first_free + MAX_NEW_DESCRIPTORS:
             return "jobs left too many files open"

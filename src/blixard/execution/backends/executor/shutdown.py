@@ -25,7 +25,9 @@ from blixard.domain.job_io.log import format_log_message
 from blixard.execution.backends.executor.import_files import list_open_files
 from blixard.execution.backends.executor.messages import LEFT_DAEMON_THREAD
 from blixard.execution.backends.leftover_processes import FINISH_SECONDS, format_killed_processes, has_exited
-from blixard.execution.backends.zygote.kernel import list_children
+from blixard.system.descriptors import list_open_descriptors, read_path
+from blixard.system.processes import list_children
+from blixard.system.sessions import SessionTree
 
 _write_buffers = ctypes.CDLL(None).fflush
 _write_buffers.argtypes = (ctypes.c_void_p,)
@@ -110,6 +112,8 @@ def _find_running_processes(processes: list[int]) -> list[int]:
 
 def _list_children() -> list[int]:
     """Return this process's children. Most jobs have none, which waitid reports faster than /proc."""
+    if sys.platform == "darwin":
+        return SessionTree(os.getpid()).list_members()
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
@@ -130,7 +134,7 @@ def _wait_for_children(running: list[int]) -> None:
 
 def _has_open_files(own_descriptors: int) -> bool:
     try:
-        return len(os.listdir("/proc/self/fd")) > own_descriptors
+        return len(list_open_descriptors()) > own_descriptors
     except OSError:  # too many open files, for example
         return True
 
@@ -247,7 +251,7 @@ class LeftoverCheck:
         for output in (1, STANDARD_ERROR):
             self._next.register(output, select.POLLIN)  # a file is always readable, and a pipe's write end never is
         for each in range(number, number + WATCHED_DESCRIPTORS):
-            self._next.register(each, 0)
+            self._next.register(each, select.POLLHUP)  # macOS skips a descriptor without events.
         self._are_free = self._next.poll(0)
 
     def _has_open_private_files(self) -> bool:
@@ -267,7 +271,7 @@ class LeftoverCheck:
         return (
             type(file) in _PLAIN
             and bool(fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND)
-            and not self._is_private(os.readlink(f"/proc/self/fd/{descriptor}"))
+            and not self._is_private(read_path(descriptor))
         )
 
 

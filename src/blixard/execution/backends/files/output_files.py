@@ -26,6 +26,7 @@ from blixard.domain.rules.limits import (
     MAX_ARTIFACTS_BYTES,
     MAX_STRAY_FILES,
 )
+from blixard.system.descriptors import find_reopening_path
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
@@ -127,7 +128,7 @@ def _copy_user_file(source: int, name: str, destination: str) -> None:
     try:
         with contextlib.suppress(FileExistsError, NotADirectoryError, shutil.SpecialFileError):
             os.makedirs(os.path.dirname(destination), exist_ok=True)
-            shutil.copyfile(f"/proc/self/fd/{reading}", destination)
+            shutil.copyfile(find_reopening_path(reading), destination)
     finally:
         os.close(reading)
 

@@ -22,9 +22,11 @@ from collections.abc import Iterable
 from blixard.execution.backends import linux
 from blixard.execution.backends.sandbox import kernel
 from blixard.execution.backends.zygote.messages import Placeholder
+from blixard.platforms import IS_MACOS
+from blixard.system.descriptors import O_PATH
 
 _FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-_PARENT = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_PARENT = O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _SHARED_MODE_BITS = stat.S_IWGRP | stat.S_IWOTH
 """A sticky directory with these permissions is a shared one, such as /tmp, and not a placeholder."""
 _DIRECTORY_MODE, _FILE_MODE = 0o1755, 0o1444
@@ -62,13 +64,7 @@ class Placeholders:
         while self._held:
             directory, name, descriptor = self._held.pop()
             with contextlib.suppress(OSError):
-                _lock(descriptor, fcntl.F_UNLCK)
-                if (
-                    not _is_in_use(descriptor)
-                    and _acquire_flock(descriptor, fcntl.LOCK_EX)
-                    and not _is_in_use(descriptor)
-                    and _is_same_file(descriptor, directory, name)
-                ):
+                if _lock_for_removal(descriptor) and _is_same_file(descriptor, directory, name):
                     _remove(directory, name, descriptor)
             os.close(descriptor)
             os.close(directory)
@@ -120,8 +116,15 @@ def _create_placeholder(wanted: Placeholder, directory: int, name: str) -> None:
     with contextlib.suppress(FileExistsError):
         if wanted.is_directory:
             os.mkdir(name, _DIRECTORY_MODE, dir_fd=directory)
+            _ensure_sticky_bit(directory, name)
         elif not _exists(directory, name):
             _make_file(wanted.source, directory, name)
+
+
+def _ensure_sticky_bit(directory: int, name: str) -> None:
+    if IS_MACOS:  # It drops the bit from the mode of a new file or directory.
+        mode = stat.S_IMODE(os.stat(name, dir_fd=directory).st_mode)
+        os.chmod(name, mode | stat.S_ISVTX, dir_fd=directory)
 
 
 def _exists(directory: int, name: str) -> bool:
@@ -141,6 +144,7 @@ def _make_file(content: str | None, directory: int, name: str) -> None:
                 with open(content, "rb") as source:
                     shutil.copyfileobj(source, file)
                 file.flush()
+            _ensure_sticky_bit(directory, new)
             now = time.time_ns()
             os.utime(file.fileno(), ns=(now, (now // _GRAIN - 1) * _GRAIN + _UNTOUCHED))
             os.link(new, name, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=False)
@@ -185,12 +189,24 @@ def _is_same_file(descriptor: int, directory: int, name: str) -> bool:
 def _acquire_shared_lock(descriptor: int) -> bool:
     """Take the shared lock that marks a placeholder as in use. Return False if locks are unsupported or it is held."""
     try:
+        if IS_MACOS:  # Its OFD locks would conflict with ``flock``.
+            return _acquire_flock(descriptor, fcntl.LOCK_SH)
         _lock(descriptor, fcntl.F_RDLCK)
     except OSError:
         return False
     if _acquire_flock(descriptor, fcntl.LOCK_SH):  # Wait for any concurrent removal to finish.
         fcntl.flock(descriptor, fcntl.LOCK_UN)
     return True
+
+
+def _lock_for_removal(descriptor: int) -> bool:
+    """Release the shared lock, and return whether this process may remove the placeholder. Raises ``OSError``."""
+    if IS_MACOS:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    _lock(descriptor, fcntl.F_UNLCK)
+    return not _is_in_use(descriptor) and _acquire_flock(descriptor, fcntl.LOCK_EX) and not _is_in_use(descriptor)
 
 
 def _lock(descriptor: int, kind: int) -> None:

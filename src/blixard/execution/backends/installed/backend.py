@@ -41,6 +41,7 @@ from blixard.execution.backends.outcomes import lost_outcome, not_started_outcom
 from blixard.execution.backends.requests import encode_python_task
 from blixard.execution.backends.zygote.messages import Launch
 from blixard.launch import module_command
+from blixard.system.processes import IS_FORK_SAFE
 
 ENTRY = "blixard.sdk.installed.program"
 """Part of the SDK, which is above this package."""
@@ -92,7 +93,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
         self._main, self._workflows = _Pool(options.concurrency, max_jobs), _Pool(1, 1)
         self._after_loss = [_Pool(n, max_jobs) if n < options.concurrency else self._main for n in LIMITS_AFTER_LOSS]
         self._pools = [self._workflows, *(pool for pool in self._after_loss if pool is not self._main), self._main]
-        self._templates = Templates(max_jobs, is_enabled=forks)
+        self._templates = Templates(max_jobs, is_enabled=forks and IS_FORK_SAFE)
         self._plans: dict[int, tuple[JobSpec, bytes, CallDurationTracker]] = {}
         self._starting: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from blixard.execution.backends.executor.calls import CallOutcome, outcome_from_exception
 from blixard.execution.backends.installed.job import AppJob
 from blixard.job.interruptions import JobInterrupted
+from blixard.system.processes import SPARE_SIGNAL
 
-INTERRUPT = signal.SIGRTMIN + 7
+INTERRUPT = SPARE_SIGNAL
 """Not SIGTERM, which the app's own handler would take for a shutdown."""
 RESEND_SECONDS = 0.05
 

@@ -38,7 +38,6 @@ from blixard.execution.backends.packets import (
     InvalidPacket,
     PacketReader,
     create_memfd,
-    create_socket_pair,
     receive_after_reset,
     send_packet,
 )
@@ -48,6 +47,7 @@ from blixard.execution.backends.requests import build_executor_call
 from blixard.execution.backends.task_backend import TaskRunner
 from blixard.execution.backends.zygote.messages import KILL, Exited, Launch, SpawnFailed, decode_control
 from blixard.launch import module_command
+from blixard.system.packet_socket import create_socket_pair
 
 START_SECONDS = 600.0
 UNWIND_SECONDS = 1.0

@@ -21,6 +21,7 @@ import msgspec
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.processors import CpuLimit
 from blixard.execution.backends.sandbox.identity import read_number, write_file
+from blixard.system.processes import count_cpus
 
 UNLIMITED_V1 = 1 << 60
 ENABLE_SECONDS = 2.0
@@ -211,7 +212,7 @@ def find_hierarchies(proc: Path = Path("/proc/self")) -> tuple[Hierarchy, ...]:
 @functools.cache
 def find_capacity(proc: Path = Path("/proc/self")) -> tuple[float, int]:
     """Return the CPUs and bytes of memory that the host, the affinity mask and all enclosing cgroups allow."""
-    cpus, memory = float(len(os.sched_getaffinity(0))), os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    cpus, memory = float(count_cpus()), os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     with contextlib.suppress(FileNotFoundError):  # a kernel without cgroups
         for _, mount, own in _iter_own_cgroups(proc):
             # Without a cgroup namespace, a container's own cgroup is the mount itself, and ``own`` does not exist.

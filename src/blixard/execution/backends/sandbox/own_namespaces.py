@@ -15,6 +15,7 @@ from blixard.execution.backends.sandbox.identity import LOWEST_DESCRIPTOR, chang
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
 from blixard.execution.backends.sandbox.process_ids import choose_next_pid
 from blixard.execution.backends.sandbox.seccomp import host_architecture
+from blixard.system.descriptors import O_PATH
 
 _KINDS = {
     "mnt": kernel.CLONE_NEWNS,
@@ -25,7 +26,7 @@ _KINDS = {
 }
 _OWN_NAMESPACES = kernel.CLONE_NEWNS | kernel.CLONE_NEWIPC | kernel.CLONE_NEWUTS
 _MFD_EXEC = 0x10  # linux/memfd.h
-_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_DIRECTORY = O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 def find_needed_namespaces() -> int | None:

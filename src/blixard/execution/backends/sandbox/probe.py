@@ -64,7 +64,7 @@ _decode_obstacle: Callable[[bytes], str | None] = msgspec.json.Decoder(str | Non
 def probe() -> str | None:
     """Return why sandboxes do not work here and how to fix it, or None if they work. The first call blocks briefly."""
     if sys.platform != "linux":
-        return "sandboxes require Linux namespaces"
+        return "sandboxes require Linux; use a worker on Linux (see docs/how-to/containers.md)"
     command = module_command("blixard.execution.backends.sandbox.probe")
     for tries in itertools.count(1):
         try:

@@ -53,6 +53,7 @@ from blixard.execution.backends.wasm.preparation import (
     work_preopens,
 )
 from blixard.execution.backends.zygote.messages import Exited, SpawnFailed
+from blixard.system.descriptors import O_NOATIME
 
 MAX_RUNS_PER_EXECUTOR = 5_000
 """Number of runs after which an executor is replaced, to bound memory leaks in the runtime."""
@@ -62,7 +63,7 @@ STREAM_AFTER_SECONDS = 0.005
 """Delay after which a run's output is streamed. A shorter run sends its output with the report."""
 MAX_SETUP_SECONDS = 60.0
 """Timeout for creating a sandbox. The job's own timeout starts afterwards."""
-_NOATIME_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NOATIME | os.O_CLOEXEC
+_NOATIME_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | O_NOATIME | os.O_CLOEXEC
 _TIMESTAMP_GRANULARITY_NS = 3_000_000_000
 """Longer than the timestamp granularity of any file system."""
 

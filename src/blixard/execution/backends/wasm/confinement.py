@@ -25,6 +25,7 @@ from blixard.execution.backends.sandbox.probe import (
     try_plan,
 )
 from blixard.launch import module_command
+from blixard.platforms import IS_MACOS
 
 MAX_COMPILED_BYTES = 1024 * MIB
 """Size limit for the files that the compiler writes."""
@@ -64,6 +65,9 @@ def probe(cache_dir: Path | None = None) -> BackendInfo:
 
     A success is cached in the directory ``cache_dir``; see ``known_host``.
     """
+    if IS_MACOS:
+        reasons = dict.fromkeys((Isolation.MINIMAL, Isolation.STANDARD), "Wasm jobs require Linux; use a Linux worker")
+        return BackendInfo(name="wasm", runtimes=frozenset(), isolations=frozenset(), missing=reasons)
     fault = None
     if not known_host.is_known_to_work(cache_dir, "wasm"):
         fault = _try_sandbox()

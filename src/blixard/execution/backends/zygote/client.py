@@ -5,25 +5,29 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import socket
 import subprocess
+from collections import deque
 from collections.abc import Callable, Mapping
 
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends.contract import BackendSettings
-from blixard.execution.backends.packets import send_packet
+from blixard.execution.backends.packets import close_all, send_packet
 from blixard.execution.backends.shortage import ResourceShortage
 from blixard.execution.backends.zygote.early import Process, StartedZygote, launch_zygote
 from blixard.execution.backends.zygote.messages import (
     LOCK,
     LOCK_FOR_SANDBOXES,
     READY,
+    RECEIVED,
     Launch,
     Outside,
     Role,
     SpawnRequest,
     encode,
 )
+from blixard.system.packet_socket import LOSES_SOCKETS_IN_TRANSIT
 
 SLOW_START_SECONDS = 60.0
 """Delay before a warning. A zygote usually starts in a tenth of a second, but can take minutes on a busy host."""
@@ -32,6 +36,7 @@ START_SECONDS = 600.0
 STOP_SECONDS = 10.0
 TRIES = 3
 """Tries to start a zygote before the host counts as unsupported, because a single one may just have been killed."""
+START_FAILED = "the fork server for jobs could not start"
 logger = logging.getLogger(__name__)
 
 
@@ -55,6 +60,8 @@ class ZygoteClient:
         self._process: Process | None = None
         self._control: socket.socket | None = None
         self._ready: asyncio.Future[None] | None = None
+        self._in_transit: deque[int] = deque()
+        """Duplicates of the control sockets that the zygote has not received yet."""
 
     @property
     def pid(self) -> int | None:
@@ -92,7 +99,13 @@ class ZygoteClient:
                 launch.cgroups, launch.libraries, launch.shared_root, launch.network, launch.awaits_libraries
             )
         request = SpawnRequest(tuple(descriptors), outside, bool(launch.placeholders))
-        send_packet(self._control, encode(request), tuple(descriptors.values()))
+        kept = [os.dup(descriptors[Role.CONTROL])] if LOSES_SOCKETS_IN_TRANSIT else []
+        try:
+            send_packet(self._control, encode(request), tuple(descriptors.values()))
+        except OSError:
+            close_all(kept)
+            raise
+        self._in_transit += kept
 
     async def stop(self) -> None:
         """Stop the zygote and all processes forked from it, and wait for them to exit."""
@@ -115,13 +128,15 @@ class ZygoteClient:
                 message = b""
             if message == READY:
                 self._resolve(None)
+            elif message == RECEIVED:
+                os.close(self._in_transit.popleft())
             elif not message:
                 self._on_lost()
 
     def _on_lost(self) -> None:
         was_ready = self._ready is not None and self._ready.done()
         self._close()
-        self._resolve(NotSupportedHere("the fork server for jobs could not start", hint="run `blixard doctor`"))
+        self._resolve(NotSupportedHere(START_FAILED, hint="see the worker's standard error, or run `blixard doctor`"))
         if was_ready:
             self._on_end(self)
 
@@ -134,6 +149,8 @@ class ZygoteClient:
             self._ready.set_exception(error)
 
     def _close(self) -> None:
+        while self._in_transit:
+            os.close(self._in_transit.pop())
         if self._control is not None:
             asyncio.get_running_loop().remove_reader(self._control)
             self._control.close()

@@ -19,8 +19,9 @@ from typing import NoReturn, Protocol
 import msgspec
 
 from blixard.execution.backends import linux
-from blixard.execution.backends.packets import create_socket_pair
 from blixard.launch import module_command
+from blixard.system.packet_socket import create_socket_pair
+from blixard.system.processes import IS_FORK_SAFE
 
 _INHERITED_VARIABLES = ("LD_LIBRARY_PATH",)
 """The only environment variables that a zygote inherits from the worker. Some interpreters need them to start."""
@@ -72,7 +73,7 @@ def discard_prestarted_zygote() -> None:
 
 def launch_zygote(preloaded: Sequence[str] = (), *, only_commands: bool = False) -> StartedZygote:
     """Start a zygote in a new interpreter, with the extra ``preloaded`` modules. Raises ``OSError``."""
-    entry = "launch_commands" if only_commands else "launch"
+    entry = "launch_commands" if only_commands or not IS_FORK_SAFE else "launch"
     # -I ignores PYTHONPATH and similar variables.
     command = module_command(f"blixard.execution.backends.zygote.{entry}", "-I", "-X", "utf8")
     control, child_end = create_socket_pair()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends.contract import BackendSettings
 from blixard.execution.backends.shortage import ResourceShortage
-from blixard.execution.backends.zygote.client import ZygoteClient, start_zygote
+from blixard.execution.backends.zygote.client import START_FAILED, ZygoteClient, start_zygote
 from blixard.execution.backends.zygote.early import take_prestarted_zygote
 from blixard.execution.backends.zygote.messages import Launch
 
@@ -97,7 +97,7 @@ class ZygoteManager:
         try:
             zygote = await start_zygote(self._new_zygote, self._shortage)
         except (NotSupportedHere, OSError) as error:  # includes TimeoutError
-            self._on_failure(f"the fork server for jobs could not start: {error}")
+            self._on_failure(error.message if isinstance(error, NotSupportedHere) else f"{START_FAILED}: {error}")
             raise
         if zygote.is_for_commands:
             self._for_commands = zygote

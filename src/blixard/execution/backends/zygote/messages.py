@@ -234,6 +234,8 @@ LOCK, LOCK_FOR_SANDBOXES = b"lock", b"sandboxes"
 
 ``LOCK_FOR_SANDBOXES`` is sent if all jobs run in sandboxes.
 """
+RECEIVED = b"received"
+"""The zygote has the descriptors of the oldest request. Sent only if ``LOSES_SOCKETS_IN_TRANSIT``."""
 READY = b"ready"
 """Zygote to worker, sent once: ready for requests."""
 

@@ -22,7 +22,8 @@ from typing import NoReturn
 import blixard
 from blixard.execution.backends.fork_safety import is_known_fork_safe
 from blixard.execution.backends.installed_files import ModuleWatcher, SitePackagesSnapshot
-from blixard.execution.backends.packets import PacketReader, create_socket_pair, receive_after_reset, send_packet
+from blixard.execution.backends.leftover_processes import has_exited
+from blixard.execution.backends.packets import PacketReader, receive_after_reset, send_packet
 from blixard.execution.backends.processors import start_session
 from blixard.execution.backends.sandbox import kernel
 from blixard.execution.backends.sandbox.identity import OwnerMaps, create_owner_maps, gain_capabilities
@@ -38,6 +39,7 @@ from blixard.execution.backends.zygote.messages import (
     LOADED,
     LOCK_FOR_SANDBOXES,
     READY,
+    RECEIVED,
     Outside,
     Role,
     SpawnFailed,
@@ -46,7 +48,11 @@ from blixard.execution.backends.zygote.messages import (
     encode,
 )
 from blixard.execution.backends.zygote.sandboxes import supervise_sandboxes
-from blixard.execution.backends.zygote.supervisor import Supervisor
+from blixard.execution.backends.zygote.session_supervisor import create_supervisor
+from blixard.platforms import IS_MACOS
+from blixard.system.descriptors import open_nonblocking_pipe
+from blixard.system.packet_socket import LOSES_SOCKETS_IN_TRANSIT, adopt_socket, create_socket_pair
+from blixard.system.processes import list_children
 
 PRELOADED = (
     "asyncio",
@@ -156,6 +162,9 @@ class Zygote:
 
     def wait_for_cleanup(self) -> None:
         """Wait for supervisors to remove their files from users' directories after they notice the backend's exit."""
+        if IS_MACOS:
+            self._stop_supervisors()
+            return
         poller = select.poll()
         waiting = set()
         for sock in self._cleaning:
@@ -168,11 +177,21 @@ class Zygote:
                 poller.unregister(descriptor)
                 waiting.discard(descriptor)
 
+    def _stop_supervisors(self) -> None:
+        """Let each supervisor kill its own job, because this process could not adopt the orphans."""
+        for pid in self._supervisors:
+            os.kill(pid, signal.SIGTERM)
+        for pid in self._supervisors:
+            has_exited(pid, CLEANUP_SECONDS)
+
     def _handle_request(self) -> bool:
         received = self._reader.receive()
         if received is None:
             return False
         data, descriptors = received
+        if LOSES_SOCKETS_IN_TRANSIT:
+            with contextlib.suppress(ConnectionError):  # The worker has exited, which the next read reports.
+                self._control.send(RECEIVED)
         try:
             request = decode_request(data)
             if not self._forward(request.outside, bytes(data), tuple(descriptors), cleans_up=request.has_placeholders):
@@ -296,7 +315,7 @@ class Zygote:
                     # The sandboxes die with this process. Do not scan /proc for them, since it may show another
                     # namespace's PIDs.
                     os._exit(1)
-            Supervisor(descriptors, self._maps).run(zygote)
+            create_supervisor(descriptors, self._maps).run(zygote)
         if request.outside is not None:
             self._cgroups[sock] = request.outside.cgroups
         if request.has_placeholders:
@@ -319,7 +338,7 @@ class Zygote:
         return pid, sock
 
     def _send_failure(self, control: int, reason: str) -> None:
-        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(control)) as sock:
+        with contextlib.suppress(OSError), adopt_socket(os.dup(control)) as sock:
             sock.send(encode(SpawnFailed("ForkFailed", reason)))
 
     def _reap(self) -> None:
@@ -330,8 +349,6 @@ class Zygote:
         self._kill_orphans()
 
     def _kill_orphans(self) -> None:
-        from blixard.execution.backends.zygote.kernel import list_children
-
         for pid in list_children(os.getpid()):
             if pid not in self._supervisors:
                 with contextlib.suppress(ProcessLookupError):
@@ -371,7 +388,7 @@ def _reset_inherited_signals() -> None:
 
 def _catch_signals() -> int:
     _reset_inherited_signals()
-    reading, writing = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    reading, writing = open_nonblocking_pipe()
     signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
     for number in (signal.SIGCHLD, signal.SIGTERM):
         signal.signal(number, lambda *_: None)
@@ -386,7 +403,7 @@ def _declare_dummy_job() -> None:
 
 def read_arguments() -> tuple[socket.socket, int]:
     """Return the control socket and the worker's PID from the command line."""
-    sock = socket.socket(fileno=int(sys.argv[1]))
+    sock = adopt_socket(int(sys.argv[1]))
     os.set_inheritable(sock.fileno(), False)
     return sock, int(sys.argv[2])
 
@@ -429,6 +446,7 @@ def _init_process(worker: int) -> None:
 def _serve(sock: socket.socket) -> NoReturn:
     """Serve requests until the backend closes its end of the socket."""
     assert threading.active_count() == 1, "a zygote with threads cannot fork safely"
+    code = 0
     try:
         # The message carries the session lock, which supervisors hold but jobs' programs do not inherit.
         if (received := PacketReader(sock).receive()) is not None:
@@ -438,6 +456,11 @@ def _serve(sock: socket.socket) -> NoReturn:
             sock.send(READY)
             zygote.serve()
             zygote.wait_for_cleanup()
+    except ConnectionError:  # The worker has exited.
+        pass
+    except Exception:  # noqa: BLE001 -- ``os._exit`` would hide it
+        code = 1
+        sys.excepthook(*sys.exc_info())
     finally:
         kill_descendants()
-        os._exit(0)
+        os._exit(code)

@@ -18,7 +18,6 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
-from blixard.execution.backends.packets import create_socket_pair
 from blixard.execution.backends.sandbox import kernel, namespaces
 from blixard.execution.backends.sandbox.plan import TEMPORARY, WORK, decode_plan
 from blixard.execution.backends.zygote.messages import IMAGE_ENTRY, PYTHON_ENTRY, Launch, decode_launch
@@ -30,6 +29,7 @@ from blixard.execution.backends.zygote.supervisor import (
     exit_with_error,
     start_job,
 )
+from blixard.system.packet_socket import create_socket_pair
 
 _NUMBER = struct.Struct("i")
 """A request is a PID to reap or, negated, the number of file descriptors for a fork. A negative reply is an errno."""

@@ -15,7 +15,6 @@ from blixard.execution.backends.files.output_files import find_stray_files
 from blixard.execution.backends.leftover_processes import FINISH_SECONDS, format_killed_processes
 from blixard.execution.backends.packets import InvalidPacket, PacketReader, close_all, send_packet
 from blixard.execution.backends.sandbox.plan import WORK, ImagePython
-from blixard.execution.backends.zygote.kernel import count_unread
 from blixard.execution.backends.zygote.messages import PYTHON_ENTRY, Launch, encode
 from blixard.execution.vm.guest.channels import ChannelAgent, ChannelInput, ChannelOutput
 from blixard.execution.vm.guest.files import ChangedFiles, FileExtractor, stream_output
@@ -32,6 +31,7 @@ from blixard.execution.vm.guest.protocol import (
 )
 from blixard.execution.vm.guest.runner import DAEMON_ENTRY, Bind
 from blixard.execution.vm.guest.sandbox import GuestSandbox, open_report_pipe
+from blixard.system.descriptors import count_unread
 
 MAX_UNSENT = 256
 """Maximum number of packets buffered for a job that is not reading them."""

@@ -13,8 +13,10 @@ from typing import cast
 
 from blixard.execution.backends import linux
 from blixard.greenlets import unpatched, uses_gevent
+from blixard.platforms import IS_MACOS
 
 TAIL_BYTES = 8192
+EXIT_POLL_SECONDS = 0.05
 UNKNOWN_EXIT_CODE = 255
 """What asyncio also reports for a child that something else has reaped."""
 
@@ -142,8 +144,19 @@ class PreforkedWorker(ChildProcess):
         """Attach the worker to the running event loop."""
         loop = asyncio.get_running_loop()
         self._transport, _ = await loop.connect_read_pipe(lambda: self.stderr_tail, os.fdopen(self._stderr, "rb"))
-        self._watch = linux.pidfd_open(self.pid)
-        loop.add_reader(self._watch, self._reap)
+        if IS_MACOS:
+            self._poll()
+        else:
+            self._watch = linux.pidfd_open(self.pid)
+            loop.add_reader(self._watch, self._reap)
+
+    def _poll(self) -> None:
+        from blixard.system.processes import poll_for_exit  # Imported lazily: Linux does not need it.
+
+        if poll_for_exit(self.pid, 0):
+            self._handle_exit()
+        else:
+            asyncio.get_running_loop().call_later(EXIT_POLL_SECONDS, self._poll)
 
     def _reap(self) -> None:
         asyncio.get_running_loop().remove_reader(self._watch)

@@ -13,7 +13,7 @@ import resource
 import signal
 from collections.abc import Set as AbstractSet
 
-from blixard.execution.backends.zygote.kernel import list_children
+from blixard.system.processes import list_children
 
 _RLIMIT_LOCKS = 10  # asm-generic/resource.h
 

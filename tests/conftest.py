@@ -11,6 +11,7 @@ import os
 import shutil
 import signal
 import ssl
+import sys
 import tempfile
 from collections import Counter
 from collections.abc import Generator, Iterator
@@ -46,6 +47,10 @@ for number, default in (
 
 # Sandboxes exit with their last client, so that no test leaves processes to the next. Tests of lingering override this.
 os.environ["BLIXARD_SANDBOX__LINGER"] = "0"
+
+# Tests bind Unix sockets in their temporary directories, for which the default of macOS is too long.
+if sys.platform == "darwin":
+    tempfile.tempdir = os.path.realpath("/tmp")
 
 # The S3 client refuses to start without certificates, even for plain HTTP, and a minimal host has none.
 if ssl.get_default_verify_paths().cafile is None and not any(Path("/etc/ssl/certs").glob("*")):

@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -77,7 +78,8 @@ class ProcessTree:
     def __init__(self) -> None:
         self.started: list[subprocess.Popen[bytes]] = []
         self._before = {process.pid for process in psutil.Process().children(recursive=True)}
-        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
+        if sys.platform == "linux":
+            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
     def start(self, command: Command, **options) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, **options)
@@ -101,7 +103,8 @@ class ProcessTree:
         for process in self.started:
             process.wait(PATIENCE)
         until(lambda: not self.alive(), "all processes have exited")
-        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 0)
+        if sys.platform == "linux":
+            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 0)
 
 
 class Daemon:

@@ -23,7 +23,7 @@ from blixard.core.services.cluster import MIN_FREE_BYTES
 from blixard.domain.requirements import WITHOUT_SANDBOX, Isolation, JobRequirements, WorkerType, check_policy
 from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.errors import BlixardError, ConfigError, NotSupportedHere, StoreUnavailable
-from blixard.platforms import IS_LINUX, IS_MACOS, USE_A_SERVER
+from blixard.platforms import IS_LINUX, IS_MACOS, USE_LINUX
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import E2bUse, TokenView
 
@@ -415,7 +415,7 @@ def _check_server(invocation: Invocation) -> Iterator[CheckResult]:
     settings = invocation.config.settings
     if not settings.server.url and not (IS_LINUX or IS_MACOS):
         found = "not configured, and jobs run only on Linux and macOS"
-        yield CheckResult(check="server", status=Status.MISSING, found=found, fix=USE_A_SERVER, essential=True)
+        yield CheckResult(check="server", status=Status.MISSING, found=found, fix=USE_LINUX, essential=True)
         return
     if not settings.server.url and not is_served(settings.storage.data_dir):
         yield CheckResult(

@@ -32,6 +32,7 @@ CLONE_NEWUSER = 0x10000000
 RECURSIVE_BIND = 0x5000
 RECURSIVE_PRIVATE = 0x44000
 DEFAULT_OPEN_FILES = 256
+TMPDIR = PRIVATE / "zyxvpxvq6csfxvn_n0000000000000_T"  # As on a Mac, it is long, and behind a symbolic link.
 libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -163,6 +164,8 @@ def main(command):
         for index, python in enumerate(interpreters):
             convert_interpreter(python, PRIVATE / f"encodings{index}")
         os.umask(umask)
+        TMPDIR.symlink_to(os.environ.get("TMPDIR", "/tmp"))
+        os.environ["TMPDIR"] = f"{TMPDIR}/"
         resource.setrlimit(resource.RLIMIT_NOFILE, (DEFAULT_OPEN_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
         deny_linux_calls()
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, which the command would inherit.

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from blixard.core.storage.sealing import KEY_FILE
 from blixard.errors import StoreUnavailable
+from blixard.platforms import IS_MACOS
 
 _SHARD = "[0-9a-f][0-9a-f]"
 _WRITTEN = (
@@ -47,8 +48,9 @@ def _list_entries(data_dir: Path, read: tuple[str, ...]) -> Iterator[tuple[Path,
 
 def _no_access_error(data_dir: Path, path: Path, owner: int, action: str) -> StoreUnavailable:
     user = os.geteuid()
-    # Without --from, chown would also take the files of sandboxes from their user IDs.
-    hint = f"as root, run `chown -R --from={owner} {user}:{os.getegid()} {shlex.quote(str(data_dir.resolve()))}`"
+    # Without --from, chown would also take the files of sandboxes from their user IDs. macOS has neither.
+    options = "-R" if IS_MACOS else f"-R --from={owner}"
+    hint = f"as root, run `chown {options} {user}:{os.getegid()} {shlex.quote(str(data_dir.resolve()))}`"
     if owner == user:
         hint = f"run `chmod u+rwX {shlex.quote(str(path))}`"
     if path == data_dir:

@@ -53,9 +53,9 @@ _JOB_AUTH_HINT = (
     f"{_AUTH_HINT}. To give it to a job or sandbox, store it with `blixard secret set JOB_TOKEN`, "
     "add `--secret JOB_TOKEN`, and have the job send `Authorization: Bearer $JOB_TOKEN`"
 )
-_CREATE_TOKEN = "run `blixard token create NAME --scope admin`"
-_MACOS_TCP_HINT = f"{_CREATE_TOKEN} as the server's user, then set BLIXARD_TOKEN or send `Authorization: Bearer TOKEN`"
-_MACOS_SOCKET_HINT = f"stop the server, {_CREATE_TOKEN}, and set BLIXARD_TOKEN for the server and its clients"
+_HOW_TO_CREATE = "run `blixard token create NAME --scope admin`"
+_MACOS_TCP_HINT = f"{_HOW_TO_CREATE} as the server's user, then set BLIXARD_TOKEN or send `Authorization: Bearer TOKEN`"
+_MACOS_SOCKET_HINT = f"stop the server, {_HOW_TO_CREATE}, and set BLIXARD_TOKEN for the server and its clients"
 _UNKNOWN_USER = "the local user who sent the request cannot be identified"
 _PEER_REASONS = {
     PeerKind.SANDBOX: "the request came from a sandbox or virtual machine",

@@ -72,14 +72,20 @@ def started(command: Command, **options) -> Iterator[tuple[subprocess.Popen[str]
             stop(process, signal.SIGKILL)
 
 
+def _set_subreaper(value: int) -> None:
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, value)
+
+
 class ProcessTree:
     """All processes that this one starts until ``close``. It adopts their orphans, so that none goes unnoticed."""
 
     def __init__(self) -> None:
         self.started: list[subprocess.Popen[bytes]] = []
+        self._seen: list[psutil.Process] = []
         self._before = {process.pid for process in psutil.Process().children(recursive=True)}
         if sys.platform == "linux":
-            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
+            _set_subreaper(1)
 
     def start(self, command: Command, **options) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, **options)
@@ -89,6 +95,8 @@ class ProcessTree:
     def alive(self) -> list[psutil.Process]:
         """Return the living processes, and reap the dead orphans."""
         found = [p for p in psutil.Process().children(recursive=True) if p.pid not in self._before]
+        if sys.platform == "darwin":  # It adopts no orphans, so remember the processes that were once descendants.
+            self._seen = found = list({*found, *filter(is_alive, self._seen)})
         known = {process.pid for process in self.started}
         for process in found:
             if process.pid not in known and not is_alive(process):
@@ -104,7 +112,7 @@ class ProcessTree:
             process.wait(PATIENCE)
         until(lambda: not self.alive(), "all processes have exited")
         if sys.platform == "linux":
-            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 0)
+            _set_subreaper(0)
 
 
 class Daemon:

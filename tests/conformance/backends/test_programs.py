@@ -235,7 +235,7 @@ async def test_stdin_comes_while_the_program_runs(rig: Rig) -> None:
     reading, writing = os.pipe()
     try:
         execution = rig.program("import sys\nfor line in sys.stdin: print('read', line.strip(), flush=True)")
-        running = rig.begin(msgspec.structs.replace(execution, stdin=Path(f"/proc/self/fd/{reading}")))
+        running = rig.begin(msgspec.structs.replace(execution, stdin=Path(f"/dev/fd/{reading}")))
         for word in ("one", "two"):
             os.write(writing, f"{word}\n".encode())
             await running.observer.wait_for_output(f"read {word}")

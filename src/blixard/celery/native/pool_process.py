@@ -19,6 +19,7 @@ from blixard.celery.history import History, Waiting
 from blixard.celery.native import descendants
 from blixard.celery.native.registry import WORKERS
 from blixard.celery.sending import REPEATS_SINCE
+from blixard.platforms import IS_MACOS
 
 HISTORY_PROPERTY = "blixard_history"
 """A property of a repeated task's request. Unlike a header, it does not spread to the task's retries."""
@@ -46,6 +47,9 @@ class LogPipe:
         self._sockets = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._sockets[0].setblocking(False)
         self._sockets[1].settimeout(SEND_SECONDS)
+        if IS_MACOS:  # By default, it refuses a datagram above 2 KiB, and queues only 4 KiB.
+            self._sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 * MAX_RECORD_BYTES)
+            self._sockets[1].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MAX_RECORD_BYTES)
 
     def listen(self) -> None:
         self._loop = asyncio.get_running_loop()

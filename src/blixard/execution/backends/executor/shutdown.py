@@ -88,6 +88,8 @@ def run_exit_handlers() -> None:
 
 def _find_adopted_children(adopter: int) -> list[int]:
     """Return the adopter's children that belong to this job. In a VM, those of other jobs are in other cgroups."""
+    if sys.platform == "darwin":  # Nothing adopts them, and ``_list_children`` includes them.
+        return []
     others = [pid for pid in list_children(adopter) if pid != os.getpid()]
     return [pid for pid in others if _read_cgroup(pid) == _read_cgroup(os.getpid())]
 

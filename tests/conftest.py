@@ -31,6 +31,7 @@ pytest_plugins = [
     "tests.longest_first",
     "tests.network_relay",
     "tests.migrated_store",
+    "tests.linux_only",
     "tests.without_sandboxes",
 ]
 

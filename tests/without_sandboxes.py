@@ -9,19 +9,20 @@ from collections import Counter
 
 import pytest
 
-from blixard.platforms import IS_LINUX
-
-if IS_LINUX:
-    from blixard.execution.backends.sandbox.probe import probe
+from blixard.execution.backends.sandbox.probe import probe
 
 REASON = "needs a sandbox"
-ENVIRONMENT_ERRORS = ("Operation not permitted", "Permission denied", "Function not implemented", "No space left")
+ENVIRONMENT_ERRORS = (
+    "Operation not permitted",
+    "Permission denied",
+    "Function not implemented",
+    "No space left",
+    "require Linux",
+)
 
 
 def find_obstacle():
     """Return why the host denies sandboxes. Any other failure of the probe is a bug, which must fail the tests."""
-    if not IS_LINUX:
-        return "sandboxes require Linux"
     return probe() if any(text in (probe() or "") for text in ENVIRONMENT_ERRORS) else None
 
 

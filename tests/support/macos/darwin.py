@@ -14,6 +14,8 @@ SOCKET_BUFFER_BYTES = 8192
 SUN_PATH_BYTES = 104
 F_GETPATH = 50
 F_FULLFSYNC = 51
+F_OFD_SETLK = 90
+LOCK_TYPES = {"F_RDLCK": 1, "F_UNLCK": 2, "F_WRLCK": 3}
 FIONREAD = 0x4004667F
 SOL_LOCAL = 0
 LOCAL_PEERCRED = 1
@@ -83,6 +85,35 @@ def error(number):
     return OSError(number, posix.strerror(number))
 
 
+@c_function
+def sysctlbyname(name, value, size, _new_value, _new_size):
+    import ctypes
+    from pathlib import Path
+
+    boot = Path(PROC, "sys/kernel/random/boot_id").read_bytes().strip().upper() + b"\0"
+    if ctypes.string_at(name) != b"kern.bootsessionuuid" or ctypes.c_size_t.from_address(size).value < len(boot):
+        return -1
+    ctypes.memmove(value, boot, len(boot))
+    return 0
+
+
+def statfs(path, result):
+    """Report APFS, except in a directory with the name of a network share."""
+    import ctypes
+    import struct
+
+    name = ctypes.string_at(path)
+    if not posix.access(name, posix.F_OK):
+        return -1
+    kind = b"smbfs" if b"/Volumes/share" in name else b"apfs"
+    status = struct.pack("Ii5Q2i4I16s1024s1024s8I", *[0] * 13, kind, b"/", b"/dev/disk1", *[0] * 8)
+    ctypes.memmove(result, status, len(status))
+    return 0
+
+
+c_functions["statfs$INODE64" if posix.uname().machine == "x86_64" else "statfs"] = statfs
+
+
 @adapts("sysconfig")
 def adapt_sysconfig(sysconfig):
     get_config_vars = sysconfig.get_config_vars
@@ -127,12 +158,21 @@ def adapt_fcntl(module):
     linux_fcntl = module.fcntl
     linux_ioctl = module.ioctl
     linux_fionread = 0x541B
+    linux_ofd_setlk = 37
+    linux_lock_types = {number: getattr(module, name) for name, number in LOCK_TYPES.items()}
     shared_commands = {module.F_DUPFD, module.F_DUPFD_CLOEXEC, *range(module.F_GETFD, module.F_SETFL + 1)}
 
     def fcntl(descriptor, command, argument=0):
         if command == F_FULLFSYNC:
             posix.fsync(descriptor)
             return 0
+        if command == F_OFD_SETLK:
+            import struct
+
+            start, length, process, kind, whence = struct.unpack("qqihh", argument)
+            lock = struct.pack("hhqqi4x", linux_lock_types[kind], whence, start, length, process)
+            linux_fcntl(descriptor, linux_ofd_setlk, lock)
+            return argument
         if command == F_GETPATH:
             return posix.readlink(f"{PROC}/self/fd/{descriptor}".encode()).ljust(len(argument), b"\0")
         if command not in shared_commands:
@@ -144,7 +184,9 @@ def adapt_fcntl(module):
             raise error(errno.ENOTTY)
         return linux_ioctl(descriptor, linux_fionread if request == FIONREAD else request, *arguments)
 
-    vars(module).update(fcntl=fcntl, ioctl=ioctl, F_FULLFSYNC=F_FULLFSYNC, F_GETPATH=F_GETPATH)
+    vars(module).update(
+        LOCK_TYPES, F_OFD_SETLK=F_OFD_SETLK, fcntl=fcntl, ioctl=ioctl, F_FULLFSYNC=F_FULLFSYNC, F_GETPATH=F_GETPATH
+    )
 
 
 @adapts("socket")

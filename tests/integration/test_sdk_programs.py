@@ -388,6 +388,7 @@ def test_a_job_has_no_queue_of_its_own(place: Place) -> None:
     )
     said = place.run("python", "nested.py")
     assert "whose home directory is deleted when it finishes" in said
+    assert "to submit child jobs, add --workflow" in said
     assert "with `python`, not with `blixard run`" in said
 
 

@@ -6,6 +6,7 @@ import errno
 import itertools
 import os
 import re
+import shlex
 import sys
 from collections.abc import Sequence
 
@@ -160,18 +161,38 @@ def _usage_hint(error: BaseException, path: str, argv: Sequence[str]) -> str:
     if option == "--env-file" and _has_option(error, "--env"):
         return _ENV_FILE
     if option and path.rpartition(" ")[2] in {"run", "submit"}:
-        before = itertools.takewhile(lambda arg: not arg.startswith(option), argv)
-        if option in _FOREIGN_OPTION_HINTS and not any(re.search(r"\.(?:py|wasm)\b", arg) for arg in before):
-            return f"{_FOREIGN_OPTION_HINTS[option]}; `{path} --help-all` lists all options"
-        return (
-            f"put arguments for the program after `--`: {path} hello.py -- {option}; see `{path} --help-all` for "
-            "Blixard's options"
-        )
+        return _job_option_hint(error, option, path, argv)
     if path.endswith(" map") and getattr(getattr(error, "param", None), "name", None) == "list_name":
         return f"pass a file with one input per line, or - for stdin; see `{path} --help` for examples"
     if path.endswith((" exec", " shell")) and (option or "extra argument" in str(error)):
-        return f"put the command after `--`: {path} NAME -- ls -l; see `{path} --help` for Blixard's options"
+        separator_hint = f"put the command after `--`: {path} NAME -- ls -l; see `{path} --help` for Blixard's options"
+        return _spelling_hint(error, option or "") or separator_hint
     return f"run `{path} --help` for usage"
+
+
+def _job_option_hint(error: BaseException, option: str, path: str, argv: Sequence[str]) -> str:
+    """Return the hint for an unknown option of `run` or `submit`, which may be meant for the job's program."""
+    before = itertools.takewhile(lambda arg: not arg.startswith(option), argv)
+    files = [arg for arg in before if re.search(r"\.(?:py|wasm)\b", arg)]
+    listing = f"`{path} --help-all` lists all options"
+    if option in _FOREIGN_OPTION_HINTS and not files:
+        return f"{_FOREIGN_OPTION_HINTS[option]}; {listing}"
+    if spelling := _spelling_hint(error, option):
+        return spelling
+    if not files:
+        return f"{listing}; put a command, or the arguments of a script, after `--`"
+    return f"put arguments for the program after `--`: {path} {shlex.join([files[-1], '--', option])}; {listing}"
+
+
+def _spelling_hint(error: BaseException, option: str) -> str | None:
+    """Suggest options with a similar name. Click's suggestions are looser, because it also compares the dashes."""
+    from difflib import get_close_matches
+
+    options = {name.lstrip("-"): name for name in getattr(error, "possibilities", None) or ()}
+    similar = sorted(options[name] for name in get_close_matches(option.lstrip("-"), options, cutoff=0.65))
+    if not similar:
+        return None
+    return f"did you mean {' or '.join(similar)}? If {option} is for the program, put it after `--`"
 
 
 def _has_option(error: BaseException, option: str) -> bool:

@@ -128,13 +128,12 @@ def _check_outside_job(settings: Settings, *, is_default: bool) -> None:
     job_id = os.environ.get("BLIXARD_JOB_ID")
     if job_id and is_default and not settings.server.url and DATA_DIR not in os.environ:
         raise InvalidRequest(
-            f"this code runs as job {job_id}, whose home directory is deleted when it finishes: "
-            "jobs stored there would be lost",
+            "a job can use the SDK only for a workflow's children, or with an explicit store: "
+            f"this code runs as job {job_id}, whose home directory is deleted when it finishes",
             field="data_dir",
-            hint="run a program that submits jobs with `python`, not with `blixard run`. Inside a job, "
-            "the option workflow=True (--workflow) lets the SDK submit child jobs, "
-            "and so does blixard.current_job().submit(f, ...); "
-            "for other jobs, specify a server (App(server=...), "
+            hint="to submit child jobs, add --workflow or workflow=True, or use blixard.current_job().submit(f, ...). "
+            "If the program need not be a job itself, run it with `python`, not with `blixard run`. "
+            "For independent jobs, specify a server (App(server=...), "
             "BLIXARD_SERVER, a token and allow_net) or a granted data_dir. "
             "A decorator above @app.job also runs in the job; if it submits, give the wrapper another name",
         )

@@ -215,6 +215,7 @@ class FakeClient(AsyncClient):
     async def submit_many(self, request: SubmitRequest) -> SubmitReply:
         self.requests.append(request)
         ids = []
+        before = len(self.store.jobs)
         for number, job in enumerate(request.jobs):
             index = None if request.first_index is None else request.first_index + number
             job_id = job.id or (
@@ -222,7 +223,7 @@ class FakeClient(AsyncClient):
             )
             ids.append(job_id)
             self.store.jobs.setdefault(job_id, FakeJob(spec=request.spec, new=job, batch=request.batch, index=index))
-        return SubmitReply(ids=ids, created=len(ids))
+        return SubmitReply(ids=ids, created=len(self.store.jobs) - before)
 
     async def submit_graph(self, request: GraphRequest) -> GraphReply:
         return GraphReply(replies=[await self.submit_many(part) for part in request.requests])

@@ -20,19 +20,26 @@ from blixard.cli.run.running import RunningJob
 from blixard.cli.streams import SIGNALS, OutputClosed
 from blixard.domain.dependency import On
 from blixard.domain.grants import Grants
-from blixard.domain.job import NewJob
 from blixard.domain.outcome import AttemptError, OutcomeKind
 from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, ScriptPayload, WasmPayload
 from blixard.domain.requirements import Isolation
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_BLOB_BYTES, MIB
-from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.domain.values.converters import WORD
 from blixard.domain.worker import SessionState
 from blixard.errors import Forbidden, ServerUnreachable, StoreUnavailable
-from blixard.protocol.jobs import CancelReply, JobResult, LogPageView, Reason, StreamPage, WhyView
+from blixard.protocol.jobs import (
+    CancelReply,
+    JobResult,
+    LogPageView,
+    Reason,
+    StreamPage,
+    SubmitReply,
+    SubmitRequest,
+    WhyView,
+)
 from tests.support.cli import send_when_waiting
 from tests.unit.cli.conftest import Shell
 from tests.unit.cli.fake_client import Ending, FakeClient, FakeStore
@@ -282,6 +289,10 @@ def test_a_job_may_wait_for_others(shell: Shell, here: Path) -> None:
         (["-it", "--", "bash"], "hint: for a terminal: blixard sandbox create"),
         (["-e", "A=1", "--", "env"], "hint: for an environment variable: --env NAME=VALUE"),
         (["hello.py", "-e", "3"], "hello.py -- -e"),
+        (["facts.py", "--n", "3"], " facts.py -- --n;"),
+        (["--timout", "3", "hello.py"], "hint: did you mean --timeout? "),
+        (["hello.py", "--retry", "3"], "hint: did you mean --retries or --retry-on? "),
+        (["--zzz", "--", "ls"], "lists all options; put a command"),
         (["-m", "shop"], "--here -- python -m MODULE"),
         (["notes.txt", "all"], "blixard run --here -- PROGRAM notes.txt all"),
         (["facts:measure", "a"], "blixard run facts.py:measure a"),
@@ -445,11 +456,11 @@ def test_a_signal_leaves_the_job_of_somebody_else_that_holds_the_unique_key(shel
     shell.run("submit", "--id", "other", "--unique-key", "k", "hello.py")
     shell.runner = lambda spec, job: None
 
-    async def find_held(spec: JobSpec, job: NewJob) -> str:
-        return "other"
+    async def find_held(request: SubmitRequest) -> SubmitReply:
+        return SubmitReply(ids=["other"], created=0)
 
     def connect(client: FakeClient) -> None:
-        client.submit = find_held  # type: ignore[method-assign, assignment]  # as the store answers
+        client.submit_many = find_held  # type: ignore[method-assign, assignment]  # as the store answers
         send_when_waiting(client, signal.SIGINT)
 
     shell.on_connect = connect
@@ -478,6 +489,18 @@ def test_submit_says_how_the_job_will_run(shell: Shell) -> None:
     assert said.err == (f"pending; no server is running: `blixard serve` or `blixard wait {job_id}` will run it\n")
     assert shell.run("-q", "submit", "hello.py").code == 0
     assert "no worker is online" in shell.run("--server", "http://127.0.0.1:1", "submit", "hello.py").err
+
+
+@pytest.mark.parametrize("state", [JobState.PENDING, JobState.COMPLETED, JobState.FAILED])
+def test_repeated_submit_reports_the_existing_job(shell: Shell, state: JobState) -> None:
+    command = ("submit", "--id", "once", "hello.py")
+    assert "already exists" not in shell.run(*command).err
+    shell.store.jobs["once"].state = state
+    said = shell.run(*command)
+    assert (said.code, said.out) == (0, "once\n")
+    assert f"job once already exists; use another --id for a new job\n{state}; " in said.err
+    assert ("will run it" in said.err) == (state is JobState.PENDING)
+    assert shell.run("-q", *command).err == ""
 
 
 def test_submit_tells_a_server_whose_worker_is_not_there_yet_from_none(
@@ -619,10 +642,10 @@ async def test_why_it_waits_is_told_once_our_own_worker_is_there(
 
 
 def test_who_holds_a_unique_key_is_told(shell: Shell) -> None:
-    async def find_held(spec: JobSpec, job: NewJob) -> str:
-        return "other"
+    async def find_held(request: SubmitRequest) -> SubmitReply:
+        return SubmitReply(ids=["other"], created=0)
 
-    shell.on_connect = lambda client: setattr(client, "submit", find_held)
+    shell.on_connect = lambda client: setattr(client, "submit_many", find_held)
     said = shell.run("submit", "--unique-key", "k", "hello.py")
     assert (said.code, said.out) == (0, "other\n")
     assert "job other already holds the unique key 'k'" in said.err

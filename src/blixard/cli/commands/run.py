@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 
@@ -26,6 +26,7 @@ from blixard.domain.identifiers.ids import check_id, new_job_id
 from blixard.domain.payload import Runtime
 from blixard.domain.spec import MAX_OUTPUT_BYTES, JobSpec
 from blixard.errors import IdTaken
+from blixard.protocol.jobs import SubmitReply, SubmitRequest
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -138,7 +139,7 @@ def run(
         with catch_signals() as interrupt:
             requested = job_id or new_job_id()
             variant = _Variant(reads=source is not None, max_output=MAX_OUTPUT_BYTES)
-            submitted, is_read = await _submit_variant(client, invocation, prepared, requested, variant)
+            submitted, is_read, _ = await _submit_variant(client, invocation, prepared, requested, variant)
             if invocation.verbose:
                 note(f"submitted {submitted}")
             running = RunningJob(
@@ -179,11 +180,14 @@ def submit(
     async def run_with_client(client: AsyncClient) -> int:
         requested = job_id or new_job_id()
         variant = _Variant(reads=source is not None, max_output=prepared.spec.max_output_bytes)
-        submitted, is_read = await _submit_variant(client, invocation, prepared, requested, variant)
+        submitted, is_read, is_new = await _submit_variant(client, invocation, prepared, requested, variant)
         if source is not None and is_read and submitted == requested:
             await InputSender(client, submitted, source, eager=True).send()
         print_line(submitted)
-        if not invocation.quiet and prepared.model.after:
+        is_repeated = submitted == job_id and not is_new
+        if not invocation.quiet and is_repeated:
+            note(f"nothing was submitted, because job {submitted} already exists; use another --id for a new job")
+        if not invocation.quiet and prepared.model.after and is_new:
             note(f"the job is waiting for its dependencies; run `blixard why {submitted}` to list them")
         elif not invocation.quiet:
             from blixard.cli.views.job_view import describe_next_step  # Imported lazily: `run` does not need it.
@@ -209,12 +213,20 @@ class _Variant(msgspec.Struct, frozen=True):
     max_output: int
 
 
+class _Submitted(NamedTuple):
+    """A submission's job, whether to send it standard input, and whether this submission created it."""
+
+    id: str
+    is_read: bool
+    is_new: bool
+
+
 async def _submit_variant(
     client: AsyncClient, invocation: Invocation, prepared: PreparedSubmission, job_id: str, requested: _Variant
-) -> tuple[str, bool]:
-    """Submit the job, and return its id and whether to send it standard input."""
+) -> _Submitted:
+    """Submit the job. If it already exists, it keeps its code."""
 
-    async def submit(spec: JobSpec) -> tuple[str, bool]:
+    async def submit(spec: JobSpec) -> _Submitted:
         return await _try_variants(client, invocation, msgspec.structs.replace(prepared, spec=spec), job_id, requested)
 
     submitted, difference = await store_or_keep(
@@ -227,7 +239,7 @@ async def _submit_variant(
 
 async def _try_variants(
     client: AsyncClient, invocation: Invocation, prepared: PreparedSubmission, job_id: str, requested: _Variant
-) -> tuple[str, bool]:
+) -> _Submitted:
     """Submit the job as ``_submit_variant`` does, but only with the code of ``prepared``.
 
     Repeating a command with the same id refers to the same job, even if one invocation was `submit` or ran in a
@@ -239,22 +251,25 @@ async def _try_variants(
     for variant in variants:
         spec = msgspec.structs.replace(prepared.spec, stdin=variant.reads, max_output_bytes=variant.max_output)
         try:
-            submitted = await _submit(client, invocation, msgspec.structs.replace(prepared, spec=spec), job_id)
+            reply = await _submit(client, invocation, msgspec.structs.replace(prepared, spec=spec), job_id)
         except IdTaken as conflict:
             first_conflict = first_conflict or conflict
         else:
-            return submitted, variant == requested and requested.reads
+            return _Submitted(reply.ids[0], is_read=variant == requested and requested.reads, is_new=reply.created > 0)
     assert first_conflict is not None
     raise first_conflict
 
 
-async def _submit(client: AsyncClient, invocation: Invocation, prepared: PreparedSubmission, job_id: str) -> str:
-    """Submit the job and return its id. If another job holds the unique key, report that and return that job's id."""
+async def _submit(
+    client: AsyncClient, invocation: Invocation, prepared: PreparedSubmission, job_id: str
+) -> SubmitReply:
+    """Submit the job. If another job holds the unique key, report that; the reply then has that job's id."""
     job = await upload(client, prepared, job_id)
-    submitted = await client.submit(prepared.spec, job)
+    reply = await client.submit_many(SubmitRequest(spec=prepared.spec, jobs=[job]))
+    submitted = reply.ids[0]
     if submitted != job.id and job.unique is not None and not invocation.quiet:
         note(
             f"job {submitted} already holds the unique key {job.unique.key!r}: "
             f"returning its id instead of submitting a new job"
         )
-    return submitted
+    return reply

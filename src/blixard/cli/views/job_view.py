@@ -326,18 +326,19 @@ async def describe_next_step(client: AsyncClient, invocation: Invocation, job_id
 
 async def _find_next_step(client: AsyncClient, invocation: Invocation, job_id: str) -> str:
     online = [worker for worker in await client.workers() if worker.state is SessionState.ONLINE]
-    if any(worker.offer.submitter is None for worker in online):
-        found = await client.why(job_id)
+    found = await client.why(job_id)
+    if found.state.is_terminal:
+        return f"{found.state}; `blixard job {job_id}` shows its outcome"
+    if any(worker.offer.submitter is None or found.state.is_leased for worker in online):
         if found.reasons and WITHOUT_SANDBOX in found.reasons[0].unblock:
             return f"{found.state}: {found.summary}; {found.reasons[0].unblock}"
         # A killed server's worker counts as online until its lease expires.
         if all(reason.code != "not_waited_for" for reason in found.reasons):
             return found.summary if found.state.is_leased else f"{found.state}: {found.summary}"
-    found = await client.why(job_id)
     if reason := next((reason for reason in found.reasons if reason.code == "no_app_worker"), None):
         return f"{found.state}: {reason.text}; {reason.unblock}"
     if invocation.is_served:
         if any(reason.code == "worker_starts" for reason in found.reasons):
             return f"{found.state}: {found.summary}"
-        return f"pending; {no_worker_hint(invocation)}"
-    return f"pending; no server is running: `blixard serve` or `blixard wait {job_id}` will run it"
+        return f"{found.state}; {no_worker_hint(invocation)}"
+    return f"{found.state}; no server is running: `blixard serve` or `blixard wait {job_id}` will run it"

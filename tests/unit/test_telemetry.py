@@ -1,4 +1,4 @@
-"""What a log does that cannot be written."""
+"""Logs that cannot be written, and repeated messages."""
 
 from __future__ import annotations
 
@@ -7,7 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from blixard.telemetry import LogStream
+from blixard.telemetry import REPEAT_SECONDS, LogStream, LogThrottle
+
+
+def test_throttle_admits_each_cause_once_per_period() -> None:
+    now = 0.0
+    throttle = LogThrottle(lambda: now)
+    assert list(filter(throttle.admit, "aabab")) == ["a", "b"]
+    now += REPEAT_SECONDS
+    assert list(filter(throttle.admit, "aa")) == ["a"]
+    assert list(throttle._quiet_until) == ["a"]
 
 
 def test_messages_that_nobody_reads_are_left_out_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,6 +59,7 @@ from blixard.sandboxes.records import (
 from blixard.sandboxes.request import get_build_image
 from blixard.sandboxes.run import FREE_SPACE_HINT, SandboxRun
 from blixard.sandboxes.saved_tmp import get_tmp_limit
+from blixard.telemetry import LogThrottle
 
 if TYPE_CHECKING:
     from blixard.sandboxes.vm.machines import SandboxMachines
@@ -540,13 +541,15 @@ class SandboxHost:
 
     async def watch(self) -> None:
         """Pause idle sandboxes and enforce disk limits, until cancelled."""
+        throttle = LogThrottle()
         while True:
             active = self._active_runs()
             self._deadline_changed.clear()
             try:
                 await asyncio.gather(*map(self._check, active))
             except (OSError, StoreUnavailable) as error:  # for example, the disk became read-only
-                logger.warning("failed to check sandboxes; will retry: %s", error)
+                if throttle.admit(type(error)):
+                    logger.warning("failed to check sandboxes; will retry: %s", error)
             shortest = min((run.record.asked.idle_timeout for run in active), default=CHECK_SECONDS)
             deadlines = [max(left, 0.1) for run in self._active_runs() if (left := run.seconds_left) is not None]
             with contextlib.suppress(TimeoutError):

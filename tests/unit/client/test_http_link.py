@@ -42,7 +42,7 @@ from blixard.errors import (
 )
 from blixard.protocol.jobs import BatchResults, GraphRequest, OpenBatchRequest, SignalRequest, SubmitRequest
 from blixard.protocol.jobs.functions import FunctionCall
-from blixard.protocol.routes import PROTOCOL_HEADER
+from blixard.protocol.routes import PROTOCOL_HEADER, STALENESS_HEADER
 from blixard.protocol.transport.blob_transfer import MAX_DRAIN_SECONDS
 from blixard.protocol.transport.connections import (
     AiohttpTransport,
@@ -136,6 +136,15 @@ async def test_a_refused_connection_is_an_unreachable_server_and_not_tried_again
     assert len(wire.sent) == 1
     assert caught.value.hint is not None
     assert "blixard serve" in caught.value.hint
+
+
+async def test_stale_lists_warn_once_per_outage(caplog: pytest.LogCaptureFixture) -> None:
+    ages = ["60", "61", None, "62", "0.1", "70", "71"]
+    wire = Wire(*(Reply(200, b"[]", OURS | ({STALENESS_HEADER: age} if age else {})) for age in ages))
+    async with client_on(wire) as client:
+        for _ in ages:
+            await client.functions.list()
+    assert re.findall(r"may be (\d+) s old", caplog.text) == ["60", "70"]
 
 
 NEAR = "http://127.0.0.1:9"

@@ -23,6 +23,7 @@ from blixard.execution.worker.gateways.transfer_reports import TransferReports
 from blixard.execution.worker.held import HeldAttempt
 from blixard.execution.worker.local_files import FetchInterrupted, LocalFiles
 from blixard.execution.worker.outcomes import oversized_arguments_outcome
+from blixard.telemetry import LogThrottle
 
 FIRST_REPORT_SECONDS = 3.0
 REPORT_SECONDS = 10.0
@@ -50,6 +51,7 @@ class AttemptDownloads:
         self._worker = worker
         self._files = files
         self._held = held
+        self._log_throttle = LogThrottle()
         self._backoff = Backoff(clock)
         self._reports = TransferReports(gateway, session, held.ref)
         self._started_at = time.monotonic()
@@ -108,7 +110,8 @@ class AttemptDownloads:
             self._stalled_seconds += silence
             if self._stalled_seconds >= STUCK_SECONDS:
                 return await self._give_up(error.message)
-        logger.warning("failed to fetch the blobs of %s; retrying: %s", self._held.ref.job_id, error)
+        if self._log_throttle.admit(type(error)):
+            logger.warning("failed to fetch the blobs of %s; retrying: %s", self._held.ref.job_id, error)
         return None
 
     async def _give_up(self, cause: str) -> Outcome:

@@ -32,6 +32,7 @@ from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.execution.worker.held import AttemptPhase, HeldAttempt
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.protocol.workers import JobCallRequest
+from blixard.telemetry import LogThrottle
 
 logger = logging.getLogger(__name__)
 
@@ -94,11 +95,13 @@ class JobCallHandler:
         """
         request = JobCallRequest(ref=held.ref, number=call.number, kind=call.kind, payload=msgspec.Raw(call.payload))
         backoff = Backoff(self._clock)
+        throttle = LogThrottle()
         while True:
             try:
                 return bytes((await self._gateway.call(self._session, request)).payload)
             except RETRYABLE_ERRORS as error:
-                logger.warning("%s call from %s failed; retrying: %s", call.kind, held.ref.job_id, error)
+                if throttle.admit(type(error)):
+                    logger.warning("%s call from %s failed; retrying: %s", call.kind, held.ref.job_id, error)
             await backoff.pause()
 
     async def _handle_call(self, held: HeldAttempt, call: JobCall) -> None:

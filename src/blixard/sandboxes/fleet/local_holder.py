@@ -27,6 +27,7 @@ from blixard.sandboxes.host_calls import DRAIN, HostCall
 from blixard.sandboxes.messages import encode
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.run import FREE_SPACE_HINT
+from blixard.telemetry import LogThrottle
 
 if TYPE_CHECKING:
     from blixard.core.services.control_plane import ControlPlane
@@ -202,6 +203,7 @@ class LocalHolder(Holder):
     async def maintain(self) -> None:
         """Repeat failed writes, and delete expired sandboxes, since embedded mode may run no other maintenance."""
         cleaned_at = -CLEANUP_SECONDS
+        throttle = LogThrottle()
         while True:
             try:
                 await self.upload_all()
@@ -209,7 +211,8 @@ class LocalHolder(Holder):
                     cleaned_at = time.monotonic()
                     await self.clean_up()
             except (BlixardError, OSError) as error:
-                logger.warning("failed to clean up sandboxes; will retry: %s", error)
+                if throttle.admit(type(error)):
+                    logger.warning("failed to clean up sandboxes; will retry: %s", error)
             await asyncio.sleep(RECONCILE_SECONDS)
 
     async def clean_up(self) -> None:

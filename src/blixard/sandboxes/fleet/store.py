@@ -26,6 +26,7 @@ from blixard.sandboxes.fleet.link import Link, Stream
 from blixard.sandboxes.fleet.worker_calls import PUT_BLOB, READ_BLOB, SIGNATURES, WorkerCalls
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.request import to_job_spec
+from blixard.telemetry import LogThrottle
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -84,6 +85,7 @@ class HostStore(abc.ABC):
 
     async def run(self) -> None:
         """Store events as they are added, until cancelled."""
+        throttle = LogThrottle()
         while True:
             await self._has_events.wait()
             await asyncio.sleep(BATCH_SECONDS)
@@ -91,7 +93,8 @@ class HostStore(abc.ABC):
             try:
                 await self.flush_events()
             except BlixardError as error:
-                logger.warning("cannot store sandbox events; will retry: %s", error)
+                if throttle.admit(type(error)):
+                    logger.warning("cannot store sandbox events; will retry: %s", error)
                 await asyncio.sleep(RETRY_SECONDS)
                 self._has_events.set()
 

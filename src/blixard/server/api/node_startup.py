@@ -28,7 +28,7 @@ from blixard.server.api.http.middleware import ServerMiddleware
 from blixard.server.api.http.response import Response, problem_response
 from blixard.server.api.http.uvicorn_check import check_uvicorn
 from blixard.server.api.operation import get_exchange
-from blixard.telemetry import Logger
+from blixard.telemetry import Logger, LogThrottle
 
 REOPEN_SECONDS = 5.0
 _log = Logger("blixard.cluster")
@@ -61,11 +61,13 @@ async def prepare_node(settings: Settings, clock: Clock) -> ClusterIdentity | No
 
 async def open_unattended(plane: ControlPlane) -> None:
     """Open the store, however long that takes. Nodes that exit and restart with a backoff could miss each other."""
+    throttle = LogThrottle()
     while True:
         try:
             return await plane.open()
         except StoreUnavailable as error:
-            _log.warning("cannot open the store; retrying", reason=error.message, hint=error.hint)
+            if throttle.admit(error.message):
+                _log.warning("cannot open the store; retrying", reason=error.message, hint=error.hint)
         await asyncio.sleep(REOPEN_SECONDS)
 
 

@@ -20,7 +20,7 @@ from blixard.core.services.views import to_datetime
 from blixard.domain.text.quantities import format_duration
 from blixard.errors import BlixardError, ConfigError, StoreFull
 from blixard.protocol.troubles import CLOCK_JUMPED, Trouble
-from blixard.telemetry import Logger
+from blixard.telemetry import Logger, LogThrottle
 
 FACT = "clock_step"
 """The large step that the leader doubts, for its successor and for the other processes of its host."""
@@ -54,6 +54,7 @@ class ClockGuard:
         self._cluster = core.cluster
         self._was_leader = False
         self._peer_deadline = math.inf
+        self._log_throttle = LogThrottle()
         self._next_step_down = -math.inf
         self._compared_step: ClockStep | None = None
         self._stored_step: ClockStep | None = None
@@ -66,7 +67,7 @@ class ClockGuard:
             self._was_leader = await self._check(is_leader=is_leader)
         except BlixardError as error:
             self._was_leader = False
-            if is_leader:
+            if is_leader and self._log_throttle.admit(type(error)):
                 _log.warning("the check of the clock failed and will be retried", error=str(error))
         self._report_step()
         return self._was_leader

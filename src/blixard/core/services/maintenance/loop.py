@@ -24,7 +24,7 @@ from blixard.core.services.maintenance.webhook_sender import WebhookSender
 from blixard.domain.clock import Clock
 from blixard.errors import Conflict, Unavailable
 from blixard.locks import FileLock
-from blixard.telemetry import Logger
+from blixard.telemetry import Logger, LogThrottle
 
 BLOB_PASS_SECONDS = 3600.0
 MIN_SLEEP_SECONDS = 0.02
@@ -119,6 +119,7 @@ class Maintenance:
         self._is_leader = is_leader
         self._was_leader = False
         self._has_failed = False
+        self._log_throttle = LogThrottle(clock.monotonic)
         self._is_unchanged = False
         self._last_generation: int | None = None
         """The change generation at the last run of the passes, or None to force them to read the store."""
@@ -218,11 +219,13 @@ class Maintenance:
             counts = await run_once()
         except Unavailable as error:
             self._record_failure()
-            self._log.warning("maintenance pass failed and will be retried", error=str(error))
+            if self._log_throttle.admit(type(error)):
+                self._log.warning("maintenance pass failed and will be retried", error=str(error))
             return
-        except Exception:  # noqa: BLE001 -- must not stop the other passes or the server
+        except Exception as error:  # noqa: BLE001 -- must not stop the other passes or the server
             self._record_failure()
-            self._log.exception("maintenance pass failed and will be retried")
+            if self._log_throttle.admit(repr(error)):
+                self._log.exception("maintenance pass failed and will be retried")
             return
         for name, count in counts.items():
             self.counts[name] = self.counts.get(name, 0) + count

@@ -19,6 +19,7 @@ from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.execution.worker.gateways.transfer_reports import TransferReports
+from blixard.telemetry import LogThrottle
 
 FIRST_REPORT_SECONDS = 3.0
 REPORT_SECONDS = 10.0
@@ -49,6 +50,7 @@ class AttemptUploads:
         self._reports = TransferReports(gateway, session, ref)
         self._clock = clock
         self._on_full = on_full
+        self._log_throttle = LogThrottle()
         self._failing: dict[object, _Failures] = {}
 
     async def retry(self, upload: Callable[[], Awaitable[T]]) -> T:
@@ -64,7 +66,8 @@ class AttemptUploads:
                     now = time.monotonic()
                     earlier = self._failing.get(upload)
                     self._failing[upload] = _Failures(earlier.first_at if earlier else now, now, error)
-                    logger.warning("failed to upload a result or an artifact; retrying: %s", error)
+                    if self._log_throttle.admit(type(error)):
+                        logger.warning("failed to upload a result or an artifact; retrying: %s", error)
                 await backoff.pause()
         finally:
             self._failing.pop(upload, None)

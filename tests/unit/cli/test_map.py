@@ -374,10 +374,7 @@ def inputs() -> Iterator[MapInputs]:
 
 
 def _fill(inputs: MapInputs, data: bytes, *, null_terminated: bool = False) -> None:
-    for _ in inputs.fill(
-        io.BytesIO(data), with_files=False, isolation=Isolation.STANDARD, null_terminated=null_terminated
-    ):
-        pass
+    inputs.fill(io.BytesIO(data), with_files=False, isolation=Isolation.STANDARD, null_terminated=null_terminated)
 
 
 def test_inputs_that_end_with_a_zero_byte_may_have_several_lines(inputs: MapInputs) -> None:

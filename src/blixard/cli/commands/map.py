@@ -40,12 +40,10 @@ from blixard.client.async_client import AsyncClient
 from blixard.client.maps.former_maps import FormerMap, choose_former_map, list_former_maps
 from blixard.client.maps.similar_maps import RequestedMap
 from blixard.client.maps.stale_results import find_modified_file
-from blixard.client.submission import add_named_image, check_readable, describe_ignored_options, upload_inputs
-from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
+from blixard.client.submission import check_readable, describe_ignored_options, upload_inputs
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation
-from blixard.domain.rules.batch import batch_identity
-from blixard.domain.spec import JobSpec, describe_ineffective, encode_spec, replace_image
+from blixard.domain.spec import JobSpec, describe_ineffective, replace_image
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
@@ -65,8 +63,6 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
     files: dict[str, Path]
     """The files and directories that every job gets, by their paths in the job."""
     requested: RequestedMap
-    identity: str
-    """The identity without ``files`` and a named image."""
     former: list[FormerMap] = []
     ignores_project_files: bool = False
     fresh: bool
@@ -231,35 +227,30 @@ def _prepare(
     if works_here and spec.requirements.isolation is Isolation.MINIMAL and not invocation.quiet:
         note("these jobs share out/ in this directory; write to $BLIXARD_OUTPUT for a separate directory per job")
     with open_input_list(list_name, function) as lines:
-        parts = inputs.fill(
-            lines, with_files=files, isolation=spec.requirements.isolation, null_terminated=null_terminated
-        )
-        # An image from a script header is already covered by the code, so leave it out of the map's identity.
-        explicit = replace_image(spec, None) if spec.image and spec.image.if_missing and not spec.image.lock else spec
-        former = []
-        project = None
-        if spec.image and spec.image.requirements and not fresh:
-            from blixard.cli.run.images import find_former_map
+        inputs.fill(lines, with_files=files, isolation=spec.requirements.isolation, null_terminated=null_terminated)
+    # An image from a script header is already covered by the code, so leave it out of the map's identity.
+    explicit = replace_image(spec, None) if spec.image and spec.image.if_missing and not spec.image.lock else spec
+    former = []
+    project = None
+    if spec.image and spec.image.requirements and not fresh:
+        from blixard.cli.run.images import find_former_map
 
-            listed = list(parts)
-            parts = iter(listed)
-            bundle = find_bundle(target, options)
-            if bundle is not None and bundle.project is not None:
-                project = bundle
-            former = list_former_maps(
-                spec,
-                bundle,
-                listed,
-                lambda older: find_former_map(older, Path(file), options, invocation, listed),
-            )
-        identity = batch_identity(DEFAULT_NAMESPACE, encode_spec(explicit), parts)
+        listed = list(inputs.iter_records())
+        bundle = find_bundle(target, options)
+        if bundle is not None and bundle.project is not None:
+            project = bundle
+        former = list_former_maps(
+            spec,
+            bundle,
+            listed,
+            lambda older: find_former_map(older, Path(file), options, invocation, listed),
+        )
     assert code is None or isinstance(code, bytes)
     return MapRequest(
         spec=spec,
         code=code,
         lock=lock,
         inputs=inputs,
-        identity=identity,
         former=former,
         files=shared,
         requested=RequestedMap(spec=explicit, total=len(inputs), calls=inputs.iter_records, project=project),
@@ -345,14 +336,12 @@ async def _run_map(
 async def _open_batch(
     client: AsyncClient, request: MapRequest, requested: RequestedMap, view: ProgressDisplay
 ) -> BatchView:
-    if requested.inputs:  # The releases that started former maps had no --input.
-        identity = await requested.compute_identity(client)
-    else:
-        identity = await add_named_image(client, request.spec, request.identity)
-        if former := await choose_former_map(client, identity, request.former):
-            identity = former.identity
-            if former.changed_at is not None:
-                view.warn(f"this map was started without {former.ignored}: use --fresh to recompute it")
+    identity = await requested.compute_identity(client)
+    # The releases that started former maps had no --input.
+    if not requested.inputs and (former := await choose_former_map(client, identity, request.former)):
+        identity = former.identity
+        if former.changed_at is not None:
+            view.warn(f"this map was started without {former.ignored}: use --fresh to recompute it")
     return await requested.open(
         client, identity, view.warn, fresh=request.fresh, ignores_files=request.ignores_project_files
     )

@@ -78,10 +78,8 @@ class MapInputs:
         start, end = self._starts[index], self._starts[index + 1]
         return self._decoder.decode(read_at(self._spool.fileno(), end - start, start))
 
-    def fill(
-        self, lines: BinaryIO, *, with_files: bool, isolation: Isolation, null_terminated: bool = False
-    ) -> Iterator[bytes]:
-        """Spool every line, yielding the records from which the map's identity is computed.
+    def fill(self, lines: BinaryIO, *, with_files: bool, isolation: Isolation, null_terminated: bool = False) -> None:
+        """Spool every line.
 
         With ``null_terminated``, inputs are NUL-terminated and may span lines. Raises ``InvalidRequest`` or
         ``LimitExceeded``, with the line number.
@@ -95,11 +93,10 @@ class MapInputs:
             record = self._encoder.encode(item)
             self._spool.write(record)
             self._starts.append(self._starts[-1] + len(record))
-            yield record
         self._spool.flush()
 
     def iter_records(self) -> Iterator[bytes]:
-        """Yield the records of ``fill`` again."""
+        """Yield the records from which the map's identity is computed."""
         for start, end in itertools.pairwise(self._starts):
             yield read_at(self._spool.fileno(), end - start, start)
 

@@ -6,7 +6,6 @@ Large arguments are uploaded as blobs, and batches are split into requests of bo
 from __future__ import annotations
 
 import asyncio
-import datetime as dt
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -37,7 +36,6 @@ REQUEST_BYTES = 4 * MIB
 QUOTA_RETRY_SECONDS = 1.0
 """Delay before retrying after a quota error that has no ``retry_after``."""
 PLAIN = NewJob()
-EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 J = TypeVar("J")
 F = TypeVar("F", bound=str | bytes)
 
@@ -131,11 +129,6 @@ def check_start_time(run_at: object, delay: object, fields: tuple[str, str]) -> 
     """Raise ``InvalidRequest`` if both a start time and a delay are set. ``fields`` names the two options."""
     if run_at is not None and delay is not None:
         raise InvalidRequest(f"{' and '.join(fields)} cannot be combined", field=fields[1], hint="use only one of them")
-
-
-def to_microseconds(moment: dt.datetime) -> int:
-    """Return the microseconds since the Unix epoch."""
-    return (moment - EPOCH) // dt.timedelta(microseconds=1)
 
 
 async def make_job(

@@ -1,8 +1,20 @@
-"""The interface for time and randomness."""
+"""The interface for time and randomness, and its unit of time."""
 
 from __future__ import annotations
 
+import datetime as dt
 from typing import Protocol
+
+from blixard.errors import InvalidRequest
+
+EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+
+
+def to_microseconds(moment: dt.datetime, field: str | None = None) -> int:
+    """Return the microseconds since the epoch. Raises ``InvalidRequest`` for ``field`` if there is no time zone."""
+    if moment.tzinfo is None:
+        raise InvalidRequest("timestamps must include a time zone, such as 2026-01-31T12:00:00Z", field=field)
+    return (moment - EPOCH) // dt.timedelta(microseconds=1)
 
 
 class Clock(Protocol):

@@ -13,14 +13,13 @@ import msgspec
 
 from blixard.client.grants import find_working_directory, make_absolute, make_grants
 from blixard.client.submission import (
-    EPOCH,
     check_start_time,
     collect_dependencies,
     collect_inputs,
     make_unique,
     path_in_job,
-    to_microseconds,
 )
+from blixard.domain.clock import EPOCH, to_microseconds
 from blixard.domain.dependency import INPUT_FILES, Dependency, ResultArgument
 from blixard.domain.image import Image
 from blixard.domain.job import NewJob

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import time
 from collections.abc import Iterable
 
 import msgspec
 
-from blixard.client.submission import EPOCH
+from blixard.domain.clock import to_microseconds
 from blixard.domain.job_io.workflow_call import Suspension, WorkflowCall
 from blixard.domain.step import NEVER, Pause, StepAnswer, StepKind
 from blixard.protocol.jobs import JobView
@@ -57,7 +56,7 @@ class InlineTime:
         jobs = {job.id: job for job in pending}
         self._racing &= jobs.keys()
         # A workflow that waits only for its children is never due.
-        due = {job.id: at for job in jobs.values() if now <= (at := _to_microseconds(job.run_at)) < NEVER}
+        due = {job.id: at for job in jobs.values() if now <= (at := to_microseconds(job.run_at)) < NEVER}
         if self.until is not None:
             times = [at for at in (*due.values(), *allowed_at) if at < self.until]
         elif not self._is_automatic:
@@ -72,7 +71,3 @@ class InlineTime:
         if times:
             self.clock.advance((max(0, min(times) - now) + 1) / 1e6)
         return bool(times)
-
-
-def _to_microseconds(moment: dt.datetime) -> int:
-    return (moment - EPOCH) // dt.timedelta(microseconds=1)

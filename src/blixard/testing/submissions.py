@@ -9,7 +9,7 @@ from typing import Any, ParamSpec
 
 import msgspec
 
-from blixard.client.submission import EPOCH
+from blixard.domain.clock import EPOCH
 from blixard.domain.grants import Grants
 from blixard.domain.job import NewJob
 from blixard.domain.payload import Encoding, FunctionPayload

@@ -27,9 +27,9 @@ from blixard.client.submission import (
     make_job,
     make_unique,
     path_in_job,
-    to_microseconds,
     upload_inputs,
 )
+from blixard.domain.clock import to_microseconds
 from blixard.domain.dependency import Dependency, On
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.headers import check_headers

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from blixard.domain.clock import to_microseconds
 from blixard.errors import (
     BlixardError,
     LeaseLost,
@@ -34,7 +35,7 @@ from blixard.protocol.boxes import DELETE_SANDBOX, PAUSE_SANDBOX, SANDBOX, Creat
 from blixard.sandboxes.calls import connect_port, dispatch
 from blixard.sandboxes.fleet.checkpoints import Checkpoints, Untrusted
 from blixard.sandboxes.fleet.link import Stream, Tasks, race
-from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, from_stamp, to_stamp
+from blixard.sandboxes.fleet.rows import Checkpoint, SandboxRow, from_stamp
 from blixard.sandboxes.fleet.worker_calls import Copies, WorkerCalls
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import EVICT, FORGET_ALL, HostCall, HostReply, PortCall, decode_request
@@ -379,7 +380,7 @@ class Holder(SandboxHost):
     async def _report_kept(self, copy: SandboxRecord, until: dt.datetime) -> bool:
         """Notify the sandbox's users of files that the store lacks. Return whether the server has recorded that."""
         try:
-            await self.job_store.call(WorkerCalls.report_kept, copy.id, to_stamp(until))
+            await self.job_store.call(WorkerCalls.report_kept, copy.id, to_microseconds(until))
         except (NotFound, SandboxEnded):  # A node of release 0.4 does not know the call.
             return False
         return True

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
+from blixard.domain.clock import EPOCH, to_microseconds
 from blixard.domain.event import EventType, SandboxEvent
 from blixard.domain.rules.limits import MAX_SANDBOXES
 from blixard.domain.text.quantities import format_duration
@@ -43,16 +44,11 @@ MAX_RETIRED = 16
 ANY_STAMP = 2**62
 USE_INTERVAL = dt.timedelta(minutes=1)
 """How often refused calls are recorded as use."""
-_UNIX_EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 _MICROSECOND = dt.timedelta(microseconds=1)
 
 
-def to_stamp(at: dt.datetime) -> int:
-    return (at - _UNIX_EPOCH) // _MICROSECOND
-
-
 def from_stamp(stamp: int) -> dt.datetime:
-    return _UNIX_EPOCH + stamp * _MICROSECOND
+    return EPOCH + stamp * _MICROSECOND
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -110,7 +106,7 @@ class SandboxRow(msgspec.Struct, kw_only=True):
     @property
     def stamp(self) -> int:
         """The stamp of a working copy that equals the checkpoint."""
-        return 0 if self.checkpoint is None else to_stamp(self.checkpoint.at)
+        return 0 if self.checkpoint is None else to_microseconds(self.checkpoint.at)
 
     @property
     def keep(self) -> float:
@@ -223,7 +219,7 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         self.is_dirty = False
         self.is_missing = False
         # A counter would repeat after a restore, and make an old copy look current.
-        self.record.epoch = max(self.record.epoch + 1, to_stamp(now))
+        self.record.epoch = max(self.record.epoch + 1, to_microseconds(now))
 
     def record_kept(self, kept: KeptCopy) -> None:
         self.kept = kept
@@ -503,7 +499,7 @@ class SandboxRows:
                 await self.abandon(sandbox_id)
         for row in filter(select, rows):
             record = row.record
-            if row.kept is not None and row.kept.until < to_stamp(now):
+            if row.kept is not None and row.kept.until < to_microseconds(now):
                 row.dismiss_kept()
                 if not await self.save(row):
                     continue

@@ -17,6 +17,7 @@ import msgspec
 
 from blixard.config.settings import Settings
 from blixard.domain.artifact import KEEP_TMP_VARIABLE, STARTUP_VARIABLE
+from blixard.domain.clock import EPOCH, to_microseconds
 from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, new_id
 from blixard.domain.image import Image
@@ -69,7 +70,6 @@ _SAFE = " !#$&'()*+,-./:;<>?@[]^_`{|}~\""
 """Punctuation that is not percent-encoded in tags. ``%`` and ``=`` must be encoded."""
 _EVERYTHING = {"0.0.0.0/0", "::/0"}
 _CURSOR = re.compile(r"([0-9]{1,20})-(\S+)")
-_EPOCH = dt.datetime.fromtimestamp(0, dt.UTC)
 
 
 class AutoResume(msgspec.Struct, frozen=True):
@@ -406,7 +406,7 @@ async def list_all(request: E2bRequest) -> Response:
 
 
 def _sort_key(view: SandboxView) -> tuple[int, str]:
-    return (view.created_at - _EPOCH) // dt.timedelta(microseconds=1), view.id
+    return to_microseconds(view.created_at), view.id
 
 
 def _apply_filters(views: list[SandboxView], query: dict[str, str]) -> list[SandboxView]:
@@ -415,7 +415,7 @@ def _apply_filters(views: list[SandboxView], query: dict[str, str]) -> list[Sand
     pairs = parse_qsl(query.get("metadata", ""), keep_blank_values=True)
     metadata = {unquote(key): unquote(value) for key, value in pairs}
     try:
-        since = dt.datetime.fromisoformat(query["startedAfter"]) if query.get("startedAfter") else _EPOCH
+        since = dt.datetime.fromisoformat(query["startedAfter"]) if query.get("startedAfter") else EPOCH
     except ValueError:
         raise InvalidRequest("startedAfter is not an ISO 8601 time", field="startedAfter") from None
     return [

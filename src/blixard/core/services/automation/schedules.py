@@ -13,7 +13,7 @@ from blixard.core.services.changes import ChangeNotifier
 from blixard.core.services.jobs.submissions import SubmissionService
 from blixard.core.services.views import check_page_limit, mask_environment, to_datetime, to_optional_datetime
 from blixard.core.storage.repositories.schedules import ScheduleRepository, StoredSchedule
-from blixard.domain.clock import Clock
+from blixard.domain.clock import Clock, to_microseconds
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.rules.limits import MAX_SCHEDULES
 from blixard.domain.schedule import (
@@ -209,7 +209,7 @@ class ScheduleService:
         If the schedule forbids overlap, they run one at a time, oldest first, after its unfinished jobs.
         Raises ``ScheduleNotFound`` or ``LimitExceeded``.
         """
-        since, until = _to_microseconds("since", request.since), _to_microseconds("until", request.until)
+        since, until = to_microseconds(request.since, "since"), to_microseconds(request.until, "until")
         if since >= until or until > self._clock.now():
             raise InvalidRequest("until must be later than since, and not in the future", field="until")
         found = await self._find(namespace, name)
@@ -327,9 +327,3 @@ def _name_conflict_error(found: StoredSchedule, requested: Schedule) -> Conflict
 
 def _contention_error(name: str) -> Conflict:
     return Conflict(f"schedule {name!r} is being modified concurrently", hint="try again")
-
-
-def _to_microseconds(field: str, timestamp: dt.datetime) -> int:
-    if timestamp.tzinfo is None:
-        raise InvalidRequest("timestamps must include a time zone, such as 2026-01-31T12:00:00Z", field=field)
-    return int(timestamp.timestamp() * 1e6)

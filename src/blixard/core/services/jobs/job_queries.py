@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from blixard.core.services.core import Core
-from blixard.core.services.jobs.listings import MAX_SCANNED, JobLister, to_microseconds
+from blixard.core.services.jobs.listings import MAX_SCANNED, JobLister
 from blixard.core.services.jobs.pacing import Pacer
 from blixard.core.services.jobs.tree import build_tree
 from blixard.core.services.jobs.waiters import Waiters
@@ -27,6 +27,7 @@ from blixard.core.services.views import (
 )
 from blixard.core.storage.repositories.jobs import FAR_FUTURE
 from blixard.core.storage.repositories.listings import START, Cursor
+from blixard.domain.clock import to_microseconds
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import split_short_id
 from blixard.domain.job import Job
@@ -298,7 +299,7 @@ class JobQueryService:
     async def batches(self, namespace: str, *, limit: int = 100, before: dt.datetime | None = None) -> list[BatchView]:
         """Return batches, newest first, optionally only those created before ``before``."""
         check_page_limit(limit)
-        bound = FAR_FUTURE if before is None else to_microseconds(before)
+        bound = FAR_FUTURE if before is None else to_microseconds(before, "before")
         ids = await self._batches.list_newest(namespace, limit, before=bound)
         return [await self.batch(namespace, batch_id) for batch_id in ids]
 

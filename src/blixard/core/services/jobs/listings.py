@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import NamedTuple
@@ -12,6 +11,7 @@ import msgspec
 from blixard.core.storage.repositories.all import Repositories
 from blixard.core.storage.repositories.jobs import FAR_FUTURE
 from blixard.core.storage.repositories.listings import Cursor, Index, ListedJob, Scanned, Selection
+from blixard.domain.clock import to_microseconds
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import Job
 from blixard.domain.rules.limits import MAX_NAME_LENGTH
@@ -68,10 +68,10 @@ class JobLister:
             parent=None if where.parent is None else (await self._find_job(namespace, where.parent)).id,
             error=where.error,
             problem=where.problem,
-            since=to_microseconds(where.since) if where.since else None,
-            until=to_microseconds(where.until) if where.until else None,
-            ended_since=to_microseconds(where.ended_since) if where.ended_since else None,
-            ended_until=to_microseconds(where.ended_until) if where.ended_until else None,
+            since=to_microseconds(where.since, "since") if where.since else None,
+            until=to_microseconds(where.until, "until") if where.until else None,
+            ended_since=to_microseconds(where.ended_since, "ended_since") if where.ended_since else None,
+            ended_until=to_microseconds(where.ended_until, "ended_until") if where.ended_until else None,
         )
         if not _selects_specs(where):
             return selection
@@ -173,12 +173,6 @@ def list_possible_states(where: JobFilter) -> frozenset[JobState]:
     if where.error is not None or where.problem is not None:
         return states & {JobState.FAILED}
     return states & TERMINAL if where.ended_since or where.ended_until else states
-
-
-def to_microseconds(timestamp: dt.datetime) -> int:
-    if timestamp.tzinfo is None:
-        raise InvalidRequest("timestamps must include a time zone, such as 2026-01-31T12:00:00Z", field="since")
-    return int(timestamp.timestamp() * 1e6)
 
 
 def _selects_specs(where: JobFilter) -> bool:

@@ -298,3 +298,29 @@ def test_an_old_server_refuses_new_filters_and_operations(site):
     site.serve("new")
     assert site.run("new", "blixard", "cancel", "--name", "ship", "--contains", "4711") == "cancel: 1 job changed"
     assert [site.get(f"jobs/{job}")["state"] for job in ids] == ["cancelled", "pending"]
+
+
+CHECKPOINTED = """
+from pathlib import Path
+import blixard
+
+def train():
+    saved = Path("out/saved")
+    if not saved.exists():
+        saved.write_text("7")
+        blixard.current_job().checkpoint()
+        raise OSError
+    return int(saved.read_text())
+"""
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("server", ["old", "new"])
+def test_checkpoint_and_pipeline_retry_use_the_servers_features(site, server):
+    (site.home / "train.py").write_text(CHECKPOINTED)
+    site.serve(server)
+    site.work("new")
+    command = ("blixard", "run", "--id", "train", "train.py:train")
+    assert "OSError" in site.run("new", *command, fails=True)
+    site.run("new", "blixard", "retry", "--pipeline", "--state", "failed")
+    assert site.run("new", *command) == "7"

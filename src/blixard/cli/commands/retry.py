@@ -18,10 +18,11 @@ from blixard.cli.parsing.quantities import parse_seconds
 from blixard.cli.views.job_view import describe_next_step
 from blixard.domain.payload import FunctionPayload, ScriptPayload, WasmPayload, required_blobs
 from blixard.domain.rules.batch import is_batch_id
+from blixard.domain.rules.features import Feature
 from blixard.domain.state_machine import JobState, StateWord
 from blixard.domain.text.quantities import plural
 from blixard.domain.unique import RELEASED_KEY_WARNING, REPLACED_ERROR
-from blixard.errors import BlixardError, InvalidRequest, NotFound, NotSupportedHere
+from blixard.errors import BlixardError, InvalidRequest, NotFound
 from blixard.protocol.bulk import CHORD_WARNING, BulkAction, NewCodeReply, NewCodeRequest, PipelineJobView, SkipReason
 from blixard.protocol.jobs import JobFilter
 
@@ -232,13 +233,11 @@ def _retry_pipelines(
 
 async def _should_skip_replaced(client: AsyncClient, selection: bulk.BulkOptions, selected: list[str]) -> bool:
     """Return whether the pipelines leave out replaced jobs. On a server before 0.7, no retry does."""
+    from blixard.client.links.features import client_supports_feature
+
     if not (selected and selection.has_filter) or selection.error == REPLACED_ERROR:
         return False
-    try:
-        await client.retry_with_code(selected[0], NewCodeRequest(dry_run=True, skip_replaced=True))
-    except NotSupportedHere:
-        return False
-    return True
+    return await client_supports_feature(client, Feature.PIPELINE_OPTIONS)
 
 
 async def _is_scheduled(client: AsyncClient, job_id: str) -> bool:

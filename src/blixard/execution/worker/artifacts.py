@@ -14,6 +14,7 @@ from blixard.domain.clock import Clock
 from blixard.domain.job_io.checkpoint import CheckpointMetadata, EncodedMetadata
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError
+from blixard.domain.rules.features import Feature
 from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, NotSupportedHere, StoreFull
 from blixard.execution.backends.files.output_files import OutputFile, OutputLimitExceeded, find_files, open_file
 from blixard.execution.backends.files.workspace import remove_tree
@@ -66,12 +67,14 @@ class ArtifactShipper:
             await self.remove(directory_path)
 
     async def _put_checkpoint(self, ref: AttemptRef, files: list[Artifact], metadata: EncodedMetadata) -> bool:
-        try:
-            await self._gateway.put_checkpoint(self._session, ref, files, metadata)
-        except (InvalidRequest, NotSupportedHere):  # A server runs release 0.6. Any other cause fails again.
-            await self._gateway.put_checkpoint(self._session, ref, files, None)
-            return False
-        return True
+        features = await self._gateway.list_features()
+        if Feature.JOB_CHECKPOINTS not in features:
+            raise NotSupportedHere(
+                "the server does not support job.checkpoint()", hint="upgrade it; in a cluster, upgrade every node"
+            )
+        has_metadata = Feature.CHECKPOINT_METADATA in features
+        await self._gateway.put_checkpoint(self._session, ref, files, metadata if has_metadata else None)
+        return has_metadata
 
     async def _upload_directory(
         self, directory_path: str, uploads: AttemptUploads

@@ -54,6 +54,18 @@ def test_result(project, call):
     assert project.evaluate(f"get({call})") == RESULTS[call]
 
 
+def test_chord_waits_for_a_member_that_becomes_a_chord(project):
+    """https://github.com/celery/celery/issues/4196"""
+    assert project.evaluate("get(chord([part.s(1), split.s([2, 4])])(total.s(event='outer')))") == 7
+    assert project.events.count("outer") == 1
+
+
+def test_chord_waits_for_retries(project):
+    """https://github.com/celery/celery/issues/2324"""
+    assert project.evaluate("get(chord([part.s(1), flaky.s()])(total.s(event='after retries')))") == 3
+    assert project.events.count("after retries") == 1
+
+
 def test_routing(project):
     request = project.evaluate("get(describe.apply_async(queue='news', routing_key='news.sport', priority=3))")
     assert request.items() >= {"host": "first@shop", "routing_key": "news.sport", "priority": 3}.items()
@@ -68,10 +80,12 @@ def test_rate_limit(project):
 
 
 def test_revoke_delayed_task(project):
+    """https://github.com/celery/django-celery-results/issues/88"""
     task = project.evaluate("record.apply_async(['never'], countdown=600)")
     until(lambda: task in str(project.evaluate("app.control.inspect().scheduled()")))
     project.evaluate(f"app.control.revoke({task!r})")
     assert project.get(task) == "TaskRevokedError"
+    assert project.evaluate("get(add.delay(1, 2))") == 3
 
 
 def test_revoke_spares_running_task_but_not_its_successor(project):

@@ -21,11 +21,11 @@ HEALTHY = 100
 
 
 class Project:
-    def __init__(self, home, processes):
+    def __init__(self, home, processes, source=SOURCE):
         self.home, self._processes, self._gates = home, processes, 0
         self.environment = {"BLIXARD_SERVER__SHUTDOWN_GRACE": "1", "BLIXARD_LOG__FORMAT": "text"}
         (home / "events").touch()
-        self.deploy(SOURCE)
+        self.deploy(source)
         spec = importlib.util.spec_from_file_location("shop", home / "shop.py")
         self.shop = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(self.shop)
@@ -75,15 +75,15 @@ class Project:
             assert (number, attempt > 1) == (index, rerun)
             assert self.output(batch_job_id(batch.id, index)) == f"start {index}\nend {index}\n"
 
-    def submit_named(self, function, **options):
+    def submit_named(self, function, job_id=None, **options):
         spec = self.shop.app.options.changed(options).spec("named", FunctionPayload(function=function))
-        return self.shop.app.handle(self.client.submit(spec, NewJob(arguments=msgspec.Raw(b"[[],{}]"))))
+        return self.shop.app.handle(self.client.submit(spec, NewJob(id=job_id, arguments=msgspec.Raw(b"[[],{}]"))))
 
 
 @contextlib.contextmanager
-def open_project(home):
+def open_project(home, source=SOURCE):
     with contextlib.closing(ProcessTree()) as processes:
-        project = Project(home, processes)
+        project = Project(home, processes, source)
         with contextlib.closing(project.client), project.shop.app.using(project.client):
             yield project
         print(project.log)

@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from celery import Celery, Task, bootsteps, signals
+from celery import Celery, Task, bootsteps, chord, signals
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.worker import strategy
 from celery.worker.control import control_command
@@ -62,6 +62,11 @@ def flaky(self):
 @app.task(bind=True)
 def count_down(self, number):
     return self.replace(count_down.s(number - 1)) if number else "zero"
+
+
+@app.task(bind=True)
+def split(self, values):
+    return self.replace(chord(map(part.s, values), total.s()))
 
 
 @app.task(bind=True)

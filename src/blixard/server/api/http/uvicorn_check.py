@@ -51,7 +51,7 @@ async def check_uvicorn(hosts: Iterable[str], certificate: Certificate | None) -
         return
     problem = (
         f"uvicorn {INSTALLED_VERSION} ignores the server's overrides of {', '.join(unused)}, "
-        "so connection limits and timeouts may not apply"
+        "so connection limits, timeouts or graceful shutdown may not work"
     )
     for host in hosts:
         if not is_loopback(host):

@@ -135,6 +135,13 @@ async def test_native_threads_rule_out_forks_but_not_a_warm_process(backend, pla
     assert ["started a native thread" in text for text in stderr] == [warm == "fork", False, False]
 
 
+async def test_threads_with_warnings_as_errors(backend, place):
+    """Since Python 3.15, a fork beside threads then raises an error."""
+    source = f"{OPENMP}import warnings\nwarnings.simplefilter('error')"
+    _, (stderr,) = await run(Function(backend, place, source, warm="fork", timeout=30.0), 1)
+    assert "started a native thread" in stderr
+
+
 @pytest.mark.parametrize(
     ("state", "reason"),
     [

@@ -9,6 +9,7 @@ import re
 import sys
 import threading
 import time
+import warnings
 from collections.abc import Collection, Iterator
 
 from blixard.execution.backends.generators import has_generators
@@ -125,7 +126,8 @@ def _has_persistent_threads(restarted: Collection[threading.Thread]) -> bool:
     """
     if not _list_threads(restarted):
         return False
-    child = os.fork()
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # The job may have made it an error.
+        child = os.fork()
     if child == 0:
         os._exit(0)
     with contextlib.suppress(ChildProcessError):  # a module may have set SIGCHLD to be ignored

@@ -82,6 +82,8 @@ def has_only_fields(cls: type) -> bool:
 
 
 def _is_behavior(name: str, member: object) -> bool:
+    if name == "__doc__" and type(member).__module__ in _GENERATING_MODULES:  # a descriptor since Python 3.15
+        return False
     if isinstance(member, classmethod | staticmethod):
         member = member.__func__
     if inspect.isfunction(member):

@@ -11,8 +11,10 @@ from blixard.execution.backends.sandbox.syscalls import Architecture
 
 DEADLOCK_CHECK_SECONDS = 20.0
 """How long a job must be idle after an OOM kill before it is checked for a deadlock."""
-_CALLS = {Architecture.X86_64: ("0", "202", "7"), Architecture.AARCH64: ("63", "98", "73")}
-"""System call numbers of ``read``, ``futex`` and ``poll`` (``ppoll`` on AArch64)."""
+_CALLS = {Architecture.X86_64: ("0", "202"), Architecture.AARCH64: ("63", "98")}
+"""System call numbers of ``read`` and ``futex``."""
+_POLLS = {Architecture.X86_64: ("7", "271"), Architecture.AARCH64: ("73",)}
+"""System call numbers of ``poll``, which AArch64 lacks, and ``ppoll``, which Python uses since 3.15."""
 _WAITS = {Architecture.X86_64: ("61", "247"), Architecture.AARCH64: ("260", "95")}
 """System call numbers of ``wait4`` and ``waitid``. The awaited process also belongs to the job."""
 _INFINITE_TIMEOUTS = "0x0", "0xffffffff", "0xffffffffffffffff"
@@ -41,11 +43,11 @@ def _is_thread_blocked(process: str, thread: str) -> bool:
     with open(f"{process}/task/{thread}/syscall", encoding="ascii") as file:
         call, *arguments = file.read().split()
     machine = host_architecture()
-    read, futex, poll = _CALLS[machine]
+    read, futex = _CALLS[machine]
     if call == read:
         descriptor = int(arguments[0], 16)
         # stdin may still receive input.
         return descriptor != 0 and os.readlink(f"{process}/fd/{descriptor}").startswith("pipe:")
     if call in _WAITS[machine]:
         return True
-    return (call == futex and arguments[3] == "0x0") or (call == poll and arguments[2] in _INFINITE_TIMEOUTS)
+    return (call == futex and arguments[3] == "0x0") or (call in _POLLS[machine] and arguments[2] in _INFINITE_TIMEOUTS)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from blixard.client.links.link import ClientMode
 from blixard.errors import InvalidRequest
-from blixard.platforms import require_linux
+from blixard.platforms import require_unix
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -55,7 +55,7 @@ def create_client(
 
         address = _server_address(settings, mode, notify, wait_for_start=wait_for_start, is_persistent=is_persistent)
         return HttpClient(address)
-    require_linux("no server is configured, and embedded mode")
+    require_unix("no server is configured, and embedded mode")
     from blixard.client.embedded import EmbeddedClient
 
     return EmbeddedClient(settings, notify=notify, mode=mode)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.execution.backends.packets import short_path
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.sandboxes.messages import decode_length, encode_frame
+from blixard.system.unix_sockets import short_path
 
 LOCK, SOCKET, LOG = "host.lock", "host.sock", "host.log"
 """Names of the host's files in the sandboxes directory."""

@@ -22,7 +22,6 @@ import uvloop
 
 from blixard.config.settings import Settings
 from blixard.errors import BlixardError, Conflict, Unavailable
-from blixard.execution.backends.packets import short_path
 from blixard.execution.worker.open_files import raise_open_file_limit
 from blixard.infrastructure import ProductionInfrastructureFactory
 from blixard.local_peers import PeerKind, identify_unix_peer, peer_rejected_error
@@ -36,6 +35,7 @@ from blixard.sandboxes.fleet.link import Link, Stream, Tasks
 from blixard.sandboxes.fleet.local_holder import LocalHolder, LocalStore
 from blixard.sandboxes.host import CHECK_SECONDS
 from blixard.sandboxes.previous_protocol import send_socket
+from blixard.system.unix_sockets import short_path
 from blixard.telemetry import configure_plain_logging
 from blixard.upgrade_guard import RESTART
 

@@ -36,7 +36,6 @@ from blixard.errors import BlixardError, Conflict, InvalidRequest, LimitExceeded
 from blixard.execution.backends.contract import Execution, ExecutionBackend, OutputStream, StopReason
 from blixard.execution.backends.masking import Masker
 from blixard.execution.backends.network.package_index import allow_pip
-from blixard.execution.backends.packets import short_path
 from blixard.execution.backends.sandbox import layout
 from blixard.execution.backends.sandbox.plan import HOME as HOME_INSIDE
 from blixard.execution.backends.sandbox.plan import WORK as WORK_INSIDE
@@ -48,6 +47,7 @@ from blixard.sandboxes.images import PinnedImage
 from blixard.sandboxes.programs import SandboxProgram
 from blixard.sandboxes.records import HOME, KILLED, LINKS, SOCKET_DIR, WORK, SandboxRecord
 from blixard.sandboxes.request import to_job_spec
+from blixard.system.unix_sockets import short_path
 
 START_SECONDS = 60.0
 REPLY_TIMEOUT_SECONDS = 60.0

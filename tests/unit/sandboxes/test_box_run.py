@@ -18,7 +18,6 @@ from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.rules.limits import MAX_CELL_RESULT_BYTES, MIB
 from blixard.errors import InvalidRequest, Unavailable
 from blixard.execution.backends.contract import Execution, ExecutionObserver
-from blixard.execution.backends.packets import short_path
 from blixard.protocol.boxes import (
     CreateSandboxRequest,
     GiveInputRequest,
@@ -33,6 +32,7 @@ from blixard.sandboxes.messages import INPUT_WINDOW
 from blixard.sandboxes.programs import SandboxProgram
 from blixard.sandboxes.records import SandboxRecord
 from blixard.sandboxes.run import ABANDONED_TERMINAL_SECONDS, SandboxRun
+from blixard.system.unix_sockets import short_path
 from tests.support.keeper import Possessed, Talk
 
 

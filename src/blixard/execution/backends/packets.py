@@ -5,20 +5,16 @@ Both ends of a socket use this module.
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import os
 import socket
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 from blixard.execution.backends import linux
 from blixard.platforms import IS_MACOS
 from blixard.system.descriptors import open_unlinked_file
 from blixard.system.packet_socket import RECEIVE_FLAGS, unpack_descriptors
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 MAX_INLINE_BYTES = 64 * 1024
 """Larger packets are sent as a memfd, because they would not fit in the socket buffer along with others."""
@@ -104,16 +100,6 @@ class PacketReader:
             raise InvalidPacket(str(error)) from error
         finally:
             os.close(descriptors[0])
-
-
-@contextlib.contextmanager
-def short_path(path: Path) -> Iterator[str]:
-    """Yield an equivalent path within the 108-byte limit for Unix sockets, however deep the directory is."""
-    directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        yield f"/proc/self/fd/{directory}/{path.name}"
-    finally:
-        os.close(directory)
 
 
 def create_memfd(data: bytes) -> int:

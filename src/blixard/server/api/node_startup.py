@@ -18,6 +18,7 @@ from blixard.core.cluster.identity import ClusterIdentity, load_identity
 from blixard.core.services.control_plane import ControlPlane
 from blixard.domain.clock import Clock
 from blixard.errors import ConfigError, StoreUnavailable
+from blixard.platforms import require_linux
 from blixard.protocol import routes
 from blixard.protocol.system import Health
 from blixard.protocol.transport.problems import problem_from_error
@@ -40,6 +41,8 @@ async def prepare_node(settings: Settings, clock: Clock) -> ClusterIdentity | No
     for name in names:
         check_host(name, field="cluster.names")
     identity = load_identity(data_dir)
+    if identity is not None or settings.cluster.peers:
+        require_linux("a cluster node")
     if settings.cluster.peers:
         formation = Formation(settings, clock)
         if identity is None:

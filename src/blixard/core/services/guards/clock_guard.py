@@ -40,7 +40,7 @@ def check_year(now: int) -> None:
     if now < EARLIEST_TIME:
         raise ConfigError(
             f"the system's clock says {to_datetime(now):%Y-%m-%d}, but this release is from {RELEASE_YEAR}",
-            hint="set the clock, for example with `timedatectl set-ntp true`, and start again; a test can set "
+            hint=f"set the clock, for example {_HOW_TO_SET}, and start again; a test can set "
             "maintenance.time_guard to false",
         )
 
@@ -182,7 +182,7 @@ class ClockGuard:
             f"{format_duration(abs(step.size) / SECOND)}, so jobs keep the previous time and nothing is pruned"
         )
         unblock = (
-            f"correct the clock with `timedatectl set-ntp true`; if it is right, wait {DOUBT_SECONDS / 60:g} minutes "
+            f"correct the clock {_HOW_TO_SET}; if it is right, wait {DOUBT_SECONDS / 60:g} minutes "
             "or restart `blixard serve`"
         )
         self._core.guard_alerts.report(Trouble(code=CLOCK_JUMPED, text=text, unblock=unblock))

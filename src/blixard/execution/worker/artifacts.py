@@ -21,6 +21,7 @@ from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.uploads import AttemptUploads, FullDiskHandler
 from blixard.protocol.transport.transfers import transfer_all
+from blixard.system.descriptors import find_reopening_path
 
 
 class ArtifactShipper:
@@ -94,7 +95,7 @@ class ArtifactShipper:
     async def _upload(self, directory: int, file: OutputFile, uploads: AttemptUploads) -> Artifact:
         descriptor = open_file(directory, file.name)
         try:
-            path = Path(f"/proc/self/fd/{descriptor}")
+            path = Path(find_reopening_path(descriptor))
             digest = await uploads.retry(lambda: self._gateway.put_file(path))
             size = os.fstat(descriptor).st_size
         finally:

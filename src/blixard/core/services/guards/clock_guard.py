@@ -19,9 +19,11 @@ from blixard.core.services.guards.pruning_delay import DELAY, PruningDelay
 from blixard.core.services.views import to_datetime
 from blixard.domain.text.quantities import format_duration
 from blixard.errors import BlixardError, ConfigError, StoreFull
+from blixard.platforms import IS_MACOS
 from blixard.protocol.troubles import CLOCK_JUMPED, Trouble
 from blixard.telemetry import Logger, LogThrottle
 
+_HOW_TO_SET = "in System Settings" if IS_MACOS else "with `timedatectl set-ntp true`"
 FACT = "clock_step"
 """The large step that the leader doubts, for its successor and for the other processes of its host."""
 RELEASE_YEAR = 2026

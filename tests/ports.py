@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import socket
+import sys
 from collections.abc import Iterator
 
 HOST = "127.0.0.1"
@@ -36,6 +37,10 @@ def hold_ports() -> Iterator[int]:
 @contextlib.contextmanager
 def refusing_port() -> Iterator[int]:
     """Yield a port that refuses every connection: the test has it, and does not listen."""
+    if sys.platform == "darwin":  # It drops connections to a port that is only bound.
+        with hold_ports() as port:
+            yield port
+        return
     with socket.socket() as held:
         held.bind((HOST, 0))
         yield held.getsockname()[1]

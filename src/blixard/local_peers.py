@@ -176,7 +176,8 @@ def _is_unambiguous(process: int, descriptor: str, inode: int) -> bool:
 
     Inode numbers wrap at 32 bits, so a job that creates enough sockets can get the number of another process's socket.
     """
-    assert sys.platform == "linux"
+    if sys.platform != "linux":
+        return False
     if b"TCP" not in os.getxattr(f"/proc/self/fd/{process}/fd/{descriptor}", "system.sockprotoname"):
         return False
     if os.readlink("ns/net", dir_fd=process) != os.readlink("/proc/thread-self/ns/net"):

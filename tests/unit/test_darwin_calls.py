@@ -60,6 +60,16 @@ def test_a_failed_flush_is_an_error(darwin, monkeypatch, tmp_path):
         storage.sync_file(file.fileno())
 
 
+def test_files_are_copied_without_sendfile(darwin, monkeypatch, tmp_path):
+    monkeypatch.delattr(os, "sendfile")
+    size = (1 << 20) + 1
+    with (tmp_path / "source").open("w+b", buffering=0) as source, (tmp_path / "target").open("wb") as target:
+        storage.allocate(source.fileno(), size)
+        source.seek(0)
+        storage.copy_content(source.fileno(), target.fileno())
+    assert (tmp_path / "target").stat().st_size == size
+
+
 def test_the_store_never_calls_fsync_directly():
     paths = [*ROOT.glob("src/blixard/*.py"), *ROOT.glob("src/blixard/core/**/*.py")]
     assert [path for path in paths if "os.fsync" in path.read_text()] == []

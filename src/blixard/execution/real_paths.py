@@ -4,13 +4,14 @@
 from __future__ import annotations
 
 import os
+import sys
 
-_HAS_PROC = hasattr(os, "O_PATH") and os.path.isdir("/proc/self/fd")
+_HAS_PROC = os.path.isdir("/proc/self/fd")
 
 
 def real_path(path: str | os.PathLike[str]) -> str:
     """Return ``os.path.realpath(path)``. The kernel resolves a path that exists, which is ten times as fast."""
-    if not _HAS_PROC:
+    if sys.platform != "linux" or not _HAS_PROC:
         return os.path.realpath(path)
     try:
         descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)

@@ -1,4 +1,4 @@
-"""Durable writes, reserved disk space and byte-range locks."""
+"""Durable writes, copies, reserved disk space and byte-range locks."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ _DARWIN_F_FULLFSYNC = 51
 _DARWIN_F_OFD_SETLK = 90
 _UNSUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
 _CHUNK_BYTES = 1 << 20
+_SENDFILE_BYTES = 1 << 30
 
 
 def sync_file(descriptor: int) -> None:
@@ -41,6 +42,16 @@ def allocate(descriptor: int, size: int) -> None:
     else:
         while size:
             size -= os.write(descriptor, bytes(min(size, _CHUNK_BYTES)))
+
+
+def copy_content(source: int, target: int) -> None:
+    """Copy the rest of one open file to another. Raises ``OSError``."""
+    if sys.platform == "linux":
+        while os.sendfile(target, source, None, _SENDFILE_BYTES):
+            pass
+    else:  # On macOS, sendfile writes only to sockets.
+        with open(target, "wb", closefd=False) as file:
+            file.writelines(iter(lambda: os.read(source, _CHUNK_BYTES), b""))
 
 
 def lock_range(descriptor: int, kind: int, start: int, length: int) -> None:

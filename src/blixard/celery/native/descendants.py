@@ -9,6 +9,7 @@ import contextlib
 import functools
 import os
 import signal
+import sys
 import threading
 import time
 import uuid
@@ -94,6 +95,8 @@ def _stop_descendants(pid: int, started_at: float | None) -> set[int]:
 
 def _iter_marked(pid: int, started_at: float) -> Iterator[int]:
     """Yield the processes with the marker of ``pid``, except for the daemons of its earlier tasks."""
+    if sys.platform != "linux":
+        return
     entry = f"{MARKER_VARIABLE}={_make_marker(pid)}\0".encode()
     since_boot = time.clock_gettime(time.CLOCK_BOOTTIME) - (time.time() - started_at)
     first_tick = int(since_boot * os.sysconf("SC_CLK_TCK"))

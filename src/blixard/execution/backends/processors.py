@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import sys
 import time
 from typing import TYPE_CHECKING
 
@@ -35,6 +36,8 @@ class CpuLimit(msgspec.Struct, frozen=True, array_like=True):
         if self.nice > os.getpriority(os.PRIO_PROCESS, 0):
             os.setpriority(os.PRIO_PROCESS, 0, self.nice)
         if self.cpus is not None:
+            if sys.platform != "linux":
+                raise OSError("CPU limits require Linux")
             usable = sorted(os.sched_getaffinity(0))
             first = int.from_bytes(os.urandom(2)) % len(usable)  # spread jobs across the CPUs
             count = min(math.ceil(self.cpus), len(usable))

@@ -288,7 +288,7 @@ async def test_a_backend_that_waits_for_jobs_starts_no_process_before_one_comes(
 
 @pytest.mark.integration
 async def test_a_zygote_that_cannot_start_is_one_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "executable", "/bin/false")
+    monkeypatch.setattr(sys, "executable", "/usr/bin/false")
     backend = make(tmp_path)
     with pytest.raises(NotSupportedHere) as caught:
         await backend.start()
@@ -339,7 +339,7 @@ async def test_work_is_reported_lost_when_no_zygote_can_replace_a_dead_one(
 ) -> None:
     running = [begin(backend, jobs.command("sleep", "600")) for _ in range(3)]
     await until_async(lambda: len(sleepers(backend)) == 2, "two commands to start")
-    monkeypatch.setattr(sys, "executable", "/bin/false")
+    monkeypatch.setattr(sys, "executable", "/usr/bin/false")
     os.kill(zygote_of(backend), signal.SIGKILL)
     async with asyncio.timeout(PATIENCE):
         outcomes = [await job for job in running]

@@ -27,12 +27,13 @@ from blixard.domain.rules.limits import (
     MAX_STRAY_FILES,
 )
 from blixard.system.descriptors import find_reopening_path
+from blixard.system.packet_socket import RECEIVE_FLAGS
+from blixard.system.storage import copy_content
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 WORKING_DIRECTORY, LISTENERS = b"w", b"n"
 """Tags for the file descriptors that a sandbox sends out while it is being built."""
-_COPY_BYTES = 1 << 30
 _MAX_SCANNED_ENTRIES, _MAX_SCAN_DEPTH = 100, 2
 _LISTABLE = stat.S_IRUSR | stat.S_IXUSR
 _WRITABLE = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
@@ -258,8 +259,7 @@ def _copy(source: int, file: OutputFile, target: str, *, with_content: bool) -> 
             return
         reading = open_file(source, file.name)
         try:
-            while os.sendfile(writing, reading, None, _COPY_BYTES):
-                pass
+            copy_content(reading, writing)
         finally:
             os.close(reading)
     finally:
@@ -293,9 +293,7 @@ def receive(sock: socket.socket) -> tuple[bytes, list[int]]:
     The caller must close the file descriptors.
     """
     try:
-        tag, descriptors, _, _ = socket.recv_fds(
-            sock, 1, MAX_ALLOWED_HOSTS, socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
-        )
+        tag, descriptors, _, _ = socket.recv_fds(sock, 1, MAX_ALLOWED_HOSTS, socket.MSG_DONTWAIT | RECEIVE_FLAGS)
     except OSError:
         return b"", []
     return tag, list(descriptors)
@@ -304,7 +302,7 @@ def receive(sock: socket.socket) -> tuple[bytes, list[int]]:
 def receive_working_directory(sock: socket.socket) -> int | None:
     """Receive the working directory without blocking, or None if it was not sent. The caller must close it."""
     try:
-        _, descriptors, _, _ = socket.recv_fds(sock, 1, 1, socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC)
+        _, descriptors, _, _ = socket.recv_fds(sock, 1, 1, socket.MSG_DONTWAIT | RECEIVE_FLAGS)
     except OSError:
         return None
     return descriptors[0] if descriptors else None

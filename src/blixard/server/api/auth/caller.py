@@ -55,7 +55,7 @@ class Caller:
         self._peer = peer
         self._needs_proc_lookup = False
         """Whether sock_diag failed, so that /proc must be scanned instead."""
-        if sys.platform == "linux" and self._addresses and is_loopback(self._addresses[0][0]):
+        if self._addresses and is_loopback(self._addresses[0][0]):
             try:
                 self._socket = query_sock_diag(*self._addresses)
             except OSError:
@@ -95,7 +95,8 @@ def _unmap_ipv4(endpoint: SocketAddress) -> SocketAddress:
 
 def query_sock_diag(caller: SocketAddress, server: SocketAddress) -> ClientSocket | None:
     """Look up the client's socket with sock_diag. Return None if it is closed; raise ``OSError`` on failure."""
-    assert sys.platform == "linux"
+    if sys.platform != "linux":
+        return None
     family = socket.AF_INET6 if ":" in caller[0] else socket.AF_INET
     addresses = (socket.inet_pton(family, address).ljust(16, b"\0") for address, _ in (caller, server))
     request = _DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 0, _ALL_STATES)

@@ -5,6 +5,7 @@ that stops.
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 import uuid
 
@@ -129,6 +130,8 @@ if os.fork() == 0:
 print("ready", flush=True)
 {then}
 """
+if sys.platform == "darwin":  # It cannot find the orphans in other sessions.
+    TREE = TREE.replace("os.setsid()", "os.setpgid(0, 0)").replace("start_new_session=True", "process_group=0")
 
 
 @pytest.mark.requires(Capability.PROCESSES_SEEN)

@@ -48,6 +48,8 @@ def install(linux_names):
     def load_adapted(spec):
         return adapt(spec.name, as_linux(load, spec) if spec.name in NATIVE_MODULES else load(spec))
 
+    # Python removes the frames of this file name from tracebacks.
+    load_adapted.__code__ = load_adapted.__code__.replace(co_filename="<frozen importlib._bootstrap>")
     sys.platform = "darwin"
     _frozen_importlib._load_unlocked = load_adapted
     for name, module in list(sys.modules.items()):

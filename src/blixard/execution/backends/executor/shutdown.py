@@ -132,6 +132,8 @@ def _wait_for_children(running: list[int]) -> None:
     until = time.monotonic() + FINISH_SECONDS
     if left := [pid for pid in running if not has_exited(pid, max(until - time.monotonic(), 0.0))]:
         sys.stderr.write(format_log_message(format_killed_processes(left)).decode())
+        if sys.platform == "darwin":  # Once this process exits, its supervisor cannot find those in other sessions.
+            SessionTree(os.getpid()).kill()
 
 
 def _has_open_files(own_descriptors: int) -> bool:

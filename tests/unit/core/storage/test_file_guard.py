@@ -95,3 +95,28 @@ async def test_backup_beside_another_wal_is_refused(crashed, tmp_path):
     shutil.copy(tmp_path / "earlier.db", crashed)
     with pytest.raises(StoreUnavailable, match="is from a backup"):
         await SqliteDatabase(crashed).open()
+
+
+async def test_checkpoint_of_another_program_loses_nothing(database, path, tmp_path):
+    with contextlib.closing(apsw.Connection(str(path))) as connection:
+        connection.set_busy_timeout(30_000)
+        connection.wal_checkpoint()
+        database.check_files()
+        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+    assert not has_lost_writes(path)
+    without_wal = shutil.ignore_patterns("*-wal")
+    for name, is_lost in (("idle", False), ("written", True)):
+        database.check_files()
+        assert has_lost_writes(shutil.copytree(path.parent, tmp_path / name, ignore=without_wal) / path.name) == is_lost
+        await database.write(ADD, {"name": name})
+
+
+async def test_emptied_wal_stays_out_of_the_database(database, path):
+    path.with_name("blixard.db-wal").write_bytes(b"")
+    with contextlib.suppress(StoreUnavailable):
+        await database.write(ADD, {"name": "after"})
+    with pytest.raises(StoreUnavailable, match="emptied"):
+        database.check_files()
+    await database.close()
+    assert list_names(path) == []
+    assert has_lost_writes(path)

@@ -15,7 +15,7 @@ from pathlib import Path
 import apsw
 
 from blixard.core.storage.sqlite.existing import PAGE, get_file_size
-from blixard.core.storage.sqlite.lost_wal import mark_in_use, unmark_in_use
+from blixard.core.storage.sqlite.lost_wal import mark_in_use, mark_lost, unmark_in_use
 from blixard.core.storage.sqlite.presence import HEADER_BYTES, UsageLock
 from blixard.errors import StoreUnavailable
 from blixard.filesystem import translate_os_errors
@@ -27,6 +27,8 @@ _ROLLBACK_MODE = b"\x01\x01"
 """The journal mode of every backup."""
 _STARTS = slice(60, 64)
 """``user_version``, which counts the servers that have opened the database."""
+_FRAMES = slice(16, 20)
+"""``mxFrame`` in the WAL's index: see https://www.sqlite.org/walformat.html."""
 
 
 def check_wal_belongs(path: Path) -> None:
@@ -64,10 +66,11 @@ class FileGuard:
         self._version = (0, 0)
         """The database file's inode and modification time at the last full check."""
         self._is_overwritten = False
+        self._is_wal_emptied = False
         self._failure: StoreUnavailable | None = None
 
     def check_quickly(self) -> None:
-        """Like ``check``, but cheap enough for every commit. It misses a replaced WAL or shared-memory file."""
+        """Like ``check``, but cheap enough for every commit. It misses a replaced or emptied WAL or shared-memory file."""
         # A stat of the WAL would make Linux 6.13 store a new timestamp with each write, which slows down the sync.
         if self._failure or self._read_version() != self._version or not os.access(self._wal, os.F_OK):
             self.check()
@@ -80,10 +83,14 @@ class FileGuard:
         try:
             self._check_header()
             self._files.check()
+            self._check_wal()
         except StoreUnavailable as error:
             self._failure = error
             raise
-        if version is not None and version != self._version:
+        if not get_file_size(self._wal):  # Another program's checkpoint has moved everything to the database file.
+            unmark_in_use(self._path)
+            self._version = (0, 0)
+        elif version is not None and version != self._version:
             mark_in_use(self._path, version[1])
             self._version = version
 
@@ -100,7 +107,7 @@ class FileGuard:
         with suppress(OSError):
             if self._has_other_database():
                 self._set_wal_aside()
-        if not self._is_overwritten:
+        if not (self._is_overwritten or self._is_wal_emptied):
             with suppress(apsw.Error):  # This reads the open file, so it saves the commits in a deleted WAL.
                 frames, saved = connections[0].wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_FULL)
                 if frames == saved and self._files.is_in_place(self._path):
@@ -120,6 +127,18 @@ class FileGuard:
             if header[_JOURNAL_MODE] == _ROLLBACK_MODE or header[_STARTS] < self._starts:
                 self._is_overwritten = True
                 raise lost_file_error(self._path, "overwritten")
+
+    def _check_wal(self) -> None:
+        """Detect a WAL that was truncated like a log file. A checkpoint would copy its holes into the database."""
+        with suppress(OSError):
+            index = self._usage.read_index_header()
+            with self._wal.open("rb", buffering=0) as file:  # SQLite holds no lock on this file.
+                has_header = any(file.read(HEADER_BYTES))
+            # SQLite resets the index before it truncates the WAL itself.
+            if not has_header and any(index[_FRAMES]) and self._usage.read_index_header() == index:
+                self._is_wal_emptied = True
+                mark_lost(self._path)
+                raise lost_file_error(self._wal, "emptied")
 
     def _has_other_database(self) -> bool:
         """Return whether the path leads to a database that the WAL does not fit. It does fit an exact copy."""

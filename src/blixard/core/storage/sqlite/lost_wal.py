@@ -15,8 +15,8 @@ from blixard.core.storage.sqlite.existing import get_file_size
 _IN_USE = "-in-use"
 _LOST = "-lost-writes"
 LOSS = (
-    "blixard.db-wal was deleted after a server crashed, or omitted from a copy, so the latest acknowledged writes are "
-    "lost"
+    "blixard.db-wal was deleted after a server crashed, emptied, or omitted from a copy, so the latest acknowledged "
+    "writes are lost"
 )
 REMEDY = f"resubmit any missing jobs, then run `rm blixard.db{_LOST}` in the data directory"
 
@@ -34,18 +34,23 @@ def unmark_in_use(database: Path) -> None:
         Path(f"{database}{_IN_USE}").unlink()
 
 
+def mark_lost(database: Path) -> None:
+    with suppress(OSError):
+        Path(f"{database}{_IN_USE}").replace(f"{database}{_LOST}")
+
+
 def record_loss(database: Path) -> bool:
     """Keep the evidence of a deleted WAL, which opening the database destroys. Return whether there was any."""
     if not _is_wal_missing(database):
         return False
-    with suppress(OSError):
-        Path(f"{database}{_IN_USE}").replace(f"{database}{_LOST}")
+    mark_lost(database)
     return True
 
 
 def has_lost_writes(database: Path) -> bool:
     """Return whether a WAL was deleted, and the operator has not dismissed that. Records a new loss."""
-    return record_loss(database) or Path(f"{database}{_LOST}").exists()
+    has_wal = Path(f"{database}-wal").exists()  # That of an open database can be empty after a checkpoint.
+    return (not has_wal and record_loss(database)) or Path(f"{database}{_LOST}").exists()
 
 
 def _is_wal_missing(database: Path) -> bool:

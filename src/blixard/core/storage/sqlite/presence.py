@@ -86,6 +86,12 @@ class UsageLock:
             descriptor = self._locks.descriptors.get("") or self._locks.open(self._path, "")
         return os.pread(descriptor, HEADER_BYTES, 0)
 
+    def read_index_header(self) -> bytes:
+        """Return the start of the WAL's index in the shared-memory file. Raises ``OSError``."""
+        with _registry_lock:
+            descriptor = self._locks.descriptors.get("-shm") or self._locks.open(self._path, "-shm")
+        return os.pread(descriptor, HEADER_BYTES, 0)
+
     def release(self) -> None:
         """Release the locks, if any. Call this before closing the connections, so SQLite can detect the last user."""
         with _registry_lock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 from blixard.core.storage.files.blobs import BlobStore
 from blixard.core.storage.files.object_blobs import ObjectBlobStore, move_blobs
@@ -30,6 +31,8 @@ async def check_blobs(blobs: BlobStore) -> ObjectBlobStore | None:
 
 async def migrate_blobs(blobs: ObjectBlobStore, local: Path) -> None:
     """Move the blobs in the directory ``local``. The database must be open, so that the prefix is claimed first."""
+    if blobs.shared_url is None or _is_within(blobs.shared_url, local):  # The directory has the only lasting copies.
+        return
     try:
         moved = await move_blobs(local, blobs)
     except StoreUnavailable as error:
@@ -37,3 +40,8 @@ async def migrate_blobs(blobs: ObjectBlobStore, local: Path) -> None:
         return
     if moved:
         _log.info("moved blobs to the object store and renamed the old directory", count=moved)
+
+
+def _is_within(url: str, directory: Path) -> bool:
+    parts = urlsplit(url)
+    return parts.scheme == "file" and Path(unquote(parts.path)).resolve().is_relative_to(directory.resolve())

@@ -31,7 +31,8 @@ groups:
           summary: "The next job of the queue {{ $labels.queue }} has been due for more than ten minutes"
           description: "`blixard why JOB` says what it waits for: a limit, a pause, or a worker that fits."
       - alert: BlixardTroubles
-        expr: sum by (code) (blixard_troubles) > 0
+        # A pending claim is normal for a day after an upgrade, and needs no action.
+        expr: sum by (code) (blixard_troubles{code!="blobs_claim_pending"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

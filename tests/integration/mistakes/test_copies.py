@@ -79,4 +79,5 @@ async def test_commands_print_alerts_as_text(host):
     assert (await host.attempt("blixard why kept"))[2].startswith("warning: The store is paused")
     _, _, error = await host.attempt("BLIXARD_LOG__FORMAT=json blixard why kept")
     assert json.loads(error)["level"] == "warning"
+    assert (await host.run("blixard status 2>&1")).count("The store is paused") == 1
     assert await host.attempt("blixard store resume") == (0, "resumed the store\n", "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import logging
 import textwrap
 from collections.abc import Iterator
 
@@ -60,7 +61,8 @@ async def fetch_overview(client: AsyncClient) -> Overview:
     now = dt.datetime.now(dt.UTC)
     where = JobFilter(states=(JobState.FAILED,), ended_since=EPOCH)
     try:
-        troubles = await client.troubles()
+        with mute_alert_log():
+            troubles = await client.troubles()
         messages = [describe_alert(alert) for alert in troubles]
         problems = (await client.problems(limit=MAX_JOBS)).problems
     except NotFound:  # Older servers lack this route and cannot sort by finish time.
@@ -82,6 +84,17 @@ async def fetch_overview(client: AsyncClient) -> Overview:
         problems=problems,
         workload=workload,
     )
+
+
+@contextlib.contextmanager
+def mute_alert_log() -> Iterator[None]:
+    """Keep an embedded store from logging the alerts that the command is about to print."""
+    logger = logging.getLogger("blixard.core.services.guards.alerts")
+    logger.disabled = True
+    try:
+        yield
+    finally:
+        logger.disabled = False
 
 
 def describe_alert(alert: Trouble) -> str:

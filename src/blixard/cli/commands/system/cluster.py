@@ -18,7 +18,7 @@ from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, e
 from blixard.cli.parsing.quantities import parse_seconds
 from blixard.cli.views.apps import fetch_apps, print_apps
 from blixard.cli.views.cluster_view import print_cluster, print_queues
-from blixard.cli.views.overview import describe_alert
+from blixard.cli.views.overview import describe_alert, mute_alert_log
 from blixard.client.async_client import AsyncClient
 from blixard.core.cluster.addresses import DEFAULT_HTTP_PORT, default_listen, default_ports, find_local_address
 from blixard.core.cluster.identity import ClusterIdentity
@@ -346,10 +346,11 @@ def show_status(ctx: Context, as_json: Json = False) -> int:
     view = invocation.call(lambda client: client.cluster())
     # Without a leader the counts are unavailable, but the cluster's status must still be shown.
     is_leaderless = view.is_cluster and view.leader is None
-    stats = None if is_leaderless else invocation.call(lambda client: client.stats())
-    troubles = list_alerts(view) if is_leaderless else invocation.call(_fetch_alerts)
-    apps = [] if is_leaderless else invocation.call(fetch_apps)
-    expiring = [] if is_leaderless else invocation.call(_find_expiring)
+    with mute_alert_log():
+        stats = None if is_leaderless else invocation.call(lambda client: client.stats())
+        troubles = list_alerts(view) if is_leaderless else invocation.call(_fetch_alerts)
+        apps = [] if is_leaderless else invocation.call(fetch_apps)
+        expiring = [] if is_leaderless else invocation.call(_find_expiring)
     if as_json:
         print_json(
             {"cluster": view, "stats": stats, "expiring_sandboxes": expiring, "troubles": troubles, "apps": apps}

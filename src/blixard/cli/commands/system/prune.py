@@ -94,7 +94,8 @@ def prune(
                 raise
             return removal
         counts = {**pruned, **removal.counts, "jobs": pruned["jobs"] + removal.counts["jobs"]}
-        alerts = await client.troubles() if counts.get("kept_blobs") else []
+        # An embedded store has already logged why it keeps them.
+        alerts = await client.troubles() if counts.get("kept_blobs") and ctx.obj.is_served else []
         return msgspec.structs.replace(removal, counts=counts, alerts=alerts)
 
     for warning in ctx.obj.config.warnings:

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from blixard.cli.commands.system import backup
+from blixard.cli.commands.system import backup, restore, verify
 from blixard.cli.invocation import Invocation
 from blixard.cli.local_vms import step_reporter
 from blixard.cli.output import format_time, note, print_json, print_line, print_text
@@ -33,8 +33,12 @@ from blixard.protocol.troubles import CLUSTER_FAILURES, DISK_FULL, DISK_LOW, Tro
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Create and manage a cluster.")
 app.add_group(group, "cluster")
-for _name, _help in (("backup", backup.BACKUP_HELP), ("restore", backup.RESTORE_HELP), ("verify", backup.VERIFY_HELP)):
-    group.command(_name, help=_help, epilog=examples(f"cluster {_name} --help"))(getattr(backup, _name))
+for _name, _command, _help in (
+    ("backup", backup.backup, backup.BACKUP_HELP),
+    ("restore", restore.restore, restore.RESTORE_HELP),
+    ("verify", verify.verify, verify.VERIFY_HELP),
+):
+    group.command(_name, help=_help, epilog=examples(f"cluster {_name} --help"))(_command)
 Address = Annotated[
     str | None,
     option(metavar="HOST", help="Host name or IPv4 address that other nodes use to reach this one. Default: detected."),

@@ -1,0 +1,158 @@
+"""`blixard restore`, also available under `blixard cluster`."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+
+from blixard.cli.local_store import MAX_PRINTED, find_database, get_local_settings
+from blixard.cli.output import note, print_json, print_line
+from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
+from blixard.domain.text.quantities import format_duration, plural
+from blixard.errors import ConfigError
+
+if TYPE_CHECKING:
+    from blixard.core.storage.recovery.restart import Repeats
+
+app = CommandGroup()
+_RECREATE_COMMANDS = {
+    "secrets": "blixard secret set NAME",
+    "triggers": "blixard trigger rotate NAME",
+    "webhooks": "blixard webhook remove NAME, then webhook add",
+}
+RESTORE_HELP = (
+    "Verify a backup and restore it to a standalone data directory, which must be new or empty. To restore a cluster, "
+    "run `blixard cluster init --from DIR` on that directory and then rejoin the other nodes.\n\n"
+    "Work done since the backup is done again, and tokens revoked since then are valid again. Use --paused to review "
+    "them first, and for any copy of a server that still runs. To pause a copied data directory in place, pass that "
+    "directory as both --data-dir and BACKUP."
+)
+
+
+@app.command(
+    help=RESTORE_HELP,
+    epilog=examples(
+        "--data-dir /srv/blixard restore /mnt/backups/monday",
+        "--data-dir /srv/drill restore --paused /mnt/backups/monday",
+        "--data-dir /srv/copy restore --paused /srv/copy",
+    ),
+)
+def restore(
+    ctx: Context,
+    source: Annotated[Path, argument(metavar="BACKUP", help="Directory created by `blixard backup`.")],
+    pins_sandboxes: Annotated[
+        bool,
+        option("--pin-sandboxes", help="Make each sandbox wait for its worker, which may have newer files."),
+    ] = False,
+    is_paused: Annotated[
+        bool, option("--paused", help="Start, send and delete nothing until `blixard store resume`.")
+    ] = False,
+    as_json: Json = False,
+) -> int:
+    invocation = ctx.obj
+    from blixard.core.storage.recovery.backup import (
+        DATABASE,
+        count_encrypted,
+        list_blob_references,
+        read_repeats,
+        restore_backup,
+    )
+    from blixard.core.storage.sealing import KEY_FILE
+    from blixard.core.storage.sqlite.existing import MANIFEST
+
+    settings = get_local_settings(invocation)
+    data_dir = settings.storage.data_dir.expanduser().absolute()
+    database = data_dir / DATABASE
+    if is_paused and source.resolve() == data_dir.resolve() and not (source / MANIFEST).exists():
+        jobs = _pause_in_place(data_dir, pins_sandboxes=pins_sandboxes)
+        blobs = len(list_blob_references(database))
+        age = None
+    else:
+        manifest = invocation.run(restore_backup(source, data_dir, pins_sandboxes=pins_sandboxes, is_paused=is_paused))
+        jobs = manifest.jobs
+        blobs = len(manifest.blobs)
+        age = max(0, round(time.time() - manifest.made_at / 1e6))
+    repeats = read_repeats(database)
+    if invocation.is_remote:
+        note("warning: server.url is set, so other commands act on that server; for this store, set BLIXARD_SERVER=''")
+    if not (settings.secrets.key or settings.secrets.key_file or (data_dir / KEY_FILE).exists()):
+        _warn_missing_key(data_dir, count_encrypted(database))
+    if as_json:
+        contents = {"data_dir": str(data_dir), "jobs": jobs, "blobs": blobs, "backup_age_seconds": age}
+        print_json(contents | msgspec.structs.asdict(repeats))
+        return 0
+    print_line(f"{data_dir}: {plural(jobs, 'job')}, {plural(blobs, 'blob')}")
+    if not invocation.quiet:
+        _print_repeats(repeats, age)
+        command = f"blixard --data-dir {data_dir}"
+        note(f"next: {command} serve")
+        note(f"  or, for a cluster: {command} cluster init --from {data_dir}")
+        if repeats.paused:
+            note(f"the store is paused; after your review, run: {command} store resume")
+        else:
+            note(f"to review first, or if the original still runs, pause it: {command} restore --paused {data_dir}")
+    return 0
+
+
+def _pause_in_place(data_dir: Path, *, pins_sandboxes: bool) -> int:
+    """Pause a copied data directory, and return its number of jobs."""
+    from blixard.core.cluster.directory import check_not_used
+    from blixard.core.services.guards.store_id import SEED_FILE
+    from blixard.core.storage.recovery.backup import pause_copy
+
+    database, kind = find_database(data_dir)
+    if kind == "node":
+        raise ConfigError(
+            f"{data_dir} belongs to a cluster node, which cannot be paused in place",
+            hint=f"run `blixard --data-dir {data_dir} backup DIR`, and restore that backup with --paused",
+        )
+    check_not_used(data_dir)
+    _check_links(database)
+    jobs = pause_copy(database, pins_sandboxes=pins_sandboxes)
+    (data_dir / SEED_FILE).unlink(missing_ok=True)  # A disk snapshot has its original's ID.
+    return jobs
+
+
+def _check_links(database: Path) -> None:
+    """Refuse a database that a copy may share with its original, and warn of such directories."""
+    if database.is_symlink() or database.stat().st_nlink > 1:
+        raise ConfigError(
+            f"{database} is a link, so this could pause the original too",
+            hint=f"run `blixard --data-dir {database.parent} backup DIR`, and restore that backup with --paused",
+        )
+    for path in map(database.with_name, ("blobs", "logs", "boxes")):
+        if path.is_symlink():
+            note(
+                f"warning: {path} is a link to {path.resolve()}; if the original uses that directory, replace the link "
+                "with a copy, or each store will delete the other's files"
+            )
+
+
+def _print_repeats(repeats: Repeats, age: int | None) -> None:
+    subject = "this copy" if age is None else f"the backup is {format_duration(age)} old, and"
+    note(f"{subject} lacks all later changes:")
+    jobs = f"{plural(repeats.unfinished_jobs, 'unfinished job')} ({repeats.at_most_once_jobs:,} with at_most_once)"
+    note(f"  {jobs} may run again, even if finished or cancelled since")
+    for job in repeats.at_most_once[:MAX_PRINTED]:
+        note(f"    at_most_once: {job.id} in namespace {job.namespace}")
+    if repeats.at_most_once_jobs > MAX_PRINTED:
+        note(f"    and {repeats.at_most_once_jobs - MAX_PRINTED:,} more, which --json lists")
+    note(f"  {plural(repeats.schedules, 'schedule')} and {plural(repeats.webhooks, 'webhook')} may fire again")
+    note(f"  {plural(repeats.valid_tokens, 'valid token')} will be accepted, even if revoked since")
+
+
+def _warn_missing_key(data_dir: Path, sealed: dict[str, int]) -> None:
+    """Report what is unusable until the encryption key is copied, and how to recreate each item."""
+    if not sealed:
+        return
+    kinds = " and ".join(f"{kind} ({count})" for kind, count in sealed.items())
+    note(
+        f"the encryption key for the restored {kinds} is not part of a backup: "
+        f"copy secret.key from the old data directory into {data_dir},"
+    )
+    note("  or, if the key is lost, recreate each of them:")
+    for kind in sealed:
+        note(f"  {_RECREATE_COMMANDS[kind]}")

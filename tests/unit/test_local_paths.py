@@ -7,7 +7,7 @@ import pytest
 from blixard.client.grants import make_absolute
 from blixard.client.opening import open_client
 from blixard.errors import ConfigError, InvalidRequest
-from blixard.local_paths import parse_local_path
+from blixard.local_paths import check_not_on_host, parse_local_path
 
 
 @pytest.mark.parametrize(
@@ -39,3 +39,11 @@ def test_settings_and_grants_refuse_urls():
         open_client(data_dir=Path("s3://a/b"))
     with pytest.raises(InvalidRequest, match="local path"):
         make_absolute("s3://a/b")
+
+
+def test_a_host_is_told_from_a_time():
+    for value in ("backup-12:30", "2027-01-01T02:00:00", "a/nas:b", "/nas:b"):
+        check_not_on_host(Path(value))
+    for value in ("nas:backups", "nas:", "nas:2027", "10.0.0.1:a/b", "me@10.0.0.1:a"):
+        with pytest.raises(InvalidRequest, match="local path"):
+            check_not_on_host(Path(value))

@@ -81,3 +81,9 @@ async def test_commands_print_alerts_as_text(host):
     assert json.loads(error)["level"] == "warning"
     assert (await host.run("blixard status 2>&1")).count("The store is paused") == 1
     assert await host.attempt("blixard store resume") == (0, "resumed the store\n", "")
+
+
+@pytest.mark.release
+async def test_a_backup_to_a_host_is_refused(host):
+    assert "use ./nas:backups" in (await host.attempt("blixard backup nas:backups"))[2]
+    await host.run("blixard backup ./nas:backups")

@@ -87,7 +87,9 @@ class LocalPath(click.Path):
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Path:
         super().convert(value, param, ctx)
-        return parse_local_path(value)
+        path = parse_local_path(value)
+        # Path drops the ./ that tells ./name:x from a remote location.
+        return path.absolute() if re.match(r"\./[^/]*:", os.fspath(value)) else path
 
 
 class EnumChoice(click.Choice):  # type: ignore[type-arg]  # not generic in Click 8.1

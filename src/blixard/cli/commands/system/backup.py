@@ -11,6 +11,7 @@ from blixard.cli.local_store import MAX_PRINTED, find_database, get_local_settin
 from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.text.quantities import plural
+from blixard.local_paths import check_not_on_host
 
 if TYPE_CHECKING:
     from blixard.sandboxes.records import SandboxRecord
@@ -46,6 +47,7 @@ def backup(
     from blixard.core.storage.recovery.backup_records import LAST_BACKUP, write_record
     from blixard.core.storage.recovery.rotation import add_backup
 
+    check_not_on_host(target)
     settings = get_local_settings(invocation)
     check_store_id(settings.storage.data_dir, settings.storage.id)
     database, _ = find_database(settings.storage.data_dir)

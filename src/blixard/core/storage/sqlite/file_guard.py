@@ -70,7 +70,7 @@ class FileGuard:
         self._failure: StoreUnavailable | None = None
 
     def check_quickly(self) -> None:
-        """Like ``check``, but cheap enough for every commit. It misses a replaced or emptied WAL or shared-memory file."""
+        """Like ``check``, but cheap enough for every commit. Of the WAL, it checks only the existence."""
         # A stat of the WAL would make Linux 6.13 store a new timestamp with each write, which slows down the sync.
         if self._failure or self._read_version() != self._version or not os.access(self._wal, os.F_OK):
             self.check()

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.config.settings import Settings
+from blixard.config.settings import Settings, StorageSettings
 from blixard.filesystem import translate_os_errors, write_private
 
 RECORD_NAME = "server-settings.json"
-_RETENTIONS = ("completed_retention", "failed_retention", "events_retention", "audit_retention")
+_RETENTIONS = tuple(name for name in StorageSettings.fields if name.endswith("_retention"))
 _log = logging.getLogger(__name__)
 
 

@@ -22,7 +22,7 @@ async def fleet(tmp_path):
 async def switch(fleet, store_id):
     """Restart the worker, and let it find the same rows under this ID."""
     await fleet.workers["one"].kill()
-    fleet.plane.identity.id = store_id
+    fleet.plane.cluster.find_store_id = lambda: store_id
     await fleet.workers["one"].connect()
 
 

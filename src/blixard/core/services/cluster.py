@@ -36,12 +36,15 @@ class ClusterService:
     def __init__(self, data_dir: Path | None = None) -> None:
         """Create the service. ``data_dir`` is None for an in-memory store."""
         self._data_dir = data_dir
+        self._store_id: str | None = None
         self.clocks = ClockComparison()
         """The last result of ``compare_clocks``."""
 
     def find_store_id(self) -> str | None:
         """Return the store's ID, or None for a store in memory or if the ID cannot be assigned yet."""
-        return None if self._data_dir is None else find_standalone_id(self._data_dir)
+        if self._store_id is None and self._data_dir is not None:
+            self._store_id = find_standalone_id(self._data_dir)
+        return self._store_id
 
     async def check_start(self) -> None:
         """Raise ``Conflict`` or ``StoreUnavailable`` if this node must not run. Called before the store is opened."""

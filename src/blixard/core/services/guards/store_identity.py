@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -18,9 +17,9 @@ class StoreIdentity:
         self._core = core
         self._reported_at: dict[str, float] = {}
 
-    @cached_property
+    @property
     def id(self) -> str:
-        """The ID of the open store. It is empty for a store in memory, or if the disk was too full to assign it."""
+        """The ID of the open store. It is empty for a store in memory, or while the disk is too full to assign it."""
         return self._core.cluster.find_store_id() or ""
 
     def report(self, alert: Trouble) -> None:

@@ -51,16 +51,15 @@ class Ownership:
         self._clock = core.clock
         self._cluster = core.cluster
         self._location = hashlib.sha256(url.rstrip("/").encode()).hexdigest()[:16]
-        self._store_id: str | None = None
         self._first_references: list[str] | None = None
 
     def get_store_id(self) -> str:
-        self._store_id = self._store_id or self._cluster.find_store_id()
-        if self._store_id is None:
+        store_id = self._cluster.find_store_id()
+        if store_id is None:
             raise StoreUnavailable(
                 "the store's ID cannot be read or written", hint="check the data directory's permissions and free space"
             )
-        return self._store_id
+        return store_id
 
     async def load_claim(self, *, dry_run: bool = False) -> BlobClaim:
         """Return this store's claim. For a new store or URL, decide whether it is eligible, and record that."""

@@ -6,6 +6,7 @@ import fnmatch
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from blixard.core.services.guards.linked import MARKER
 from blixard.core.storage.files.blobs import TEMPORARY_PATTERN
 
 _HEX = "[0-9a-f]"
@@ -48,6 +49,8 @@ def find_strangers(directory: Path, known: Sequence[str], prefix: str = "") -> I
     patterns = [*known, *(f".{pattern}.*" for pattern in known)]  # such as the temporary file `.cluster.json.1f3a`
     patterns += [".DS_Store"] if known else []  # The Finder leaves it in any directory that it shows.
     for entry in sorted(directory.iterdir()):
+        if prefix and entry.name == MARKER:
+            continue
         path = prefix + entry.name
         contents = next((names for key, names in nested.items() if fnmatch.fnmatchcase(path, key)), None)
         if not any(fnmatch.fnmatchcase(entry.name, pattern) for pattern in patterns):

@@ -16,7 +16,7 @@ class StoreCalls(Calls):
         return await self._link.call(routes.RESUME_STORE)
 
     async def takeover(self) -> TakeOverStoreReply:
-        """Make this store the owner of ``storage.blob_url``, if it has one.
+        """Make this store the owner of ``storage.blob_url``, and of a linked or mounted ``blobs/`` or ``logs/``.
 
         It then deletes every blob there that it does not reference, including those of other stores.
         """

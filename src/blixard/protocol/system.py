@@ -143,7 +143,7 @@ RESUME_STORE = Route(
 
 
 class TakeOverStoreReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
-    """Store IDs. ``owner`` is None without ``storage.blob_url``, and ``previous_owner`` if none was recorded."""
+    """Store IDs. ``owner`` is None if there is nothing to own, and ``previous_owner`` unless a bucket had one."""
 
     owner: str | None
     previous_owner: str | None

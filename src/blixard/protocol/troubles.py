@@ -40,6 +40,7 @@ BLOBS_CONTESTED = "blobs_contested"
 BLOBS_CLAIM_PENDING = "blobs_claim_pending"
 BLOB_MARKER_FAILS = "blob_marker_fails"
 BLOB_GUARD_CODES = (BLOBS_NOT_OWNED, BLOBS_CONTESTED, BLOBS_CLAIM_PENDING, BLOB_MARKER_FAILS)
+DIRECTORY_NOT_OWNED = "directory_not_owned"
 NO_MAJORITY = "no_majority"
 NODE_LAGS = "node_lags"
 NODE_UNREACHABLE = "node_unreachable"
@@ -66,6 +67,7 @@ FAILURES = (
     UPLOAD_STUCK,
     DOWNLOAD_STUCK,
     *BLOB_GUARD_CODES,
+    DIRECTORY_NOT_OWNED,
     WRONG_STORE,
     TWO_STORES,
     "jobs_fail",

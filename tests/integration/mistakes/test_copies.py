@@ -87,3 +87,22 @@ async def test_commands_print_alerts_as_text(host):
 async def test_a_backup_to_a_host_is_refused(host):
     assert "use ./nas:backups" in (await host.attempt("blixard backup nas:backups"))[2]
     await host.run("blixard backup ./nas:backups")
+
+
+@pytest.mark.parametrize("target", ["disk", pytest.param("original", marks=pytest.mark.release)])
+async def test_a_copy_keeps_the_files_behind_its_links(host, target):
+    await host.run("blixard wait kept")
+    files = host.home / "disk" if target == "disk" else host.data_dir
+    if target == "disk":
+        await host.run(f"mkdir disk && cd {host.data_dir} && mv blobs logs {files} && ln -s {files}/* .")
+        assert "Nothing is deleted" not in await host.run("blixard status")
+    await host.run(f"cp -a {host.data_dir} copy && rm -r copy/blobs copy/logs")
+    await host.run(f"ln -s {files}/blobs {files}/logs copy")
+    upload = files / "blobs/00" / ("0" * 64)
+    await host.run(f"mkdir -p {upload.parent} && touch -t 202001010000 {upload}")
+    _, _, warnings = await host.attempt("blixard --data-dir copy prune kept")
+    assert upload.exists()
+    assert await host.run("blixard logs kept") == "1\n"
+    assert warnings.count("Nothing is deleted from blobs/ and logs/") == 1
+    await host.attempt("blixard --data-dir copy store takeover && blixard --data-dir copy prune")
+    assert upload.exists() == (target == "original")

@@ -92,9 +92,11 @@ async def resume_store(call: Call[None]) -> routes.ResumeStoreReply:
 
 
 async def take_over_store(call: Call[None]) -> routes.TakeOverStoreReply:
-    if call.plane.blob_guard is None:
-        return routes.TakeOverStoreReply(owner=None, previous_owner=None)
-    return await call.plane.blob_guard.take_over()
+    guard = call.plane.blob_guard
+    has_links = call.plane.linked_directories.take_over()
+    previous = await guard.take_over() if guard else None
+    owner = call.plane.identity.id if guard or has_links else None
+    return routes.TakeOverStoreReply(owner=owner, previous_owner=previous)
 
 
 async def whoami(call: Call[None]) -> routes.Identity:

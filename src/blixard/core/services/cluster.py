@@ -13,7 +13,7 @@ from blixard.core.services.guards.clock_skew import ClockComparison
 from blixard.core.services.guards.store_id import find_standalone_id
 from blixard.domain.rules.features import Feature, has_feature
 from blixard.domain.text.quantities import format_size
-from blixard.errors import Conflict, NotSupportedHere
+from blixard.errors import Conflict, NotSupportedHere, StoreUnavailable
 from blixard.protocol.cluster import (
     DISK_ADVICE_PREFIX,
     ClusterView,
@@ -45,6 +45,15 @@ class ClusterService:
         if self._store_id is None and self._data_dir is not None:
             self._store_id = find_standalone_id(self._data_dir)
         return self._store_id
+
+    def get_store_id(self) -> str:
+        """Return the store's ID, or raise ``StoreUnavailable``."""
+        store_id = self.find_store_id()
+        if store_id is None:
+            raise StoreUnavailable(
+                "the store's ID cannot be read or written", hint="check the data directory's permissions and free space"
+            )
+        return store_id
 
     async def check_start(self) -> None:
         """Raise ``Conflict`` or ``StoreUnavailable`` if this node must not run. Called before the store is opened."""

@@ -16,6 +16,7 @@ from blixard.core.services.dispatch.limits import LimitService
 from blixard.core.services.dispatch.placement import PlacementService
 from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.services.guards.hold import StoreHold
+from blixard.core.services.guards.linked import LinkedDirectories
 from blixard.core.services.jobs.dependency_resolver import DependencyResolver
 from blixard.core.services.maintenance.config import (
     DAY,
@@ -27,7 +28,7 @@ from blixard.core.services.maintenance.config import (
 from blixard.core.services.sandboxes import NoSandboxes, SandboxService
 from blixard.core.storage.database import Database
 from blixard.core.storage.files.blobs import BlobStore
-from blixard.core.storage.files.logs import LogStore
+from blixard.core.storage.files.logs import LocalLogStore, LogStore
 from blixard.core.storage.repositories.all import STATEMENTS, Repositories
 from blixard.core.storage.sealing import KeySource
 from blixard.domain.clock import Clock
@@ -88,6 +89,7 @@ class Core(msgspec.Struct, frozen=True):
     dependency_resolver: DependencyResolver
     hold: StoreHold
     guard_alerts: GuardAlerts
+    linked_directories: LinkedDirectories
 
     # These two services are imported lazily, because short CLI commands do not need them.
 
@@ -130,6 +132,10 @@ def make_core(
     repositories = Repositories(database)
     placement = PlacementService(repositories.placement, clock, partial(_make_shared_hosts, repositories))
     guard_alerts = GuardAlerts()
+    linked = LinkedDirectories(config.data_dir, cluster, guard_alerts)
+    local_logs = replication.logs.local if replication else logs
+    if isinstance(local_logs, LocalLogStore):
+        local_logs.may_delete = partial(linked.may_delete, "logs")
     return Core(
         database=database,
         repositories=repositories,
@@ -146,4 +152,5 @@ def make_core(
         limits=LimitService(repositories.limits, repositories.jobs, placement, clock, config.unsized_mb),
         dependency_resolver=DependencyResolver(repositories.dependencies, clock),
         guard_alerts=guard_alerts,
+        linked_directories=linked,
     )

@@ -18,7 +18,7 @@ from blixard.domain.text.quantities import format_size, plural
 from blixard.errors import BlixardError, Forbidden, InvalidRequest, JobNotFound
 from blixard.protocol.bulk import BulkAction
 from blixard.protocol.jobs import JobView
-from blixard.protocol.troubles import BLOB_GUARD_CODES, Trouble
+from blixard.protocol.troubles import BLOB_GUARD_CODES, DIRECTORY_NOT_OWNED, Trouble
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -140,7 +140,7 @@ def _explain_kept_blobs(count: int, alerts: list[Trouble], *, dry_run: bool) -> 
 
     note(f"{'would keep' if dry_run else 'kept'} {plural(count, 'blob')} that this store does not reference")
     for alert in alerts:
-        if alert.code in BLOB_GUARD_CODES:
+        if alert.code in (*BLOB_GUARD_CODES, DIRECTORY_NOT_OWNED):
             note(describe_alert(alert))
 
 

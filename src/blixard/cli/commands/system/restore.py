@@ -127,7 +127,7 @@ def _check_links(database: Path) -> None:
         if path.is_symlink():
             note(
                 f"warning: {path} is a link to {path.resolve()}; if the original uses that directory, replace the link "
-                "with a copy, or each store will delete the other's files"
+                "with a copy, or one store will delete the other's files"
             )
 
 

@@ -28,7 +28,8 @@ def resume(ctx: Context, as_json: Json = False) -> int:
 @group.command(
     help="Make this store the owner of storage.blob_url after a restore, move or rollback. Only the owner deletes "
     "blobs there, and it deletes all that it does not reference. Never run this on a copy that shares the URL with "
-    "its original. In a terminal, it requires confirmation. Without storage.blob_url, it does nothing.",
+    "its original. In a terminal, it requires confirmation. It also takes over a blobs/ or logs/ directory that is a "
+    "symbolic link or a mount point. Otherwise, it does nothing.",
     epilog=examples("store takeover", "--data-dir /srv/blixard store takeover --yes"),
 )
 def takeover(
@@ -36,10 +37,10 @@ def takeover(
     yes: Annotated[bool, option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> int:
-    question = "Any other store that uses the same storage.blob_url will lose its blobs. Take over? [y/N]"
+    question = "Any other store with the same storage.blob_url or linked directory will lose files. Take over? [y/N]"
     if not yes and sys.stdin.isatty() and sys.stderr.isatty() and prompt(question) not in {"y", "yes"}:
         return 1
     reply = ctx.obj.call(lambda client: client.store.takeover())
-    text = f"this store ({reply.owner}) now owns storage.blob_url"
+    text = f"this store ({reply.owner}) now owns its blobs and logs"
     print_result(reply, text if reply.owner else "nothing to take over: storage.blob_url is not set", as_json=as_json)
     return 0

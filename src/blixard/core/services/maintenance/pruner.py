@@ -48,7 +48,7 @@ class UnusedBlobs(msgspec.Struct):
     young: int = 0
     young_bytes: int = 0
     kept: int = 0
-    """Blobs of any age that stay because this store may not delete from the object store."""
+    """Blobs of any age that stay because this store does not own their object store or directory."""
 
 
 class Pruner:
@@ -60,7 +60,9 @@ class Pruner:
         clock: Clock,
         config: PrunerConfig,
         blob_guard: BlobGuard | None = None,
+        owns_directory: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._owns_directory = owns_directory
         self._maintenance = maintenance
         self._blobs = blobs
         self._blob_guard = blob_guard
@@ -216,7 +218,7 @@ class Pruner:
                 batch = []
         if batch:
             await self._prune_blob_step(batch, before, found, permit, dry_run=dry_run)
-        if not dry_run and (permit is None or await permit.covers_leftovers()):
+        if not dry_run and (await permit.covers_leftovers() if permit else self._owns_directory()):
             await self._blobs.remove_leftovers(BLOB_GRACE_SECONDS)
         return found
 
@@ -224,6 +226,9 @@ class Pruner:
         self, digests: list[str], before: int, found: UnusedBlobs, permit: DeletionPermit | None, *, dry_run: bool
     ) -> None:
         referenced = await self._maintenance.referenced_blobs(digests)
+        if permit is None and not self._owns_directory():
+            found.kept += len(set(digests) - referenced)
+            return
         for digest in set(digests) - referenced:
             if permit and not permit.is_valid:
                 found.kept += 1

@@ -197,6 +197,8 @@ class LocalLogStore(LogStore):
 
     def __init__(self, directory: Path, *, max_output_bytes: int = MAX_OUTPUT_BYTES) -> None:
         self._directory = directory
+        self.may_delete: Callable[[], bool] = lambda: True
+        """While this returns false, ``delete`` keeps the files, because another store may need them."""
         self._max_output = max_output_bytes
         self._open: OrderedDict[LogKey, _OpenLog] = OrderedDict()
         self._max_open = min(MAX_OPEN_LOGS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 16)
@@ -284,7 +286,8 @@ class LocalLogStore(LogStore):
         return await asyncio.to_thread(_directory_size, self._directory / check_id(namespace, field="namespace"))
 
     async def delete(self, keys: Sequence[LogKey]) -> None:
-        await self._run_on_writer(lambda: self._delete_all(keys))
+        if self.may_delete():
+            await self._run_on_writer(lambda: self._delete_all(keys))
 
     async def close(self) -> None:
         writer, self._writer = self._writer, None

@@ -226,7 +226,7 @@ async def test_takeover_ends_a_contest_while_the_clone_runs(site, owner):
     clone = await site.open(copy_of=owner)
     await prune(clone)
     await assert_keeps(site, owner, "blobs_contested")
-    assert (await owner.blob_guard.take_over()).previous_owner == "production"
+    assert await owner.blob_guard.take_over() == "production"
     await assert_keeps(site, clone, "blobs_not_owned")
     await assert_deletes(site, owner)
 

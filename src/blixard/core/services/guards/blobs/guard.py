@@ -13,7 +13,6 @@ from blixard.core.services.guards.blobs.ownership import Ownership
 from blixard.core.storage.files.object_blobs import ObjectBlobStore
 from blixard.domain.clock import Clock
 from blixard.errors import BlixardError
-from blixard.protocol.system import TakeOverStoreReply
 from blixard.protocol.troubles import BLOB_GUARD_CODES, BLOBS_CLAIM_PENDING, Trouble
 from blixard.telemetry import Logger
 
@@ -108,13 +107,13 @@ class BlobGuard:
         """Return whether this store may still delete."""
         return await self._check()
 
-    async def take_over(self) -> TakeOverStoreReply:
-        """Make this store the only one that deletes from the prefix. Raises ``Unavailable``."""
+    async def take_over(self) -> str | None:
+        """Become the only store that deletes from the prefix, and return the previous one. Raises ``Unavailable``."""
         async with self._lock:
             previous = await self._ownership.take_over()
             self._report(None)
         _log.info("this store has taken over storage.blob_url", previous_owner=previous)
-        return TakeOverStoreReply(owner=self._ownership.get_store_id(), previous_owner=previous)
+        return previous
 
     async def _make_first_claim(self) -> None:
         if not self._has_claim:

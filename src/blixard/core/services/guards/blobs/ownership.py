@@ -17,7 +17,7 @@ from blixard.core.storage.files.object_blobs import ObjectBlobStore
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.repositories.maintenance.blob_claim import BlobClaim, BlobClaimRepository
 from blixard.core.storage.repositories.maintenance.store_facts import ORIGIN, Origin
-from blixard.errors import BlobNotFound, StoreUnavailable
+from blixard.errors import BlobNotFound
 from blixard.protocol.troubles import Trouble
 
 MARKER = "owner"
@@ -53,17 +53,9 @@ class Ownership:
         self._location = hashlib.sha256(url.rstrip("/").encode()).hexdigest()[:16]
         self._first_references: list[str] | None = None
 
-    def get_store_id(self) -> str:
-        store_id = self._cluster.find_store_id()
-        if store_id is None:
-            raise StoreUnavailable(
-                "the store's ID cannot be read or written", hint="check the data directory's permissions and free space"
-            )
-        return store_id
-
     async def load_claim(self, *, dry_run: bool = False) -> BlobClaim:
         """Return this store's claim. For a new store or URL, decide whether it is eligible, and record that."""
-        store_id = self.get_store_id()
+        store_id = self._cluster.get_store_id()
         while True:
             old = await self._claims.find_claim()
             if old is not None and (old.store, old.location) == (store_id, self._location):
@@ -160,7 +152,7 @@ class Ownership:
         return True
 
     async def _void(self, marker: Marker) -> None:
-        await self._blobs.write_marker(f"{CONTESTED}/{marker.claim}", self.get_store_id().encode())
+        await self._blobs.write_marker(f"{CONTESTED}/{marker.claim}", self._cluster.get_store_id().encode())
 
 
 def _new_claim_id() -> str:

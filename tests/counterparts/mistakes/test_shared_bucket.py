@@ -112,7 +112,8 @@ async def test_restored_copied_and_empty_stores_delete_nothing(bucket, add, tmp_
     for staging in (restored, copied, empty):
         _, notes = await prune(staging)
         assert len(list_blobs(bucket)) == 2
-        assert "that this store does not reference\nNo blobs are deleted, because storage.blob_url belongs to" in notes
+        assert "that this store does not reference" in notes
+        assert notes.count("No blobs are deleted, because storage.blob_url belongs to") == 1
     assert "would keep 2 blobs" in (await prune(empty, "--dry-run"))[1]
     assert select_codes(await production.ask("status")) == []
 

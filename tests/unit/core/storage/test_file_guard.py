@@ -100,7 +100,7 @@ async def test_backup_beside_another_wal_is_refused(crashed, tmp_path):
 async def test_checkpoint_of_another_program_loses_nothing(database, path, tmp_path):
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         connection.set_busy_timeout(30_000)
-        connection.wal_checkpoint()
+        connection.pragma("wal_checkpoint")
         database.check_files()
         connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
     assert not has_lost_writes(path)

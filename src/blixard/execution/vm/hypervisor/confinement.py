@@ -23,6 +23,7 @@ import msgspec
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends.processors import set_session_priority
 from blixard.execution.vm.hypervisor.bubblewrap import find_bubblewrap
+from blixard.execution.vm.hypervisor.firecracker_versions import recommend_version
 
 NOBODY = 65534
 KVM_DEVICE = "/dev/kvm"
@@ -78,7 +79,7 @@ QEMU = Program(
 FIRECRACKER = Program(
     title="Firecracker",
     executable="firecracker",
-    install_hint="install Firecracker 1.15.1 from https://github.com/firecracker-microvm/firecracker/releases "
+    install_hint=f"{recommend_version()} from https://github.com/firecracker-microvm/firecracker/releases "
     "as /usr/local/bin/firecracker (1.12 or later is required, and only 1.12.1 has been tested)",
     min_version=(1, 12),
     has_sockets=True,

@@ -6,7 +6,6 @@ import asyncio
 import functools
 import logging
 import platform
-import re
 from pathlib import Path
 
 from blixard.errors import NotSupportedHere
@@ -20,11 +19,11 @@ from blixard.execution.vm.hypervisor.definition import KERNEL_ARGUMENTS
 from blixard.execution.vm.hypervisor.elf_kernel import idle_kernel, unpack_kernel
 from blixard.execution.vm.hypervisor.firecracker_machine import (
     CANNOT_PAUSE,
-    OTHER_VERSION,
     VSOCK_PATH,
     FirecrackerMachine,
     start_firecracker,
 )
+from blixard.execution.vm.hypervisor.firecracker_versions import check_support, recommend_version
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory_from_bytes
 from blixard.execution.vm.hypervisor.host_memory import MemoryReservations
 from blixard.execution.vm.hypervisor.launch import MachineLaunch, unreadable_image_error
@@ -42,9 +41,6 @@ _VSOCK_DRIVER = b"modules/vsock.ko\0"
 CANNOT_CLONE = "1.16.0"
 """A clone hangs if a vsock packet was in flight: https://github.com/firecracker-microvm/firecracker/issues/5969"""
 _BOOT_WARNING = f"clones can hang in Firecracker {CANNOT_CLONE}, so every VM boots from scratch, which is slower"
-OLDEST_SUPPORTED = (1, 15, 1)
-"""The oldest release that Firecracker's maintainers supported in August 2026."""
-NEW_LINUX, NEEDED_FOR_NEW_LINUX = (6, 18), (1, 16)
 logger = logging.getLogger(__name__)
 
 
@@ -67,8 +63,8 @@ class FirecrackerHypervisor(BaseHypervisor):
         self._accelerator = Accelerator.KVM
         notes = [_BOOT_WARNING] if self._version == CANNOT_CLONE else []
         if self._version in CANNOT_PAUSE:
-            notes.append(f"Firecracker {self._version} cannot pause VMs; {OTHER_VERSION}")
-        return self._accelerator, (*notes, *_check_support(self._version))
+            notes.append(f"Firecracker {self._version} cannot pause VMs; {recommend_version()}, or use QEMU")
+        return self._accelerator, (*notes, *check_support(self._version))
 
     def _read_machine_types(self, confinement: Confinement, version: str) -> list[str]:
         del confinement
@@ -96,7 +92,7 @@ class FirecrackerHypervisor(BaseHypervisor):
             return await super().clone(machine_id, template, directory, disks)
         if not self._has_warned:
             self._has_warned = True
-            logger.warning("%s; %s", _BOOT_WARNING, OTHER_VERSION)
+            logger.warning("%s; %s", _BOOT_WARNING, recommend_version())
         # Templates are always freshly booted guests, because running VMs cannot be snapshotted.
         return await self._boot(await self._prepare(machine_id, template.shape, directory, disks), can_save=False)
 
@@ -156,23 +152,6 @@ class FirecrackerHypervisor(BaseHypervisor):
             f"Firecracker cannot snapshot the running VM {machine.id}: that would reset its agent's connection",
             hint=f"to snapshot or fork a VM, {USE_QEMU}",
         )
-
-
-def _check_support(version: str) -> list[str]:
-    """Return warnings if Firecracker's maintainers do not support this version, or do not on this host."""
-    numbers, warnings = _parse_version(version), []
-    if numbers < OLDEST_SUPPORTED:
-        warnings.append(
-            f"Firecracker {version} is no longer supported by its maintainers, and a guest's monotonic clock jumps "
-            f"when it resumes; {OTHER_VERSION}"
-        )
-    if numbers < NEEDED_FOR_NEW_LINUX and _parse_version(platform.release()) >= NEW_LINUX:
-        warnings.append("Firecracker's maintainers support hosts with Linux 6.18 or later only from version 1.16")
-    return warnings
-
-
-def _parse_version(text: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", text)[:3]))
 
 
 def _load_boot_files(shape: MachineShape) -> tuple[int, int]:

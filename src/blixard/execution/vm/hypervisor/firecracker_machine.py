@@ -18,6 +18,7 @@ from blixard.errors import MachineLost, NotSupportedHere
 from blixard.execution.threads import finish_in_thread
 from blixard.execution.vm.guest.protocol import VSOCK_HANDSHAKE, VSOCK_PORT
 from blixard.execution.vm.hypervisor.confinement import LINKS, SOCKETS, find_child
+from blixard.execution.vm.hypervisor.firecracker_versions import recommend_version
 from blixard.execution.vm.hypervisor.guest_memory import Descriptors, create_memory, free_zero_chunks, read_all
 from blixard.execution.vm.hypervisor.launch import MachineFiles, MachineLaunch
 from blixard.execution.vm.hypervisor.machine import (
@@ -42,7 +43,6 @@ OWN_EXIT_CODES = range(148, 158)
 """Firecracker's codes for fatal errors, such as a seccomp violation. They look like those of signals."""
 CANNOT_PAUSE = ("1.16.0", "1.16.1")
 """Versions whose guests get no vsock data after a pause: https://github.com/firecracker-microvm/firecracker/pull/6100"""
-OTHER_VERSION = "install Firecracker 1.15.1"
 
 
 def start_firecracker(launch: MachineLaunch, files: dict[str, int], *, can_save: bool) -> FirecrackerMachine:
@@ -117,7 +117,7 @@ class FirecrackerMachine(ConfinedMachine):
         if self._version in CANNOT_PAUSE:
             raise NotSupportedHere(
                 f"Firecracker {self._version} cannot pause a VM: its agent would not respond after it resumes",
-                hint=f"{OTHER_VERSION}, or use QEMU",
+                hint=f"{recommend_version()}, or use QEMU",
             )
         await self.call("PATCH", "/vm", state="Paused")
 

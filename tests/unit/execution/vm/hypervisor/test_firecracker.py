@@ -22,6 +22,7 @@ from blixard.execution.vm.hypervisor.confinement import FIRECRACKER, LINKS, Conf
 from blixard.execution.vm.hypervisor.contract import MachineShape
 from blixard.execution.vm.hypervisor.elf_kernel import find_payload, unpack_kernel
 from blixard.execution.vm.hypervisor.firecracker import FirecrackerHypervisor
+from blixard.execution.vm.hypervisor.firecracker_versions import recommend_version
 from blixard.execution.vm.hypervisor.saved import MEMORY
 from blixard.execution.vm.image.cpio import CpioEntry, write_archive
 from blixard.execution.vm.image.guest_image import GuestImage
@@ -252,6 +253,15 @@ def test_an_unsupported_version_gets_a_warning(version, kernel, warning, stand_i
     assert [warning in note for note in notes] == ([True] if warning else [])
 
 
+@pytest.mark.parametrize("version", ["1.12.1", "1.15.1", "1.16.0", "1.16.1"])
+def test_a_new_kernel_gets_one_recommendation(version, stand_in, tmp_path, monkeypatch):
+    stand_in.output = f"Firecracker v{version}\n"
+    monkeypatch.setattr(firecracker.platform, "release", lambda: "6.18.4")
+    notes = " ".join(FirecrackerHypervisor(tmp_path).info().notes)
+    assert notes.count("install") == 1
+    assert "install a Firecracker release after 1.16.1" in notes
+
+
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
@@ -338,7 +348,7 @@ def test_the_worker_type_is_microvm_with_firecracker(start_worker):
 @pytest.mark.parametrize(
     ("lack", "message"),
     [
-        ("program", "lacks firecracker; install Firecracker 1.15.1 from https://"),
+        ("program", f"lacks firecracker; {recommend_version()} from https://"),
         ("version", "firecracker is version 1.4, 1.12 is needed: install"),
         ("kvm", "needs KVM, but there is no /dev/kvm: enable KVM"),
         ("capability", "needs CAP_SYS_PTRACE"),

@@ -7,6 +7,8 @@ import re
 from blixard.domain.grants import Grants
 from blixard.domain.network.host import PIP
 
+PROXY_NOTICE = "--allow-host connects directly and does not use HTTPS_PROXY or HTTP_PROXY"
+"""Added to a job's stderr when a worker that has a proxy cannot reach an allowed host."""
 _FEW_RETRIES = {"PIP_RETRIES": "1", "UV_HTTP_RETRIES": "0"}
 """pip needs one retry, or it does not print the cause of the failure."""
 _SHORT_BACKOFF = {"npm_config_fetch_retry_mintimeout": "100", "npm_config_fetch_retry_maxtimeout": "1000"}

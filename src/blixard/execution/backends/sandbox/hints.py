@@ -16,7 +16,7 @@ import stat
 import msgspec
 
 from blixard.domain.grants import Grants
-from blixard.domain.network.offline import has_network_error
+from blixard.domain.network.offline import PROXY_NOTICE, has_network_error
 from blixard.domain.outcome import EXIT_CODE, AttemptError
 from blixard.domain.payload import CommandPayload, Runtime
 from blixard.domain.requirements import Isolation
@@ -44,6 +44,11 @@ _HIDDEN = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOTDIR}
 _PROTECTED = {errno.EROFS, errno.EACCES, errno.EPERM}
 _FORBIDDEN = {errno.EACCES, errno.EPERM}
 _NETWORK_MISSING = "the sandbox has no network; grant it with --allow-net, or a single host with --allow-host HOST:PORT"
+_PROXY_IGNORED = (
+    f"{PROXY_NOTICE}; give the worker a direct route to the host, or allow the proxy's own address and pass it with "
+    "--env HTTPS_PROXY=URL, which lets the job reach every host that the proxy can"
+)
+_CONNECTION_FAILED = re.compile(r"[Cc]onnect|SSL|urlopen|Broken pipe|timed out")
 _SILENT_EXITS = {"curl": 6, "wget": 4}
 """Exit codes with which these programs report an unreachable host. In quiet mode, they print no message."""
 _LOCAL_REFUSED = re.compile(r"\[Errno 111\]|Connection refused|Couldn't connect to server")
@@ -106,6 +111,8 @@ def explain_failure(error: AttemptError, spec: JobSpec, exit_code: int | None = 
         text = f"{error.message}\n{stderr}"
     elif has_failed_child or error.type in {EXIT_CODE, "SystemExit", "TimeoutExpired"}:
         text = f"{text}\n{stderr}"
+    if PROXY_NOTICE in text or (PROXY_NOTICE in stderr and _CONNECTION_FAILED.search(text)):
+        return prepend_hint(error, _PROXY_IGNORED)
     is_sandboxed = spec.requirements.isolation is not Isolation.MINIMAL
     hint = _vm_hint(spec, text) if spec.requirements.in_vm else None
     hint = hint or (_sandbox_hint(error, spec, exit_code, text) if is_sandboxed else None)

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from blixard.domain.lease import GrantedKey
 from blixard.domain.network.host import Host, IpAddress, is_allowed
+from blixard.domain.network.offline import PROXY_NOTICE
 from blixard.execution.backends.network.key_gateway import KeyGateway
 from blixard.execution.backends.network.upstream_proxy import find_worker_proxy, open_tunnel, order_routes
 from blixard.execution.backends.sandbox.plan import SandboxListener
@@ -31,6 +32,10 @@ CHUNK_BYTES = 64 * 1024
 NAMES = "127.77.0."
 """Prefix of the loopback addresses that represent host names in the sandbox."""
 Resolve = Callable[[str, int], Awaitable[list[IpAddress]]]
+
+
+class _PrivateAddress(PermissionError):
+    """Raised for an allowed name that resolves only to addresses that the job may not reach."""
 
 
 class Abortable(Protocol):
@@ -150,16 +155,23 @@ class HostForwarder:
             await asyncio.gather(copy_stream(reader, far), copy_stream(far_reader, writer))
         except OSError as error:  # includes TimeoutError
             if far is None:
-                self._warn(f"{host.name}:{host.port} cannot be reached: {error or 'timed out'}")
+                self._warn(self._describe_failure(host, error))
         finally:
             if far is not None:
                 far.transport.abort()
+
+    def _describe_failure(self, host: Host, error: OSError) -> str:
+        message = f"{host.name}:{host.port} cannot be reached: {str(error) or 'timed out'}"
+        if self._uses_proxy or isinstance(error, _PrivateAddress):
+            return message
+        has_proxy = find_worker_proxy(_guess_scheme(host), host.name, host.port) is not None
+        return f"{message} ({PROXY_NOTICE})" if has_proxy else message
 
     async def _connect(self, host: Host) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to the host, using only addresses that have been validated. Raises ``OSError``."""
         if host.key:
             return await self._gateway.connect(host.key)
-        scheme = "http" if host.port == 80 else "https"
+        scheme = _guess_scheme(host)
         if not self._uses_proxy or (proxy := find_worker_proxy(scheme, host.name, host.port)) is None:
             return await self._connect_directly(host)
         addresses: list[IpAddress] = []
@@ -194,11 +206,15 @@ class HostForwarder:
         found = await self._lookup(host.name, host.port)
         allowed = [address for address in found if is_allowed(address, host.port, self._hosts)]
         if found and not allowed:
-            raise PermissionError(
+            raise _PrivateAddress(
                 f"the name resolves to {found[0]}, which is a private or local address; allow that address "
                 "explicitly as well"
             )
         return allowed
+
+
+def _guess_scheme(host: Host) -> str:
+    return "http" if host.port == 80 else "https"
 
 
 async def _open_connection(address: IpAddress, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

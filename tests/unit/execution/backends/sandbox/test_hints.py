@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from blixard.domain.grants import Grants
+from blixard.domain.network.offline import PROXY_NOTICE
 from blixard.domain.outcome import AttemptError
 from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.execution.backends.sandbox.hints import explain_failure
@@ -291,3 +292,15 @@ def test_the_cause_is_named_however_the_job_ends(kind, said, remedy):
     hint = explain_failure(error, sandboxed(), 1, said).hint
     assert remedy in hint
     assert hint.endswith(error.hint or "")
+
+
+@pytest.mark.parametrize(
+    ("kind", "message", "is_named"),
+    [("ExitCode", "", True), ("URLError", "[Errno 104] Connection reset by peer", True), ("ValueError", "3", False)],
+)
+def test_an_ignored_proxy_is_named(kind, message, is_named):
+    stderr = f"api.example:443 cannot be reached: Temporary failure in name resolution ({PROXY_NOTICE})"
+    spec = sandboxed(grants=Grants(hosts=("api.example:443",)))
+    hint = explain_failure(AttemptError(type=kind, message=message), spec, 1, stderr).hint or ""
+    assert ("HTTPS_PROXY" in hint) == is_named
+    assert "each other host" not in hint

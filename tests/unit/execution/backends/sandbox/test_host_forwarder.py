@@ -213,6 +213,15 @@ async def test_a_name_that_is_not_known_is_told() -> None:
         assert told == ["nowhere.example:80 cannot be reached: the name does not resolve to any address"]
 
 
+@pytest.mark.parametrize(("name", "is_named"), [("proxied.example", True), ("exempt.example", False)])
+async def test_an_ignored_proxy_is_named(name: str, is_named: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("https_proxy", "http://proxy.invalid:3128")
+    monkeypatch.setenv("no_proxy", "exempt.example")
+    async with gated([f"{name}:443"], lambda name, port: []) as (ports, told):
+        assert await ask(ports[0]) == b""
+    assert ("does not use HTTPS_PROXY" in told[0]) == is_named
+
+
 async def test_connections_are_limited() -> None:
     hold = asyncio.Event()
 

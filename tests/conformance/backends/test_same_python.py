@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from blixard.domain.outcome import OutcomeKind
@@ -48,6 +50,11 @@ def job():
     KEPT[0].write("piped\\n")
     subprocess.Popen(["sleep", "1234"])
 """
+
+
+def describe_killed(command: str) -> str:
+    name = repr(command) if sys.platform == "linux" else "process "
+    return f"blixard: killed processes still running when the job finished: {name}"
 
 
 @pytest.mark.requires(Capability.FUNCTIONS)
@@ -103,7 +110,7 @@ async def test_processes_that_are_left_may_finish_and_others_are_named(rig: Rig,
     """A program of its own would leave them behind, and what they write would still come."""
     outcome, heard = await rig.run(rig.program(f"{LEAVES}\njob()") if is_script else rig.function(LEAVES))
     assert (outcome.kind, heard.data(OutputStream.STDOUT)) == (OutcomeKind.COMPLETED, b"caf\xe9\npiped\n")
-    assert "blixard: killed processes still running when the job finished: 'sleep 1234'" in heard.stderr
+    assert describe_killed("sleep 1234") in heard.stderr
 
 
 @pytest.mark.requires(Capability.PROCESSES)
@@ -132,7 +139,7 @@ async def test_what_a_program_leaves_in_the_background_finishes_its_files(rig: R
     execution = rig.program(f"import subprocess\nsubprocess.run(['sh', '-c', {shell!r}], check=True)")
     outcome, heard = await rig.run(execution)
     assert (outcome.kind, heard.data(OutputStream.STDOUT)) == (OutcomeKind.COMPLETED, b"begun\nfinished\n")
-    assert "blixard: killed processes still running when the job finished: 'sleep 4321'" in heard.stderr
+    assert describe_killed("sleep 4321") in heard.stderr
     assert left(execution, outcome) == {"late": b"whole\n"}
 
 

@@ -4,6 +4,7 @@ import asyncio
 import os
 import re
 import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -165,7 +166,8 @@ def _plugin():
     return "loaded"
 
 
-_plugin.__module__ = f"plugins_{os.getpid()}"  # as with PluginBase
+if sys.platform == "linux":  # Elsewhere, Celery spawns its processes, which could not import this.
+    _plugin.__module__ = f"plugins_{os.getpid()}"  # as with PluginBase
 plugin = app.task(name="plugin")(_plugin)
 crash = app.task(name="crash")(_crash_once)
 crash_late = app.task(name="crash_late", acks_late=True)(_crash_once)

@@ -661,3 +661,20 @@ async def test_largest_arguments_arrive(backend, jobs):
     length = MAX_CALL_BYTES - len('[[""],{}]')
     arguments = msgspec.json.encode([["x" * length], {}])
     assert value(await begin(backend, msgspec.structs.replace(execution, arguments=arguments))) == length
+
+
+async def test_a_failing_zygote_prints_its_traceback(tmp_path, jobs, monkeypatch, capfd) -> None:
+    program = (
+        "from blixard.execution.backends.zygote import server; server.create_owner_maps = lambda: 1 / 0; "
+        "server.serve_commands(*server.read_arguments())"
+    )
+    command = [sys.executable, "-c", program]
+    monkeypatch.setattr("blixard.execution.backends.zygote.early.module_command", lambda *_: command)
+    monkeypatch.setattr("blixard.execution.backends.zygote.client.TRIES", 1)
+    backend = make(tmp_path, waits_for_jobs=True)
+    await backend.start()
+    outcome = await run(backend, jobs.command("true"))
+    await backend.stop()
+
+    assert outcome.error.message.count("could not start") == 1
+    assert "ZeroDivisionError" in capfd.readouterr().err

@@ -8,7 +8,7 @@ import operator
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from blixard.domain.network.address import is_loopback
 from blixard.errors import ConfigError
@@ -70,10 +70,9 @@ class UvicornProbe:
     async def find_unused_overrides(self) -> list[str]:
         """Return the names of the overrides that uvicorn ignored. If serving fails, raise the first error."""
         task = asyncio.create_task(self._run(), name="probe uvicorn")
+        outcomes: list[asyncio.Future[Any]] = [task, self._failure]  # Future is invariant.
         try:
-            done, _ = await asyncio.wait(
-                [task, self._failure], timeout=PROBE_SECONDS, return_when=asyncio.FIRST_COMPLETED
-            )
+            done, _ = await asyncio.wait(outcomes, timeout=PROBE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         finally:
             task.cancel()
             await asyncio.wait([task], timeout=PROBE_SECONDS)

@@ -45,6 +45,7 @@ TEST_PROGRAMS = {
     "git",
     "head",
     "ip",
+    "python3",
     "mktemp",
     "mount",
     "umount",

@@ -92,10 +92,14 @@ def describe_error(error: AttemptError) -> str:
     return f"{error.type}: {error.message}" if error.message else error.type
 
 
+_PORTABLE_SIGNALS = frozenset({1, 2, 3, 4, 6, 8, 9, 11, 13, 14, 15})
+"""The other numbers may mean something else on this system than on the worker."""
+
+
 def _exit_reason(code: int | None) -> str:
     if code is None:
         return ""
-    if code > 128 and IS_LINUX:  # Other systems number their signals differently.
+    if code > 128 and (IS_LINUX or code - 128 in _PORTABLE_SIGNALS):
         try:
             return f": killed by {signal.Signals(code - 128).name}"
         except ValueError:

@@ -9,6 +9,7 @@ from pathlib import Path
 import apsw
 import pytest
 
+from blixard.config.locations import platform_data_dir
 from blixard.locks import FileLock
 from tests.unit.cli.conftest import Shell
 
@@ -20,7 +21,7 @@ def data(here: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("BLIXARD_CACHE", str(here / "cache"))
     for name in ("XDG_CONFIG_HOME", "XDG_CACHE_HOME", "XDG_DATA_HOME"):
         monkeypatch.delenv(name, raising=False)
-    data = here / ".local/share/blixard"
+    data = here / Path(platform_data_dir()).relative_to(here)
     (data / "logs/default").mkdir(parents=True)
     (data / "logs/default/x").write_bytes(b"x" * 5000)
     with apsw.Connection(str(data / "blixard.db")) as database:

@@ -132,7 +132,8 @@ COMPONENT = b"\0asm\x0d\0\x01\0"
         ('(module (import "wasi_snapshot_preview1" "fd_write" (func)))', "MissingImport", "fd_write"),
         ('(module (import "wasi_unstable" "fd_write" (func)))', "MissingImport", "wasi_unstable"),
         ('(module (import "env" "memory" (memory 1)))', "MissingImport", "env::memory"),
-        ('(module (memory 1) (memory 1) (func (export "_start")))', "InstantiationFailed", "memory"),
+        (f"(module {'(memory 1)' * 17})", "InvalidModule", "17 memories"),
+        ("(module (type (struct)))", "InvalidModule", "not supported: garbage collection"),
         ('(module (memory 60000) (func (export "_start")))', "MemoryLimit", "memory"),
         ("(module (memory 1 1 shared))", "InvalidModule", "threads"),
     ],
@@ -146,6 +147,12 @@ async def test_what_is_no_runnable_module_is_refused_with_its_reason(
     assert words in error_of(outcome).message, outcome
     assert outcome.started_at is None or kind in {"InstantiationFailed", "MemoryLimit"}
     await still_works(rig)
+
+
+async def test_a_command_may_export_a_function_of_vectors(rig: WasmRig) -> None:
+    source = '(module (func (export "_start")) (func (export "sum") (param v128)))'
+    outcome = await rig.execute(rig.execution(rig.module(source)))
+    assert outcome.kind is OutcomeKind.COMPLETED, outcome
 
 
 async def test_webassembly_text_is_named_as_such(rig: WasmRig) -> None:

@@ -100,10 +100,13 @@ async def test_one_memory_gets_the_whole_limit(rig):
 
 
 @pytest.mark.every_level
-async def test_the_limit_covers_all_memories(rig):
+@pytest.mark.parametrize("kind", ["component", "module"])
+async def test_the_limit_covers_all_memories(rig, kind):
     within = expect_growth(0, 31, succeeds=True) + expect_growth(1, 31, succeeds=True)
     beyond = expect_growth(0, 2, succeeds=False) + expect_growth(1, 2, succeeds=False)
     source = command_component(f"{within} {beyond} (i32.const 0)", "(memory 1)")
+    if kind == "module":
+        source = f'(module (memory 1) (memory 1) (func (export "_start") {within} {beyond}))'
     outcome, _ = await rig.run(make_execution(rig, source, memory_mb=64))
     assert outcome.kind is OutcomeKind.COMPLETED, outcome
 

@@ -6,16 +6,18 @@ import os
 
 import wasmtime
 import wasmtime.component
+from wasmtime._bindings import wasmtime_wasm_valtype_equal
 
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.wasm.engine import Imports, make_engine
 from blixard.execution.backends.wasm.memories import list_memories
 from blixard.execution.backends.wasm.messages import COMPONENT_HEADER, CommandComponent, CompileReport, FunctionType
+from blixard.execution.backends.wasm.rejections import explain_rejection
 
 MAX_EXPORTS = 10_000
 """Maximum number of exports, because every run reads them all. Real modules have far fewer."""
-MAX_COMPONENT_MEMORIES = 16
-"""Maximum number of memories in a component, because each reserves over 4 GiB of address space."""
+MAX_MEMORIES = 16
+"""Maximum number of memories in a module or component, because each reserves over 4 GiB of address space."""
 _RUN_INTERFACE = "wasi:cli/run@0.2."
 _READ_BYTES = 4 * MIB
 
@@ -28,16 +30,23 @@ def compile_module(source: int, target: int, *, fuel: bool, portable: bool = Fal
     try:
         compiled = wasmtime.component.Component(engine, binary) if is_component else wasmtime.Module(engine, binary)
     except wasmtime.WasmtimeError as error:
-        return _invalid_module_report(str(error))
+        return explain_rejection(binary, str(error))
     memories = list_memories(binary)
-    if any(memory.is_shared for memory in memories):
+    if any(memory.is_shared for memory in memories) or _imports_shared_memory(compiled):
         return CompileReport(
             error="InvalidModule",
             message="the module has a shared memory, but threads are not supported",
             hint="build it without threads, for wasm32-wasip1 or wasm32-wasip2",
         )
+    if len(memories) > MAX_MEMORIES:
+        kind = "component" if is_component else "module"
+        return CompileReport(
+            error="InvalidModule",
+            message=f"the {kind} has {len(memories)} memories; the limit is {MAX_MEMORIES}",
+            hint="build it with fewer memories",
+        )
     if isinstance(compiled, wasmtime.Module):
-        report = _describe_module(engine, compiled)
+        report = _describe_module(engine, compiled, len(memories))
     else:
         report = _describe_component(engine, compiled, len(memories))
     if not report.error:
@@ -45,7 +54,13 @@ def compile_module(source: int, target: int, *, fuel: bool, portable: bool = Fal
     return report
 
 
-def _describe_module(engine: wasmtime.Engine, module: wasmtime.Module) -> CompileReport:
+def _imports_shared_memory(compiled: wasmtime.Module | wasmtime.component.Component) -> bool:
+    """Return whether a module imports a shared memory, as those built for wasm32-wasip1-threads do."""
+    kinds = [entry.type for entry in compiled.imports] if isinstance(compiled, wasmtime.Module) else []
+    return any(isinstance(kind, wasmtime.MemoryType) and kind.is_shared for kind in kinds)
+
+
+def _describe_module(engine: wasmtime.Engine, module: wasmtime.Module, memories: int) -> CompileReport:
     if (refusal := _check_imports(engine, module)) is not None:
         return refusal
     exports = module.exports
@@ -53,7 +68,7 @@ def _describe_module(engine: wasmtime.Engine, module: wasmtime.Module) -> Compil
         return CompileReport(
             error="InvalidModule", message=f"the module exports {len(exports)} items; the limit is {MAX_EXPORTS}"
         )
-    return CompileReport(functions=_list_functions(exports))
+    return CompileReport(functions=_list_functions(exports), module_memories=max(memories, 1))
 
 
 def _describe_component(
@@ -62,14 +77,13 @@ def _describe_component(
     exports = component.type.exports(engine)
     interface = next((name for name in exports if name.startswith(_RUN_INTERFACE)), None)
     if interface is None:
+        other = next((name for name in exports if name.startswith("wasi:cli/run@")), None)
+        reason = f"it exports {other}, which is not supported" if other else "it does not export wasi:cli/run"
         return CompileReport(
             error="InvalidModule",
-            message="the component is not a WASI 0.2 command, because it does not export wasi:cli/run",
+            message=f"the component is not a WASI 0.2 command, because {reason}",
             hint="build it for the world wasi:cli/command, for example with `cargo build --target wasm32-wasip2`",
         )
-    if memories > MAX_COMPONENT_MEMORIES:
-        message = f"the component has {memories} memories; the limit is {MAX_COMPONENT_MEMORIES}"
-        return CompileReport(error="InvalidModule", message=message)
     if (refusal := _check_component_imports(engine, component)) is not None:
         return refusal
     return CompileReport(component=CommandComponent(interface=interface, memories=max(memories, 1)))
@@ -90,16 +104,6 @@ def _check_component_imports(engine: wasmtime.Engine, component: wasmtime.compon
                     hint="only the interfaces of wasi:cli/command 0.2 can be imported, which exclude wasi:http",
                 )
     return None
-
-
-def _invalid_module_report(text: str) -> CompileReport:
-    message = " ".join(text.split())
-    hint = "check the module with `wasm-tools validate`"
-    if "end-of-file" in message or "out of bounds (bound" in message:
-        hint = "the file may be truncated; build or download it again"
-    elif "offset" not in message:
-        hint = "threads, garbage collection and other proposals beyond WebAssembly 2.0 are not supported"
-    return CompileReport(error="InvalidModule", message=f"this is not a valid WebAssembly module: {message}", hint=hint)
 
 
 def _check_imports(engine: wasmtime.Engine, module: wasmtime.Module) -> CompileReport | None:
@@ -127,8 +131,19 @@ def _list_functions(exports: list[wasmtime.ExportType]) -> dict[str, FunctionTyp
     for export in exports:
         kind = export.type
         if isinstance(kind, wasmtime.FuncType):
-            functions[export.name] = FunctionType(tuple(map(str, kind.params)), tuple(map(str, kind.results)))
+            functions[export.name] = FunctionType(
+                tuple(map(_name_type, kind.params)), tuple(map(_name_type, kind.results))
+            )
     return functions
+
+
+def _name_type(kind: wasmtime.ValType) -> str:
+    """Return a type's name. Wasmtime's ``str`` and ``==`` abort the process for a vector or a typed reference."""
+    for name in ("i32", "i64", "f32", "f64"):
+        number = getattr(wasmtime.ValType, name)()
+        if wasmtime_wasm_valtype_equal(kind.ptr(), number.ptr()):
+            return name
+    return "a vector or reference"
 
 
 def _read_all(source: int) -> bytes:

@@ -68,7 +68,7 @@ def make_engine(*, fuel: bool, parallel: bool = False, portable: bool = False) -
     config.epoch_interruption = True
     config.consume_fuel = fuel
     config.max_wasm_stack = MAX_WASM_STACK_BYTES
-    # Shared memories and the GC heap are not covered by the store's memory limit.
+    # The store's memory limit does not cover shared memories, and at best applies to the GC heap separately.
     config.shared_memory = False
     config.wasm_gc = False
     config.wasm_threads = True  # for atomic instructions, which also work on unshared memory
@@ -212,7 +212,8 @@ class ModuleRunner:
         store = wasmtime.Store(self._engine)
         # Wasmtime applies the limit to each memory separately, so the number of memories is limited too.
         if request.component is None:
-            store.set_limits(request.memory_bytes, MAX_TABLE_ELEMENTS, 1, MAX_TABLES, 1)
+            memories = request.module_memories
+            store.set_limits(request.memory_bytes // memories, MAX_TABLE_ELEMENTS, 1, MAX_TABLES, memories)
         else:
             store.set_limits(
                 memory_size=request.memory_bytes // request.component.memories,

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from blixard.execution.backends.wasm.messages import COMPONENT_HEADER
 
 _HEADER_BYTES = len(COMPONENT_HEADER)
+_MAX_INTEGER_BYTES = 10
 _MEMORY_SECTION = 5
 _NESTED_SECTIONS = (1, 4)
 """The sections of a component that hold a core module or another component."""
@@ -22,22 +23,33 @@ class MemoryDefinition:
 def list_memories(binary: bytes) -> list[MemoryDefinition]:
     """Return the memories of a module, or of all modules in a component. The binary must have been validated."""
     memories: list[MemoryDefinition] = []
+    for module in list_modules(binary):
+        for section, content in _read_sections(module):
+            if section == _MEMORY_SECTION:
+                memories.extend(_read_memories(content))
+    return memories
+
+
+def list_modules(binary: bytes) -> list[memoryview]:
+    """Return a module itself, or all core modules in a component. Raises ``EOFError`` if a section is incomplete."""
+    modules = []
     pending = [memoryview(binary)]
     while pending:
         current = pending.pop()
-        is_component = current[:_HEADER_BYTES] == COMPONENT_HEADER
-        for section, content in _read_sections(current):
-            if is_component and section in _NESTED_SECTIONS:
-                pending.append(content)
-            elif not is_component and section == _MEMORY_SECTION:
-                memories.extend(_read_memories(content))
-    return memories
+        nested = [content for section, content in _read_sections(current) if section in _NESTED_SECTIONS]
+        if current[:_HEADER_BYTES] == COMPONENT_HEADER:
+            pending.extend(nested)
+        else:
+            modules.append(current)
+    return modules
 
 
 def _read_sections(binary: memoryview) -> Iterator[tuple[int, memoryview]]:
     offset = _HEADER_BYTES
     while offset < len(binary):
         size, start = _read_integer(binary, offset + 1)
+        if start + size > len(binary):
+            raise EOFError
         yield binary[offset], binary[start : start + size]
         offset = start + size
 
@@ -55,11 +67,8 @@ def _read_memories(section: memoryview) -> Iterator[MemoryDefinition]:
 def _read_integer(data: memoryview, offset: int) -> tuple[int, int]:
     """Return the unsigned LEB128 integer at ``offset``, and the offset that follows it."""
     value = 0
-    shift = 0
-    while True:
-        byte = data[offset]
-        offset += 1
-        value |= (byte & 0x7F) << shift
-        shift += 7
+    for index, byte in enumerate(data[offset : offset + _MAX_INTEGER_BYTES]):
+        value |= (byte & 0x7F) << (7 * index)
         if not byte & 0x80:
-            return value, offset
+            return value, offset + index + 1
+    raise EOFError

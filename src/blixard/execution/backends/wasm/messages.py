@@ -35,7 +35,8 @@ _HEAD = struct.Struct("<IB")
 
 def describe_settings(*, fuel: bool, portable: bool = False) -> str:
     """Return a string that differs between engines whose artifacts are incompatible."""
-    return f"epoch=1 fuel={int(fuel)} stack={MAX_WASM_STACK_BYTES} atomics=1 gc=0{' portable=1' if portable else ''}"
+    settings = f"epoch=1 fuel={int(fuel)} stack={MAX_WASM_STACK_BYTES} atomics=1 gc=0 multi-memory=1"
+    return f"{settings} portable=1" if portable else settings
 
 
 class Tag(enum.IntEnum):
@@ -103,6 +104,8 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag="run"):
     key: str
     artefact: str
     component: CommandComponent | None = None
+    module_memories: int = 1
+    """The number of memories among which a core module's memory limit is divided."""
     argv: tuple[str, ...] = ()
     environment: tuple[tuple[str, str], ...] = ()
     stdin: bool = False
@@ -164,6 +167,7 @@ class CompileReport(msgspec.Struct, frozen=True, kw_only=True, tag="compiled", o
     hint: str | None = None
     functions: dict[str, FunctionType] = {}
     component: CommandComponent | None = None
+    module_memories: int = 1
 
 
 Report = RunReport | CompileReport

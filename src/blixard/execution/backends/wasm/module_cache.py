@@ -67,6 +67,7 @@ class CompiledModule(msgspec.Struct, frozen=True, kw_only=True):
     artefact: Path
     functions: dict[str, FunctionType]
     component: CommandComponent | None = None
+    module_memories: int = 1
 
 
 class _Checksum(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +75,7 @@ class _Checksum(msgspec.Struct, frozen=True, kw_only=True):
     checksum: str
     functions: dict[str, FunctionType]
     component: CommandComponent | None = None
+    module_memories: int = 1
 
 
 class ModuleCache:
@@ -194,7 +196,11 @@ class ModuleCache:
                 seal = await self._build(key, module)
                 self.compiled += 1
         compiled = CompiledModule(
-            key=key, artefact=self._artifact_path(key), functions=seal.functions, component=seal.component
+            key=key,
+            artefact=self._artifact_path(key),
+            functions=seal.functions,
+            component=seal.component,
+            module_memories=seal.module_memories,
         )
         _cache_put(self._ready, digest, (compiled, _get_file_identity(compiled.artefact.stat())))
         return compiled
@@ -232,6 +238,7 @@ class ModuleCache:
             checksum=_hash_file(name),
             functions=report.functions,
             component=report.component,
+            module_memories=report.module_memories,
         )
         # Remove the seal first, so that a crash while replacing the artifact leaves no valid entry.
         self._checksum_path(key).unlink(missing_ok=True)

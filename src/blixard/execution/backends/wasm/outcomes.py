@@ -89,7 +89,10 @@ def _abort_hint(report: RunReport, memory_limit: int) -> str | None:
 
 def _rejection_hint(report: RunReport, memory_limit: int) -> str | None:
     if report.error == "MemoryLimit":
-        return f"the module's initial memory exceeds its limit of {memory_limit // MIB} MiB; {RAISE_MEMORY_LIMIT}"
+        return (
+            f"the module's initial memory exceeds its limit of {memory_limit // MIB} MiB, which is divided equally "
+            f"if it has several memories; {RAISE_MEMORY_LIMIT}"
+        )
     return None
 
 

@@ -74,6 +74,7 @@ def plan_call(
         key=module.key,
         artefact=str(module.artefact),
         component=module.component,
+        module_memories=module.module_memories,
         argv=argv,
         environment=build_environment(execution),
         stdin=execution.stdin is not None,

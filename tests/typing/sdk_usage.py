@@ -6,13 +6,15 @@ Read by test_typing.py, never run.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Generator, Iterator
-from typing import assert_type
+from typing import Any, TypeVar, assert_type
 
 from blixard import (
     App,
+    Batch,
     BlixardError,
     Client,
     Executor,
+    JobFunction,
     JobFuture,
     JobHandle,
     JobState,
@@ -24,6 +26,7 @@ from blixard import (
 )
 from blixard.testing import inline
 
+T = TypeVar("T")
 app = App("shop", server="http://127.0.0.1:3020", token=None, data_dir=None)
 
 
@@ -78,7 +81,7 @@ assert_type(plain.map(["a"]), Iterator[dict[str, int]])
 assert_type(plain.options(priority=5).submit("a"), JobHandle[dict[str, int]])
 assert_type(declared(2, factor=0.5), float)
 assert_type(declared.submit(2), JobHandle[float])
-assert_type(list(declared.map([1, 2], ordered=False, resume=True, return_exceptions=True)), list[float])
+assert_type(list(declared.map([1, 2], ordered=False, resume=True, return_exceptions=True)), list[float | BlixardError])
 assert_type(plain.submit("a").later, dict[str, int])
 assert_type(declared.submit(2, factor=declared.submit(2).later), JobHandle[float])
 declared.submit(plain.submit("a").later)  # error
@@ -141,3 +144,90 @@ executor.submit(declared)  # error
 Executor(app, timeout="5")  # error
 gather(3)  # error
 plain.options(input=3)  # error
+
+
+@app.job(workflow=True)
+def flow(order: dict[str, Any]) -> JobHandle[str]:
+    return awaited.submit(len(order))
+
+
+@app.job(workflow=True)
+async def async_flow(order: dict[str, Any]) -> JobHandle[str]:
+    return await awaited.submit_async(len(order))
+
+
+@app.job
+def bare_flow(number: int) -> JobHandle[str]:
+    return awaited.submit(number)
+
+
+@app.job
+async def bare_async_flow(number: int) -> JobHandle[str]:
+    return awaited.submit(number)
+
+
+@app.job
+async def untyped_result(number: int) -> Any:
+    return number
+
+
+@app.job
+def variadic(*numbers: float | None) -> int:
+    return len(numbers)
+
+
+@app.job
+def generic(values: list[T]) -> int:
+    return len(values)
+
+
+async def returned_handles() -> None:
+    assert_type(flow.submit({}).result(), str)
+    assert_type(await flow.submit_async({}), JobHandle[str])
+    assert_type(flow.map([{"a": 1}]), Iterator[str])
+    assert_type(flow({}), JobHandle[str])
+    assert_type(async_flow.submit({}).result(), str)
+    assert_type(await async_flow.submit_async({}), JobHandle[str])
+    assert_type(await async_flow({}), JobHandle[str])
+    assert_type(bare_flow.options(workflow=True).submit(1).result(), str)
+    assert_type(bare_async_flow.options(workflow=True).submit(1).result(), str)
+    assert_type(await untyped_result(1), Any)
+    assert_type(untyped_result.submit(1), JobHandle[Any])
+    flow.submit(1)  # error
+    async_flow.submit(1)  # error
+    untyped_result.submit("one")  # error
+
+
+async def returned_errors(flag: bool) -> None:
+    assert_type(awaited.map([1], return_exceptions=False), Iterator[str])
+    assert_type(awaited.map([1], return_exceptions=flag), Iterator[str | BlixardError])
+    assert_type(awaited.map_async([1], return_exceptions=True), AsyncIterator[str | BlixardError])
+    batch = await awaited.submit_batch_async([1])
+    assert_type(batch.results(), Iterator[str])
+    assert_type(batch.results(return_exceptions=True), Iterator[str | BlixardError])
+    assert_type(batch.results_async(), AsyncIterator[str])
+    assert_type(batch.results_async(return_exceptions=True), AsyncIterator[str | BlixardError])
+
+
+async def mapped_inputs(unknown: JobFunction[..., int], pairs: list[tuple[str, int]]) -> None:
+    assert_type(counted.submit_batch(range(3)), Batch[str])
+    plain.map(["a"], [1])
+    plain.map(inputs=(name for name, _ in pairs))
+    plain.map(*zip(*pairs, strict=True))
+    variadic.map([1, None], [2.0])
+    map_any_function(generic, [[1]])
+    unknown.map([1])
+    unknown.submit_batch([1])
+    plain.map([1])  # error
+    plain.map([1], return_exceptions=True)  # error
+    plain.map_async([1])  # error
+    plain.submit_batch([1])  # error
+    await plain.submit_batch_async([1])  # error
+    awaited.map(["one"])  # error
+    counted.map(["one"])  # error
+    async_flow.map([1])  # error
+
+
+def map_any_function(function: JobFunction[..., T], inputs: list[object]) -> list[T]:
+    function.submit_batch(inputs)
+    return list(function.map(inputs))

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from blixard.protocol.schedules import ScheduleView
     from blixard.sdk.async_sandbox import AsyncSandbox
     from blixard.sdk.deployment import DeployedFunction
+    from blixard.sdk.function import AsyncWorkflowFunction, WorkflowFunction
     from blixard.sdk.sandbox import Sandbox
     from blixard.sdk.sandbox_requests import SandboxOptions
     from blixard.sdk.submitting.timing import Moment
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 Y = TypeVar("Y")
+Handle = TypeVar("Handle", bound=JobHandle[Any])
 H = TypeVar("H", bound=Callable[[dict[str, str]], object])
 M = TypeVar("M", bound=Callable[["JobContext"], Iterator[object]])
 INSTALLED_PATIENCE = 5.0
@@ -47,6 +49,8 @@ class JobDecorator(Protocol):
     """The type of the decorator returned by ``app.job(**options)``."""
 
     @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, Handle]], /) -> AsyncWorkflowFunction[P, Handle]: ...
+    @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJobFunction[P, R]: ...
     @overload
     def __call__(  # type: ignore[overload-overlap]  # generators are iterators; the first match wins
@@ -56,6 +60,8 @@ class JobDecorator(Protocol):
     def __call__(self, function: Callable[P, AsyncIterator[Y]], /) -> AsyncGeneratorJobFunction[P, Y]: ...
     @overload
     def __call__(self, function: Callable[P, Iterator[Y]], /) -> GeneratorJobFunction[P, Y, None]: ...
+    @overload
+    def __call__(self, function: Callable[P, JobHandle[R]], /) -> WorkflowFunction[P, R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> JobFunction[P, R]: ...
 
@@ -133,6 +139,8 @@ class App:
         """The first declaration of each name that was declared again."""
 
     @overload
+    def job(self, function: Callable[P, Coroutine[Any, Any, Handle]], /) -> AsyncWorkflowFunction[P, Handle]: ...
+    @overload
     def job(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncJobFunction[P, R]: ...
     @overload
     def job(  # type: ignore[overload-overlap]  # as above
@@ -142,6 +150,8 @@ class App:
     def job(self, function: Callable[P, AsyncIterator[Y]], /) -> AsyncGeneratorJobFunction[P, Y]: ...
     @overload
     def job(self, function: Callable[P, Iterator[Y]], /) -> GeneratorJobFunction[P, Y, None]: ...
+    @overload
+    def job(self, function: Callable[P, JobHandle[R]], /) -> WorkflowFunction[P, R]: ...
     @overload
     def job(self, function: Callable[P, R], /) -> JobFunction[P, R]: ...
     @overload

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, Literal, TypeVar, cast, overload
 
 from blixard.domain.payload import Encoding
+from blixard.errors import BlixardError
 from blixard.protocol.jobs import BatchView
 from blixard.sdk.awaiting.lazy_map import iter_results, iter_results_async
 from blixard.sdk.awaiting.value_reader import ValueReader
@@ -67,9 +68,17 @@ class Batch(Parent, Generic[R]):
         """Cancel all unfinished jobs and return how many were cancelled."""
         return self._template.connection.client.cancel_batch(self.id)
 
+    @overload
+    def results(
+        self, *, ordered: bool = False, return_exceptions: Literal[False] = False, timeout: float | None = None
+    ) -> Iterator[R]: ...
+    @overload
+    def results(
+        self, *, ordered: bool = False, return_exceptions: bool, timeout: float | None = None
+    ) -> Iterator[R | BlixardError]: ...
     def results(
         self, *, ordered: bool = False, return_exceptions: bool = False, timeout: float | None = None
-    ) -> Iterator[R]:
+    ) -> Iterator[R | BlixardError]:
         """Yield the results in completion order, or in input order if ``ordered`` is true.
 
         The first failed call raises its error, unless ``return_exceptions`` is true, in which case errors are yielded
@@ -79,13 +88,21 @@ class Batch(Parent, Generic[R]):
         reader = self._make_reader(ordered=ordered, return_exceptions=return_exceptions, timeout=timeout)
         return iter_results(reader, StoredBatch(self._template, self.id))
 
+    @overload
+    def results_async(
+        self, *, ordered: bool = False, return_exceptions: Literal[False] = False, timeout: float | None = None
+    ) -> AsyncIterator[R]: ...
+    @overload
+    def results_async(
+        self, *, ordered: bool = False, return_exceptions: bool, timeout: float | None = None
+    ) -> AsyncIterator[R | BlixardError]: ...
     def results_async(
         self,
         *,
         ordered: bool = False,
         return_exceptions: bool = False,
         timeout: float | None = None,
-    ) -> AsyncIterator[R]:
+    ) -> AsyncIterator[R | BlixardError]:
         """Asynchronous version of ``results``, for use with ``async for``."""
         reader = self._make_reader(ordered=ordered, return_exceptions=return_exceptions, timeout=timeout)
         return iter_results_async(reader, StoredBatch(self._template, self.id))

@@ -42,7 +42,7 @@ TIER_OF_PAGE = {
     ROOT / "docs/how-to/cluster.md": (pytest.mark.cluster, pytest.mark.release),
 }
 LINK = re.compile(r"\]\((?P<target>[^)#:\s]+)(?:#[^)]*)?\)")
-LANGUAGES = {"console", "json", "python", "text", "toml", ""}
+LANGUAGES = {"console", "json", "python", "text", "toml", "typescript", ""}
 
 
 @pytest.mark.timeout(300)

@@ -10,6 +10,7 @@ from itertools import groupby
 from typing import Any
 
 from blixard.protocol.transport.problems import TABLE
+from blixard.server.api.openapi import REQUEST_DEFAULT
 
 CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'; base-uri 'none'"
 _BACKTICKS = re.compile(r"``?([^`]+)``?")
@@ -157,7 +158,8 @@ def _render_properties(schema: Json) -> str:
 def _render_default(name: str, schema: Json, required: set[str]) -> str:
     if name in required:
         return "<b>required</b>"
-    return f"<code>{escape(json.dumps(schema['default']))}</code>" if "default" in schema else ""
+    key = REQUEST_DEFAULT if REQUEST_DEFAULT in schema else "default"
+    return f"<code>{escape(json.dumps(schema[key]))}</code>" if key in schema else ""
 
 
 def _render_text(text: str) -> str:

@@ -37,6 +37,8 @@ from blixard.protocol.transport.problems import Problem
 Json = dict[str, Any]
 _REF = "#/components/schemas/{name}"
 _PARAMETER = re.compile(r"\{(\w+)\}")
+REQUEST_DEFAULT = "x-default"
+"""Replaces ``default`` in request bodies, because openapi-typescript makes a field with a default required."""
 _ID_PATTERN = "^[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}$"
 _DIGEST_PATTERN = "^[0-9a-f]{64}$"
 _BINARY_SCHEMAS: Mapping[str, Json] = {EVENTS_TYPE: {}, BLOB: {"type": "string", "format": "binary"}}
@@ -60,6 +62,11 @@ def build_document(routes: Sequence[Route[object, object]]) -> Json:
     paths: dict[str, Json] = {}
     for route in routes:
         paths.setdefault(PREFIX + route.path, {})[route.method.lower()] = _build_operation(route, by_kind, components)
+    for schema in [*schemas, *components.values()]:
+        _mark_open_containers(schema)
+    _, in_requests = msgspec.json.schema_components([route.request for route in routes if _has_schema(route.request)])
+    for name in in_requests:
+        _move_defaults(components[name])
     return {
         "openapi": "3.1.0",
         "info": {"title": "Blixard", "version": __version__, "description": _DESCRIPTION},
@@ -94,6 +101,27 @@ def _mark_datetime(schema: Json) -> None:
     for choice in schema.get("anyOf", [schema]):
         if choice.get("type") == "string":
             choice["format"] = "date-time"
+
+
+def _mark_open_containers(schema: Json) -> None:
+    """State that an untyped object or array holds any values. Generators otherwise take it for an empty one."""
+    if schema.get("type") == "object" and "properties" not in schema:
+        schema.setdefault("additionalProperties", True)
+    if schema.get("type") == "array" and "prefixItems" not in schema:
+        schema.setdefault("items", {})
+    parts = [*schema.get("properties", {}).values(), *schema.get("anyOf", ()), *schema.get("prefixItems", ())]
+    for part in [*parts, schema.get("items"), schema.get("additionalProperties")]:
+        if isinstance(part, dict):
+            _mark_open_containers(part)
+
+
+def _move_defaults(schema: Json) -> None:
+    """Move each field's default to ``REQUEST_DEFAULT``, and to its description, which generated code keeps."""
+    for field in schema.get("properties", {}).values():
+        if "default" in field:
+            field[REQUEST_DEFAULT] = field.pop("default")
+            default = msgspec.json.encode(field[REQUEST_DEFAULT]).decode()
+            field["description"] = f"{field.get('description', '')} Default: `{default}`.".lstrip()
 
 
 def _build_operation(route: Route[object, object], by_kind: Mapping[str, Json], components: Mapping[str, Json]) -> Json:

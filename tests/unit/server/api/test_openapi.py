@@ -14,6 +14,7 @@ from blixard.protocol.route import NAMESPACE_HEADER
 from blixard.protocol.routes import PREFIX, ROUTES, Route
 from blixard.protocol.transport.problems import TABLE
 from blixard.server.api.application import ENDPOINTS, _build_reference
+from blixard.server.api.docs_page import render_page
 from blixard.server.api.openapi import build_document
 from tests.unit.server.api.harness import Api, open_api
 
@@ -122,3 +123,17 @@ def test_query_parameters_are_described(document: Json) -> None:
         "cursor",
     ]  # fmt: skip
     assert parameters[0]["schema"]["type"] == "array"
+
+
+@pytest.mark.parametrize(("name", "field"), [("FunctionCall", "kwargs"), ("TopicMessage", "headers")])
+def test_an_open_object_accepts_any_key(document: Json, name: str, field: str) -> None:
+    assert document["components"]["schemas"][name]["properties"][field]["additionalProperties"] is True
+
+
+def test_defaults_of_requests_are_documented_without_the_keyword(document: Json) -> None:
+    schemas = document["components"]["schemas"]
+    wait = schemas["WaitRequest"]["properties"]["wait"]
+    assert wait == {"type": "number", "x-default": 0.0, "description": "Default: `0.0`."}
+    assert "<code>wait</code><td>number<td><code>0.0</code>" in render_page(document)
+    assert not any("default" in field for field in schemas["RetryPolicy"]["properties"].values())
+    assert schemas["JobResult"]["properties"]["attempt"]["default"] == 0

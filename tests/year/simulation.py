@@ -115,7 +115,7 @@ class Year:
         self.clock.advance(seconds)
         maintenance = self.plane.maintenance
         await maintenance._run_passes()
-        await maintenance._run_local_passes()
+        await maintenance._run_passes(leader_only=False)
         await asyncio.gather(*maintenance._background_tasks.values())
         await maintenance._sender.finish()
         assert not maintenance.counts.get("passes_failed")

@@ -15,7 +15,8 @@ import pytest
 from blixard.core.services.control_plane import ControlPlane, ControlPlaneConfig, build_control_plane
 from blixard.core.services.maintenance.adopter import Adopter
 from blixard.core.services.maintenance.config import MaintenanceConfig
-from blixard.core.services.maintenance.loop import BLOB_PASS_SECONDS, Maintenance, Pass
+from blixard.core.services.maintenance.loop import Maintenance, Pass
+from blixard.core.services.maintenance.passes import BLOB_PASS_SECONDS
 from blixard.core.services.maintenance.promoter import Promoter
 from blixard.core.services.maintenance.pruner import DAY, UNUSED_GRACE_SECONDS
 from blixard.core.storage.database import Params, Row, Statement

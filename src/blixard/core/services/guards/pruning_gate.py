@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 class PruningGate:
     """Open unless one of the ``holds`` returns true."""
 
-    def __init__(self, holds: Sequence[Callable[[], Awaitable[bool]]] = ()) -> None:
+    def __init__(self, holds: Sequence[Callable[[], Awaitable[bool]]]) -> None:
         self._holds = holds
 
     async def is_open(self) -> bool:
@@ -17,3 +17,6 @@ class PruningGate:
             if await is_held():
                 return False
         return True
+
+    async def is_closed(self) -> bool:
+        return not await self.is_open()

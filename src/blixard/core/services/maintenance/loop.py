@@ -13,7 +13,6 @@ from typing import Protocol, TypeVar, runtime_checkable
 import msgspec
 
 from blixard.core.services.changes import ChangeNotifier
-from blixard.core.services.guards.pruning_gate import PruningGate
 from blixard.core.services.maintenance.config import MaintenanceConfig
 from blixard.core.services.maintenance.expirer import Expirer
 from blixard.core.services.maintenance.history_aggregator import HistoryAggregator
@@ -26,7 +25,6 @@ from blixard.errors import Conflict, Unavailable
 from blixard.locks import FileLock
 from blixard.telemetry import Logger, LogThrottle
 
-BLOB_PASS_SECONDS = 3600.0
 MIN_SLEEP_SECONDS = 0.02
 """Minimum delay between passes, and between lookups of the next due time."""
 POLL_BACKOFF_FACTOR, MAX_POLL_BACKOFF = 50, 0.1
@@ -73,8 +71,6 @@ class Pass(msgspec.Struct, frozen=True):
     """Whether the pass can make jobs claimable, in which case ``Maintenance.run_once`` also runs it."""
     in_background: bool = False
     """Whether the pass runs as a background task. At most one run is active at a time."""
-    deletes: bool = False
-    """Whether the pass deletes stored data, in which case it is skipped while the ``PruningGate`` is closed."""
     is_held: Callable[[], Awaitable[bool]] | None = None
     """While this returns true, the pass is skipped and its due times are ignored."""
 
@@ -101,9 +97,7 @@ class Maintenance:
         config: MaintenanceConfig,
         lock_path: Path | None,
         is_leader: Callable[[], Awaitable[bool]],
-        gate: PruningGate | None = None,
     ) -> None:
-        self._gate = gate or PruningGate()
         self._passes = passes
         # Computed once, because isinstance() with a protocol is slow and this list is used after every change.
         self._timed = [(task_pass, task_pass.work) for task_pass in passes if isinstance(task_pass.work, TimedWork)]
@@ -126,9 +120,7 @@ class Maintenance:
         self._due_generation: int | None = None
         self._next_due: int | None = None
         self._next_runs = {task_pass: clock.monotonic() + task_pass.every for task_pass in passes if task_pass.every}
-        self._next_blobs = clock.monotonic() + BLOB_PASS_SECONDS
-        self._background_tasks: dict[Pass | None, asyncio.Task[None]] = {}
-        """The background task of each long pass. The key None is the scan of all blobs."""
+        self._background_tasks: dict[Pass, asyncio.Task[None]] = {}
         self._log = Logger("maintenance")
         self.counts: dict[str, int] = {}
 
@@ -148,7 +140,7 @@ class Maintenance:
                     await self._run_passes()
                 else:
                     await self._sender.stop()
-                await self._run_local_passes()
+                await self._run_passes(leader_only=False)
                 if self._has_failed:
                     self._last_generation = None
                 await self._sleep(stop)
@@ -186,17 +178,12 @@ class Maintenance:
                 run_once = (self._is_unchanged and task_pass.if_unchanged) or task_pass.work.run_once
                 if task_pass.is_held is not None:
                     run_once = partial(_run_unless_held, task_pass, run_once)
-                if task_pass.deletes:
-                    run_once = partial(self._run_if_gate_open, run_once)
                 if task_pass.in_background:
                     self._start_background(task_pass, run_once)
                 else:
                     await self._run_pass(run_once)
 
-    async def _run_if_gate_open(self, run_once: Callable[[], Awaitable[dict[str, int]]]) -> dict[str, int]:
-        return await run_once() if await self._gate.is_open() else {}
-
-    def _start_background(self, key: Pass | None, run_once: Callable[[], Awaitable[dict[str, int]]]) -> None:
+    def _start_background(self, key: Pass, run_once: Callable[[], Awaitable[dict[str, int]]]) -> None:
         if key not in self._background_tasks or self._background_tasks[key].done():
             self._background_tasks[key] = asyncio.create_task(self._run_pass(run_once), name="long pass")
 
@@ -206,13 +193,6 @@ class Maintenance:
                 return False
             self._next_runs[task_pass] = self._clock.monotonic() + task_pass.every
         return True
-
-    async def _run_local_passes(self) -> None:
-        """Run the per-node passes. The blob scan can take an hour, so it runs in the background."""
-        if self._clock.monotonic() >= self._next_blobs:
-            self._next_blobs = self._clock.monotonic() + BLOB_PASS_SECONDS
-            self._start_background(None, partial(self._run_if_gate_open, self._prune_blobs))
-        await self._run_passes(leader_only=False)
 
     async def _run_pass(self, run_once: Callable[[], Awaitable[dict[str, int]]]) -> None:
         try:
@@ -320,9 +300,6 @@ class Maintenance:
         """Delete unreferenced blobs but no expired records, and return the same counts as ``plan_pruning``."""
         blobs = await self._pruner.prune_blobs(_get_grace_period(unused), dry_run=dry_run)
         return {"jobs": 0, "events": 0} | _summarize_blobs(blobs)
-
-    async def _prune_blobs(self) -> dict[str, int]:
-        return {"blobs": (await self._pruner.prune_blobs()).removed}
 
 
 async def _run_unless_held(task_pass: Pass, run_once: Callable[[], Awaitable[dict[str, int]]]) -> dict[str, int]:

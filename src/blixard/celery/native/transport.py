@@ -142,17 +142,16 @@ class Channel(transport.Channel):
             self.deliver(queue, envelope)
 
     def _make_envelope(self, exchange: str, message: TopicMessage) -> Envelope:
-        envelope: Envelope
         if message.kind is TopicKind.BROADCASTS:
-            envelope = bodies.restore(message.body)
-            envelope["properties"]["delivery_tag"] = uuid.uuid4().hex  # The sender's could be anything.
-            return envelope
+            broadcast: Envelope = bodies.restore(message.body)
+            broadcast["properties"]["delivery_tag"] = uuid.uuid4().hex  # The sender's could be anything.
+            return broadcast
         body, headers = bodies.decode(message, exchange)
         # Mailboxes accept only the application's serializers. Signing here would vouch for an unsigned command.
         own = self.app.conf.task_serializer
         serializer = "json" if message.kind is TopicKind.EVENTS or own == "auth" else own
         content_type, encoding, data = serialization.dumps(body, serializer)
-        envelope = self.prepare_message(data, None, content_type, encoding, headers)
+        envelope: Envelope = self.prepare_message(data, None, content_type, encoding, headers)
         self._inplace_augment_message(envelope, exchange, message.key)
         return envelope
 

@@ -1,6 +1,7 @@
 """A pytest plugin that leaves out the tests of Linux's own features on macOS. It does nothing on Linux.
 
-The lists cover the default tier. ``without_sandboxes.py`` skips the other tests that need a sandbox.
+The lists cover the default tier and the suites that the release tier repeats on the imitation.
+``without_sandboxes.py`` skips the other tests that need a sandbox.
 """
 
 from __future__ import annotations
@@ -25,6 +26,21 @@ NOT_COLLECTED = (
     "unit/server/e2b",
 )
 SKIPPED = {
+    "limits on memory and CPUs": (
+        "conformance/backends/*memory*its_limit",
+        "unit/execution/backends/test_process.py::*with_a_memory_limit",
+        "unit/execution/backends/test_process.py::*with_cpus",
+    ),
+    "killing daemons": ("counterparts/test_celery_native.py::test_subprocesses_end_with_their_task",),
+    "jobs that die with their zygote": ("unit/execution/backends/test_process.py::*death_of_the_zygote",),
+    "the logs of Celery's prefork pool": ("counterparts/test_celery_native.py::test_job_has_outcome_and_log",),
+    "the test's own use of /proc, prctl or memfds": (
+        "conformance/backends/test_nice.py",
+        "conformance/backends/*meddles_with_our_channel*huge",
+        "conformance/backends/*threads_left_by_a_function",
+        "unit/execution/backends/test_process.py::*supervisors_hold_the_session",
+    ),
+    "a sandboxed child job": ("integration/test_installed_apps.py::*installed_and_sandboxed",),
     "Wasm": ("conformance/backends/*[[]*wasm-*",),
 }
 """What tests need, with patterns for the start of their ids."""

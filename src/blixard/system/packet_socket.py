@@ -131,7 +131,8 @@ class FramedSocket(socket.socket):
     def recvmsg_into(
         self, buffers: Iterable[WriteableBuffer], space: int = 0, flags: int = 0, /
     ) -> tuple[int, _Ancillary, int, None]:
-        (view,) = map(memoryview, buffers)
+        (buffer,) = buffers
+        view = memoryview(buffer)
         packet, ancillary, _, _ = self.recvmsg(len(view), space, flags)
         view[: len(packet)] = packet
         return len(packet), ancillary, 0, None

@@ -17,6 +17,7 @@ from blixard.errors import NotSupportedHere, Unavailable
 from blixard.execution.vm.hypervisor.confinement import FIRECRACKER, QEMU, find_vm_bubblewrap
 from blixard.execution.vm.image.debian import KEYRING
 from blixard.execution.vm.image.tools import ToolFailed, Tools, find_program
+from blixard.platforms import IS_MACOS
 
 MACHINE, PROCESSOR = "x86_64", "x86-64 processor"
 INSTALL_SECONDS = 900.0
@@ -151,6 +152,9 @@ def _read_distributions(release: Path) -> list[str]:
 
 
 def _check_machine() -> HostFinding:
+    if IS_MACOS:
+        fix = "virtual machines require Linux, so use a worker there"
+        return HostFinding(name="Linux", purpose="runs the hypervisor", fix=fix, builds=False)
     here = platform.machine()
     return HostFinding(
         name=PROCESSOR,

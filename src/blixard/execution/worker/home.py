@@ -14,6 +14,7 @@ from blixard.domain.identifiers.ids import new_id
 from blixard.errors import Conflict
 from blixard.execution.backends.files.workspace import remove_short_link, remove_tree
 from blixard.locks import FileLock, is_free
+from blixard.platforms import IS_MACOS
 
 
 class WorkerHome:
@@ -35,6 +36,8 @@ class WorkerHome:
 
         ``sessions`` is the control plane's directory of session locks, or None if the control plane is remote.
         """
+        if IS_MACOS:  # /tmp and /var are symlinks there, and executors look for open files by their real paths.
+            scratch = scratch.resolve()
         remove_leftovers(scratch)
         name = new_id("home")
         lock = FileLock.create(scratch / f"{name}.lock")

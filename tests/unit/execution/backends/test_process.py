@@ -255,7 +255,7 @@ TREE = """
 import os, signal, sys, time
 for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT): signal.signal(number, signal.SIG_IGN)
 if os.fork() == 0:
-    os.setsid()
+    os.setsid() if sys.platform == "linux" else os.setpgid(0, 0)  # A daemon would survive on macOS.
     if os.fork(): os._exit(0)
 print("ready", flush=True)
 time.sleep(600)

@@ -18,7 +18,7 @@ use pyo3::prelude::*;
 fn blixard_hiqlite(module: &Bound<'_, PyModule>) -> PyResult<()> {
     executor::install().map_err(PyImportError::new_err)?;
     module.add("ENGINE_VERSION", "0.15.3")?;
-    module.add("REVISION", 3)?;
+    module.add("REVISION", env!("CARGO_PKG_VERSION_MINOR").parse::<u32>()?)?;
     module.add("FORMAT_VERSION", codec::VERSION)?;
     module.add("FAILURE_PARAMETER", codec::FAILURE_PARAMETER)?;
     module.add("FAILURE_FORBIDDEN", codec::FAILURE_FORBIDDEN)?;

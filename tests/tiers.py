@@ -129,7 +129,7 @@ TIERS = {
             "unit/cli",
             "unit/core/cluster",
         ),
-        packages=("chromium", "iproute2", "nftables", *_VM_PACKAGES),
+        packages=("chromium", "iproute2", "nftables", "strace", *_VM_PACKAGES),
         prepare=(_BINDING, _PREVIOUS, _VM),
         needs_cargo=True,
         needs_root=True,

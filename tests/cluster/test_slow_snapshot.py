@@ -1,6 +1,5 @@
 """A node joins a cluster with a long log, although its snapshot takes longer than every timeout for starting."""
 
-import asyncio
 import contextlib
 
 import msgspec
@@ -9,6 +8,7 @@ import pytest
 from blixard.core.storage.database import Statement
 from blixard.core.storage.hiqlite import database, log
 from tests.cluster.addresses import API_PORT, RAFT_PORT, make_member, make_settings, pick_host
+from tests.cluster.relay import Relay
 from tests.waiting import until_async
 
 BYTES_PER_SECOND = 1 << 20
@@ -16,22 +16,6 @@ SIZE = 50 * BYTES_PER_SECOND
 """The engine's request to join times out after 30 seconds."""
 ENTRIES = 10
 """Between snapshots. The log is long once it has twice as many."""
-
-
-async def copy_slowly(reader, writer):
-    with contextlib.closing(writer), contextlib.suppress(ConnectionError):
-        while data := await reader.read(1 << 16):
-            writer.write(data)
-            await asyncio.sleep(len(data) / BYTES_PER_SECOND)  # sleep: the bandwidth
-
-
-async def start_slow_proxy(host, target, port):
-    async def forward(reader, writer):
-        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
-            target_reader, target_writer = await asyncio.open_connection(target, port)
-            await asyncio.gather(copy_slowly(reader, target_writer), copy_slowly(target_reader, writer))
-
-    return await asyncio.start_server(forward, host, port)
 
 
 @pytest.mark.release
@@ -51,7 +35,7 @@ async def test_a_new_node_waits_for_its_snapshot(tmp_path, monkeypatch):
 
     async with contextlib.AsyncExitStack() as stack:
         for port in (RAFT_PORT, API_PORT):
-            await stack.enter_async_context(await start_slow_proxy(second.listen, behind_proxy, port))
+            await stack.enter_async_context(Relay(BYTES_PER_SECOND).serving(second.listen, behind_proxy, port))
         for node in (leader, learner):
             stack.push_async_callback(node.abandon)
         await leader.open()

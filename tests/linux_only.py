@@ -26,13 +26,21 @@ NOT_COLLECTED = (
     "unit/server/e2b",
 )
 SKIPPED = {
+    "PostgreSQL in a user namespace": ("counterparts/test_django.py::TestWagtail",),
+    "a dashboard without a token": ("counterparts/test_django.py::*test_outbox_is_visible",),
+    "20,000 calls, each of which is slow on the imitation": (
+        "unit/execution/backends/test_process.py::*its_share_of_calls",
+    ),
     "limits on memory and CPUs": (
         "conformance/backends/*memory*its_limit",
         "unit/execution/backends/test_process.py::*with_a_memory_limit",
         "unit/execution/backends/test_process.py::*with_cpus",
     ),
     "killing daemons": ("counterparts/test_celery_native.py::test_subprocesses_end_with_their_task",),
-    "jobs that die with their zygote": ("unit/execution/backends/test_process.py::*death_of_the_zygote",),
+    "jobs that die with their zygote": (
+        "unit/execution/backends/test_process.py::*death_of_the_zygote",
+        "unit/execution/backends/test_process.py::*no_zygote_can_replace",
+    ),
     "the logs of Celery's prefork pool": ("counterparts/test_celery_native.py::test_job_has_outcome_and_log",),
     "the test's own use of /proc, prctl or memfds": (
         "conformance/backends/test_nice.py",

@@ -108,7 +108,7 @@ def _check_default_jobs(invocation: Invocation, findings: list[CheckResult]) -> 
         if _try_job(invocation, isolation, findings):
             yield result(status=Status.OK, found=f"a test job ran with {isolation} isolation")
             return
-        allows_minimal = invocation.config.settings.sandbox.minimum_isolation == Isolation.MINIMAL
+        allows_minimal = invocation.config.settings.sandbox.minimum_isolation == "minimal"
         has_minimal = allows_minimal and _try_job(invocation, Isolation.MINIMAL, findings)
         # A client's setting would also turn off the sandboxes on the server's workers.
         fix = WITHOUT_SANDBOX if has_minimal and not invocation.is_remote else ""

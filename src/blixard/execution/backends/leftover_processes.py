@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Sequence
 
 from blixard.execution.backends.linux import pidfd_open, pidfd_wait
 from blixard.platforms import IS_MACOS
-from blixard.system.processes import poll_for_exit
+from blixard.system.processes import POLL_SECONDS, poll_for_exit
 
 FINISH_SECONDS = 3.0
 """Time that a job's leftover processes, such as the last stage of a pipeline, get to finish."""
@@ -25,10 +26,30 @@ def has_exited(pid: int, seconds: float = 0.0) -> bool:
         descriptor = pidfd_open(pid)
     except ProcessLookupError:
         return True
+    except OSError:  # The kernel has no pidfds.
+        return _poll_state(pid, seconds)
     try:
         return pidfd_wait(descriptor, seconds)
     finally:
         os.close(descriptor)
+
+
+def _poll_state(pid: int, seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while _is_running(pid):
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_SECONDS)
+    return True
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            after_name = file.read().rpartition(b") ")[2]
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return not after_name.startswith((b"Z", b"X"))
 
 
 def _describe_process(pid: int) -> str:

@@ -5,6 +5,7 @@ ctypes is imported only on those builds, because it would slow down short comman
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import signal
@@ -25,6 +26,20 @@ def pidfd_open(pid: int) -> int:
     from blixard.execution.backends.sandbox import kernel
 
     return kernel.system_call("pidfd_open", _PIDFD_OPEN, pid, 0)
+
+
+def is_gvisor() -> bool:
+    """Return whether the kernel is gVisor, which always reports this build date."""
+    return os.uname().version == "#1 SMP Sun Jan 10 15:06:54 PST 2016"
+
+
+def has_pidfds() -> bool:
+    """Return whether the kernel provides pidfds. Linux before 5.3 and older versions of gVisor do not."""
+    try:
+        os.close(pidfd_open(os.getpid()))
+    except OSError as error:
+        return error.errno not in (errno.ENOSYS, errno.EPERM)  # EPERM comes from old container runtimes' filters.
+    return True
 
 
 def pidfd_send_signal(process: int, number: int) -> None:

@@ -14,6 +14,7 @@ from blixard.execution.backends.contract import BackendInfo, Execution
 from blixard.execution.backends.environment import base_environment, job_variables
 from blixard.execution.backends.executor.reuse import executor_key
 from blixard.execution.backends.files.workspace import create_short_link, remove_short_link
+from blixard.execution.backends.linux import is_gvisor
 from blixard.execution.backends.outcomes import AttemptRefused, refused_outcome
 from blixard.execution.backends.processors import ALL, get_cpu_limit
 from blixard.execution.backends.requests import (
@@ -98,7 +99,8 @@ class ProcessBackend(RunnerBackend):
         if memory_mb is None:
             return launch
         reserved = self.settings.get_reserved_mb(execution)
-        rule = MemoryRule(memory_mb, limits_processes=True) if reserved else None
+        needs_checks = reserved > 0 or is_gvisor()  # gVisor does not apply RLIMIT_DATA to mmap.
+        rule = MemoryRule(memory_mb, limits_processes=True) if needs_checks else None
         return msgspec.structs.replace(launch, memory_mb=memory_mb + reserved, memory_rule=rule)
 
     @cached_property

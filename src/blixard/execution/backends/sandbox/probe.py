@@ -25,6 +25,7 @@ import msgspec
 
 from blixard.domain.rules.limits import MIB
 from blixard.errors import NotSupportedHere
+from blixard.execution.backends.linux import is_gvisor
 from blixard.execution.backends.sandbox import kernel, layout, namespaces, seccomp
 from blixard.execution.backends.sandbox.identity import gain_capabilities
 from blixard.execution.backends.sandbox.kernel import die_with_parent
@@ -55,8 +56,6 @@ _UNNAMED = ("Invalid argument", "Operation not permitted")
 """How errors start that name no call. They come from changing user."""
 _DENIED = ("Operation not permitted", "Permission denied", "Function not implemented")
 _COUNT = Path("/proc/sys/user/max_user_namespaces")
-_GVISOR_VERSION = "#1 SMP Sun Jan 10 15:06:54 PST 2016"
-"""The fixed kernel version that gVisor reports. It selects only the advice."""
 _decode_obstacle: Callable[[bytes], str | None] = msgspec.json.Decoder(str | None).decode
 
 
@@ -186,7 +185,7 @@ def suggest_fix(reason: str) -> str:
     """Suggest a fix for a sandbox error, based on the kernel's settings and the container engine."""
     from blixard.execution.backends.sandbox.profiles import describe_container_fix, find_engine
 
-    if os.uname().version == _GVISOR_VERSION:
+    if is_gvisor():
         return "gVisor lacks kernel features that sandboxes need, so run the worker outside gVisor"
     if _is_set(_UNPRIVILEGED, "0"):
         return "allow user namespaces: sysctl -w kernel.unprivileged_userns_clone=1"

@@ -138,7 +138,10 @@ class MemoryGuard:
             # List them again, because a PID may have been reused before it was opened.
             for pid in filter(handles.__contains__, self._list_processes()):
                 with contextlib.suppress(OSError):
-                    linux.pidfd_send_signal(handles[pid], signal.SIGKILL)
+                    if linux.has_pidfds():
+                        linux.pidfd_send_signal(handles[pid], signal.SIGKILL)
+                    else:  # Such a kernel runs no sandboxes, so the number is valid here.
+                        os.kill(pid, signal.SIGKILL)
 
 
 def _count_threads(pid: int) -> int:
@@ -149,7 +152,8 @@ def _count_threads(pid: int) -> int:
 
 
 def _count_private(usage: Usage) -> int:
-    return usage.get(b"RssAnon", 0) + usage.get(b"VmSwap", 0)
+    resident = usage.get(b"RssAnon", usage.get(b"VmRSS", 0))  # gVisor reports only the total.
+    return resident + usage.get(b"VmSwap", 0)
 
 
 def _read_process(pid: int, name: str) -> Usage:

@@ -80,11 +80,7 @@ def _supports_pidfd() -> bool:
         return False
     from blixard.execution.backends import linux  # Imported lazily: short commands only call `has_preforked`.
 
-    try:
-        os.close(linux.pidfd_open(os.getpid()))
-    except OSError:
-        return False
-    return True
+    return linux.has_pidfds()
 
 
 def has_preforked() -> bool:

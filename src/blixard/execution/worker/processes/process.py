@@ -144,16 +144,16 @@ class PreforkedWorker(ChildProcess):
         """Attach the worker to the running event loop."""
         loop = asyncio.get_running_loop()
         self._transport, _ = await loop.connect_read_pipe(lambda: self.stderr_tail, os.fdopen(self._stderr, "rb"))
-        if IS_MACOS:
+        if IS_MACOS or not linux.has_pidfds():
             self._poll()
         else:
             self._watch = linux.pidfd_open(self.pid)
             loop.add_reader(self._watch, self._reap)
 
     def _poll(self) -> None:
-        from blixard.system.processes import poll_for_exit  # Imported lazily: Linux does not need it.
+        from blixard.execution.backends.leftover_processes import has_exited  # Imported lazily: it is rarely needed.
 
-        if poll_for_exit(self.pid, 0):
+        if has_exited(self.pid):
             self._handle_exit()
         else:
             asyncio.get_running_loop().call_later(EXIT_POLL_SECONDS, self._poll)

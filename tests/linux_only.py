@@ -19,6 +19,7 @@ NOT_COLLECTED = (
     "integration/test_wasm_backend.py",
     "unit/core/cluster",
     "unit/execution/backends/sandbox",
+    "unit/execution/backends/test_without_pidfds.py",
     "unit/execution/backends/wasm",
     "unit/execution/images",
     "unit/execution/vm",

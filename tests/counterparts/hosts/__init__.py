@@ -1,0 +1,1 @@
+"""The built wheel on other kernels and restricted hosts."""

@@ -17,13 +17,20 @@ NOT_COLLECTED = (
     "conformance/hypervisor",
     "integration/test_sandbox_escape.py",
     "integration/test_wasm_backend.py",
+    "unit/cli/test_image.py",
+    "unit/client/test_direct.py",
+    "unit/client/test_starting_server.py",
     "unit/core/cluster",
     "unit/execution/backends/sandbox",
+    "unit/execution/backends/test_early_zygote.py",
+    "unit/execution/backends/test_linux.py",
+    "unit/execution/backends/test_memory_guard.py",
     "unit/execution/backends/test_without_pidfds.py",
     "unit/execution/backends/wasm",
     "unit/execution/images",
     "unit/execution/vm",
     "unit/sandboxes",
+    "unit/server/api/test_time_slice.py",
     "unit/server/e2b",
 )
 SKIPPED = {
@@ -33,6 +40,7 @@ SKIPPED = {
         "unit/execution/backends/test_process.py::*its_share_of_calls",
     ),
     "limits on memory and CPUs": (
+        "unit/execution/backends/test_bundle_copy.py::*clean_code*once",
         "conformance/backends/*memory*its_limit",
         "unit/execution/backends/test_process.py::*with_a_memory_limit",
         "unit/execution/backends/test_process.py::*with_cpus",
@@ -44,13 +52,49 @@ SKIPPED = {
     ),
     "the logs of Celery's prefork pool": ("counterparts/test_celery_native.py::test_job_has_outcome_and_log",),
     "the test's own use of /proc, prctl or memfds": (
+        "unit/core/storage/test_filesystem.py::test_this_machines_own",
+        "unit/core/storage/test_local_files.py::test_a_blob_and_its_name",
+        "unit/core/storage/test_sqlite.py::test_an_open_that_is_cancelled",
         "conformance/backends/test_nice.py",
         "conformance/backends/*meddles_with_our_channel*huge",
         "conformance/backends/*threads_left_by_a_function",
         "unit/execution/backends/test_process.py::*supervisors_hold_the_session",
     ),
     "a sandboxed child job": ("integration/test_installed_apps.py::*installed_and_sandboxed",),
-    "Wasm": ("conformance/backends/*[[]*wasm-*",),
+    "clusters and VMs": (
+        "unit/cli/test_care.py::test_doctor_says_what_works",
+        "unit/cli/test_cluster.py::test_a_cluster_of_two",
+        "unit/cli/test_cluster.py::test_commands_about_this_machine",
+        "unit/cli/test_cluster.py::test_what_is_no_token",
+        "unit/cli/test_doctor.py::test_vm_jobs",
+    ),
+    "file names that are not UTF-8, which APFS refuses": (
+        "unit/execution/backends/test_access.py::test_a_name_that_is_not_utf8",
+        "unit/execution/worker/test_artifacts.py::test_a_name_that_nobody_can_read",
+    ),
+    "/dev/full": (
+        "unit/core/storage/test_busy_objects.py::test_a_full_directory",
+        "unit/test_telemetry.py::test_messages_for_a_full_disk",
+    ),
+    "its own system calls": (
+        "unit/cli/test_copies.py::test_nothing_is_said_about_files",
+        "unit/core/services/test_store_id.py::test_a_reused_inode",
+        "unit/execution/backends/test_packets.py::test_a_file_that_is_no_memory",
+        "unit/execution/backends/test_placeholders.py::test_a_link_[wt]",
+        "unit/execution/backends/test_placeholders.py::test_no_link_leads",
+        "unit/execution/backends/test_readiness.py::*-packets",
+        "unit/execution/backends/test_workspace.py::test_a_watch_costs",
+        "unit/protocol/test_tcp_options.py::test_each_request_sets",
+        "unit/server/api/test_caller.py::test_the_user_at_the_other_end",
+    ),
+    "placeholders that jobs can lock, and that no race leaves behind": (
+        "unit/execution/backends/test_placeholders.py::test_jobs_lock_files",
+        "unit/execution/backends/test_placeholders.py::test_jobs_that_come_and_go",
+    ),
+    "Wasm": (
+        "integration/test_embedded.py::*wasm",
+        "conformance/backends/*[[]*wasm-*",
+    ),
 }
 """What tests need, with patterns for the start of their ids."""
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from blixard.platforms import IS_LINUX
+from blixard.platforms import IS_WINDOWS
 
 _INSTALLED = {"site-packages", "dist-packages"}
 """Directories of installed packages, which are not bundled."""
@@ -38,7 +38,7 @@ def assigned_names(tree: ast.Module) -> dict[str, ast.expr]:
 
 def _can_bundle(path: Path) -> bool:
     """Return whether modules in this directory can be bundled. Like Python, skip unsearchable directories."""
-    return path.name not in _INSTALLED and os.access(path, os.X_OK, effective_ids=IS_LINUX) and path.is_dir()
+    return path.name not in _INSTALLED and os.access(path, os.X_OK, effective_ids=not IS_WINDOWS) and path.is_dir()
 
 
 def _iter_path_additions(tree: ast.Module) -> Iterator[ast.expr]:

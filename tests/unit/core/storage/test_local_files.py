@@ -263,7 +263,7 @@ async def test_a_long_log_is_taken_up_again_where_it_ended(tmp_path: Path) -> No
 
 
 def open_files() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
+    return len(list(Path("/dev/fd").iterdir()))
 
 
 async def test_open_files_are_bounded_and_interleaved_appends_stay_whole(tmp_path: Path) -> None:

@@ -55,11 +55,11 @@ def test_packets_of_every_size_carry_descriptors(
 
 
 def test_a_packet_over_the_limit_is_refused_and_nothing_stays_open(pair: tuple[socket.socket, socket.socket]) -> None:
-    before = len(list(os.scandir("/proc/self/fd")))
+    before = len(list(os.scandir("/dev/fd")))
     send_packet(pair[0], bytes(MAX_PACKET_BYTES + 1), (0,))
     with pytest.raises(InvalidPacket, match="MAX_PACKET_BYTES"):
         PacketReader(pair[1]).receive()
-    assert len(list(os.scandir("/proc/self/fd"))) == before
+    assert len(list(os.scandir("/dev/fd"))) == before
 
 
 def test_a_file_that_is_no_memory_is_refused(pair: tuple[socket.socket, socket.socket]) -> None:

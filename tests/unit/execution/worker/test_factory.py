@@ -12,7 +12,7 @@ import pytest
 from blixard.client.async_client import AsyncClient
 from blixard.client.links.local_link import LocalLink
 from blixard.config.settings import Settings
-from blixard.core.services.clock import ColocatedClock
+from blixard.core.services.clock import ColocatedClock, SystemClock
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import WorkerType
 from blixard.domain.state_machine import JobState
@@ -65,7 +65,7 @@ def test_a_sleep_of_the_machine_ends_no_job_beside_its_control_plane(
     home = factory.create_home(is_local=is_local)
     worker = factory.create_worker(FakeGateway(), home, worker_types=(WorkerType.PROCESS,))
     before = worker._clock.boottime()
-    boottime, monotonic = time.clock_gettime(time.CLOCK_BOOTTIME), time.monotonic()
+    boottime, monotonic = SystemClock().boottime(), time.monotonic()
     monkeypatch.setattr(time, "clock_gettime", lambda _: boottime + 3600)
     if is_stopped:
         monkeypatch.setattr(time, "monotonic", lambda: monotonic + 3600)

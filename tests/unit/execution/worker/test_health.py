@@ -1,12 +1,13 @@
 """The worker's probe port."""
 
 import asyncio
+import socket
 
 import pytest
 
 from blixard.errors import ConfigError
 from blixard.execution.worker.health import MAX_CONNECTIONS, serve_health
-from tests.ports import HOST, hold_ports, refusing_port
+from tests.ports import HOST, hold_ports
 
 
 async def test_idle_and_malformed_clients_do_not_block_probes():
@@ -24,5 +25,5 @@ async def test_idle_and_malformed_clients_do_not_block_probes():
 
 
 async def test_port_in_use():
-    with refusing_port() as port, pytest.raises(ConfigError, match="cannot listen for probes"):
-        await serve_health(HOST, port, lambda: True).__aenter__()
+    with socket.create_server((HOST, 0)) as other, pytest.raises(ConfigError, match="cannot listen for probes"):
+        await serve_health(HOST, other.getsockname()[1], lambda: True).__aenter__()

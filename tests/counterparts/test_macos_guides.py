@@ -41,7 +41,7 @@ def follow_celery_guide(directory, port, packages):
         (shell.directory / "shop.py").write_text(SHOP)
         for command in commands:
             shell.run(Example(command, 0, ""))
-        shell.run(Example('blixard wait "$TASK"', 0, "3"))
+        shell.run(Example('blixard wait "$TASK"', 0, "... completed"))
 
 
 @pytest.mark.parametrize("guide", ["django.md", "from-celery.md", "convert-celery.md"])

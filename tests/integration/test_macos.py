@@ -109,6 +109,16 @@ def test_maintenance_commands(tmp_path):
 
 
 @pytest.mark.release
+def test_linux_features_are_refused(tmp_path):
+    host = Host(tmp_path)
+    assert "minimal" in host.run("run", "--", "true", code=2)
+    assert "Linux" in host.run("sandbox", "create", "box", code=2)
+    with host.serve():
+        assert "minimal" in host.run("run", "--", "true", code=2)
+        assert "Linux" in host.run("sandbox", "create", "box", code=2)
+
+
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 def test_default_tier():
     run_tests("--tier", "default", "-n", "2")

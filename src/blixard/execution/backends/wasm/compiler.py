@@ -6,7 +6,6 @@ import os
 
 import wasmtime
 import wasmtime.component
-from wasmtime._bindings import wasmtime_wasm_valtype_equal
 
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.wasm.engine import Imports, make_engine
@@ -139,6 +138,10 @@ def _list_functions(exports: list[wasmtime.ExportType]) -> dict[str, FunctionTyp
 
 def _name_type(kind: wasmtime.ValType) -> str:
     """Return a type's name. Wasmtime's ``str`` and ``==`` abort the process for a vector or a typed reference."""
+    try:
+        from wasmtime._bindings import wasmtime_wasm_valtype_equal
+    except ImportError:  # It is private, and ordinary modules must still run with a Wasmtime that lacks it.
+        return str(kind)
     for name in ("i32", "i64", "f32", "f64"):
         number = getattr(wasmtime.ValType, name)()
         if wasmtime_wasm_valtype_equal(kind.ptr(), number.ptr()):

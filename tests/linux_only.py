@@ -60,7 +60,10 @@ SKIPPED = {
         "conformance/backends/*threads_left_by_a_function",
         "unit/execution/backends/test_process.py::*supervisors_hold_the_session",
     ),
-    "a sandboxed child job": ("integration/test_installed_apps.py::*installed_and_sandboxed",),
+    "a sandboxed child job": (
+        "integration/test_installed_apps.py::*installed_and_sandboxed",
+        "counterparts/test_django.py::test_example",
+    ),
     "clusters and VMs": (
         "unit/cli/test_care.py::test_doctor_says_what_works",
         "unit/cli/test_cluster.py::test_a_cluster_of_two",

@@ -30,10 +30,14 @@ def choose_installer(pip: Sequence[str], uv: Sequence[str]) -> list[str]:
 
 
 def install_command(module: str) -> str:
-    """Return the shell command that installs a module's package into Blixard's environment."""
+    """Return the shell command that installs a module's package into Blixard's environment.
+
+    ``NAME==VERSION`` replaces the installed version.
+    """
     package = _PACKAGES_OF_MODULES.get(module, module)
     if _is_installed_by("pipx_metadata.json"):
-        return shlex.join(["pipx", "inject", OWN_PACKAGES[0], package])
+        options = ["--force"] if "==" in package else []  # Otherwise, pipx keeps any installed version.
+        return shlex.join(["pipx", "inject", *options, OWN_PACKAGES[0], package])
     if _is_installed_by(_UV_RECEIPT):
         return shlex.join(["uv", "tool", "install", *_uv_tool_args(package)])
     return shlex.join(choose_installer(["install", package], ["pip", "install", "--python", sys.executable, package]))
@@ -45,14 +49,31 @@ def _uv_tool_args(package: str) -> list[str]:
 
     with open(os.path.join(sys.prefix, _UV_RECEIPT), "rb") as file:  # noqa: PTH118, PTH123 -- see _is_installed_by
         own, *others = tomllib.load(file)["tool"]["requirements"]
-    kept = [arg for each in others for arg in ("--with", _requirement_source(each))]
+    name = package.partition("==")[0]
+    kept = [arg for each in others if each["name"] != name for arg in ("--with", _requirement_source(each))]
     return [*kept, "--with", package, *(["--editable"] if "editable" in own else []), _requirement_source(own)]
 
 
 def _requirement_source(requirement: dict[str, str]) -> str:
-    """Return the path or URL of a requirement in uv's receipt, or else its name and version specifier."""
-    named = requirement["name"] + requirement.get("specifier", "")
-    return next((requirement[kind] for kind in ("directory", "path", "editable", "url") if kind in requirement), named)
+    """Return the path or URL of a requirement in uv's receipt, or else its name and specifier, with its extras."""
+    extras = f"[{','.join(requirement['extras'])}]" if "extras" in requirement else ""
+    for kind in ("directory", "path", "editable"):
+        if kind in requirement:
+            return requirement[kind] + extras
+    name = requirement["name"] + extras
+    url = _format_git_url(requirement["git"]) if "git" in requirement else requirement.get("url")
+    return f"{name} @ {url}" if url else name + requirement.get("specifier", "")
+
+
+def _format_git_url(recorded: str) -> str:
+    """Convert the receipt's ``URL?rev=main`` to the ``git+URL@main`` that uv's commands take."""
+    from urllib.parse import parse_qsl
+
+    repository, _, query = recorded.partition("#")[0].partition("?")
+    options = dict(parse_qsl(query))
+    revision = next((f"@{options[kind]}" for kind in ("rev", "tag", "branch") if kind in options), "")
+    subdirectory = f"#subdirectory={options['subdirectory']}" if "subdirectory" in options else ""
+    return f"git+{repository}{revision}{subdirectory}"
 
 
 def uninstall_command() -> str:

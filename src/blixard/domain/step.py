@@ -32,6 +32,8 @@ SHORT_RESULT_BYTES = KIB
 """Results up to this size are replayed a page at a time, and do not count toward ``MAX_HISTORY_BYTES``."""
 LONG_RUN_CALL = "long_run"
 """Call type that keeps workers of release 0.4 from the job. It fails unless all servers are newer."""
+SKIPS_CALL = "require_skips"
+"""Call type that keeps workers of release 0.6 from the job."""
 NEAR_LIMIT = 0.8
 """The fraction of a history's limit from which a job gets a warning."""
 CONTINUE_HINT = "a workflow can start a new history with current_job().continue_as_new(...)"

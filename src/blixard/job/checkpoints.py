@@ -8,7 +8,7 @@ from typing import NoReturn, Protocol
 
 from blixard.domain.job_io.checkpoint import HAS_CHILD_CALL, RESUME_CALL, CheckpointMetadata, HistoryPosition
 from blixard.domain.job_io.job_warning import WarningTopic
-from blixard.domain.step import StepKind, StepRecord
+from blixard.domain.step import StepRecord
 from blixard.errors import InvalidRequest, NotSupportedHere
 from blixard.job.children import numbered_key
 from blixard.job.long_runs import HistoryReporter
@@ -156,6 +156,7 @@ class Checkpoints:
             if self._has_resumed:
                 raise InvalidRequest("job.resume() was already called", hint="call it once, just before the loop")
             self._earlier_stream_length = self._resume_stream()
+            self._steps.reporter.require_skips()
             if position is not None:
                 self._iterations = position.iterations
                 self._steps.skip_records(position.records)
@@ -198,12 +199,13 @@ class Checkpoints:
         """Warn if a call was matched with a record that may belong to an iteration before the checkpoint."""
         if record.state in {"stored", "failed"}:
             self._check_replay(_describe(record), lambda saved: record.position in saved.records)
-        elif record.kind is StepKind.STEP and self._repeats_skipped(record):
+        elif self._repeats_skipped(record):
             text = (
-                f"step {record.name!r} runs again, because job.resume() has skipped its result; if it is outside the "
-                "loop, call it before job.resume() or record in out/ that it has run, and otherwise pass it the "
-                "iteration's number"
+                f"{_describe(record)} runs again, because job.resume() has skipped its result; if it is outside the "
+                "loop, call it before job.resume() or record in out/ that it has run"
             )
+            if record.kind == "step":
+                text += ", and otherwise pass it the iteration's number"
             self._steps.reporter.warn(WarningTopic.CHECKPOINT_REPLAY, text, key="repeated step")
 
     def _repeats_skipped(self, call: StepRecord) -> bool:

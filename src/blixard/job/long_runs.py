@@ -6,7 +6,7 @@ import contextlib
 
 from blixard.domain.job_io.job_warning import MAX_WARNING_LENGTH, WARN_CALL, JobWarning, WarningTopic
 from blixard.domain.rules.limits import KIB
-from blixard.domain.step import CONTINUE_HINT, LONG_RUN_CALL, NEAR_LIMIT
+from blixard.domain.step import CONTINUE_HINT, LONG_RUN_CALL, NEAR_LIMIT, SKIPS_CALL
 from blixard.errors import InvalidRequest
 from blixard.job.calls import JobCallSender, warn
 
@@ -23,6 +23,7 @@ class HistoryReporter:
         self._calls = calls
         self._warned: set[str] = set()
         self._has_excluded = False
+        self._has_required_skips = False
         self._is_server_old = False
 
     def warn(self, topic: WarningTopic, text: str, key: str = "") -> None:
@@ -50,6 +51,13 @@ class HistoryReporter:
             except InvalidRequest:
                 self._is_server_old = True
             self._has_excluded = True
+
+    def require_skips(self) -> None:
+        """Keep workers of release 0.6, which cannot skip records, from the job's later attempts, if the server can."""
+        if not self._has_required_skips:
+            with contextlib.suppress(InvalidRequest):
+                self._calls.ask(SKIPS_CALL, None)
+            self._has_required_skips = True
 
     def require_upgrade(self, feature: str) -> None:
         """Like ``exclude_old_workers``, but raise ``InvalidRequest`` unless all servers support ``feature``."""

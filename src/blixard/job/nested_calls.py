@@ -44,6 +44,17 @@ class ChildNumbers:
                 self._skipped.remove(self.count)
 
 
+class WatchedStep(msgspec.Struct, frozen=True):
+    name: str
+    calls: NestedCalls
+    earlier_threads: list[threading.Thread]
+
+    @property
+    def owns_new_threads(self) -> bool:
+        """Whether no other thread existed that could have started them."""
+        return len(self.earlier_threads) == 1
+
+
 class StepThreads:
     """Recognizes the threads that a step has started, whose calls lack its context.
 
@@ -51,25 +62,23 @@ class StepThreads:
     """
 
     def __init__(self) -> None:
-        self._watched: tuple[str, list[threading.Thread]] | None = None
+        self._watched: tuple[WatchedStep, ...] = ()
 
     @contextlib.contextmanager
-    def watch(self, name: str) -> Iterator[None]:
-        if self._watched is not None or threading.current_thread() is not threading.main_thread():
+    def watch(self, name: str, calls: NestedCalls) -> Iterator[None]:
+        if threading.current_thread() is not threading.main_thread():
             yield
             return
-        self._watched = name, threading.enumerate()
+        enclosing = self._watched
+        self._watched = (WatchedStep(name, calls, threading.enumerate()), *enclosing)
         try:
             yield
         finally:
-            self._watched = None
+            self._watched = enclosing
 
-    def find_step(self) -> str | None:
-        """Return the name of the running step during which the current thread has started, if any."""
-        if (watched := self._watched) is None:
-            return None
-        name, earlier_threads = watched
-        return None if threading.current_thread() in earlier_threads else name
+    def find_step(self) -> WatchedStep | None:
+        """Return the innermost running step during which the current thread has started, if any."""
+        return next((step for step in self._watched if threading.current_thread() not in step.earlier_threads), None)
 
 
 class _Summary(msgspec.Struct, omit_defaults=True):
@@ -86,6 +95,10 @@ class NestedCalls:
         self._name = f"calls in step {position + 1}"
         self._positions: set[int] = set()
         self._children: set[int] = set()
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._positions or self._children)
 
     def add(self, record: StepRecord) -> None:
         self._positions.add(record.position)
@@ -114,7 +127,7 @@ class NestedCalls:
     async def store(self, started_at: int, ask: Ask, *, has_failed: bool) -> None:
         """Store a summary of the calls that no earlier one lists."""
         await self.skip_earlier(ask)
-        if self._positions or self._children:
+        if not self.is_empty:
             position = self._records.allocate()
             data = msgspec.json.encode(_Summary(sorted(self._positions), sorted(self._children)))
             if has_failed:  # Stored as an error, because a retry repeats a timed-out wait only if no result follows it.

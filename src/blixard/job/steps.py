@@ -57,6 +57,9 @@ class JobSuspended(BaseException):
 class Steps:
     """The durable calls of one attempt of the job ``job_id``. Workflows use a subclass."""
 
+    _adopts_threads = True
+    """Whether a call in a thread that a step has started can count as that step's, although it lacks the context."""
+
     def __init__(self, calls: JobCallSender, job_id: str, attempt: int = 1) -> None:
         self.calls = calls
         self.reporter = HistoryReporter(calls)
@@ -87,19 +90,26 @@ class Steps:
         return _RUNNING.get() is self
 
     def take_child_number(self) -> int:
-        self._check_thread()
+        enclosing = self._find_enclosing()
         number = self.child_numbers.take()
-        if self.is_inside_step and not self._records.is_positional:
-            _NESTED.get().add_child(number)
+        if enclosing is not None and not self._records.is_positional:
+            enclosing.add_child(number)
         return number
 
-    def _check_thread(self) -> None:
-        if not self.is_inside_step and (name := self._threads.find_step()) is not None:
-            text = (
-                f"step {name!r} makes durable calls in a thread that lacks its context, so later calls may get their "
-                f"results in a replay; {_THREAD_ADVICE}"
-            )
-            self.reporter.warn(WarningTopic.THREADS, text, key="threads of a step")
+    def _find_enclosing(self) -> NestedCalls | None:
+        """Return the calls of the step that the current call belongs to. Warn if that is uncertain."""
+        if self.is_inside_step:
+            return _NESTED.get()
+        if (step := self._threads.find_step()) is None:
+            return None
+        if step.owns_new_threads and self._adopts_threads:
+            return step.calls
+        text = (
+            f"step {step.name!r} makes durable calls in a thread that lacks its context, so later calls may get their "
+            f"results in a replay; {_THREAD_ADVICE}"
+        )
+        self.reporter.warn(WarningTopic.THREADS, text, key="threads of a step")
+        return None
 
     def count_skipped(self, call: StepRecord) -> int:
         return self._records.count_skipped(call)
@@ -116,7 +126,7 @@ class Steps:
     def step(self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         async def body() -> bytes | Exception:
             try:
-                with self._threads.watch(name):
+                with self._threads.watch(name, _NESTED.get()):
                     return self._encode(name, function(*args, **kwargs))
             except Exception as error:  # noqa: BLE001 -- stored, then raised
                 return error
@@ -149,14 +159,14 @@ class Steps:
     def _match(
         self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = (), function: object = None
     ) -> StepRecord:
-        self._check_thread()
+        enclosing = self._find_enclosing()
         try:
             record = self._records.match(kind, name, arguments, names, function)
         except StepChanged:
             self.on_mismatch()
             raise
-        if self.is_inside_step and not self._records.is_positional:
-            _NESTED.get().add(record)
+        if enclosing is not None and not self._records.is_positional:
+            enclosing.add(record)
         if name in self._records.ambiguous:
             text = (
                 f"step {name!r} pairs its objects differently than in an earlier attempt, so its calls may get each "
@@ -214,6 +224,8 @@ class Steps:
         finally:
             _RUNNING.reset(token)
             _NESTED.reset(nested_token)
+        if not nested.is_empty:
+            self.reporter.require_skips()
         await nested.store(started_at, ask, has_failed=isinstance(outcome, Exception))
         if isinstance(outcome, Exception):
             await self._records.store_error(record, outcome, ask)

@@ -10,10 +10,12 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.quota import Quota
 from blixard.domain.retry import RetryPolicy
+from blixard.domain.rules.placement import SKIPS_LABEL
+from blixard.domain.step import SKIPS_CALL
 from blixard.errors import BlobNotFound, LeaseLost, NotSupportedHere, QuotaExceeded
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
 from blixard.protocol.workers import JobCallRequest
-from tests.conformance.services.worker import NAMESPACE, failed, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, failed, make_spec, submit
 
 RETRIED = make_spec(retry=RetryPolicy(retries=5, delay=0, max_delay=0))
 
@@ -115,6 +117,19 @@ async def test_keeps_its_part_of_the_stream(plane, worker):
         await call(plane, worker, ref, "resume")
     rows = await plane.database.read(Statement("values", "SELECT attempt, value FROM stream_values"))
     assert list(map(tuple, rows)) == [(3, "0"), (3, "1")]
+
+
+async def test_resumed_job_avoids_old_workers(plane, worker):
+    labels = {name: value for name, value in OFFER.labels.items() if name != SKIPS_LABEL}
+    old = ScriptedWorker(plane, "session_old", msgspec.structs.replace(OFFER, labels=labels))
+    await old.register()
+    await submit(plane, spec=RETRIED)
+    ref = await worker.claim_one()
+    await call(plane, worker, ref, SKIPS_CALL)
+    await worker.finish(ref, failed())
+    others = await submit(plane, spec=RETRIED)
+    assert [claimed.ref.job_id for claimed in await old.claim(2)] == others
+    assert (await worker.claim_one()).job_id == ref.job_id
 
 
 async def test_old_server_drops_stale_metadata(plane, worker):

@@ -5,6 +5,7 @@ import contextlib
 import sqlite3
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 import blixard
 from blixard.core.services.cluster import ClusterService
+from blixard.core.services.jobs.long_runs import LongRunService
 from blixard.errors import InvalidRequest
 from blixard.job.steps import Steps
 from blixard.testing import fake_job, inline
@@ -290,12 +292,14 @@ def test_checkpoint_during_a_checkpoint_raises(monkeypatch):
 
 
 @app.job(retries=2)
-def two_loops(skips_phase):
+def two_loops(skips_phase, waits=False):
     job = blixard.current_job()
     job.resume()
     for epoch in list_epochs(1):
         end_epoch(job, epoch)
     if not skips_phase or list_epochs().start == 1:
+        if waits:
+            job.wait_for("approve")
         job.step("between", score, 0)
     for epoch in list_epochs():
         end_epoch(job, epoch)
@@ -304,6 +308,12 @@ def two_loops(skips_phase):
 def test_repeated_step_between_loops_warns():
     assert "step 'between' runs again" in list_warnings(two_loops.submit(skips_phase=False))[0]
     assert not list_warnings(two_loops.submit(skips_phase=True))
+
+
+def test_repeated_wait_between_loops_warns():
+    run = two_loops.submit(skips_phase=False, waits=True)
+    run.signal("approve")
+    assert "wait 'approve' runs again" in list_warnings(run)[0]
 
 
 @app.job
@@ -348,6 +358,42 @@ def pooled():
 
 def test_result_for_other_arguments_warns():
     assert "step 'score' has other arguments" in list_warnings(pooled.submit())[0]
+
+
+@app.job
+def start_pool():
+    job = blixard.current_job()
+
+    def score_all():
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(job.step, "score", score, 1).result()
+            return pool.submit(job.submit, score, 3).result()
+
+    def outer():
+        child = job.step("all", score_all)
+        job.sleep(1)
+        return [job.step("score", score, 2), job.submit(score, 3) != child]
+
+    return job.step("outer", outer)
+
+
+def test_a_step_keeps_the_calls_of_its_pool(monkeypatch):
+    # As in a job's own process, which lacks the threads of the inline server.
+    monkeypatch.setattr(threading, "enumerate", lambda: [threading.main_thread()])
+    run = start_pool.submit()
+    assert run.result() == [20, True]
+    assert not list_warnings(run)
+
+
+def test_only_skips_exclude_old_workers(monkeypatch):
+    labelled = set()
+
+    async def record(_service, call, _label):
+        labelled.add(call.ref.job_id)
+
+    monkeypatch.setattr(LongRunService, "_require_label", record)
+    forgetful.submit("step").result()
+    assert labelled == {link.submit().id, submit_in_steps.submit().id}
 
 
 @app.job

@@ -45,7 +45,9 @@ IMAGE_LABEL = _feature_label("image")
 _VM_BUILDS = _feature_label("vm-builds")
 _HEADERS = _feature_label("headers")
 _DIRECTORIES = _feature_label("input-directories")
-JOB_LABELS = (_HEADERS, _DIRECTORIES)
+SKIPS_LABEL = _feature_label("history-skips")
+"""Added to a running job's class once its replay must skip records, which release 0.6 cannot do."""
+JOB_LABELS = (_HEADERS, _DIRECTORIES, SKIPS_LABEL)
 """Feature labels that depend on a job itself, not on its spec."""
 _WARM_KEEP = _feature_label("warm-keep")
 _JOURNAL_LABEL = "blixard-workflow-journal"
@@ -58,6 +60,7 @@ FEATURES: Mapping[str, str] = {
     _DIRECTORIES: "directories as inputs",
     _JOURNAL_LABEL: "workflows from release 0.4",
     LONG_RUNS_LABEL: "steps and workflows from release 0.5",
+    SKIPS_LABEL: "job.resume() and nested steps from release 0.7",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
     _VM_BUILDS: "building images safely for virtual machines",
     _TYPED_VALUES: "encoding='typed'",

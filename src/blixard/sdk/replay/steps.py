@@ -69,6 +69,8 @@ class _JournaledRecords(StepRecords):
 class WorkflowSteps(Steps):
     """Calls inside a step are not journaled, since a replay skips them."""
 
+    _adopts_threads = False  # Their calls are journaled, so a replay expects them.
+
     def __init__(self, scheduler: WorkflowScheduler, children: Children, encoding: Encoding) -> None:
         super().__init__(scheduler.attempt.calls, scheduler.attempt.job.id, scheduler.attempt.number)
         self.reporter = scheduler.attempt.reporter

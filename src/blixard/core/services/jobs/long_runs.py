@@ -18,7 +18,7 @@ from blixard.domain.job_io.workflow_call import Continuation, Suspension
 from blixard.domain.lease import AttemptRef
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES
-from blixard.domain.rules.placement import LONG_RUNS_LABEL
+from blixard.domain.rules.placement import LONG_RUNS_LABEL, SKIPS_LABEL
 from blixard.domain.spec import JobSpec
 from blixard.errors import CallerError, ConstraintFailed, InvalidRequest, LimitExceeded
 from blixard.protocol.jobs import SubmitRequest
@@ -33,16 +33,24 @@ class LongRunService:
 
     async def exclude_old_workers(self, call: LeasedCall) -> bytes:
         """Reserve the calling job for workers with long runs. Raises ``InvalidRequest`` if a node is too old."""
-        job = await self._workflows.find(call.ref.namespace, call.ref.job_id)
-        if job is not None:
-            lease = ParentLease(call.ref.job_id, call.session, call.ref.attempt)
-            with contextlib.suppress(ConstraintFailed):  # The job was cancelled, or its next call reports the lease.
-                await self._workflows.require_label(job, lease, job.class_id, LONG_RUNS_LABEL, self._core.clock.now())
+        await self._require_label(call, LONG_RUNS_LABEL)
         # Such a node would start a continued workflow with its original arguments.
         for node, version in (await self._core.cluster.list_versions()).items():
             if version.startswith("0.4."):
                 raise InvalidRequest(f"node {node} still runs Blixard {version}", field="kind")
         return b"null"
+
+    async def require_skips(self, call: LeasedCall) -> bytes:
+        """Reserve the calling job for workers that can skip to a checkpoint and over the calls inside a step."""
+        await self._require_label(call, SKIPS_LABEL)
+        return b"null"
+
+    async def _require_label(self, call: LeasedCall, label: str) -> None:
+        job = await self._workflows.find(call.ref.namespace, call.ref.job_id)
+        if job is not None:
+            lease = ParentLease(call.ref.job_id, call.session, call.ref.attempt)
+            with contextlib.suppress(ConstraintFailed):  # The job was cancelled, or its next call reports the lease.
+                await self._workflows.require_label(job, lease, job.class_id, label, self._core.clock.now())
 
     async def stage(self, workflow: StoredWorkflow, lease: ParentLease, spec: JobSpec, request: Continuation) -> None:
         """Make the attempt's suspension start a new history, which is due immediately.

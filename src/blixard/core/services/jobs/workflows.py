@@ -59,7 +59,7 @@ from blixard.domain.rules.limits import (
 )
 from blixard.domain.rules.workflow_children import check_downloads, check_inputs, check_lock, resolve_child_spec
 from blixard.domain.spec import JobSpec
-from blixard.domain.step import LONG_RUN_CALL, NEVER, check_can_resume, history_limit_error
+from blixard.domain.step import LONG_RUN_CALL, NEVER, SKIPS_CALL, check_can_resume, history_limit_error
 from blixard.errors import BlobNotFound, ConstraintFailed, Forbidden, InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol import routes
 from blixard.protocol.jobs import SignalRequest, SubmitRequest
@@ -126,6 +126,7 @@ class WorkflowService:
             WorkflowCall.FAILURES: self._make_handler(self._list_failures, Position),
             WorkflowCall.REQUEST: self._make_handler(self._handle_request, ChildRoute),
             LONG_RUN_CALL: self._long_runs.exclude_old_workers,
+            SKIPS_CALL: self._long_runs.require_skips,
         }
 
     def _make_handler(

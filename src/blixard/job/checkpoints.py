@@ -9,7 +9,7 @@ from typing import NoReturn, Protocol
 from blixard.domain.job_io.checkpoint import HAS_CHILD_CALL, RESUME_CALL, CheckpointMetadata, HistoryPosition
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.step import StepRecord
-from blixard.errors import InvalidRequest, NotSupportedHere
+from blixard.errors import InvalidRequest, NotSupportedHere, StepChanged
 from blixard.job.children import numbered_key
 from blixard.job.long_runs import HistoryReporter
 from blixard.job.steps import Steps
@@ -120,6 +120,7 @@ class Checkpoints:
         self._stream_length = 0
         self._earlier_stream_length = 0
         self._iterations = 0
+        self._saved_position: HistoryPosition | None = None
         self._has_resumed = False
         self._has_warned_of_replay = False
         steps.on_match = self._check_record
@@ -139,13 +140,25 @@ class Checkpoints:
             records = self._steps.list_used_records()
             children = self._steps.child_numbers.count
             if self._has_resumed:
+                self._check_enclosing_step()
                 self._iterations += 1
             position = HistoryPosition(records, children, self._stream_length, self._has_resumed, self._iterations)
         if warning := self._store.save_checkpoint(position):
             self._steps.reporter.warn(WarningTopic.CHECKPOINT_FILES, warning)
+        self._saved_position = position
         self._step_files.mark_saved()
         if self._has_resumed and restored is not None:
             self._warn_of_unused()
+
+    def _check_enclosing_step(self) -> None:
+        """Refuse a loop whose checkpoints are inside equal steps: a resumed one would get its predecessor's result."""
+        previous = self._saved_position or self._restored_position
+        if previous is not None and (twin := self._steps.find_twin(previous.records.unfinished)) is not None:
+            raise StepChanged(
+                f"two calls of step {twin.name!r} with equal arguments store checkpoints, so a resumed job could not "
+                "tell them apart",
+                hint="pass the iteration's number to the step, or call job.checkpoint() after it",
+            )
 
     def resume(self) -> bool:
         self._store.check_available("job.resume()")

@@ -199,6 +199,15 @@ class StepRecords:
     def count_skipped(self, call: StepRecord) -> int:
         return self._skipped[_call_key(call)]
 
+    def find_twins(self, position: int, calls: tuple[StepRecord, ...]) -> list[StepRecord]:
+        """Return those of ``calls`` that equal the running step at ``position``, and have ended without it."""
+        with self._lock:
+            step = self._unfinished.get(position)
+            if step is None or step.digest is None or any(call.position == position for call in calls):
+                return []
+            ended = [call for call in calls if call.position not in self._unfinished]
+        return [call for call in ended if _call_key(call) == _call_key(step)]
+
     def has_borrowed(self, name: str) -> bool:
         """Return whether a step with this name in an ordinary job has got the outcome for other arguments."""
         return name in self._borrowed and not self._is_journaled
@@ -206,7 +215,8 @@ class StepRecords:
     def find_unused(self) -> StepRecord | None:
         """Return the first record that an earlier attempt has stored and this one has neither used nor skipped."""
         with self._lock:
-            unused = [self._records[position] for position in sorted(self._records.keys() - self._used)]
+            running = {record.position for record in self._reserved}  # These started before the checkpoint.
+            unused = [self._records[position] for position in sorted(self._records.keys() - self._used - running)]
         return next((record for record in unused if record.state != "new" and record.digest != SUMMARY_DIGEST), None)
 
     def _digest(self, arguments: object) -> tuple[str | None, str | None]:

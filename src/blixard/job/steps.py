@@ -68,6 +68,7 @@ class Steps:
         self._lock = threading.Lock()
         self._loaded: StepRecords | None = None
         self._threads = StepThreads()
+        self._failed_positions: set[int] = set()
         self.child_numbers = ChildNumbers()
         self.watch_step: Callable[[str], Callable[[], None]] | None = None
         """Called with the name of a step that starts. Its result is called if the step succeeds."""
@@ -113,6 +114,11 @@ class Steps:
 
     def count_skipped(self, call: StepRecord) -> int:
         return self._records.count_skipped(call)
+
+    def find_twin(self, calls: tuple[StepRecord, ...]) -> StepRecord | None:
+        """Return one of ``calls`` that has succeeded and has the name and plain arguments of the enclosing step."""
+        twins = self._records.find_twins(_NESTED.get().position, calls) if self.is_inside_step else []
+        return next((twin for twin in twins if twin.position not in self._failed_positions), None)
 
     def list_used_records(self) -> UsedRecords:
         return UsedRecords() if self._loaded is None else self._loaded.list_used()
@@ -192,7 +198,10 @@ class Steps:
         record = self._match(StepKind.STEP, name, arguments, function=function)
         with self._track_call(record):
             stored = await self._load(record, ask)
-            return await self._execute(record, body, ask) if stored is None else stored
+            outcome = await self._execute(record, body, ask) if stored is None else stored
+        if isinstance(outcome, Exception):
+            self._failed_positions.add(record.position)
+        return outcome
 
     @contextlib.contextmanager
     def _track_call(self, record: StepRecord) -> Iterator[None]:

@@ -164,6 +164,43 @@ def test_checkpoints_inside_a_step(passes_epoch):
     assert calls == list(range(6))
 
 
+@app.job(retries=2)
+def save_in_steps(form):
+    job = blixard.current_job()
+
+    def run_epoch(_number):
+        end_epoch(job, epoch)
+        score(epoch)
+        if form == "failing":
+            raise KeyError
+
+    job.resume()
+    for epoch in list_epochs():
+        with contextlib.suppress(KeyError):
+            job.step("epoch", run_epoch, epoch if form == "numbered" else None)
+        if form == "saved after":
+            job.checkpoint()
+
+
+@pytest.mark.parametrize("form", ["numbered", "saved after"])
+def test_a_checkpoint_in_each_step(form):
+    run = save_in_steps.submit(form)
+    run.result()
+    assert calls == list(range(6))
+    assert not list_warnings(run)
+
+
+def test_checkpoints_in_equal_steps_raise():
+    with pytest.raises(blixard.JobFailed, match="tell them apart"):
+        save_in_steps.submit("equal").result()
+
+
+def test_a_failed_step_can_be_called_again():
+    with pytest.raises(ConnectionError):
+        save_in_steps.options(retries=0).submit("failing").result()
+    assert calls == [0, 1]
+
+
 @app.job(retries=1)
 async def overlapping(is_stored):
     job = blixard.current_job()
@@ -392,7 +429,7 @@ def test_only_skips_exclude_old_workers(monkeypatch):
         labelled.add(call.ref.job_id)
 
     monkeypatch.setattr(LongRunService, "_require_label", record)
-    forgetful.submit("step").result()
+    forgetful.submit("nothing").result()
     assert labelled == {link.submit().id, submit_in_steps.submit().id}
 
 

@@ -2,13 +2,14 @@
 
 import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.macos.runner import IMITATE, run_tests
-from tests.support.processes import run
+from tests.support.processes import ROOT, run
 
 SUITES = {
     "backends": ("conformance/backends", "process- or [app"),
@@ -41,6 +42,18 @@ async def test_streamed_input(tmp_path):
     _, output, errors = await run([*IMITATE, "sh", "-c", script, sys.executable], cwd=tmp_path, env=environment)
 
     assert output.strip() == "100001", errors
+
+
+@pytest.mark.release
+def test_demo(tmp_path):
+    path = f"{Path(sys.executable).parent}:{os.defpath}"
+    environment = os.environ | {"BLIXARD_STORAGE__DATA_DIR": str(tmp_path), "PATH": path}
+
+    done = subprocess.run([*IMITATE, "scripts/demo"], cwd=ROOT, env=environment, capture_output=True, check=False)
+
+    assert done.returncode == 0, done.stderr
+    assert b"WITHOUT a sandbox" in done.stderr
+    assert b"The WebAssembly job was skipped" in done.stdout
 
 
 @pytest.mark.release

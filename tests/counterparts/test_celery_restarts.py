@@ -147,6 +147,22 @@ def test_outage_does_not_use_up_time_limits(tmp_path_factory, pool, packages):
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("packages", ["celery_stack", "celery_oldest"])
+def test_stopping_worker_extends_time_limits(tmp_path_factory, packages):
+    with open_native_project(tmp_path_factory, packages=packages) as project:
+        worker = project.start_worker("-c1", *QUICK)
+        project.evaluate("(block.si('head', 'down').set(task_id='head', time_limit=6) | record.si('tail')).delay()")
+        until(lambda: "head" in project.events)
+        project.stop_server()
+        (project.home / "down").touch()
+        worker.terminate()
+        time.sleep(7)  # The outage must outlast the limit.
+        project.start_server()
+        assert worker.wait(PATIENCE) == 0
+        assert project.client.job("head").state == "completed"
+
+
+@pytest.mark.release
 @pytest.mark.parametrize(("pool", "packages"), [("prefork", "celery_stack"), *TIMED_POOLS])
 def test_errbacks_survive_outage_and_shutdown(tmp_path_factory, pool, packages):
     with open_native_project(tmp_path_factory, packages=packages) as project:

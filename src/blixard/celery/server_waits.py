@@ -110,6 +110,17 @@ def extend_time_limits(controller: Any) -> None:
     for name, limit in (("_on_soft_timeout", "_soft_timeout"), ("_on_hard_timeout", "_timeout")):
         if expire := getattr(pool, name, None):  # A pool without an event loop has no timers.
             setattr(pool, name, functools.partial(_on_timer, controller.hub, pool, limit, expire))
+    results = pool._result_handler  # noqa: SLF001 -- as above
+    if results.check_timeouts:
+        results.check_timeouts = functools.partial(_check_while_stopping, pool, results.check_timeouts)
+
+
+def _check_while_stopping(pool: Any, check: Callable[[], object]) -> None:
+    """Move each task's start forward by its waits. A stopping pool compares that with the clock, without timers."""
+    for result in list(pool._cache.values()):  # noqa: SLF001 -- Billiard has no interface for its running jobs
+        if (used := _get_used_seconds(pool, result)) is not None:
+            result._time_accepted = time.monotonic() - used  # noqa: SLF001 -- as above
+    check()
 
 
 def _on_timer(hub: Any, pool: Any, limit: str, expire: Callable[..., None], job: int, *args: object) -> None:
@@ -123,10 +134,15 @@ def _on_timer(hub: Any, pool: Any, limit: str, expire: Callable[..., None], job:
 
 def _get_remaining_seconds(pool: Any, job: int, limit: str) -> float:
     result = pool._cache.get(job)  # noqa: SLF001 -- Billiard has no interface for its running jobs
-    if result is None:
-        return 0.0
-    process, _ = pool._process_by_pid(result._worker_pid)  # noqa: SLF001 -- as above
+    used = None if result is None else _get_used_seconds(pool, result)
+    return 0.0 if used is None else float(getattr(result, limit) - used)
+
+
+def _get_used_seconds(pool: Any, result: Any) -> float | None:
+    """Return how much of its limits a task has used, or None if no process records its waits."""
+    process, _ = pool._process_by_pid(result._worker_pid)  # noqa: SLF001 -- Billiard has no interface for its jobs
     if process is None or process.index >= MAX_PROCESSES:
-        return 0.0
-    used = _waits_by_process[process.index].get_used_seconds(result._time_accepted)  # noqa: SLF001 -- as above
-    return float(getattr(result, limit) - used)
+        return None
+    started_at = vars(result).setdefault("blixard_started_at", result._time_accepted)  # noqa: SLF001 -- as above
+    waits: _Waits = _waits_by_process[process.index]
+    return waits.get_used_seconds(started_at)

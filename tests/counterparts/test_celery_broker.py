@@ -109,6 +109,10 @@ def test_large_fleet_polls_less_often(shared):
     assert shared.evaluate("count_polls(own_pid=1)") == [1, 0, 2], "only the oldest worker follows cancellations"
 
 
+def test_unsent_errbacks_are_limited(shared):
+    assert shared.evaluate("overflow_errbacks(limit=3)") == {"refused": [3], "stored": [0, 1, 2, 4]}
+
+
 def test_main_process_collects_garbage(shared):
     assert shared.evaluate("is_cycle_freed()") is True
 

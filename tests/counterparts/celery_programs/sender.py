@@ -1,5 +1,6 @@
 """Evaluates one expression per line of input, and prints its value or the name of its error as JSON."""
 
+import asyncio
 import datetime as dt
 import gc
 import json
@@ -95,6 +96,27 @@ def report_loss(name, stored, *, chord=False, has_retry=False, losses=0):
             ending = type(error).__name__
     result = shop.app.AsyncResult(task_id)
     return ending, type(result.result).__name__ if result.failed() else result.state
+
+
+def overflow_errbacks(limit):
+    """Send one errback too many in an outage, and one after it. Return the refused and the stored ones."""
+    from blixard.celery.native import errbacks
+    from blixard.errors import Unavailable
+
+    retries = []
+    refused = []
+    sender = errbacks.ErrbackSender(SimpleNamespace(begin=retries.append))
+    server = mock.Mock(send=mock.Mock(side_effect=Unavailable("down")), store=mock.AsyncMock())
+    with mock.patch.multiple(errbacks, MAX_UNSENT=limit, sending=server):
+        for numbers in (range(limit + 1), [limit + 1]):
+            for number in numbers:
+                try:
+                    sender.send(None, SimpleNamespace(id=number))
+                except Unavailable:
+                    refused.append(number)
+            while retries:
+                asyncio.run(retries.pop()(None))
+    return {"refused": refused, "stored": [call.args[1].id for call in server.store.await_args_list]}
 
 
 def lose_one_response():

@@ -96,7 +96,8 @@ def convert_priority(broker: Broker, priority: int | str | None) -> int:
 
 def describe_task(headers: dict[str, Any]) -> str:
     """Return a call such as ``shop.add(1, 2)``, from the texts that Celery logs in place of the real arguments."""
-    positional = str(headers.get("argsrepr") or "")
+    # Other libraries may omit the text. A search counts an abbreviated call as one that it could not check.
+    positional = "..." if headers.get("argsrepr") is None else str(headers["argsrepr"])
     if positional[:1] + positional[-1:] in {"()", "[]"}:
         positional = positional[1:-1].removesuffix(",")
     parts = [positional] if positional else []

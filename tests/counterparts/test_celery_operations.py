@@ -12,7 +12,7 @@ import blixard
 from tests.counterparts.celery_rig import QUICK, open_celery_project, open_native_project
 from tests.ports import hold_ports
 from tests.release import cells
-from tests.waiting import until
+from tests.waiting import PATIENCE, until
 
 UNRELATED_ROUTES = ("jobs", "workers", "publish_messages", "read_topic", "live", "ready", "metrics", "resume_queue")
 """The test's own requests, and those that a worker repeats at intervals."""
@@ -128,6 +128,38 @@ def test_search_and_delete(project):
     assert project.client.job(other).state == "completed"
     assert project.get(done) == 1, "the result backend keeps its own copy"
     project.client.cancel(delayed)
+
+
+def test_search_counts_tasks_without_argsrepr(project):
+    options = {"routing_key": "foreign", "headers": {"task": "shop.record", "id": "foreign"}}
+    project.evaluate(f"app.connection().Producer().publish([['eve'], {{}}, {{}}], **{options})")
+    project.client.cancel("foreign")
+    assert project.client.jobs(blixard.JobFilter(queue="foreign", contains="eve")).search.encoded == 1
+
+
+def test_own_strategy_runs_once_through_pause_and_shutdown(tmp_path_factory):
+    with open_native_project(tmp_path_factory) as project:
+        worker = project.start_worker("-c2", "-lINFO", *QUICK)
+        batch = project.evaluate("block_unobserved.delay('batch')")
+        running = project.evaluate("block.delay('busy')")
+        until(lambda: {"batch", "busy"} <= set(project.events))
+        project.evaluate("block_late.delay('last slot', 'busy')")
+        wrapped = project.evaluate("quiet.delay()")
+        plain = project.evaluate("add.delay(1, 2)")
+        until(lambda: f"{plain}] received" in project.log)
+        for name in ("shop.block_unobserved", "shop.quiet", "shop.add"):
+            project.client.functions.pause(name)
+        until(lambda: project.client.job(plain).state == "pending")
+        assert project.client.job(batch).state == "claimed"
+        (project.home / "busy").touch()
+        project.wait_for_job(running)
+        until(lambda: project.client.job(wrapped).state != "claimed")
+        assert project.client.job(wrapped).state == "pending"
+        worker.terminate()
+        until(lambda: "worker_shutting_down" in project.events)
+        (project.home / "batch").touch()
+        assert worker.wait(PATIENCE) == 0
+        assert project.client.job(batch).state == "completed"
 
 
 @pytest.mark.parametrize("operation", cells(["pause", "cancel", "revoke"], ci=["pause"]))

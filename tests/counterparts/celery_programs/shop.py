@@ -13,6 +13,7 @@ from celery import Celery, Task, bootsteps, chord, signals
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.worker import strategy
 from celery.worker.control import control_command
+from celery.worker.request import Request
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
 app = Celery("shop")
@@ -117,6 +118,22 @@ def batched():
 @app.task(Strategy=lambda _, *arguments: strategy.default(*arguments, info=lambda *_, **__: None))
 def quiet():
     return "ran"
+
+
+def _bypass_request(_, task, app, consumer):
+    """Pass each message straight to the pool, and acknowledge it afterwards, as celery-batches does."""
+
+    def handle(message, _body, ack, *_):
+        request = Request(message, on_ack=ack, app=app, task=task)
+        signals.task_received.send(sender=consumer, request=request)
+        consumer.pool.apply_async(task, request.args, callback=lambda _: request.acknowledge())
+
+    return handle
+
+
+@app.task(Strategy=_bypass_request)
+def block_unobserved(event):
+    _block(event)
 
 
 @app.task(bind=True)

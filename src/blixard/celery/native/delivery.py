@@ -62,6 +62,10 @@ class Delivery:
         self.is_strict = is_strict
         """Whether a limit forbids the task to outlive its lease."""
         self.acks_late = False
+        self.is_buffered = False
+        """Whether the task's own ``Strategy`` has the message, and may run it without asking."""
+        self.is_acknowledged: Callable[[], bool] = lambda: False
+        self._is_recalled = False
         self.was_started = False
         """Whether an interrupted attempt has stored the task's start."""
         self.was_retried = False
@@ -90,10 +94,17 @@ class Delivery:
             return True
 
     def recall(self) -> None:
-        """Release the task if it is still waiting."""
+        """Release the task if it is still waiting. A buffered one is released only when it leaves the buffer."""
         with self._dispatch_lock:
-            if self.phase is Phase.WAITING:
+            self._is_recalled = True
+            if self.phase is Phase.WAITING and not self.is_buffered:
                 self.release()
+
+    def set_buffered(self, is_buffered: bool) -> None:
+        with self._dispatch_lock:
+            self.is_buffered = is_buffered
+        if self._is_recalled:
+            self.recall()
 
     def start(self) -> None:
         self.phase = Phase.RUNNING

@@ -94,6 +94,7 @@ class Observer:
         self._interruption: Outcome | None = None
         delivery.acks_late = bool(request.task.acks_late)
         delivery.interrupt = self._interrupt
+        delivery.is_acknowledged = lambda: bool(request.acknowledged)
         history = delivery.history
         since = chords.find_repeats_since(request.task.name, request.kwargs, history)
         if since is not None:
@@ -105,6 +106,7 @@ class Observer:
 
     def _execute_using_pool(self, original: Callable[..., Any], pool: object, **options: object) -> Any:
         delivery = self._delivery
+        delivery.set_buffered(False)
         try:
             is_over = delivery.outcome is not None or self._report_earlier_loss()
         except Exception as error:  # noqa: BLE001 -- each result backend has its own errors

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 
-from celery import Task, concurrency, signals
+from celery import Task, bootsteps, concurrency, signals
 from celery.backends.rpc import RPCBackend
 from celery.concurrency import solo, thread
 from celery.concurrency.base import BasePool
@@ -59,6 +59,7 @@ from blixard.execution.worker.gateways.http_gateway import HttpGateway
 from blixard.greenlets import uses_gevent
 from blixard.protocol.transport.connections import make_ssl_context
 
+ACKNOWLEDGED = make_completed("acknowledged")
 CLOSE_SECONDS = 10.0
 """How long a stopping worker tries to send what it can do without: events, and the release of unstarted tasks."""
 WARN_SECONDS = 2.0
@@ -195,7 +196,10 @@ class NativeWorker:
             self._serving.append(self.client.start(functools.partial(self._serve, channel, queues)))
         if not queues:
             del self._subscriptions[channel]
+            is_exiting = self.is_stopping or self.controller.blueprint.state != bootsteps.RUN
             for delivery in list(self._deliveries.values()):  # Celery drops them when its consumer stops.
+                if delivery.is_buffered and is_exiting:  # It may be running, so it waits for the pool to stop.
+                    continue
                 if delivery.session.channel is channel and delivery.phase in {Phase.WAITING, Phase.STORING}:
                     delivery.release()
         self._wake_sessions()
@@ -274,6 +278,8 @@ class NativeWorker:
             for delivery in list(self._deliveries.values()):
                 if delivery.phase is Phase.RUNNING or (delivery.phase is Phase.DISPATCHED and not is_warm):
                     delivery.finish(INTERRUPTED)
+                elif delivery.is_buffered and delivery.is_acknowledged():  # The event loop no longer passes that on.
+                    delivery.finish(ACKNOWLEDGED)
                 else:
                     delivery.release()
             self._subscriptions.clear()
@@ -318,6 +324,8 @@ class NativeWorker:
             with guard_message(f"job {delivery.ref.job_id}", delivery.tag):
                 delivery.task_id = envelope["headers"]["id"]
                 delivery.task_name = envelope["headers"]["task"]
+                task = self.controller.app.tasks.get(delivery.task_name)
+                delivery.set_buffered(task is not None and task.Strategy != Task.Strategy)
                 if envelope["properties"].get("revoked"):
                     state.revoked.add(delivery.task_id)
                 if delivery.outcome is None and not channel.deliver(delivery.queue, envelope):
@@ -351,9 +359,8 @@ class NativeWorker:
         delivery = self._deliveries.get(tag)
         if delivery is None or delivery.phase is not Phase.WAITING:
             return
-        task = self.controller.app.tasks.get(delivery.task_name)
-        if task is not None and task.Strategy != Task.Strategy:
-            self._finish_unstarted(tag, make_completed("acknowledged"))
+        if delivery.is_buffered:
+            self._finish_unstarted(tag, ACKNOWLEDGED)
         else:
             self._finish_unstarted(tag, make_failed(InvalidTaskError("the worker has discarded the message")))
 

@@ -163,12 +163,17 @@ class LocalLink(Link):
         while True:
             found = await self._supervisor.supervise(poll(min(seconds, step)), ids)
             seconds -= step
-            if found.has_news or seconds <= 0:
+            if found.has_news:
                 return found
-            if (job_id := await self._plane.queries.find_first(self._namespace, ids)) is not None:
+            if seconds > 0 and (job_id := await self._plane.queries.find_first(self._namespace, ids)) is not None:
                 view = await self._plane.queries.why(self._namespace, job_id)
                 _check_runnable(view)
                 await self._check_key(view)
+            # Check this even after a short wait, which the caller may repeat forever.
+            if reason := await self._plane.queries.explain_missing_sandbox(self._namespace, ids):
+                raise NotSupportedHere(f"{ids[0]} cannot run here: {reason.text}", hint=reason.unblock)
+            if seconds <= 0:
+                return found
             step *= 2  # On a busy host, the worker may not have reported its capabilities yet.
 
     async def _check_key(self, view: WhyView) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import NamedTuple, TypeVar
@@ -33,6 +34,7 @@ from blixard.domain.identifiers.short_ids import split_short_id
 from blixard.domain.job import Job
 from blixard.domain.rules.batch import deleted_results_error, is_batch_id
 from blixard.domain.rules.limits import MAX_AFTER, MAX_WAIT_SECONDS
+from blixard.domain.rules.placement import NO_SANDBOX
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import BatchNotFound, InvalidRequest, JobNotFound, LimitExceeded
@@ -59,6 +61,8 @@ MAX_WAIT_IDS = 1_000
 STEPS_PER_PAGE = 1_000
 MAX_BACKLOGS = 20
 """Maximum number of placement classes that ``backlogs`` returns."""
+MAX_AWAITED_CHECKED = 50
+"""Maximum number of jobs that ``explain_missing_sandbox`` examines."""
 MAX_CURSOR_DIGITS = 18
 MAX_SIGNAL_NAMES = 5
 SEARCH_STEP = 250
@@ -361,11 +365,29 @@ class JobQueryService:
         return next((job.id for job in (await self.jobs(namespace, where, limit=1)).jobs), None)
 
     async def explain_missing_sandbox(self, namespace: str, ids: Sequence[str]) -> Reason | None:
-        """Return the cause and fix if the first of these jobs or batches waits for a worker that has sandboxes."""
-        job_id = await self.find_first(namespace, ids)
-        job = await self._jobs.find_by_id(namespace, job_id) if job_id else None
-        is_waiting = job is not None and job.state in {JobState.PENDING, JobState.BLOCKED}
-        return await self._why.explain_missing_sandbox(job) if job and is_waiting else None
+        """Return the cause and fix if the first of these jobs or batches, or a job that it awaits, lacks a sandbox."""
+        if not any(NO_SANDBOX in worker.offer.labels for worker in await self._sessions.list_live(namespace)):
+            return None
+        found = list(ids[:1])
+        for each in itertools.islice(found, MAX_AWAITED_CHECKED):
+            job_id = await self.find_first(namespace, [each])
+            job = await self._jobs.find_by_id(namespace, job_id) if job_id else None
+            if job is None or job.state not in {JobState.PENDING, JobState.BLOCKED}:
+                continue
+            if reason := await self._why.explain_missing_sandbox(job):
+                cause = "" if each == ids[0] else f"it waits for job {job.id} ({job.spec.name}), and "
+                return Reason(code=reason.code, text=cause + reason.text, unblock=reason.unblock)
+            found += [awaited for awaited in await self._list_awaited(job) if awaited not in found]
+        return None
+
+    async def _list_awaited(self, job: Job) -> list[str]:
+        """Return some of the dependencies or descendants for which a job is waiting."""
+        if job.state is JobState.BLOCKED:
+            parents = await self._dependencies.list_parents(job.namespace, job.id, MAX_AWAITED_CHECKED)
+            return [parent.id for parent in parents if parent.settled is None]
+        if await self._repositories.tree.count_awaited_children(job.namespace, [job]):
+            return await self._repositories.tree.pending_descendants(job.namespace, job.id, MAX_AWAITED_CHECKED)
+        return []
 
     async def explain_many(self, namespace: str, ids: Sequence[str]) -> dict[str, WhyView]:
         """Explain why each job is not running, keyed by id.

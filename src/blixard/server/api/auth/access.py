@@ -215,8 +215,11 @@ class Authenticator:
         return self._token_seen
 
     async def is_local_only(self) -> bool:
-        """Return whether only this host can use the server: it listens on loopback, and has no token for a proxy."""
-        return self._open and not await self.token_exists()
+        """Return whether only this host can use the server: it listens on loopback, and has no token for a proxy.
+
+        On macOS, a token does not suggest a proxy, because the local browser needs one.
+        """
+        return self._open and (IS_MACOS or not await self.token_exists())
 
     def is_open(self) -> bool:
         """Return whether the cached check still shows that no token exists."""

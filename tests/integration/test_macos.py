@@ -16,6 +16,29 @@ from tests.support.processes import ROOT, started, stop
 from tests.waiting import PATIENCE, until
 
 ECHO = ("run", "--isolation", "minimal", "--", "echo", "hello")
+WAITS = """
+import contextlib
+import blixard
+
+app = blixard.App("waits")
+
+@app.job
+def sandboxed(): ...
+
+@app.job(isolation="minimal", workflow=True)
+def trusted():
+    sandboxed.submit().result()
+
+if __name__ == "__main__":
+    first = sandboxed.submit()
+    for job in (first, trusted.options(after=[first]).submit(), trusted.submit()):
+        try:
+            while True:
+                with contextlib.suppress(blixard.errors.WaitTimedOut):
+                    job.result(timeout=0.5)
+        except blixard.errors.NotSupportedHere as error:
+            print(error.hint)
+"""
 
 
 class Host:
@@ -127,3 +150,23 @@ def test_default_tier():
 @pytest.mark.release
 def test_types():
     subprocess.run([sys.executable, "-m", "tests.support.macos.check_types"], cwd=ROOT, check=True)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("is_served", [False, True], ids=["embedded", "served"])
+def test_waiting_behind_a_sandboxed_job_is_refused(tmp_path, is_served):
+    host = Host(tmp_path)
+    program = tmp_path / "program" / "waits.py"
+    program.parent.mkdir()
+    program.write_text(WAITS)
+    host.run("token", "create", "browser", "--scope", "admin")
+    with host.serve() if is_served else contextlib.nullcontext():
+        output = subprocess.check_output([*IMITATE, sys.executable, program], env=host.environment, timeout=PATIENCE)
+    assert output.count(b"DEFAULT_ISOLATION=minimal") == 3
+
+
+@pytest.mark.release
+def test_nothing_runs_without_a_list_of_processes(tmp_path):
+    host = Host(tmp_path, (), **WITHOUT_APPLES_CALLS)
+    assert "proc_listpids" in host.run(*ECHO, code=1)
+    assert "proc_listpids" in host.run("serve", "--port", "0", "--app", "shop:app", "--reload", code=2)

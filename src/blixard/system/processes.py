@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from blixard.errors import NotSupportedHere
+
 if sys.platform == "linux":
     SPARE_SIGNAL = signal.SIGRTMIN + 7
 else:
@@ -86,6 +88,18 @@ def list_processes(kind: int = _PROC_ALL_PIDS, value: int = 0) -> list[int]:
     pids = (ctypes.c_int * (list_pids(kind, value, None, 0) // pid_bytes))()
     count = list_pids(kind, value, pids, ctypes.sizeof(pids)) // pid_bytes
     return [pid for pid in pids[:count] if pid]
+
+
+def check_process_list() -> None:
+    """Raise ``NotSupportedHere`` on a Mac that does not list processes, because no job could be killed there."""
+    if sys.platform == "darwin":
+        with contextlib.suppress(AttributeError):  # The function is missing.
+            if _load_list_pids()(_PROC_ALL_PIDS, 0, None, 0) > 0:
+                return
+        raise NotSupportedHere(
+            "jobs cannot be supervised, because macOS's proc_listpids is missing or denied; run Blixard outside of any "
+            "sandbox or compatibility layer, or use a Linux worker"
+        )
 
 
 @functools.cache

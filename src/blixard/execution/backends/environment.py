@@ -27,13 +27,19 @@ if IS_MACOS:
     SYSTEM_PATH = f"/opt/homebrew/bin:{SYSTEM_PATH}"
 
 
+def _choose_locale(directory: str = "/usr/share/locale") -> str:
+    """Return a UTF-8 locale that exists. macOS has C.UTF-8 only since version 15."""
+    names = ("C.UTF-8", "en_US.UTF-8") if IS_MACOS else ()
+    return next((name for name in names if os.path.isdir(os.path.join(directory, name))), "C.UTF-8")
+
+
 def base_environment(*, home: str, temporary: str, working_directory: str) -> dict[str, str]:
     """Return the variables that every job gets. This interpreter's directory comes first on PATH."""
     return {
         "PATH": f"{os.path.dirname(sys.executable)}:{SYSTEM_PATH}",
         "HOME": home,
         "TMPDIR": temporary,
-        "LANG": "C.UTF-8",
+        "LANG": _choose_locale(),
         OUTPUT_VARIABLE: os.path.join(working_directory, OUTPUT),
     }
 

@@ -9,6 +9,7 @@ import msgspec
 
 from blixard.domain.payload import CommandPayload, FunctionPayload, Runtime, ScriptPayload
 from blixard.domain.requirements import Isolation
+from blixard.errors import NotSupportedHere
 from blixard.execution.backends.access import find_home_links, resolve_access
 from blixard.execution.backends.contract import BackendInfo, Execution
 from blixard.execution.backends.environment import base_environment, job_variables
@@ -26,7 +27,7 @@ from blixard.execution.backends.requests import (
 from blixard.execution.backends.runner_backend import Plan, RunnerBackend
 from blixard.execution.backends.zygote.messages import PYTHON_ENTRY, Launch, MemoryRule
 from blixard.platforms import IS_MACOS
-from blixard.system.processes import IS_FORK_SAFE
+from blixard.system.processes import IS_FORK_SAFE, check_process_list
 
 NOTES = (
     "minimal: memory_mb limits the private memory of each of a job's processes separately",
@@ -47,7 +48,7 @@ class ProcessBackend(RunnerBackend):
 
     def plan(self, execution: Execution) -> Plan:
         if IS_MACOS:
-            _refuse_limits(execution)
+            _check_macos(execution)
         match execution.spec.payload:
             case FunctionPayload(bundle=bundle):
                 return self._plan_function(execution, bundle)
@@ -136,8 +137,12 @@ class ProcessBackend(RunnerBackend):
         return self._limit_memory(launch, execution)
 
 
-def _refuse_limits(execution: Execution) -> None:
-    """Raise ``AttemptRefused`` if the job has a limit that macOS cannot apply."""
+def _check_macos(execution: Execution) -> None:
+    """Raise ``AttemptRefused`` if this Mac cannot supervise the job or apply its limits."""
+    try:
+        check_process_list()
+    except NotSupportedHere as error:
+        raise AttemptRefused(refused_outcome("NotSupportedHere", error.message)) from error
     requirements = execution.spec.requirements
     for option, limit in (("memory_mb (--memory)", requirements.memory_mb), ("cpus (--cpus)", requirements.cpus)):
         if limit is not None:

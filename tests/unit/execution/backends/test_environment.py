@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from blixard.execution.backends import environment
 from blixard.execution.backends.environment import replace_environment
 
 
@@ -31,3 +32,10 @@ def test_a_name_that_no_variable_can_have_is_refused(name: str) -> None:
     with pytest.raises((ValueError, OSError)):
         replace_environment({**before, name: "1"})
     assert dict(os.environ) == before
+
+
+def test_an_older_mac_gets_a_locale_that_it_has(tmp_path, monkeypatch):
+    monkeypatch.setattr(environment, "IS_MACOS", True)
+    for name in ("en_US.UTF-8", "C.UTF-8"):
+        (tmp_path / name).mkdir()
+        assert environment._choose_locale(str(tmp_path)) == name

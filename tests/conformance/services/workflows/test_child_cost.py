@@ -57,7 +57,7 @@ async def test_a_child_takes_two_calls_and_one_commit(rig, monkeypatch):
     cost = Cost(rig, monkeypatch)
     await cost.measure(1)  # Stores the spec.
     extra = await cost.measure(4) - await cost.measure(3)
-    assert extra == {WorkflowCall.SUBMIT: 1, WorkflowCall.POLL: 1, "commits": 1, "reads": 12}
+    assert extra == {WorkflowCall.SUBMIT: 1, WorkflowCall.POLL: 1, "commits": 1, "reads": 13}
 
 
 @in_memory
@@ -75,6 +75,30 @@ async def test_many_children_are_counted_on_a_thread(rig, monkeypatch):
     monkeypatch.setattr(workflows, "MAX_WORKFLOW_CHILDREN", 3)
     job = await rig.run(lambda: [echo.submit(number).result() for number in range(4)])
     assert "at most 3 children" in job.error.message
+
+
+@in_memory
+@pytest.mark.parametrize("child_completes", [False, True])
+async def test_a_workflow_cancelled_while_it_waits_in_place_runs_no_more_code(rig, monkeypatch, child_completes):
+    handle_call = rig.handle_call
+
+    async def cancel_in_poll(call, kind, payload):
+        if kind == WorkflowCall.POLL and msgspec.json.decode(payload, type=ChildPoll).seconds:
+            if child_completes:
+                await rig.drain()
+            await rig.plane.commands.cancel_job(call.ref.namespace, call.ref.job_id)
+        return await handle_call(call, kind, payload)
+
+    def body():
+        try:
+            echo.submit(1).result()
+        finally:
+            calls.append("resumed")
+
+    monkeypatch.setattr(rig, "handle_call", cancel_in_poll)
+    monkeypatch.setattr(WorkflowScheduler, "_may_stay", lambda *_, **__: True)
+    assert (await rig.run(body)).state == "cancelled"
+    assert "resumed" not in calls
 
 
 @in_memory

@@ -401,6 +401,9 @@ class WorkflowService:
         while True:
             generation, now = self._core.changes.generation, clock.now()
             ends = await self._stored.workflows.find_ends(workflow.stored.namespace, poll.ids)
+            if ends and poll.seconds and not await self._stored.workflows.is_live(workflow.stored):
+                # A suspended workflow would not resume either. This one exits when it tries to suspend.
+                return ChildEnds([None] * len(poll.ids), now)
             remaining, since = deadline - clock.monotonic(), now - int(CLAIM_SECONDS * 1e6)
             if ends or remaining <= 0 or await self._stored.workflows.is_slot_needed(workflow.lease.session, since):
                 completed = [job_id for job_id, end in ends.items() if end.is_completed and not is_batch_id(job_id)]

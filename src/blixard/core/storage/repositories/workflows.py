@@ -152,6 +152,10 @@ class WorkflowRepository(Repository):
         rows = await self._database.read(statement, {"namespace": namespace, "ids": encode(ids)})
         return {as_text(row[0]): ChildEnd(as_int(row[1]), bool(row[2])) for row in rows}
 
+    async def is_live(self, workflow: StoredWorkflow) -> bool:
+        """Return whether the workflow has neither ended nor been cancelled."""
+        return bool(await self._database.read(self._sql["is_workflow_live"], {"workflow": workflow.seq}))
+
     async def is_slot_needed(self, session: str, since: int) -> bool:
         """Return whether a job is waiting for a slot of the session, or has been due since before ``since``."""
         rows = await self._database.read(self._sql["is_slot_needed"], {"session": session, "since": since})

@@ -81,6 +81,11 @@ UPDATE children SET is_cancelled_by_parent = 1 WHERE parent = :workflow AND chil
     WHERE namespace = :namespace AND id >= :id AND id < :id || '/' AND :id IN (id, batch) AND coalesce(finished_at, cancel_requested_at) IS NULL
 );
 
+-- name: is_workflow_live
+-- One row if a workflow has neither ended nor been cancelled.
+-- quick
+SELECT 1 FROM jobs WHERE seq = :workflow AND finished_at IS NULL AND cancel_requested_at IS NULL;
+
 -- name: has_nothing_to_await
 -- One row if a workflow is not cancelled, and has no unfinished child, no dependency or wait, and no timer.
 -- quick

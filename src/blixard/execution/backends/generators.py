@@ -6,6 +6,7 @@ Every fork inherits the generators' state, whereas in plain Python an unseeded g
 from __future__ import annotations
 
 import contextlib
+import dis
 import functools
 import gc
 import inspect
@@ -33,6 +34,8 @@ _STATE_READERS: dict[str, Callable[[Any], object]] = {
     "numpy.random": lambda module: pickle.dumps(module.get_state(legacy=False)),
     "torch": lambda module: module.get_rng_state().tolist(),
 }
+_SMALL_INTEGERS = range(256)
+"""Since Python 3.14, these literals are part of an instruction, and are missing from ``co_consts``."""
 _TORCH_DEFAULT_SEED = 67280421310721
 _entropy: set[int] = set()
 """Seeds that numpy drew from the operating system inside a ``RandomStateMonitor``."""
@@ -136,8 +139,11 @@ class RandomInstanceMonitor:
 
 def _is_constant(seed: object) -> bool:
     """Return whether the seed is a literal in the running code. Any other seed might come from the clock."""
-    stack = traceback.walk_stack(inspect.currentframe())
-    literals = (value for frame, _ in stack for value in frame.f_code.co_consts)
+    codes = [frame.f_code for frame, _ in traceback.walk_stack(inspect.currentframe())]
+    if "LOAD_SMALL_INT" in dis.opmap and type(seed) is int and seed in _SMALL_INTEGERS:
+        instructions = (each for code in codes for each in dis.get_instructions(code))
+        return any(each.opname == "LOAD_SMALL_INT" and each.arg == seed for each in instructions)
+    literals = (value for code in codes for value in code.co_consts)
     return type(seed) in (int, float, str) and any(type(value) is type(seed) and value == seed for value in literals)
 
 

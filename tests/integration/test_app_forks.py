@@ -20,7 +20,8 @@ logging.getLogger("audit").addHandler(logging.FileHandler("audit.log"))
 signal.signal(signal.SIGCHLD, on_child := lambda *_: None)
 sys.__stdout__.write("buffered by the import\\n")
 UNSEEDED, SEEDED = random.Random(), random.Random(7)
-SECRET = Path("secret").read_text()
+with open("secret", "r+") as file:
+    SECRET = file.read()
 Path("plugins").mkdir(exist_ok=True)
 PLUGINS = [path.name for path in Path("plugins").glob("*")]
 DAILY = logging.handlers.TimedRotatingFileHandler("daily.log", "D", delay=True)
@@ -333,6 +334,7 @@ HAZARDS = {
     "signal.alarm(600)": "set a timer",
     "random.seed(os.getpid())": "computed value",
     "generator = random.Random(os.getpid())": "random number generator",
+    "generator = random.Random(os.getpid()); import gc; gc.freeze()": "random number generator",
     "owner = uuid.uuid4()": "random ID or key (shop.py:1)",
     "key = secrets.token_hex()": "random ID or key",
     "scratch = tempfile.TemporaryDirectory(dir='.')": "temporary",

@@ -55,6 +55,7 @@ class AppState:
         asyncio.set_event_loop(loop)
         with self.record.recording(), self._generators, self._instances.recording():
             yield
+        gc.unfreeze()  # The checks cannot see objects that the app has frozen.
         gc.collect()  # Garbage may hold connections, or refer to the loop.
         with contextlib.suppress(RuntimeError):  # ``asyncio.run`` leaves no current loop.
             references += asyncio.get_event_loop() is loop

@@ -53,7 +53,7 @@ class ImportRecord:
                 self._is_recording = False
         self._listed = {path: _list_names(path) for path in self._listed}
         self._written = {path: _read_inode(path) for path in self._written}
-        self._read = {path: version for path, version in self._read.items() if path not in self._written}
+        self._read |= {path: _read_version(path) for path in self._read.keys() & self._written.keys()}
 
     def find_hazard(self) -> str | None:
         """Describe something that the import made for a single process. Return None if there is nothing."""
@@ -75,7 +75,11 @@ class ImportRecord:
         if event == "exec":
             self._record_file(getattr(arguments[0], "co_filename", None), is_written=False)
         elif event == "open":
-            self._record_file(arguments[0], is_written=bool(arguments[2] & (os.O_WRONLY | os.O_RDWR)))
+            file, _, flags = arguments
+            if flags & (os.O_WRONLY | os.O_RDWR):
+                self._record_file(file, is_written=True)
+            if not flags & (os.O_WRONLY | os.O_APPEND | os.O_TRUNC):
+                self._record_file(file, is_written=False)
         elif event == "os.mkdir":
             self._record_file(arguments[0], is_written=True)
         elif event in {"os.listdir", "os.scandir"}:

@@ -8,6 +8,7 @@ import signal
 import sys
 from pathlib import Path
 
+import wasmtime
 from first_steps import run, serving
 from waiting import PATIENCE, until
 
@@ -91,6 +92,12 @@ def check_memory_limit():
     assert "memory limit" in done.stderr, done
 
 
+def check_wasm():
+    for body, timeout, code in (("nop", f"{PATIENCE}s", 0), ("(loop (br 0))", "1s", 124)):
+        Path("job.wasm").write_bytes(wasmtime.wat2wasm(f'(module (func (export "_start") {body}))'))
+        blixard("run", "--timeout", timeout, "job.wasm", code=code)
+
+
 def check_refusal():
     error = blixard("run", "--isolation", "standard", "--", "true", code=2)
     assert "loopback interface" in error, error
@@ -106,6 +113,7 @@ if __name__ == "__main__":
             check_commands,
             check_cancel,
             check_timeout,
+            check_wasm,
             check_refusal,
             check_killed_job,
             check_killed_worker,

@@ -12,7 +12,6 @@ from blixard.domain.payload import Runtime
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MIB
 from blixard.execution.backends.contract import BackendInfo, BackendSettings
-from blixard.execution.backends.linux import has_pidfds
 from blixard.execution.backends.processors import CpuLimit
 from blixard.execution.backends.sandbox import kernel, known_host, seccomp
 from blixard.execution.backends.sandbox.identity import gain_capabilities
@@ -66,11 +65,8 @@ def probe(cache_dir: Path | None = None) -> BackendInfo:
 
     A success is cached in the directory ``cache_dir``; see ``known_host``.
     """
-    if IS_MACOS or not has_pidfds():
-        reason = "Wasm jobs require pidfds, which this kernel lacks; use a worker on Linux 5.3 or later"
-        if IS_MACOS:
-            reason = "Wasm jobs require Linux; use a Linux worker"
-        reasons = dict.fromkeys((Isolation.MINIMAL, Isolation.STANDARD), reason)
+    if IS_MACOS:
+        reasons = dict.fromkeys((Isolation.MINIMAL, Isolation.STANDARD), "Wasm jobs require Linux; use a Linux worker")
         return BackendInfo(name="wasm", runtimes=frozenset(), isolations=frozenset(), missing=reasons)
     fault = None
     if not known_host.is_known_to_work(cache_dir, "wasm"):

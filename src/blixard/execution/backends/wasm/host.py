@@ -86,18 +86,18 @@ class WasmProcess:
     def kill(self) -> None:
         """Kill the process now, or as soon as it has started."""
         self._killed = True
-        if self._pidfd is not None and self._end is None:
-            _kill(self._pidfd)
+        if self.pid and self._end is None:
+            _kill(self.pid, self._pidfd)
 
     def dismiss(self) -> None:
         """Close the socket, which makes an idle process exit."""
         self._close()
 
-    def on_start(self, pid: int, pidfd: int) -> None:
+    def on_start(self, pid: int, pidfd: int | None) -> None:
         self.pid = pid
         self._pidfd = pidfd
         if self._killed:
-            _kill(pidfd)
+            _kill(pid, pidfd)
 
     def on_end(self, end: Exited | SpawnFailed) -> None:
         self._end = end
@@ -258,7 +258,7 @@ class ZygoteHost:
     def _handle_notice(self, notice: ZygoteNotice, files: list[int]) -> None:
         child = self._children[notice.number]
         if isinstance(notice.event, Spawned):
-            child.on_start(notice.event.pid, files[0])
+            child.on_start(notice.event.pid, files[0] if files else None)
         else:
             self._remove_child(child, notice.event)
 
@@ -294,8 +294,11 @@ def _build_environment() -> dict[str, str]:
     return {**inherited, "TOKIO_WORKER_THREADS": "1"}
 
 
-def _kill(pidfd: int) -> None:
+def _kill(pid: int, pidfd: int | None) -> None:
     try:
-        linux.pidfd_send_signal(pidfd, signal.SIGKILL)
+        if pidfd is None:
+            os.kill(pid, signal.SIGKILL)
+        else:
+            linux.pidfd_send_signal(pidfd, signal.SIGKILL)
     except ProcessLookupError:
         return  # already reaped; the zygote reports its exit

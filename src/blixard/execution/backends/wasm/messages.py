@@ -68,7 +68,7 @@ class Spawn(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Spawned(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The process has started. Its pidfd is attached."""
+    """The process has started. Its pidfd is attached, if the kernel has pidfds."""
 
     pid: int
 

@@ -27,6 +27,7 @@ from blixard.execution.backends.zygote.messages import Exited, SpawnFailed
 MAX_PACKET_BYTES = 4096
 MAX_FILES = 4
 _BROKEN_EXIT_CODE = 70
+_EXIT_POLL_SECONDS = 0.05
 
 
 class WasmZygote:
@@ -35,6 +36,7 @@ class WasmZygote:
         engine = make_engine(fuel=fuel)
         self._state = ZygoteState(engine, Imports(engine), fuel, create_owner_maps(), portable)
         self._children: dict[int, tuple[int, int]] = {}  # pidfd -> (number, pid)
+        self._polled: dict[int, int] = {}  # pid -> number, for children without a pidfd
         self._selector = selectors.DefaultSelector()
         self._sandbox_flags = find_namespaces()
 
@@ -42,7 +44,8 @@ class WasmZygote:
         freeze_memory()
         self._selector.register(self._control, selectors.EVENT_READ)
         while True:
-            for key, _ in self._selector.select():
+            self._reap_polled()
+            for key, _ in self._selector.select(_EXIT_POLL_SECONDS if self._polled else None):
                 if key.fileobj is not self._control:
                     self._reap(key.fd)
                 elif not self._handle_request():
@@ -73,7 +76,12 @@ class WasmZygote:
             return
         if pid == 0:
             self._run_executor(spawn, files)
-        pidfd = linux.pidfd_open(pid)
+        try:
+            pidfd = linux.pidfd_open(pid)
+        except OSError:  # The kernel has no pidfds.
+            self._polled[pid] = spawn.number
+            self._send(spawn.number, Spawned(pid))
+            return
         self._children[pidfd] = (spawn.number, pid)
         self._selector.register(pidfd, selectors.EVENT_READ)
         self._send(spawn.number, Spawned(pid), pidfd)
@@ -103,6 +111,12 @@ class WasmZygote:
         _, status = os.waitpid(pid, 0)
         self._send(number, Exited(os.waitstatus_to_exitcode(status)))
 
+    def _reap_polled(self) -> None:
+        for pid in list(self._polled):
+            reaped, status = os.waitpid(pid, os.WNOHANG)
+            if reaped:
+                self._send(self._polled.pop(pid), Exited(os.waitstatus_to_exitcode(status)))
+
     def _send(self, number: int, event: Spawned | SpawnFailed | Exited, file: int | None = None) -> None:
         ancillary = [] if file is None else [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [file]))]
         try:
@@ -111,9 +125,10 @@ class WasmZygote:
             return  # the worker has exited, which the next read will detect
 
     def kill_children(self) -> None:
-        for pidfd in self._children:
-            linux.pidfd_send_signal(pidfd, signal.SIGKILL)
-        for _, pid in self._children.values():
+        pids = [*self._polled, *(pid for _, pid in self._children.values())]
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)  # A child's PID is not reused before it is reaped.
+        for pid in pids:
             os.waitpid(pid, 0)
 
 

@@ -231,3 +231,17 @@ async def mapped_inputs(unknown: JobFunction[..., int], pairs: list[tuple[str, i
 def map_any_function(function: JobFunction[..., T], inputs: list[object]) -> list[T]:
     function.submit_batch(inputs)
     return list(function.map(inputs))
+
+
+@app.job
+def load(text: str) -> Any:
+    return text
+
+
+@app.job(retries=1)
+def load_again(text: str) -> Any:
+    return text
+
+
+assert_type(load("{}"), Any)
+assert_type(load_again("{}"), Any)

@@ -8,7 +8,7 @@ import os
 import traceback
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from blixard.client.opening import make_overrides
 from blixard.domain.payload import Encoding
@@ -48,6 +48,9 @@ INSTALLED_PATIENCE = 5.0
 class JobDecorator(Protocol):
     """The type of the decorator returned by ``app.job(**options)``."""
 
+    # Without this overload, pyright takes a function that returns ``Any`` for a coroutine function.
+    @overload
+    def __call__(self, function: Callable[P, NoReturn], /) -> JobFunction[P, Any]: ...  # type: ignore[overload-overlap]  # only Any and NoReturn match
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, Handle]], /) -> AsyncWorkflowFunction[P, Handle]: ...
     @overload
@@ -138,6 +141,8 @@ class App:
         self.replaced: dict[str, JobFunction[..., Any]] = {}
         """The first declaration of each name that was declared again."""
 
+    @overload
+    def job(self, function: Callable[P, NoReturn], /) -> JobFunction[P, Any]: ...  # type: ignore[overload-overlap]  # only Any and NoReturn match
     @overload
     def job(self, function: Callable[P, Coroutine[Any, Any, Handle]], /) -> AsyncWorkflowFunction[P, Handle]: ...
     @overload

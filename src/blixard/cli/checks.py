@@ -157,7 +157,13 @@ def _run_guarded(name: str, check: Callable[[], Iterator[CheckResult]]) -> list[
     try:
         return list(check())
     except Exception as error:  # noqa: BLE001 -- any error is reported as a failed check
-        return [CheckResult(check=name, status=Status.MISSING, found=f"{type(error).__name__}: {error}")]
+        return [_describe_error(name, error)]
+
+
+def _describe_error(name: str, error: Exception) -> CheckResult:
+    if isinstance(error, NotSupportedHere):
+        return CheckResult(check=name, status=Status.MISSING, found=error.message, fix=error.hint or "")
+    return CheckResult(check=name, status=Status.MISSING, found=f"{type(error).__name__}: {error}")
 
 
 def _check_python() -> Iterator[CheckResult]:
@@ -301,9 +307,7 @@ def _check_backends(invocation: Invocation) -> Iterator[CheckResult]:
                 else:
                     backends = factory.create_backends(worker_type, BackendSettings(scratch=Path(scratch)))
             except Exception as error:  # noqa: BLE001 -- any error is reported as a failed check
-                yield CheckResult(
-                    check=f"{worker_type} jobs", status=Status.MISSING, found=f"{type(error).__name__}: {error}"
-                )
+                yield _describe_error(f"{worker_type} jobs", error)
                 continue
             for isolation, backend in backends.items():
                 yield _check_backend(worker_type, isolation, backend)

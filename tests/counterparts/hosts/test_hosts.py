@@ -110,6 +110,14 @@ def test_first_steps(name, run_on):
     assert json.loads(run_on(host, "first_steps.py", **variables)) == instructions
 
 
+@pytest.mark.parametrize("command", ["blixard run -- pwd", "blixard doctor"])
+def test_missing_proc_is_explained(command, home, run_on):
+    (home / "step.py").write_text(f"import os; os.system('{command} 2>&1')")
+    said = run_on(after("mount -t tmpfs none /proc"), "step.py")
+    assert "mount -t proc proc /proc" in said
+    assert "Traceback" not in said
+
+
 def test_first_steps_on_gvisor(gvisor, run_on):
     assert json.loads(run_on(gvisor, "first_steps.py")) == NO_SANDBOX
 

@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from blixard.domain.rules.limits import MIB
+from blixard.errors import NotSupportedHere
 from blixard.execution.backends.processors import CpuLimit
 from blixard.execution.backends.sandbox.identity import read_number, write_file
 from blixard.system.processes import count_cpus
@@ -143,7 +144,11 @@ def new_group_name() -> str:
 
 
 def _pid_namespace() -> str:
-    return f"ns{os.stat('/proc/self/ns/pid').st_ino}"
+    try:
+        return f"ns{os.stat('/proc/self/ns/pid').st_ino}"
+    except FileNotFoundError:  # as in a new chroot
+        hint = "run this as root: mount -t proc proc /proc"
+        raise NotSupportedHere("jobs need /proc, which is not mounted", hint=hint) from None
 
 
 def remove_stale(hierarchies: tuple[Hierarchy, ...]) -> None:

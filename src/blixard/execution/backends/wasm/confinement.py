@@ -128,8 +128,11 @@ def _try_sandbox() -> str | None:
 def main() -> int:
     """Create an empty sandbox, and print the error if that fails."""
     with kill_processes_on_exit(PROBE_SECONDS):
-        gain_capabilities()
-        reason = try_plan(plan_compiler())
+        try:
+            gain_capabilities()
+            reason = try_plan(plan_compiler())
+        except OSError as error:
+            reason = str(error)
     sys.stderr.write(f"{reason}; {suggest_fix(reason)}" if reason else "")
     return 0 if reason is None else 1
 

@@ -1,6 +1,7 @@
 """Run ``cargo test`` on the binding, in its cached build directory."""
 
 import fcntl
+import os
 import sys
 
 from blixard.core.cluster import binding
@@ -13,7 +14,8 @@ def run_cargo_test():
     build = binding._BuildDirectory(sources, cache, binding.find_cargo(sources))
     # With the profile and the features of the wheel, the engine is not compiled again.
     command = ["cargo", "test", "--release", "--locked", "--workspace", "--features", "pyo3/extension-module"]
-    variables = {"CARGO_TARGET_DIR": str(cache / "target"), "PYO3_PYTHON": sys.executable}
+    python = os.path.realpath(sys.executable)  # Another path, such as that of each checkout, would recompile PyO3.
+    variables = {"CARGO_TARGET_DIR": str(cache / "target"), "PYO3_PYTHON": python}
     lines = []
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -32,6 +32,7 @@ NOT_COLLECTED = (
     "unit/sandboxes",
     "unit/server/api/test_time_slice.py",
     "unit/server/e2b",
+    "unit/test_local_peers.py",
 )
 SKIPPED = {
     "PostgreSQL in a user namespace": ("counterparts/test_django.py::TestWagtail",),
@@ -75,6 +76,13 @@ SKIPPED = {
         "unit/execution/backends/test_access.py::test_a_name_that_is_not_utf8",
         "unit/execution/worker/test_artifacts.py::test_a_name_that_nobody_can_read",
     ),
+    "more than 256 open files": ("conformance/backends/*meddles_with_our_channel*descriptors",),
+    "ps, which the imitation lacks": ("unit/cli/test_care.py::test_completion_can_be_shown",),
+    "a container's user without a home": ("unit/config/test_app_config.py::test_a_user_without_a_home",),
+    "glibc's allocator": (
+        "unit/test_garbage.py::test_a_thread_keeps_no_large_block",
+        "unit/test_garbage.py::test_free_memory_is_returned",
+    ),
     "/dev/full": (
         "unit/core/storage/test_busy_objects.py::test_a_full_directory",
         "unit/test_telemetry.py::test_messages_for_a_full_disk",
@@ -87,7 +95,9 @@ SKIPPED = {
         "unit/execution/backends/test_placeholders.py::test_no_link_leads",
         "unit/execution/backends/test_readiness.py::*-packets",
         "unit/execution/backends/test_workspace.py::test_a_watch_costs",
+        "unit/protocol/test_tcp_options.py::test_an_upload_to_a_frozen_server",
         "unit/protocol/test_tcp_options.py::test_each_request_sets",
+        "unit/protocol/test_tcp_options.py::test_unsent_data_is_limited_without",
         "unit/server/api/test_caller.py::test_the_user_at_the_other_end",
     ),
     "placeholders that jobs can lock, and that no race leaves behind": (

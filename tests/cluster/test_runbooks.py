@@ -63,7 +63,6 @@ async def check_client(site):
     assert await client.run("blixard run -- echo hello") == "hello\n"
 
 
-@pytest.mark.release
 async def test_replace_node_1(site, nodes):
     await replace(site, nodes[0], through=nodes[1])
     await until_async(lambda: saved_members(nodes[2]) == [2, 3, 4])

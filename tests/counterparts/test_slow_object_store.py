@@ -93,8 +93,7 @@ async def site(tmp_path_factory):
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("size", [15_000_000, 100_000_000])
-@pytest.mark.release
+@pytest.mark.parametrize("size", [15_000_000, pytest.param(100_000_000, marks=pytest.mark.release)])
 async def test_an_artifact_is_sent_once_over_a_slow_link(site, size):
     await site.throttle(10)
     job_id = await site.submit_artifact(size)

@@ -74,7 +74,6 @@ print(json.dumps({
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.release
 async def test_a_delegated_service_limits_whole_jobs_within_its_unit() -> None:
     leaser = DirectLeaser()
     leaser.open()

@@ -135,7 +135,6 @@ async def test_wal_deleted_after_a_crash(host):
     assert await list_alerts(host) == []
 
 
-@release
 async def test_healthy_procedures_raise_no_alert(host):
     for procedure in ("true", "blixard backup backup", "blixard compact", "mv $D old && cp -a old $D"):
         await host.start()

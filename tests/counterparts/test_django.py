@@ -277,7 +277,6 @@ class TestBackport(BackendCases):
         site.eval("manage('blixard', 'outbox', 'delete', '--failed')")
 
 
-@pytest.mark.release
 class TestWagtail(BackendCases):
     create = Site.create_wagtail
 

@@ -41,7 +41,8 @@ if not os.path.exists(hidden := "/run/blixard/image/venv/hidden"):
 def packages(tmp_path_factory):
     directory = tmp_path_factory.mktemp("packages")
     for name in ("one", "two", "three"):
-        make_wheel(directory, name, "1.0", {f"{name}.bin": bytes(2_000_000)})
+        content = name.encode().ljust(2_000_000)  # uv stores equal files only once.
+        make_wheel(directory, name, "1.0", {f"{name}.bin": content})
     make_wheel(directory, "wordy", "1.0", {"wordy.py": "TEXT = " + repr("x" * 2_000_000)})
     make_sdist(directory, "slow", "import time; time.sleep(600)")
     make_sdist(directory, "large", FILL)

@@ -7,6 +7,7 @@ import os
 import stat
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -237,8 +238,12 @@ def sanitize_tree(directory: Path) -> None:
 
 
 def measure_tree(*directories: Path, shared: bool = True) -> int:
-    """Return the size of trees in bytes, without following symlinks. ``shared`` includes files with several names."""
+    """Return the size of trees in bytes, without following symlinks.
+
+    Without ``shared``, a file counts once, and only if all of its hard links are in the trees.
+    """
     size, waiting = 0, list(map(str, directories))
+    links: Counter[int] = Counter()
     while waiting:
         # dpkg initially creates directories with no permissions.
         with (
@@ -251,6 +256,8 @@ def measure_tree(*directories: Path, shared: bool = True) -> int:
                     if entry.is_dir(follow_symlinks=False):
                         waiting.append(entry.path)
                     elif found.st_nlink > 1 and not shared:
-                        continue
+                        links[found.st_ino] += 1
+                        if links[found.st_ino] != found.st_nlink:
+                            continue
                     size += max(found.st_blocks * 512, _MIN_FILE_BYTES)
     return size

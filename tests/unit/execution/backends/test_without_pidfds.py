@@ -20,7 +20,7 @@ from tests.waiting import PATIENCE
 
 @pytest.fixture(autouse=True)
 def _no_pidfds(monkeypatch):
-    def refuse(_pid):
+    def refuse(_pid, _flags=0):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
     monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)

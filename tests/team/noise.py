@@ -21,9 +21,11 @@ async def check_turns(noisy: Team, work: Work) -> list[str]:
     spec = spec_of(noisy, name=f"{noisy.mark}-flood", queue="default", payload={"kind": "command", "argv": ["true"]})
     body = {"spec": spec, "jobs": [{"priority": 1000}] * FLOOD}
     await noisy.ask("flood", "POST", "/api/v1/jobs", headers={"content-type": JSON}, content=msgspec.json.encode(body))
-    before = await _count_ended(noisy)
-    await work.run_one()
-    passed = await _count_ended(noisy) - before
+    job = await work.submit()
+    await work.wait_for(job)
+    # The server's times, because the flood goes on while this test reads the job's output.
+    view = (await work.team.ask("job", "GET", f"/api/v1/jobs/{job}")).json()
+    passed = await _count_ended(noisy, view["created_at"], view["finished_at"])
     await noisy.ask(
         "bulk",
         "POST",
@@ -36,6 +38,7 @@ async def check_turns(noisy: Team, work: Work) -> list[str]:
     return []
 
 
-async def _count_ended(team: Team) -> int:
+async def _count_ended(team: Team, since: str, until: str) -> int:
     params = {"name": f"{team.mark}-flood", "state": "completed", "limit": "1000"}
+    params |= {"ended_since": since, "ended_until": until}
     return len((await team.ask("jobs", "GET", "/api/v1/jobs", params=params)).json()["jobs"])

@@ -23,7 +23,7 @@ from blixard.execution.images.worker_indexes import strip_login
 
 _EMPTY_LOCK: Table = {"lock-version": "1.0", "created-by": "blixard", "packages": []}
 _ORIGIN = re.compile(r"^([\w.-]+)==.*\n\s+# from (\S+)", re.MULTILINE)
-_STALE = re.compile(r"existing lockfile due to (.*?):?$", re.MULTILINE)
+_STALE = re.compile(r"existing lockfile(?: due to|:) (.*?):?$", re.MULTILINE)
 _FROZEN = re.compile(r"^([\w.-]+)((?:==| @ ).*)", re.MULTILINE)
 
 

@@ -45,7 +45,9 @@ _UNREACHABLE = re.compile(
     r"error sending request|HTTP status server error|429 Too Many Requests|network timeout|error decoding response"
 )
 _REASON = re.compile(r"\S+ cannot be reached: .*|Failed to (fetch|download).*")
-_NOISE = re.compile(r"^(Using C?Python|warning: No `requires-python`|DEBUG(?!.*lockfile due to)) .*\n", re.MULTILINE)
+_NOISE = re.compile(
+    r"^(Using C?Python|warning: No `requires-python`|DEBUG(?!.*lockfile( due to|:))) .*\n", re.MULTILINE
+)
 _TAG = 'cd "$0" && git init && git add -Af && git -c user.name=build -c user.email= commit -m build && git tag -- "$1"'
 """Build backends such as setuptools-scm take a project's version and its list of files from Git."""
 _HINTS = {

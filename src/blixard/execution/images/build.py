@@ -143,7 +143,7 @@ class JobImageBuilder:
 
     async def _enforce_limits(self, work: asyncio.Task[ImagePins | None], staging: Path) -> None:
         """Wait for a build. Raise ``ImageBuildFailed`` if it takes too long or too much space."""
-        measure = functools.partial(measure_tree, staging, staging.parent / UV)
+        measure = functools.partial(measure_tree, staging, staging.parent / UV, max_links=2)
         deadline, interval = time.monotonic() + self._settings.build_timeout, SIZE_POLL_INTERVAL
         before = await asyncio.to_thread(measure)
         while not (await asyncio.wait([work], timeout=min(interval, deadline - time.monotonic())))[0]:

@@ -237,10 +237,11 @@ def sanitize_tree(directory: Path) -> None:
             Path(path).unlink()
 
 
-def measure_tree(*directories: Path, shared: bool = True) -> int:
+def measure_tree(*directories: Path, shared: bool = True, max_links: int | None = None) -> int:
     """Return the size of trees in bytes, without following symlinks.
 
-    Without ``shared``, a file counts once, and only if all of its hard links are in the trees.
+    A file counts for each of its hard links, up to ``max_links``. Without ``shared``, it counts once, and only if all
+    of them are in the trees.
     """
     size, waiting = 0, list(map(str, directories))
     links: Counter[int] = Counter()
@@ -255,9 +256,10 @@ def measure_tree(*directories: Path, shared: bool = True) -> int:
                     found = entry.stat(follow_symlinks=False)
                     if entry.is_dir(follow_symlinks=False):
                         waiting.append(entry.path)
-                    elif found.st_nlink > 1 and not shared:
+                    elif found.st_nlink > 1:
                         links[found.st_ino] += 1
-                        if links[found.st_ino] != found.st_nlink:
+                        seen = links[found.st_ino]
+                        if (not shared and seen != found.st_nlink) or (max_links and seen > max_links):
                             continue
                     size += max(found.st_blocks * 512, _MIN_FILE_BYTES)
     return size

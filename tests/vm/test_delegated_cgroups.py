@@ -26,6 +26,8 @@ for name in ("blixard", "blixard.execution.backends", "blixard.execution.backend
 stand_in("msgspec", Struct=Struct)
 stand_in("blixard.execution.backends.sandbox.identity", write_file=write_file, read_number=read_number)
 stand_in("blixard.domain.rules.limits", MIB=1 << 20)
+stand_in("blixard.errors", NotSupportedHere=RuntimeError)
+stand_in("blixard.system.processes", count_cpus=os.cpu_count)
 whole = types.SimpleNamespace(settings=lambda version: {"cpu.max": "100000 100000"})
 stand_in("blixard.execution.backends.processors", CpuLimit=lambda cpus: whole)
 module = types.ModuleType("cgroups")

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import tempfile
 
 import psutil
 import pytest
@@ -222,6 +223,15 @@ def test_the_next_attempt_sees_changed_files(served):
     assert "cannot start" not in served.log
 
 
+def test_the_next_attempt_sees_a_changed_file_in_memory(project):
+    with tempfile.NamedTemporaryFile(dir="/dev/shm", buffering=0) as secret:
+        project.deploy(f"{FORKED}\nSECRET = Path({secret.name!r}).read_text()\n")
+        project.work()
+        assert run(project)["inputs"][1] == ""
+        secret.write(b"new")
+        assert run(project)["inputs"][1] == "new"
+
+
 def test_the_next_attempt_sees_a_new_plugin(served):
     assert run(served)["plugins"] == []
     (served.home / "plugins/new.py").touch()
@@ -335,6 +345,7 @@ HAZARDS = {
     "random.seed(os.getpid())": "computed value",
     "generator = random.Random(os.getpid())": "random number generator",
     "generator = random.Random(os.getpid()); import gc; gc.freeze()": "random number generator",
+    "import copy; generator = copy.deepcopy(random.Random(7))": "random number generator",
     "owner = uuid.uuid4()": "random ID or key (shop.py:1)",
     "key = secrets.token_hex()": "random ID or key",
     "scratch = tempfile.TemporaryDirectory(dir='.')": "temporary",
@@ -361,6 +372,13 @@ for source in sys.argv[1:]:
         os._exit(0)
     os.wait()
 """
+
+
+def test_a_restored_numpy_generator_prevents_forking(tmp_path):
+    unused = "import numpy.random as r; bits = r.PCG64(); others = r.default_rng(), r.RandomState()"
+    restored = f"{unused}; bits.state = r.PCG64(7).state"
+    output = subprocess.check_output([sys.executable, "-c", CHECK, unused, restored], cwd=tmp_path, text=True)
+    assert output.splitlines() == ["None", "used or restored a random number generator of NumPy"]
 
 
 def test_what_a_fork_would_share_is_found(tmp_path):

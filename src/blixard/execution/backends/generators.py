@@ -114,6 +114,7 @@ class RandomInstanceMonitor:
         earlier = (each for each in gc.get_objects() if type(each) is random.Random)  # as from ``sitecustomize``
         self._handled = {id(each): (each, True) for each in earlier}
         original = random.Random.seed
+        original_setstate = random.Random.setstate
 
         @functools.wraps(original)
         def seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
@@ -122,11 +123,18 @@ class RandomInstanceMonitor:
                 self._handled[id(generator)] = generator, a is None
             original(generator, a, version)
 
+        @functools.wraps(original_setstate)
+        def setstate(generator: random.Random, state: tuple[Any, ...]) -> None:
+            self._handled.pop(id(generator), None)  # A copied or unpickled generator starts as an unseeded one.
+            original_setstate(generator, state)
+
+        random.Random.setstate = setstate  # type: ignore[method-assign, assignment]  # restored below
         random.Random.seed = seed  # type: ignore[method-assign, assignment]  # restored below
         try:
             yield
         finally:
             random.Random.seed = original  # type: ignore[method-assign]  # as above
+            random.Random.setstate = original_setstate  # type: ignore[method-assign]  # as above
 
     def list_handled(self) -> list[random.Random]:
         return [generator for generator, _ in self._handled.values()]
@@ -185,6 +193,11 @@ def _has_numpy_generators(objects: list[Any]) -> bool:
     drawn = [each for each in new if _get_seed(each) in _entropy]
     _unseeded[:] = [each for each in _unseeded if _get_seed(each) is not None] + drawn
     return len(drawn) < len(new)
+
+
+def has_changed_numpy_generators() -> bool:
+    """Return whether an unseeded generator was used or given a saved state. Call after ``has_generators``."""
+    return any(pickle.dumps(each.state) != pickle.dumps(type(each)(_get_seed(each)).state) for each in _unseeded)
 
 
 def _get_seed(generator: Any) -> int | None:

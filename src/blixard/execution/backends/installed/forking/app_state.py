@@ -18,7 +18,12 @@ from collections.abc import Iterator
 from logging.handlers import TimedRotatingFileHandler
 
 from blixard.execution.backends.fork_safety import ForkCheck, list_descriptors
-from blixard.execution.backends.generators import RandomInstanceMonitor, RandomStateMonitor, seed_generators
+from blixard.execution.backends.generators import (
+    RandomInstanceMonitor,
+    RandomStateMonitor,
+    has_changed_numpy_generators,
+    seed_generators,
+)
 from blixard.execution.backends.installed.forking.import_record import ImportRecord
 
 EXPORT_SECONDS = 1.0
@@ -88,6 +93,8 @@ class AppState:
             return "set a timer"
         if not all(self._generators.seeded.values()):
             return "seeded a random number generator with a computed value"
+        if has_changed_numpy_generators():
+            return "used or restored a random number generator of NumPy"
         return self.record.find_hazard()
 
     def _find_open_file(self) -> str | None:

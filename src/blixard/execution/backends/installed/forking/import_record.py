@@ -17,7 +17,7 @@ import blixard
 
 _LIBRARIES = (os.path.dirname(os.__file__) + os.sep, os.path.dirname(blixard.__file__) + os.sep)
 _PACKAGE_DIRECTORIES = ("site-packages", "dist-packages")
-_NOT_FILES = ("/proc/", "/sys/", "/dev/", "<")
+_NOT_FILES = re.compile(r"/proc/|/sys/|/dev/(?!shm/)|<")
 _RANDOM_SOURCES = ((os, "urandom"), (random.SystemRandom, "randbytes"), (random.SystemRandom, "getrandbits"))
 _RANDOM_MODULES = frozenset({"random", "secrets", "uuid"})
 _LISTING_MODULES = frozenset({"os", "glob", "pathlib", "pkgutil"})
@@ -126,7 +126,7 @@ def _find_project_caller(packages: frozenset[str]) -> str:
 
 def _is_project_file(path: str) -> bool:
     is_library = path.startswith(_LIBRARIES) or any(name in path for name in _PACKAGE_DIRECTORIES)
-    return not (is_library or path.startswith(_NOT_FILES) or "__pycache__" in path)
+    return not (is_library or _NOT_FILES.match(path) or "__pycache__" in path)
 
 
 def _list_names(directory: str) -> set[str]:

@@ -12,6 +12,7 @@ import msgspec
 
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_call import ONE_WAY, CallKind, JobCall, JobReply, ProgressReport
+from blixard.domain.job_io.workflow_call import ChildPoll, WorkflowCall
 from blixard.domain.lease import AttemptProgress, AttemptRef
 from blixard.domain.rules.limits import (
     MAX_JOB_CALL_BYTES,
@@ -53,6 +54,7 @@ class JobCallHandler:
         self._clock = clock
         self.progress: dict[AttemptRef, AttemptProgress] = {}
         """Progress that has not been reported yet."""
+        self.is_stopping = False
         self._wake = wake
 
     def handle(self, held: HeldAttempt, call: JobCall, tasks: asyncio.TaskGroup) -> None:
@@ -122,6 +124,8 @@ class JobCallHandler:
         if call.kind == CallKind.CHECKPOINT:
             path = get_checkpoint_path(held.output_path)
             return msgspec.json.encode(await self._artifacts.ship_checkpoint(held.ref, path, call.payload))
+        if call.kind == WorkflowCall.POLL and self.is_stopping:
+            call = _remove_wait(call)
         return await self._call_control_plane(held, call)
 
     def _reply(self, held: HeldAttempt, reply: JobReply) -> None:
@@ -162,6 +166,15 @@ def _extend(held: HeldAttempt, call: JobCall) -> bytes:
         raise InvalidRequest(f"seconds must be greater than 0 and at most {MAX_TIMEOUT_SECONDS:g}, got {seconds:g}")
     assert held.resolved.backend is not None
     return msgspec.json.encode(held.resolved.backend.extend(held.ref, seconds))
+
+
+def _remove_wait(call: JobCall) -> JobCall:
+    """Make a workflow suspend instead of waiting in place, since the shutdown could interrupt its next step."""
+    try:
+        poll = msgspec.json.decode(call.payload, type=ChildPoll)
+    except msgspec.MsgspecError:  # The control plane rejects it.
+        return call
+    return msgspec.structs.replace(call, payload=msgspec.json.encode(ChildPoll(poll.ids)))
 
 
 def _warn(held: HeldAttempt, why: str) -> None:

@@ -574,6 +574,23 @@ async def test_what_a_job_asks_is_passed_on_and_answered(tmp_path: Path) -> None
         await gateway.until_ended("a")
 
 
+async def test_no_workflow_waits_in_place_on_a_stopping_worker(tmp_path: Path) -> None:
+    gateway = FakeGateway()
+    poll = b'{"ids":["child"],"seconds":0.5}'
+    async with running(tmp_path, gateway, FakeBackend(held=True), grace=PATIENCE) as rig:
+        gateway.submit("a")
+        observer = await observer_of(rig)
+        observer.called(JobCall(1, "workflow_poll", poll))
+        await until_replied(rig, 1)
+        rig.worker.stop()
+        observer.called(JobCall(2, "workflow_poll", poll))
+        observer.called(JobCall(3, "workflow_poll", b"7"))
+        await until_replied(rig, 3)
+        rig.backend.finish("a")
+        await gateway.until_ended("a")
+    assert [bytes(call.payload) for call in gateway.calls] == [poll, b'{"ids":["child"],"seconds":0.0}', b"7"]
+
+
 async def test_only_so_many_calls_of_a_job_are_open(tmp_path: Path) -> None:
     gateway = FakeGateway()
     async with running(tmp_path, gateway, FakeBackend(held=True)) as rig:

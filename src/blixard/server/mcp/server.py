@@ -14,6 +14,7 @@ from typing import BinaryIO
 import msgspec
 
 from blixard import __version__
+from blixard.domain.requirements import WITHOUT_SANDBOX
 from blixard.errors import BlixardError
 from blixard.server.mcp.lines import MAX_LINE_BYTES, ResponseBatch, find_id, read_line
 from blixard.server.mcp.messages import (
@@ -297,7 +298,8 @@ class McpServer:
         try:
             return {"content": self._tools.call(name, arguments, call), "isError": False}
         except (BlixardError, OSError) as error:
-            hint = getattr(error, "hint", None)
+            hint = getattr(error, "hint", None) or ""
+            hint = hint.partition(f"; or, {WITHOUT_SANDBOX}")[0]  # An agent's code always needs a sandbox.
             return {"content": [text_block(f"{error}" + (f"\nWhat to do: {hint}" if hint else ""))], "isError": True}
 
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import threading
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
+from blixard.domain.requirements import WITHOUT_SANDBOX
+from blixard.errors import NotSupportedHere
 from blixard.server.mcp import server
 from blixard.server.mcp.messages import Object, ToolCall
 from tests.waiting import PATIENCE
@@ -71,6 +74,16 @@ def test_a_call_that_does_not_end_is_given_up_and_stopped(monkeypatch: pytest.Mo
     assert "timed out" in said["result"]["content"][0]["text"]
     assert tools.stopped.wait(PATIENCE)
     talk.close()
+
+
+def test_an_agent_is_not_told_to_use_minimal() -> None:
+    tools = Endless()
+    tools.call = Mock(side_effect=NotSupportedHere("no sandboxes", hint=f"use Linux; or, {WITHOUT_SANDBOX}"))
+    talk = Talk(tools)
+    talk.send(**CALL)
+    said = talk.read()
+    talk.close()
+    assert said["result"]["content"][0]["text"] == "no sandboxes\nWhat to do: use Linux"
 
 
 def test_calls_above_the_limit_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,6 +18,7 @@ from blixard.cli.parsing.grammar import TAIL, CommandGroup, Context, Json, Shape
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
 from blixard.cli.parsing.quantities import parse_age_or_time, parse_seconds
 from blixard.cli.run.declaration import warn_wrong_arguments
+from blixard.cli.run.missing_sandbox import warn_missing_sandbox
 from blixard.cli.run.schedule_copies import describe_changed_files, find_origin
 from blixard.cli.run.submission import prepare, store_definition, upload, warn_ignored_options
 from blixard.cli.run.target import parse_target
@@ -117,9 +118,12 @@ def add(
         job = await upload(client, prepared, None)
         put = partial(client.schedules.put, schedule_name, replace=replace, paused=paused, origin=origin)
         show = partial(client.schedules.show, schedule_name)
-        return await store_definition(
+        stored = await store_definition(
             client, prepared, lambda spec: put(changed(schedule, spec=spec, job=job)), show, replace=replace
         )
+        if invocation.is_served and not invocation.quiet:
+            await warn_missing_sandbox(client, prepared.spec)
+        return stored
 
     view = invocation.call(run_with_client)
     _show(view, as_json=as_json)

@@ -11,6 +11,8 @@ from blixard.errors import InvalidRequest, NotSupportedHere
 IS_LINUX = sys.platform == "linux"
 IS_MACOS = sys.platform == "darwin"
 IS_WINDOWS = sys.platform == "win32"
+FINDER_FILE = ".DS_Store"
+"""The Finder of macOS leaves this file in any directory that it shows."""
 REMOTE_SIGKILL = 9
 """The signal's number on workers. Windows has no ``signal.SIGKILL``."""
 USE_A_SERVER = (

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from blixard.core.services.guards.linked import MARKER
 from blixard.core.storage.files.blobs import TEMPORARY_PATTERN
+from blixard.platforms import FINDER_FILE
 
 _HEX = "[0-9a-f]"
 _SHARD = _HEX * 2
@@ -47,9 +48,8 @@ def find_strangers(directory: Path, known: Sequence[str], prefix: str = "") -> I
     """Yield the relative paths of foreign entries. ``prefix`` is the directory's usual path within a data directory."""
     nested = {key: names for key, names in _CONTENTS.items() if key.count("/") == prefix.count("/")}
     patterns = [*known, *(f".{pattern}.*" for pattern in known)]  # such as the temporary file `.cluster.json.1f3a`
-    patterns += [".DS_Store"] if known else []  # The Finder leaves it in any directory that it shows.
     for entry in sorted(directory.iterdir()):
-        if prefix and entry.name == MARKER:
+        if (prefix and entry.name == MARKER) or (known and entry.name == FINDER_FILE):
             continue
         path = prefix + entry.name
         contents = next((names for key, names in nested.items() if fnmatch.fnmatchcase(path, key)), None)

@@ -133,10 +133,11 @@ async def test_a_backup_is_restored_into_the_directory_that_exists_since_it_may_
     (tmp_path / "mounted" / ".partial").mkdir()  # of a restore that was killed
     (tmp_path / "mounted" / ".partial" / "blixard.db").write_text("whole")
     (tmp_path / "mounted" / "blobs").mkdir()
+    (tmp_path / "mounted" / ".DS_Store").touch()
     before = (tmp_path / "mounted").stat().st_ino
     await restore_backup(tmp_path / "backup", tmp_path / "mounted")
     assert (tmp_path / "mounted").stat().st_ino == before
-    assert sorted(names(tmp_path / "mounted", "*")) == ["blixard.db", "blobs", "lost+found"]
+    assert sorted(names(tmp_path / "mounted", "*")) == [".DS_Store", "blixard.db", "blobs", "lost+found"]
     with pytest.raises(Conflict, match="not empty"):
         await restore_backup(tmp_path / "backup", tmp_path / "mounted")
 

@@ -84,6 +84,11 @@ async def test_foreign_and_changed_backups_stay(store):
     assert {*before, await store.rotate()} == store.entries()
 
 
+async def test_a_backup_opened_in_the_finder_is_rotated(store):
+    (await store.rotate() / ".DS_Store").touch()
+    assert {await store.rotate()} == store.entries()
+
+
 async def test_a_corrupt_backup_replaces_none(store):
     async def corrupt(path):
         manifest = await store.make(path)

@@ -447,7 +447,7 @@ def _directory_size(directory: Path) -> int:
     """Return the total size of the files in a directory's immediate subdirectories."""
     size = 0
     for shard in directory.iterdir() if directory.is_dir() else ():
-        with contextlib.suppress(FileNotFoundError), os.scandir(shard) as entries:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError), os.scandir(shard) as entries:
             for entry in entries:
                 with contextlib.suppress(FileNotFoundError):  # deleted concurrently
                     size += entry.stat().st_size

@@ -42,6 +42,7 @@ from blixard.errors import (
 )
 from blixard.filesystem import identify_file, make_private_directory, sync_path, sync_tree
 from blixard.locks import is_free
+from blixard.platforms import FINDER_FILE
 from blixard.system.storage import sync_file
 
 FORMAT = 1
@@ -466,7 +467,7 @@ def _choose_staging_directory(data_dir: Path) -> Path:
         for path in [data_dir / BLOBS, data_dir / LOGS]:  # undo the moves of a restore that was killed
             if path.exists() and not (partial / path.name).exists():
                 path.rename(partial / path.name)
-    if {path.name for path in data_dir.iterdir()} - {PARTIAL, "lost+found"}:
+    if {path.name for path in data_dir.iterdir()} - {PARTIAL, FINDER_FILE, "lost+found"}:
         reason = "belongs to a cluster node" if (data_dir / "cluster.json").exists() else "is not empty"
         raise Conflict(
             f"the data directory {data_dir} {reason}; refusing to overwrite it",

@@ -30,6 +30,7 @@ from blixard.core.storage.recovery.backup_records import SERIES, read_record, wr
 from blixard.core.storage.sqlite.existing import MANIFEST, MANIFEST_CHECKSUM
 from blixard.errors import Conflict, StoreDamaged
 from blixard.filesystem import sync_path, translate_os_errors
+from blixard.platforms import FINDER_FILE
 
 MAX_NAMES = 10_000
 """Bounds the list, which keeps the names of absent backups because their volume may only be unmounted."""
@@ -145,7 +146,7 @@ def _is_untouched(backup: Path) -> bool:
     """Return whether nobody has removed a backup's main files or added others, such as the only ``secret.key``."""
     if not os.access(backup, os.R_OK | os.W_OK | os.X_OK):  # Root made it, or it is write-protected.
         return False
-    return {path.name for path in backup.iterdir()} - {BLOBS, LOGS} == _REQUIRED_ENTRIES
+    return {path.name for path in backup.iterdir()} - {BLOBS, LOGS, FINDER_FILE} == _REQUIRED_ENTRIES
 
 
 def _list_backups(directory: Path) -> set[Path]:

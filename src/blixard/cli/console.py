@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 
 from blixard.execution.backends.readiness import wait_until_ready
-from blixard.platforms import IS_WINDOWS
+from blixard.platforms import IS_MACOS, IS_WINDOWS
 
 POLL_SECONDS = 0.01
 """Pipes are polled on Windows, where a pending read blocks every other use of the handle."""
@@ -76,7 +76,12 @@ else:
 
 async def wait_for_input(descriptor: int) -> None:
     while not is_ready(descriptor):  # Another reader may have consumed the data first.
-        await (asyncio.sleep(POLL_SECONDS) if IS_WINDOWS else wait_until_ready(descriptor))
+        await (asyncio.sleep(POLL_SECONDS) if _needs_polling(descriptor) else wait_until_ready(descriptor))
+
+
+def _needs_polling(descriptor: int) -> bool:
+    # On macOS, kqueue misses the EOF of a named pipe, so it is used only for files without a name.
+    return IS_WINDOWS or (IS_MACOS and os.fstat(descriptor).st_nlink > 0)
 
 
 async def read_input(descriptor: int, size: int) -> bytes:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import os
 import secrets
-from collections.abc import Sequence
+import unicodedata
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -44,6 +46,22 @@ async def download(client: AsyncClient, artifact: Artifact, target: Path) -> Non
 async def download_all(client: AsyncClient, artifacts: Sequence[Artifact], directory: Path) -> None:
     """Download artifacts concurrently to their paths under ``directory``. Raises the same errors as ``download``."""
     await transfer_all(artifacts, lambda artifact: download(client, artifact, artifact_path(directory, artifact)))
+    await asyncio.to_thread(check_distinct_files, (directory / artifact.name for artifact in artifacts))
+
+
+def check_distinct_files(paths: Iterable[Path]) -> None:
+    """Raise ``InvalidRequest`` if a downloaded file replaced another, as on a volume that ignores case."""
+    seen: dict[str, str] = {}
+    for path in paths:
+        name = str(path)  # On Windows, paths that differ in case are equal.
+        first = seen.setdefault(unicodedata.normalize("NFD", name).casefold(), name)
+        with contextlib.suppress(OSError):  # Another program has already moved one of them.
+            if first != name and path.samefile(first):
+                raise InvalidRequest(
+                    f"{first} and {name} are the same file on this volume, so only one of them was kept",
+                    field="path",
+                    hint="download each of them to a path of its own, or use a case-sensitive volume",
+                )
 
 
 def _is_device(path: Path) -> bool:

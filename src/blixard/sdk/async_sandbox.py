@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
 
 from blixard.client.cells import CellResult, run_cell_async
-from blixard.client.downloads import write_error
+from blixard.client.downloads import check_distinct_files, write_error
 from blixard.client.programs import OutputCollector, follow_program, run_program
 from blixard.client.sandboxes import NO_LABELS
 from blixard.domain.identifiers.ids import new_id
@@ -223,23 +223,28 @@ class AsyncFiles:
         if not is_directory and await asyncio.to_thread(target.is_dir):
             target = await asyncio.to_thread(_local_path, target, path.rpartition("/")[2])
         try:
-            await self._download_path(path, target, is_directory=is_directory)
+            saved = await self._download_path(path, target, is_directory=is_directory)
         except OSError as error:
             raise write_error(target, error) from error
+        await asyncio.to_thread(check_distinct_files, saved)
 
-    async def _download_path(self, path: str, target: Path, *, is_directory: bool) -> None:
+    async def _download_path(self, path: str, target: Path, *, is_directory: bool) -> list[Path]:
+        """Download a file or directory, and return the files that were written."""
         if not is_directory:
             await asyncio.to_thread(_save, target, await self.read_bytes(path))
-            return
+            return [target]
+        saved: list[Path] = []
         await asyncio.to_thread(partial(target.mkdir, parents=True, exist_ok=True))
         async for entries in self._read_all(path):
             await asyncio.to_thread(_save_all, target, entries)
+            saved += [target / entry.name for entry in entries if entry.data is not None]
             for entry in entries:
                 if entry.kind == "directory" or (entry.kind == "file" and entry.data is None):
                     local_path = await asyncio.to_thread(_local_path, target, entry.name)
-                    await self._download_path(
+                    saved += await self._download_path(
                         f"{path}/{entry.name}", local_path, is_directory=entry.kind == "directory"
                     )
+        return saved
 
     async def _read_all(self, path: str) -> AsyncIterator[Sequence[FileView]]:
         """Yield a directory's entries in pages, including the content of small files."""

@@ -340,6 +340,13 @@ async def test_only_an_agreeing_majority_overrules_a_leader(host, clocks, error)
     assert host.plane.clock.now() == host.clock.now() - error * SECOND
 
 
+@pytest.mark.parametrize(("skews", "prunes"), [([-YEAR], False), ([YEAR], True), ([-YEAR, 0], True), ([], True)])
+async def test_a_node_that_is_ahead_prunes_only_with_a_majority(host, skews, prunes):
+    host.cluster.clocks = compare(*skews)
+    assert await host.wait(2 * HOUR)
+    assert await host.prunes() == prunes
+
+
 @pytest.mark.parametrize("is_in_doubt", [False, True])
 async def test_nodes_that_did_not_jump_confirm_a_step(host, is_in_doubt):
     host.cluster.clocks = compare(0, 0, is_in_doubt=is_in_doubt)

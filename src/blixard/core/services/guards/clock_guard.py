@@ -161,7 +161,10 @@ class ClockGuard:
         """Return whether the time or a retention period has changed too recently for automatic deletion."""
         if not self._clock.holds_steps and await self._follows_doubted_step():
             return True
-        return await self.delay.is_active() or self._clock.find_step() is not None or bool(self._cluster.clocks.error)
+        if await self.delay.is_active() or self._clock.find_step() is not None:
+            return True
+        clocks = self._cluster.clocks
+        return bool(clocks.error) or clocks.may_be_ahead
 
     async def _follows_doubted_step(self) -> bool:
         step = await self._facts.find(FACT, ClockStep, local=True)

@@ -42,6 +42,11 @@ class ClockComparison(msgspec.Struct, frozen=True, kw_only=True):
         return bool(agreeing) and len(agreeing) + self.votes >= self.quorum
 
     @property
+    def may_be_ahead(self) -> bool:
+        """Whether another node has an earlier time, and no majority supports this node's."""
+        return not self.has_majority and any(peer.skew < -AGREEMENT_SECONDS for peer in self.peers)
+
+    @property
     def error(self) -> float:
         """The seconds by which this node is ahead of a majority that agrees on another time, or 0 if there is none."""
         if self.has_majority:

@@ -34,6 +34,12 @@ def uninstall(
     as_json: Annotated[bool, option("--json", help="Print JSON. Requires --yes or --dry-run.")] = False,
 ) -> int:
     require_unix("`blixard uninstall`", "a client stores only ~/.config/blixard: delete it, and uninstall the package")
+    if ctx.obj.config_file == "" and not ctx.obj.overrides.get("storage.data_dir"):
+        raise InvalidRequest(
+            "--config is empty, so this could delete the wrong data directory",
+            field="--config",
+            hint="name the file, add --data-dir, or omit the option",
+        )
     locations = find_local_data(ctx.obj)
     removable = [location for location in locations if not location.strangers]
     if not as_json:

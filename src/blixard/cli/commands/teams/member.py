@@ -40,7 +40,7 @@ def add(
     kind, name = _read_member(person, group)
     if role is None:
         raise InvalidRequest("a role is required", field="role", hint="--role viewer | editor | admin")
-    ctx.obj.override("server.namespace", namespace)
+    _select_namespace(ctx, namespace)
     member = ctx.obj.call(lambda client: client.set_member(kind, name, role))
     print_result(member, "\t".join(_member_row(member)[:3]), as_json=as_json)
     return 0
@@ -71,10 +71,16 @@ def list_members(
 )
 def remove(ctx: Context, namespace: Namespace, person: Person = None, group: Group = None) -> int:
     kind, name = _read_member(person, group)
-    ctx.obj.override("server.namespace", namespace)
+    _select_namespace(ctx, namespace)
     member = ctx.obj.call(lambda client: client.remove_member(kind, name))
     print_line(f"{member.kind}\t{member.name}\tremoved")
     return 0
+
+
+def _select_namespace(ctx: Context, namespace: str) -> None:
+    if not namespace.strip():  # It would select `default`, whose admins own the server.
+        raise InvalidRequest("the namespace is empty", field="NAMESPACE", hint="see `blixard namespace list`")
+    ctx.obj.override("server.namespace", namespace)
 
 
 def _read_member(person: str | None, group: str | None) -> tuple[MemberKind, str]:

@@ -1,0 +1,38 @@
+"""An unset shell variable does not make a command delete something else."""
+
+import pytest
+
+from blixard.cli.parsing.catalogue import DELETING_BY_NAME
+
+ON_JOBS = ("prune --all", "prune last", "cancel --all", "retry --all --new-code")
+
+
+@pytest.mark.parametrize("command", [*ON_JOBS, *(f"{name} x" for name in DELETING_BY_NAME)])
+def test_deleting_refuses_an_empty_namespace(shell, command):
+    said = shell.run("--namespace", "", *command.split())
+    assert (said.code, shell.clients) == (2, [])
+    assert "--namespace is empty" in said.err
+
+
+def test_other_commands_accept_an_empty_namespace(shell):
+    assert shell.run("--namespace", "", "jobs").code == 0
+
+
+@pytest.mark.parametrize("command", ["backup --keep 1", "restore --paused"])
+def test_a_backup_needs_a_path(shell, command):
+    said = shell.run("--data-dir", "data", *command.split(), "")
+    assert said.code == 2
+    assert "the path is empty" in said.err
+
+
+def test_uninstall_refuses_an_empty_config(shell):
+    said = shell.run("--config", "", "uninstall", "--dry-run")
+    assert said.code == 2
+    assert "--config is empty" in said.err
+
+
+@pytest.mark.parametrize("command", ["add --role admin", "remove"])
+def test_a_member_needs_a_namespace(shell, command):
+    said = shell.run("member", *command.split(), "", "ada@acme.example")
+    assert (said.code, shell.clients) == (2, [])
+    assert "the namespace is empty" in said.err

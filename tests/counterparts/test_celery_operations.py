@@ -162,6 +162,35 @@ def test_own_strategy_runs_once_through_pause_and_shutdown(tmp_path_factory):
         assert project.client.job(batch).state == "completed"
 
 
+def test_batch_omits_cancelled_and_paused_tasks(tmp_path_factory):
+    with open_native_project(tmp_path_factory) as project:
+        project.start_worker("-c1", "-lINFO", *QUICK)
+
+        def send(task):
+            project.evaluate(f"paired.apply_async(task_id={task!r})")
+            until(lambda: f"buffered {task}" in project.events)
+
+        send("cancelled")
+        project.client.cancel("cancelled")
+        project.wait_for_job("cancelled")
+        send("first")
+        project.wait_until_idle()
+        assert "pair ['first']" in project.events
+
+        send("paused")
+        project.evaluate("block.delay('busy')")
+        until(lambda: "busy" in project.events)
+        plain = project.evaluate("add.delay(1, 2)")
+        until(lambda: f"{plain}] received" in project.log)
+        project.client.queues.pause("celery")
+        until(lambda: project.client.job(plain).state == "pending")
+        (project.home / "busy").touch()
+        project.evaluate("paired.apply_async(task_id='second', queue='news')")
+        project.wait_for_job("second")
+        assert "pair ['second']" in project.events
+        assert project.client.job("paused").state == "pending"
+
+
 @pytest.mark.parametrize("operation", cells(["pause", "cancel", "revoke"], ci=["pause"]))
 def test_skipping_many_prefetched_tasks(tmp_path_factory, operation):
     count = 600

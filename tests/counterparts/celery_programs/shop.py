@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import time
+import types
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -134,6 +135,26 @@ def _bypass_request(_, task, app, consumer):
 @app.task(Strategy=_bypass_request)
 def block_unobserved(event):
     _block(event)
+
+
+def _buffer_pairs(_, task, app, consumer):
+    buffer = []
+
+    def handle(message, _body, ack, *_):
+        buffer.append(Request(message, on_ack=ack, app=app, task=task))
+        signals.task_received.send(sender=consumer, request=buffer[-1])
+        record(f"buffered {buffer[-1].id}")
+        if len(buffer) == 2:
+            pair = [buffer.pop(0), buffer.pop()]
+            copies = [types.SimpleNamespace(request_dict=each.request_dict) for each in pair]
+            consumer.pool.apply_async(task, (copies,), callback=lambda _: [each.acknowledge() for each in pair])
+
+    return handle
+
+
+@app.task(Strategy=_buffer_pairs, typing=False)
+def paired(requests):
+    record(f"pair {[each.request_dict['id'] for each in requests]}")
 
 
 @app.task(bind=True)

@@ -106,6 +106,12 @@ class Delivery:
         if self._is_recalled:
             self.recall()
 
+    def join_batch(self) -> bool:
+        """Return whether a buffered message may still run. A pause releases it now, unless it is acknowledged."""
+        if self._is_recalled and not self.is_acknowledged():
+            self.release()
+        return self.outcome is None or self.outcome.kind not in {OutcomeKind.CANCELLED, OutcomeKind.RELEASED}
+
     def start(self) -> None:
         self.phase = Phase.RUNNING
         self.started_at = get_time()

@@ -28,6 +28,7 @@ from blixard.celery.broker import get_sender_client, parse_url
 from blixard.celery.messages import Envelope
 from blixard.celery.monitor import Monitor
 from blixard.celery.native import descendants
+from blixard.celery.native.buffers import BufferedMessages
 from blixard.celery.native.control import NATIVE_LABEL
 from blixard.celery.native.delivery import (
     INTERRUPTED,
@@ -99,6 +100,7 @@ class NativeWorker:
         self.orphans: dict[str, Delivery] = {}
         """By job ID, the tasks whose leases were lost after they had started."""
         self._deliveries: dict[str, Delivery] = {}
+        self._buffered = BufferedMessages()
         self._inbox: Inbox | None = None
         self._pool_inbox = Inbox()
         self._subscriptions: dict[Channel, tuple[str, ...]] = {}
@@ -180,6 +182,7 @@ class NativeWorker:
         self._inbox = channel.connection.inbox
         if self._services is None:
             self._monitor.start()
+            self._buffered.extend_pool(self.controller.pool)
             if self.is_prefork:
                 descendants.extend_pool(self.controller.pool)
                 server_waits.extend_time_limits(self.controller)
@@ -353,6 +356,8 @@ class NativeWorker:
         inbox = self.controller.consumer.connection.transport.inbox
         if delivery := self._deliveries.get(request.message.delivery_tag):
             Observer(self, inbox, delivery, request)
+            if delivery.is_buffered:
+                self._buffered.add(delivery)
         protect(self, inbox, request)
 
     def on_ack(self, tag: str) -> None:

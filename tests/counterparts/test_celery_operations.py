@@ -93,6 +93,15 @@ def test_retry_skips_revoked_tasks(project):
     assert project.apply("retry", contains="mixed revoked", error="TaskRevokedError", states=("failed",)).changed == 1
 
 
+def test_revoke_cancels_every_delayed_job_of_a_task(project):
+    project.evaluate("get(add.apply_async((1, 2), task_id='reused'))")
+    for task, retries in (("reused", 0), ("reused", 0), ("migrated", 3), ("migrated2", 1)):
+        project.evaluate(f"add.apply_async((3, 4), task_id={task!r}, retries={retries}, countdown=600, queue='later')")
+    project.evaluate("app.control.revoke(['reused', 'migrated'])")
+    remaining = project.apply("cancel", queue="later").samples
+    assert [job.id for job in remaining] == ["migrated2:1"]
+
+
 @pytest.mark.parametrize("source", ["old", "news"])
 def test_moved_task_retries_in_its_new_queue(project, source):
     project.evaluate("get(add.apply_async((1, 2), queue='news'))")

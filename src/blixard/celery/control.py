@@ -110,13 +110,16 @@ class Control:
         self._check_signal(terminate, signal)
         ids = [str(each) for each in maybe_list(task_id) or ()]
         leased = self._find_leased(ids)
-        running = {strip_suffix(job.id) for job in leased if self._may_be_running(job)}
-        waiting = [each for each in ids if make_job_id(each) not in running]
+        running = {job.id for job in leased if self._may_be_running(job)}
+        running_tasks = set(map(strip_suffix, running))
+        waiting = [each for each in ids if make_job_id(each) not in running_tasks]
         revocations.publish(self._broker, Revocation(ids, waiting))
-        for job in filter(None, map(_find_unfinished, waiting)):
-            if self._broker.app in job.tags and not self._may_start(job):
+        for job in _iter_unfinished(ids):  # A running task may already have sent its retry or replacement.
+            if job.id in running or self._broker.app not in job.tags:
+                continue
+            if not self._may_start(job):
                 _cancel(job)
-            elif self._broker.app in job.tags and terminate:
+            elif terminate:
                 self._terminate(job)
         for each in leased if terminate else ():
             self._terminate(each)
@@ -187,7 +190,15 @@ def _is_addressed(name: str, command: dict[str, Any]) -> bool:
     return not command.get("pattern") or bool(matcher.match(name, command["pattern"], command.get("matcher")))
 
 
-def _find_unfinished(task_id: str) -> JobView | None:
+def _iter_unfinished(task_ids: list[str]) -> Iterator[JobView]:
+    try:
+        for task_id in task_ids:
+            yield from get_client().task_jobs(make_job_id(task_id))
+    except NotSupportedHere:  # An older server finds jobs only by their whole IDs.
+        yield from filter(None, map(_follow_retries, task_ids))
+
+
+def _follow_retries(task_id: str) -> JobView | None:
     """Return the job of a task or of its latest retry, unless that has finished."""
     retries = 0
     job = find_job(make_job_id(task_id))

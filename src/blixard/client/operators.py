@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from blixard.protocol.audit import AuditEntry
     from blixard.protocol.cluster import ClusterView, CreateJoinTokenReply, CreateJoinTokenRequest
     from blixard.protocol.job_problems import JobProblem, JobProblemPage
-    from blixard.protocol.jobs import StatsView
+    from blixard.protocol.jobs import JobView, StatsView
     from blixard.protocol.jobs.apps import AppView, BacklogView, OutboxReport
     from blixard.protocol.namespaces import NamespaceRemoval, NamespaceView, QuotaView
     from blixard.protocol.people import MemberView, PersonView
@@ -51,6 +51,11 @@ class OperatorCalls(Calls):
     async def app_backlog(self, app: str, queue: str) -> BacklogView:
         """Count an installed app's pending jobs in a queue. Raises ``NotFound`` if the server is older than 0.6."""
         return await self._link.call(routes.APP_BACKLOG, query=routes.BacklogQuery(app=app, queue=queue))
+
+    async def task_jobs(self, task: str) -> list[JobView]:
+        """Return up to 1,000 unfinished jobs of a Celery task, given the id of its first job, which need not exist."""
+        await require_feature(self._link, Feature.TASK_JOBS, "listing a task's jobs")
+        return await self._link.call(routes.TASK_JOBS, query=routes.TaskJobsQuery(task=task))
 
     async def workload(self, over: HistoryRange = HistoryRange.HOUR) -> Workload:
         """Return run times per function beside the previous period, and the keys with the most waiting jobs."""
@@ -287,6 +292,7 @@ class BlockingOperators(BlockingCalls):
     troubles = blocking(OperatorCalls.troubles)
     apps = blocking(OperatorCalls.apps)
     app_backlog = blocking(OperatorCalls.app_backlog)
+    task_jobs = blocking(OperatorCalls.task_jobs)
     report_outbox = blocking(OperatorCalls.report_outbox)
     problems = blocking(OperatorCalls.problems)
     ignore_problem = blocking(OperatorCalls.ignore_problem)

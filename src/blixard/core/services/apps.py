@@ -8,11 +8,13 @@ from collections.abc import Iterator
 
 import msgspec
 
-from blixard.core.services.views import to_datetime
+from blixard.core.services.views import job_view, to_datetime
 from blixard.core.storage.repositories.all import Repositories
 from blixard.domain.clock import Clock
+from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.domain.spec import check_text
 from blixard.domain.text.quantities import format_duration, plural
+from blixard.protocol.jobs import JobView
 from blixard.protocol.jobs.apps import HEARTBEAT_SECONDS, AppView, BacklogView, OutboxReport, OutboxView
 from blixard.protocol.troubles import OUTBOX_REJECTED, OUTBOX_STALLED, Trouble
 
@@ -27,6 +29,7 @@ MAX_WAIT_SECONDS = 60.0
 
 class AppService:
     def __init__(self, repositories: Repositories, clock: Clock) -> None:
+        self._jobs = repositories.jobs
         self._outboxes = repositories.outboxes
         self._placement = repositories.placement
         self._sessions = repositories.sessions
@@ -56,6 +59,10 @@ class AppService:
 
     async def backlog(self, namespace: str, *, app: str, queue: str) -> BacklogView:
         return BacklogView(await self._placement.count_pending(namespace, app, queue))
+
+    async def task_jobs(self, namespace: str, *, task: str) -> list[JobView]:
+        ids = await self._jobs.find_ids_of_task(namespace, task, MAX_BATCH_JOBS)
+        return [job_view(job) for job in await self._jobs.find_many(namespace, ids)]
 
     async def find_alerts(self, namespace: str) -> list[Trouble]:
         """Return an alert for each outbox whose rows wait, and for each that has rejected rows."""

@@ -34,6 +34,8 @@ class Feature(enum.StrEnum):
     """A workflow's submission can carry journal entries. An older node would reject it."""
     PIPELINE_OPTIONS = "pipeline_options"
     """The retry of a pipeline takes ``spread`` and ``skip_replaced``."""
+    TASK_JOBS = "task_jobs"
+    """``GET /task-jobs`` exists."""
 
 
 FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
@@ -50,6 +52,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.JOURNALED_SUBMISSIONS: (0, 7),
     Feature.CHECKPOINT_METADATA: (0, 7),
     Feature.PIPELINE_OPTIONS: (0, 7),
+    Feature.TASK_JOBS: (0, 7),
 }
 """The major and minor version that introduced each feature."""
 

@@ -9,6 +9,7 @@ import msgspec
 
 from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.values.json_view import JsonView
+from blixard.protocol.jobs import JobView
 from blixard.protocol.route import NOTHING, READ_SCOPE, SUBMIT_SCOPE, Route
 
 MAX_ERROR_LENGTH = 2_000
@@ -64,6 +65,23 @@ class BacklogView(msgspec.Struct, JsonView, frozen=True):
     pending: int
 
 
+class TaskJobsQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Selects the job with the id ``task``, and those that add a colon and a suffix, as a Celery task's retries do."""
+
+    task: str = ""
+
+
+TASK_JOBS = Route(
+    name="task_jobs",
+    summary="List up to 1,000 unfinished jobs of a Celery task",
+    method="GET",
+    path="/task-jobs",
+    request=NOTHING,
+    reply=list[JobView],
+    query=TaskJobsQuery,
+    served_by="apps.task_jobs",
+    scopes=READ_SCOPE,
+)
 APP_BACKLOG = Route(
     name="app_backlog",
     summary="Count the pending jobs of an installed app in one queue",

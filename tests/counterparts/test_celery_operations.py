@@ -171,6 +171,19 @@ def test_own_strategy_runs_once_through_pause_and_shutdown(tmp_path_factory):
         assert project.client.job(batch).state == "completed"
 
 
+@pytest.mark.release
+def test_retry_after_a_revocation_is_cancelled(tmp_path_factory):
+    with open_native_project(tmp_path_factory) as project:
+        project.start_worker("-c1", "-lINFO", *QUICK)
+        task = project.evaluate("retry_later.delay('polling')")
+        until(lambda: "polling" in project.events)
+        project.evaluate(f"app.control.revoke({task!r})")
+        until(lambda: "flagged as revoked" in project.log)
+        (project.home / "polling").touch()
+        project.wait_for_job(task)
+        assert project.wait_for_job(f"{task}:1").state == "cancelled"
+
+
 def test_batch_omits_cancelled_and_paused_tasks(tmp_path_factory):
     with open_native_project(tmp_path_factory) as project:
         project.start_worker("-c1", "-lINFO", *QUICK)

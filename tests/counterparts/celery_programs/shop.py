@@ -163,6 +163,12 @@ def retry_once(self, event):
         raise self.retry(countdown=0)
 
 
+@app.task(bind=True)
+def retry_later(self, event):
+    _block(event)
+    raise self.retry(countdown=600)
+
+
 @app.task
 def fail_once(event):
     if record(event) == 1:

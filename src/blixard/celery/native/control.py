@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any  # Commands are arbitrary JSON.
 
-from blixard.celery.control import INSPECTIONS, REVOCATIONS, Control
+from celery.utils.log import worker_logger
+
+from blixard.celery.broker import Broker
+from blixard.celery.control import CANCEL_MARGIN_SECONDS, INSPECTIONS, REVOCATIONS, Control
+from blixard.celery.messages import make_job_id
+from blixard.client.async_client import AsyncClient
+from blixard.domain.state_machine import JobState
+from blixard.errors import BlixardError
 from blixard.protocol.jobs import JobView
 from blixard.protocol.workers import WorkerView
 
@@ -41,3 +49,14 @@ class RecordedControl(Control):
 
     def _is_held_natively(self, job: JobView) -> bool:
         return any(worker.name == job.worker and NATIVE_LABEL in worker.offer.labels for worker in self._workers)
+
+
+async def cancel_delayed(broker: Broker, task_id: str, client: AsyncClient) -> None:
+    """Cancel the retry or replacement of a task that was revoked while it ran, since it may outlast the revocation."""
+    try:
+        for job in await client.task_jobs(make_job_id(task_id)):
+            is_delayed = job.state is JobState.PENDING and job.run_at.timestamp() > time.time() + CANCEL_MARGIN_SECONDS
+            if is_delayed and broker.app in job.tags:
+                await client.cancel(job.id)
+    except BlixardError as error:
+        worker_logger.warning("Cannot cancel the delayed jobs of the revoked task %s: %s", task_id, error)

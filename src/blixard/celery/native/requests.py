@@ -21,6 +21,7 @@ from blixard.celery import chords
 from blixard.celery.history import Waiting
 from blixard.celery.messages import make_job_id
 from blixard.celery.native import descendants
+from blixard.celery.native.control import cancel_delayed
 from blixard.celery.native.delivery import (
     CANCELLED,
     INTERRUPTED,
@@ -257,6 +258,8 @@ class Observer:
             outcome = make_completed("ignored or replaced")
         else:
             outcome = make_failed(error, traceback)
+        if isinstance(error, Retry | Ignore) and request.id in state.revoked:
+            self._worker.client.begin(functools.partial(cancel_delayed, self._worker.broker, request.id))
         self._delivery.finish(outcome)
 
     def _was_lost_after_success(self, error: object) -> bool:

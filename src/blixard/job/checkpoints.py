@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable
 from typing import NoReturn, Protocol
@@ -9,13 +10,13 @@ from typing import NoReturn, Protocol
 from blixard.domain.job_io.checkpoint import HAS_CHILD_CALL, RESUME_CALL, CheckpointMetadata, HistoryPosition
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.step import StepRecord
-from blixard.errors import InvalidRequest, NotSupportedHere, StepChanged
+from blixard.errors import BlixardError, InvalidRequest, NotSupportedHere, StepChanged
 from blixard.job.children import numbered_key
 from blixard.job.long_runs import HistoryReporter
 from blixard.job.steps import Steps
 
 MAX_WATCHED_STEPS = 50
-"""Only an attempt's first steps are checked for changing ``out/``, since each check lists the directory."""
+"""Only the first steps after a checkpoint are checked for changing ``out/``, since each check lists the directory."""
 
 
 class CheckpointStore(Protocol):
@@ -88,16 +89,18 @@ class StepFiles:
         self._take_snapshot = take_snapshot
         self._reporter = reporter
         self._watched = 0
+        self._watch_limit = MAX_WATCHED_STEPS
         self._saved: int | None = None
 
     def mark_saved(self) -> None:
         if self._watched:
+            self._watch_limit = self._watched + MAX_WATCHED_STEPS
             self._saved = self._take_snapshot()
 
     def watch(self, name: str) -> Callable[[], None]:
         """Return the check to call if the step succeeds. A retry runs a failed step again."""
         self._watched += 1
-        before = self._take_snapshot() if self._watched <= MAX_WATCHED_STEPS else None
+        before = self._take_snapshot() if self._watched <= self._watch_limit else None
         return lambda: self._check(name, before)
 
     def _check(self, name: str, before: int | None) -> None:
@@ -142,23 +145,36 @@ class Checkpoints:
             if self._has_resumed:
                 self._check_enclosing_step()
                 self._iterations += 1
-            position = HistoryPosition(records, children, self._stream_length, self._has_resumed, self._iterations)
+            enclosing = self._steps.enclosing_positions
+            position = HistoryPosition(
+                records, children, self._stream_length, self._has_resumed, self._iterations, enclosing
+            )
         if warning := self._store.save_checkpoint(position):
             self._steps.reporter.warn(WarningTopic.CHECKPOINT_FILES, warning)
         self._saved_position = position
         self._step_files.mark_saved()
         if self._has_resumed and restored is not None:
-            self._warn_of_unused()
+            self._warn_of_unused("stored a checkpoint")
+
+    def finish(self) -> None:
+        """Warn if the job has returned without reaching a call that followed its last checkpoint."""
+        if self._has_resumed and self._restored_position is not None:
+            with contextlib.suppress(BlixardError, OSError):  # A lost warning must not cost the job its result.
+                self._warn_of_unused("returned")
 
     def _check_enclosing_step(self) -> None:
         """Refuse a loop whose checkpoints are inside equal steps: a resumed one would get its predecessor's result."""
         previous = self._saved_position or self._restored_position
         if previous is not None and (twin := self._steps.find_twin(previous.records.unfinished)) is not None:
-            raise StepChanged(
-                f"two calls of step {twin.name!r} with equal arguments store checkpoints, so a resumed job could not "
-                "tell them apart",
-                hint="pass the iteration's number to the step, or call job.checkpoint() after it",
-            )
+            raise _twin_error(twin)
+
+    def _check_replayed_step(self, record: StepRecord) -> None:
+        """Refuse the result of the step that stored the checkpoint, if an equal step has followed it."""
+        position = self._restored_position
+        if position is None or not self._has_resumed or record.position not in position.enclosing_steps:
+            return
+        if record.state == "stored" and self._steps.has_later_twin(record, position.records.end):
+            raise _twin_error(record)
 
     def resume(self) -> bool:
         self._store.check_available("job.resume()")
@@ -210,6 +226,7 @@ class Checkpoints:
 
     def _check_record(self, record: StepRecord) -> None:
         """Warn if a call was matched with a record that may belong to an iteration before the checkpoint."""
+        self._check_replayed_step(record)
         if record.state in {"stored", "failed"}:
             self._check_replay(_describe(record), lambda saved: record.position in saved.records)
         elif self._repeats_skipped(record):
@@ -254,7 +271,7 @@ class Checkpoints:
         exists = self._steps.calls.ask(HAS_CHILD_CALL, numbered_key(count + 1))
         return bool(exists) and self._steps.child_numbers.count == count  # Another thread may just have submitted it.
 
-    def _warn_of_unused(self) -> None:
+    def _warn_of_unused(self, action: str) -> None:
         if (record := self._steps.find_unused_record()) is not None:
             subject = _describe(record)
         elif self._stream_length < self._earlier_stream_length:
@@ -264,10 +281,18 @@ class Checkpoints:
         else:
             return
         text = (
-            f"the job stored a checkpoint without reaching {subject}, which followed the previous checkpoint in an "
+            f"the job {action} without reaching {subject}, which followed the previous checkpoint in an "
             "earlier attempt; make job.checkpoint() the last call of an iteration"
         )
         self._steps.reporter.warn(WarningTopic.CHECKPOINT_ORDER, text, key=WarningTopic.CHECKPOINT_ORDER)
+
+
+def _twin_error(step: StepRecord) -> StepChanged:
+    return StepChanged(
+        f"step {step.name!r} stores a checkpoint and has two calls with equal arguments, so a resumed job could not "
+        "tell them apart",
+        hint="pass the iteration's number to the step, or call job.checkpoint() after it",
+    )
 
 
 def _describe(record: StepRecord) -> str:

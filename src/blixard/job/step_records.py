@@ -208,6 +208,11 @@ class StepRecords:
             ended = [call for call in calls if call.position not in self._unfinished]
         return [call for call in ended if _call_key(call) == _call_key(step)]
 
+    def has_later_twin(self, step: StepRecord, start: int) -> bool:
+        """Return whether an earlier attempt has made an equal call at position ``start`` or later."""
+        with self._lock:
+            return any(position >= start for position in self._queues.get(_call_key(step), ()))
+
     def has_borrowed(self, name: str) -> bool:
         """Return whether a step with this name in an ordinary job has got the outcome for other arguments."""
         return name in self._borrowed and not self._is_journaled

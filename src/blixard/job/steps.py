@@ -45,6 +45,8 @@ _RUNNING: ContextVar[Steps | None] = ContextVar("running_steps", default=None)
 """The owner of the step that this context is running."""
 _NESTED: ContextVar[NestedCalls] = ContextVar("nested_calls")
 """The calls of that step."""
+_ENCLOSING: ContextVar[tuple[int, ...]] = ContextVar("enclosing_steps")
+"""The positions of that step and of those around it."""
 
 
 class JobSuspended(BaseException):
@@ -90,6 +92,10 @@ class Steps:
     def is_inside_step(self) -> bool:
         return _RUNNING.get() is self
 
+    @property
+    def enclosing_positions(self) -> tuple[int, ...]:
+        return _ENCLOSING.get() if self.is_inside_step else ()
+
     def take_child_number(self) -> int:
         enclosing = self._find_enclosing()
         number = self.child_numbers.take()
@@ -116,9 +122,12 @@ class Steps:
         return self._records.count_skipped(call)
 
     def find_twin(self, calls: tuple[StepRecord, ...]) -> StepRecord | None:
-        """Return one of ``calls`` that has succeeded and has the name and plain arguments of the enclosing step."""
-        twins = self._records.find_twins(_NESTED.get().position, calls) if self.is_inside_step else []
+        """Return one of ``calls`` that has succeeded and has the name and plain arguments of an enclosing step."""
+        twins = [twin for position in self.enclosing_positions for twin in self._records.find_twins(position, calls)]
         return next((twin for twin in twins if twin.position not in self._failed_positions), None)
+
+    def has_later_twin(self, step: StepRecord, start: int) -> bool:
+        return self._records.has_later_twin(step, start)
 
     def list_used_records(self) -> UsedRecords:
         return UsedRecords() if self._loaded is None else self._loaded.list_used()
@@ -227,11 +236,13 @@ class Steps:
         nested = NestedCalls(self._records, self.child_numbers, record.position)
         on_success = self.watch_step(record.name) if self.watch_step else None
         nested_token = _NESTED.set(nested)
+        enclosing_token = _ENCLOSING.set((*self.enclosing_positions, record.position))
         token = _RUNNING.set(self)
         try:
             outcome = await body()
         finally:
             _RUNNING.reset(token)
+            _ENCLOSING.reset(enclosing_token)
             _NESTED.reset(nested_token)
         if not nested.is_empty:
             self.reporter.require_skips()

@@ -32,7 +32,7 @@ from blixard.execution.backends.executor.output_directory import OutputDirectory
 from blixard.execution.backends.files.exchange import FileExchange
 from blixard.execution.worker.job_calls import encode_problem
 from blixard.job.checkpoints import IN_INSTALLED_APP, IN_WORKFLOW, CheckpointStore
-from blixard.job.context import JobContext, JobInfo, continue_attempt
+from blixard.job.context import JobContext, JobInfo, continue_attempt, get_checkpoints
 from blixard.job.naming import undecorate
 from blixard.sdk.connection import list_connections
 from blixard.testing.inline_worker import InlineCall, InlineResult, InlineWorker
@@ -263,7 +263,10 @@ def _run(call: InlineCall, payload: FunctionPayload, job: InlineJob) -> CallOutc
     caller = FunctionCaller(task)
     with use_job(job):
         function = _find_task(call.spec.requirements.app, payload.function)
-        return caller.load(function) or caller.call(call.arguments)
+        outcome = caller.load(function) or caller.call(call.arguments)
+        if outcome.error is None:
+            get_checkpoints(job.context).finish()
+        return outcome
 
 
 def _find_task(app: str | None, name: str) -> Callable[..., object] | None:

@@ -124,10 +124,10 @@ def test_later_records_need_no_resume():
 
 
 @app.job(retries=1)
-def misordered(subject):
+def misordered(subject, epochs=2):
     job = blixard.current_job()
     job.resume()
-    for epoch in list_epochs(2):
+    for epoch in list_epochs(epochs):
         end_epoch(job, epoch)
         if subject == "a sleep":
             job.sleep(1)
@@ -142,6 +142,12 @@ def misordered(subject):
 def test_call_after_the_checkpoint_warns(subject):
     (warning,) = list_warnings(misordered.submit(subject))
     assert f"without reaching {subject}" in warning
+
+
+@pytest.mark.parametrize("subject", ["a sleep", "a yielded value"])
+def test_call_after_the_last_checkpoint_warns(subject):
+    (warning,) = list_warnings(misordered.submit(subject, epochs=1))
+    assert f"returned without reaching {subject}" in warning
 
 
 @app.job(retries=2)
@@ -193,6 +199,26 @@ def test_a_checkpoint_in_each_step(form):
 def test_checkpoints_in_equal_steps_raise():
     with pytest.raises(blixard.JobFailed, match="tell them apart"):
         save_in_steps.submit("equal").result()
+
+
+@app.job
+def save_twice(is_nested):
+    job = blixard.current_job()
+
+    def run_epoch():
+        return job.step("save", end_epoch, job, epoch) if is_nested else end_epoch(job, epoch)
+
+    job.resume()
+    for epoch in list_epochs(2):  # noqa: B007 -- the step reads it
+        job.step("epoch", run_epoch)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_retry_of_equal_steps_raises_again(is_nested):
+    run = save_twice.submit(is_nested)
+    assert "tell them apart" in app.client.result(run.id).error.message
+    run.retry()
+    assert "tell them apart" in app.client.result(run.id).error.message
 
 
 def test_a_failed_step_can_be_called_again():
@@ -304,6 +330,20 @@ def write_in_step(saves):
 def test_unsaved_files_of_a_step_warn():
     assert "step 'write'" in list_warnings(write_in_step.submit(saves=False))[0]
     assert not list_warnings(write_in_step.submit(saves=True))
+
+
+@app.job
+def export_model():
+    job = blixard.current_job()
+    job.resume()
+    job.step("score", score, 0)
+    end_epoch(job, 0)
+    job.step("export", Path("out/model").touch)
+
+
+def test_a_checkpoint_renews_the_watch_of_steps(monkeypatch):
+    monkeypatch.setattr("blixard.job.checkpoints.MAX_WATCHED_STEPS", 1)
+    assert "step 'export'" in list_warnings(export_model.submit())[0]
 
 
 @app.job

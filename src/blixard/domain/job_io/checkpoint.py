@@ -38,6 +38,8 @@ class HistoryPosition(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the job had called ``resume``, so that its next attempt is expected to call it too."""
     iterations: int = 0
     """The number of checkpoints that have followed ``resume``, in all attempts."""
+    enclosing_steps: tuple[int, ...] = ()
+    """The positions of the steps inside which the checkpoint was stored."""
 
 
 class DirectoryEntry(msgspec.Struct, frozen=True, array_like=True):

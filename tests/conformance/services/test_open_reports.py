@@ -72,10 +72,10 @@ async def rig(request, tmp_path, monkeypatch):
 
 async def test_a_job_takes_one_request_besides_its_submission(rig):
     for _ in range(5):
-        rig.gateway.clock.advance(0.05)
+        rig.gateway.clock.advance(0.5)
         await rig.gateway.run_jobs()
     assert [len(request.finished) for request in rig.gateway.requests] == [1] * 5
-    assert all(request.wait > 0.05 for request in rig.gateway.requests)
+    assert all(request.wait > 0.5 for request in rig.gateway.requests)
 
 
 async def test_jobs_that_arrive_later_are_not_prefetched(rig):
@@ -90,17 +90,6 @@ async def test_a_stop_does_not_wait_for_the_poll(rig):
     rig.worker.stop()
     await rig.finish()
     assert await rig.gateway.plane.workers.workers(NAMESPACE) == []
-
-
-async def test_an_idle_worker_soon_stops_without_its_server(rig, monkeypatch):
-    async def refuse(request):
-        raise OutcomeUnknown("no response")
-
-    rig.gateway.clock.advance(0.2)
-    await until_async(lambda: rig.gateway.requests)
-    monkeypatch.setattr(rig.gateway, "sync", refuse)
-    rig.worker.stop()
-    await rig.finish()
 
 
 async def test_a_drain_does_not_wait_for_the_poll(rig):

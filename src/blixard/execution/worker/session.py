@@ -43,8 +43,6 @@ PROGRESS_SECONDS = 1.0
 """Minimum interval between progress reports. Each carries the latest progress of every job."""
 REPORT_SECONDS = 0.1
 """Maximum time for which a busy worker collects outcomes, so that they share a transaction."""
-OPEN_REPORT_SECONDS = 0.1
-"""How long a report stays open as the long poll. Until its reply, the worker cannot stop without a server."""
 CLOSE_TIMEOUT = 3.0
 """How long a killed worker tries to deliver its final reports."""
 logger = logging.getLogger(__name__)
@@ -322,12 +320,12 @@ class Session:
         if self._attempts.has_reports or self._progress_is_due:
             self._reported_at = asyncio.get_running_loop().time()
             if self._can_report_in_poll():
-                self._poll(min(OPEN_REPORT_SECONDS, self._lease.poll_seconds))
+                self._poll()
             else:
                 self._reporting = True
                 self._post(wait=0.0)
         elif not self._is_polling and self._pause is None:
-            self._poll(self._lease.poll_seconds)
+            self._poll()
 
     def _can_report_in_poll(self) -> bool:
         """Return whether the next report may stay open as the long poll. The server stores it before it waits."""
@@ -335,13 +333,13 @@ class Session:
             return False
         return self._attempts.can_delay_reply and self._lease.is_recent
 
-    def _poll(self, seconds: float) -> None:
+    def _poll(self) -> None:
         if self._pause is not None:
             self._pause.cancel()
             self._pause = None
         self._is_polling = True
         self._poll_started_at = asyncio.get_running_loop().time()
-        self._post(wait=seconds)
+        self._post(wait=self._lease.poll_seconds)
         if self._attempts.has_reports:  # They did not all fit.
             self._schedule_sync()
 

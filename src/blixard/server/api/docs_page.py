@@ -138,19 +138,27 @@ def _render_problems() -> str:
 def _render_schemas(schemas: Json) -> str:
     parts = (
         f"<details id='schema-{escape(name)}'><summary><code>{escape(name)}</code></summary>"
-        f"<p>{_render_text(schema.get('description', ''))}</p>{_render_properties(schema)}</details>"
+        f"<p>{_render_text(schema.get('description', ''))}</p>{_render_properties(schema, schemas)}</details>"
         for name, schema in sorted(schemas.items())
+        if "default" not in schema  # The schema of a single field is shown in that field's row.
     )
     return f"<h2 id=schemas>Schemas</h2>{''.join(parts)}"
 
 
-def _render_properties(schema: Json) -> str:
+def _resolve_field(field: Json, schemas: Json) -> Json:
+    """Return a field's schema, following a reference that exists only to hold its default."""
+    target: Json = schemas.get(field.get("$ref", "").rpartition("/")[2], {})
+    return target if "default" in target else field
+
+
+def _render_properties(schema: Json, schemas: Json) -> str:
     if "properties" not in schema:
         return f"<p>{_describe_type({key: value for key, value in schema.items() if key != 'description'})}</p>"
     required = set(schema.get("required", ()))
+    fields = {name: _resolve_field(field, schemas) for name, field in schema["properties"].items()}
     rows = "".join(
         f"<tr><td><code>{escape(name)}</code><td>{_describe_type(kind)}<td>{_render_default(name, kind, required)}"
-        for name, kind in schema["properties"].items()
+        for name, kind in fields.items()
     )
     return f"<table><tr><th>Field<th>Type<th>Default{rows}</table>"
 

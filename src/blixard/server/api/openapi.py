@@ -38,7 +38,8 @@ Json = dict[str, Any]
 _REF = "#/components/schemas/{name}"
 _PARAMETER = re.compile(r"\{(\w+)\}")
 REQUEST_DEFAULT = "x-default"
-"""Replaces ``default`` in request bodies, because openapi-typescript makes a field with a default required."""
+"""Replaces a request field's own ``default``, with which openapi-typescript would make the field required."""
+_GO_SCALARS = {"string": "string", "integer": "int", "number": "float32", "boolean": "bool"}
 _ID_PATTERN = "^[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}$"
 _DIGEST_PATTERN = "^[0-9a-f]{64}$"
 _BINARY_SCHEMAS: Mapping[str, Json] = {EVENTS_TYPE: {}, BLOB: {"type": "string", "format": "binary"}}
@@ -66,7 +67,7 @@ def build_document(routes: Sequence[Route[object, object]]) -> Json:
         _mark_open_containers(schema)
     _, in_requests = msgspec.json.schema_components([route.request for route in routes if _has_schema(route.request)])
     for name in in_requests:
-        _move_defaults(components[name])
+        _move_defaults(name, components)
     return {
         "openapi": "3.1.0",
         "info": {"title": "Blixard", "version": __version__, "description": _DESCRIPTION},
@@ -115,13 +116,41 @@ def _mark_open_containers(schema: Json) -> None:
             _mark_open_containers(part)
 
 
-def _move_defaults(schema: Json) -> None:
+def _move_defaults(name: str, components: Json) -> None:
     """Move each field's default to ``REQUEST_DEFAULT``, and to its description, which generated code keeps."""
-    for field in schema.get("properties", {}).values():
+    for field_name, field in components[name].get("properties", {}).items():
         if "default" in field:
+            _nest_default(f"{name}_{field_name}", field, components)
             field[REQUEST_DEFAULT] = field.pop("default")
             default = msgspec.json.encode(field[REQUEST_DEFAULT]).decode()
             field["description"] = f"{field.get('description', '')} Default: `{default}`.".lstrip()
+
+
+def _nest_default(name: str, field: Json, components: Json) -> None:
+    """Repeat a field's default in a subschema, for tools that know only the standard keyword.
+
+    A field that refers to a shared schema has no subschema of its own.
+    """
+    if "anyOf" in field:
+        is_null = field["default"] is None
+        choice = next(choice for choice in field["anyOf"] if (choice.get("type") == "null") == is_null)
+        choice["default"] = field["default"]
+    elif "$ref" not in field:
+        components[name] = dict(field)
+        field["$ref"] = _REF.format(name=name)
+        if field.get("type") == "object":  # oapi-codegen would define a new type, which a plain map does not match.
+            components[name]["x-go-type"] = _name_go_type(field)
+
+
+def _name_go_type(schema: Json | bool) -> str:
+    """Return the type that oapi-codegen gives an unnamed schema of scalars, arrays and maps."""
+    if isinstance(schema, bool) or not schema:
+        return "any"
+    if schema["type"] == "object":
+        return f"map[string]{_name_go_type(schema['additionalProperties'])}"
+    if schema["type"] == "array":
+        return f"[]{_name_go_type(schema['items'])}"
+    return "[]byte" if "contentEncoding" in schema else _GO_SCALARS[schema["type"]]
 
 
 def _build_operation(route: Route[object, object], by_kind: Mapping[str, Json], components: Mapping[str, Json]) -> Json:

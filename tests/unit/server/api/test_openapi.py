@@ -130,10 +130,15 @@ def test_an_open_object_accepts_any_key(document: Json, name: str, field: str) -
     assert document["components"]["schemas"][name]["properties"][field]["additionalProperties"] is True
 
 
-def test_defaults_of_requests_are_documented_without_the_keyword(document: Json) -> None:
+def test_defaults_of_requests_are_in_subschemas(document: Json) -> None:
     schemas = document["components"]["schemas"]
     wait = schemas["WaitRequest"]["properties"]["wait"]
-    assert wait == {"type": "number", "x-default": 0.0, "description": "Default: `0.0`."}
+    reference = "#/components/schemas/WaitRequest_wait"
+    assert wait == {"type": "number", "$ref": reference, "x-default": 0.0, "description": "Default: `0.0`."}
+    assert schemas["WaitRequest_wait"] == {"type": "number", "default": 0.0}
+    assert {"type": "null", "default": None} in schemas["NewJob"]["properties"]["id"]["anyOf"]
+    assert schemas["Trigger_where"]["x-go-type"] == "map[string][]string"
+    assert "WaitRequest_wait" not in render_page(document)
     assert "<code>wait</code><td>number<td><code>0.0</code>" in render_page(document)
     assert not any("default" in field for field in schemas["RetryPolicy"]["properties"].values())
     assert schemas["JobResult"]["properties"]["attempt"]["default"] == 0

@@ -1,6 +1,7 @@
 """Files and settings of a data directory go missing, under a real server or while it is stopped."""
 
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -213,8 +214,11 @@ async def test_missing_blob_url(host):
     mistyped = f"{BLOB_URL}=file://{host.home}/other blixard serve"
     for command in ("blixard serve", "blixard wait waits", "blixard backup backup", mistyped):
         code, _, err = await host.attempt(command)
-        assert code != 0
+        assert code == (1 if command.startswith("blixard backup") else 2)
         assert f"{BLOB_URL}={host.unit[BLOB_URL]}" in err
+    code, out, _ = await host.attempt("blixard verify --json")
+    assert code == 1
+    assert f"{BLOB_URL}={host.unit[BLOB_URL]}" in json.loads(out)[0]["problems"][0]
     await host.run("blixard status && blixard token list && blixard submit --id later job.py")
     assert (await host.attempt("blixard run --id refused job.py"))[0] == 2
     assert sorted(list_jobs(host.data_dir)) == ["later", "waits"]

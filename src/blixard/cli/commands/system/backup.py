@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from blixard import __version__
+from blixard.cli.error_report import report
 from blixard.cli.local_store import MAX_PRINTED, find_database, get_local_settings, open_blobs
 from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.text.quantities import plural
+from blixard.errors import ConfigError
 from blixard.local_paths import check_not_on_host
 
 if TYPE_CHECKING:
@@ -51,7 +53,13 @@ def backup(
     settings = get_local_settings(invocation)
     check_store_id(settings.storage.data_dir, settings.storage.id)
     database, _ = find_database(settings.storage.data_dir)
-    blobs = open_blobs(settings.storage.data_dir, settings)
+    try:
+        blobs = open_blobs(settings.storage.data_dir, settings)
+    except ConfigError as error:
+        if settings.storage.blob_url:  # An invalid URL is a usage error.
+            raise
+        report(error, invocation)
+        return 1  # as for any other backup whose blobs are missing
     now = SystemClock().now()
     logs = settings.storage.data_dir / "logs"
     make = functools.partial(make_backup, database, blobs, now=now, version=__version__, logs=logs)

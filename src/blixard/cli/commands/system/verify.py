@@ -13,7 +13,7 @@ from blixard.cli.local_store import MAX_PRINTED, find_database, get_local_settin
 from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.text.quantities import plural
-from blixard.errors import InvalidRequest, StoreDamaged
+from blixard.errors import ConfigError, InvalidRequest, StoreDamaged
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
@@ -118,13 +118,7 @@ async def _verify_all(places: list[Path], settings: Settings) -> list[VerifyResu
 
 async def _verify(place: Path, settings: Settings) -> VerifyResult:
     from blixard.core.storage.files.logs import check_logs
-    from blixard.core.storage.recovery.backup import (
-        check_blob,
-        check_database,
-        check_outputs,
-        list_blob_references,
-        verify_backup,
-    )
+    from blixard.core.storage.recovery.backup import check_database, check_outputs, verify_backup
     from blixard.core.storage.sqlite.existing import MANIFEST
     from blixard.core.storage.sqlite.lost_wal import LOSS, REMEDY, has_lost_writes
     from blixard.core.storage.sqlite.wal import check_wal
@@ -139,20 +133,28 @@ async def _verify(place: Path, settings: Settings) -> VerifyResult:
     problems = await asyncio.to_thread(check_database, path)
     if kind == "machine" and not problems:  # A node may lack logs that other nodes hold.
         problems = await asyncio.to_thread(check_outputs, path, place / "logs")
-    blobs = open_blobs(place, settings)
-    try:
-        digests = await asyncio.to_thread(list_blob_references, path)
-    except StoreDamaged:  # already reported by check_database
-        digests = []
-        problems.append("the blobs were not checked: the blob index is on a corrupt page")
-    for digest in digests:
-        if fault := await check_blob(blobs, digest):
-            problems.append(fault)
+    problems += await _check_blobs(place, path, settings)
     problems += await asyncio.to_thread(lambda: list(check_logs(place / "logs")))
     if has_lost_writes(path):
         problems.append(f"{LOSS}; {REMEDY}")
     problems += await asyncio.to_thread(_check_keys, place, path, settings)
     return VerifyResult(str(place), kind, problems)
+
+
+async def _check_blobs(data_dir: Path, database: Path, settings: Settings) -> list[str]:
+    from blixard.core.storage.recovery.backup import check_blob, list_blob_references
+
+    try:
+        blobs = open_blobs(data_dir, settings)
+    except ConfigError as error:
+        if settings.storage.blob_url:  # An invalid URL is a usage error.
+            raise
+        return [f"the blobs were not checked: {error}; {error.hint}"]
+    try:
+        digests = await asyncio.to_thread(list_blob_references, database)
+    except StoreDamaged:  # already reported by check_database
+        return ["the blobs were not checked: the blob index is on a corrupt page"]
+    return [fault for digest in digests if (fault := await check_blob(blobs, digest))]
 
 
 def _check_keys(data_dir: Path, database: Path, settings: Settings) -> list[str]:

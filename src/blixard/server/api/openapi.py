@@ -138,7 +138,10 @@ def _nest_default(name: str, field: Json, components: Json) -> None:
     elif "$ref" not in field:
         components[name] = dict(field)
         field["$ref"] = _REF.format(name=name)
-        if field.get("type") == "object":  # oapi-codegen would define a new type, which a plain map does not match.
+        # Without these extensions, oapi-codegen gives a named schema another Go type than an unnamed one.
+        if "type" not in field:
+            components[name]["x-go-type-skip-optional-pointer"] = True
+        elif field["type"] == "object":
             components[name]["x-go-type"] = _name_go_type(field)
 
 

@@ -176,7 +176,6 @@ def apply_by_filter(
     to_queue: str | None = None,
 ) -> int:
     """Apply ``action`` to the matching jobs and print the result, asking for confirmation if there are many."""
-    invocation.refuse_empty_namespace()
 
     async def run_with_client(client: AsyncClient) -> int:
         request = msgspec.structs.replace(await selection.request(client, action), spread=spread, to_queue=to_queue)

@@ -57,18 +57,6 @@ class Invocation:
         self.overrides[key] = value
         self._config = None
 
-    def refuse_empty_namespace(self) -> None:
-        """Raise ``InvalidRequest`` for ``--namespace ''``, with which an unset variable would select other data."""
-        from blixard.errors import InvalidRequest
-
-        namespace = self.overrides.get("server.namespace")
-        if isinstance(namespace, str) and not namespace.strip():
-            raise InvalidRequest(
-                "--namespace is empty; nothing was changed",
-                field="--namespace",
-                hint="name the namespace, or omit the option",
-            )
-
     @property
     def config(self) -> AppConfig:
         """The settings, loaded on first access. Raises ``ConfigError``."""

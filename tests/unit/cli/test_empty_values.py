@@ -1,15 +1,10 @@
-"""An unset shell variable does not make a command delete something else."""
+"""An unset shell variable does not make an owner, or select another directory."""
 
 import pytest
 
-from blixard.cli.parsing.catalogue import DELETING_BY_NAME
 
-ON_JOBS = ("prune --all", "prune last", "cancel --all", "retry --all --new-code")
-
-
-@pytest.mark.parametrize("command", [*ON_JOBS, *(f"{name} x" for name in DELETING_BY_NAME)])
-def test_deleting_refuses_an_empty_namespace(shell, command):
-    said = shell.run("--namespace", "", *command.split())
+def test_an_admin_token_needs_a_namespace(shell):
+    said = shell.run("--namespace", "", "token", "create", "ci", "--role", "admin")
     assert (said.code, shell.clients) == (2, [])
     assert "--namespace is empty" in said.err
 

@@ -95,8 +95,6 @@ def retry(
         selection = msgspec.structs.replace(selection, states=[*(selection.states or []), StateWord.FAILED])
     if reopen and (selection.has_filter or sum(not arg.endswith(CODE_SUFFIXES) for arg in job_ids or ()) != 1):
         raise InvalidRequest("--reopen needs the id of one workflow", hint="blixard retry WORKFLOW --reopen CHILD")
-    if selection.has_filter:
-        invocation.refuse_empty_namespace()
     if spread is not None and not selection.has_filter:
         raise InvalidRequest("--spread needs a filter", field="--spread", hint="blixard retry --name NAME --spread 30m")
     seconds = None if spread is None else parse_seconds(spread, "--spread")

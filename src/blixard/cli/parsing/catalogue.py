@@ -85,11 +85,6 @@ LINUX_ONLY = (
     *(f"cluster {name}" for name in ("setup", "init", "join", "dev", "backup", "restore", "verify")),
 )
 """Commands and groups that work on this host's VMs or cluster nodes."""
-DELETING_BY_NAME = (
-    *(f"{group} remove" for group in ("limit", "schedule", "secret", "trigger", "webhook")),
-    *("sandbox delete", "token revoke", "undeploy"),
-)
-"""Commands that delete something by a name that another namespace may also use."""
 
 GLOBAL_OPTIONS = {"--server": "server", "--data-dir": "data_dir", "--config": "config", "--namespace": "namespace"}
 """The global options that take a value, and their parameter names."""

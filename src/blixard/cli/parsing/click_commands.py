@@ -13,7 +13,6 @@ from click.core import ParameterSource
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note
 from blixard.cli.parsing.aliases import get_aliases
-from blixard.cli.parsing.catalogue import DELETING_BY_NAME
 from blixard.cli.parsing.click_parameters import Argument, Option, build_parameter
 from blixard.cli.parsing.grammar import ATTACHED, HEAD, TAIL, Command, CommandGroup, Context, Shape, command_name
 from blixard.cli.streams import write_error
@@ -225,8 +224,6 @@ def bind_function(function: Callable[..., object]) -> dict[str, Any]:  # Click's
         values = {parameter.name: _get_value(ctx, parameter) for parameter in parameters}
         if ctx.invoked_subcommand is not None:
             return function(**values)
-        if ctx.command_path.removeprefix("blixard ") in DELETING_BY_NAME:
-            ctx.obj.refuse_empty_namespace()
         return functools.partial(function, **values)  # for run_command
 
     params = [build_parameter(parameter) for parameter in parameters if parameter.annotation is not Context]

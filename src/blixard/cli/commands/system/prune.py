@@ -76,8 +76,6 @@ def prune(
         raise InvalidRequest("job ids cannot be combined with a filter", field="ID", hint="pass either ids or a filter")
     dry_run, as_json = selection.dry_run, selection.as_json
     is_selective = bool(job_ids) or selection.has_filter
-    if is_selective:
-        ctx.obj.refuse_empty_namespace()
     if children and not is_selective:
         raise InvalidRequest("--children needs ids or a filter", field="--children", hint="blixard prune ID --children")
 

@@ -61,6 +61,14 @@ def create(
         expires_in=None if expires is None else parse_seconds(expires, "--expires"),
         e2b=e2b,
     )
+    namespace = invocation.overrides.get("server.namespace")
+    is_team_admin = Scope.ADMIN in request.scopes and Scope.OWNER not in request.scopes
+    if is_team_admin and isinstance(namespace, str) and not namespace.strip():
+        raise InvalidRequest(
+            "--namespace is empty, and an admin of the default namespace would own the server",
+            field="--namespace",
+            hint="name the namespace, or omit the option",
+        )
 
     async def run_with_client(client: AsyncClient) -> tuple[CreateTokenReply, bool]:
         is_first = not await client.tokens()

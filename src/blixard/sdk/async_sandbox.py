@@ -228,7 +228,7 @@ class AsyncFiles:
             raise write_error(target, error) from error
         await asyncio.to_thread(check_distinct_files, saved)
 
-    async def _download_path(self, path: str, target: Path, *, is_directory: bool) -> list[Path]:
+    async def _download_path(self, path: str, target: Path, *, is_directory: bool) -> Sequence[Path]:
         """Download a file or directory, and return the files that were written."""
         if not is_directory:
             await asyncio.to_thread(_save, target, await self.read_bytes(path))

@@ -74,6 +74,7 @@ def install_commit(commit: str, name: str = "release") -> Path:
         with tempfile.TemporaryDirectory() as source:
             output("git", "archive", "--output", f"{source}/release.tar", commit)
             output("tar", "--extract", "--directory", source, "--file", f"{source}/release.tar")
-            pip_install(venv, "--constraint", CONSTRAINTS, source, "pip")
+            # Today's pins can be beyond the release's upper bounds.
+            pip_install(venv, "--constraint", source / CONSTRAINTS.relative_to(ROOT), source, "pip")
 
     return create_venv(f"{name}-{commit}", "", install)

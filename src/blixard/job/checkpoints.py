@@ -243,6 +243,8 @@ class Checkpoints:
         position = self._restored_position
         if position is None or self._iterations != position.iterations:
             return False
+        if call.kind == "sleep":  # It has no name that would tell it from another sleep.
+            return False
         return position.iterations > 1 and self._steps.count_skipped(call) == 1
 
     def _check_replay(self, subject: str, precedes: Callable[[HistoryPosition], bool]) -> None:

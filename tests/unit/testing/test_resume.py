@@ -393,6 +393,20 @@ def test_repeated_wait_between_loops_warns():
     assert "wait 'approve' runs again" in list_warnings(run)[0]
 
 
+@app.job(retries=2)
+def occasional_sleeps():
+    job = blixard.current_job()
+    job.resume()
+    for epoch in list_epochs():
+        if epoch % 2 == 0:
+            job.sleep(0.001)
+        end_epoch(job, epoch)
+
+
+def test_occasional_sleeps_do_not_warn():
+    assert not list_warnings(occasional_sleeps.submit())
+
+
 @app.job
 def wait_deep():
     job = blixard.current_job()

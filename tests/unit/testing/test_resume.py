@@ -398,9 +398,13 @@ def occasional_sleeps():
     job = blixard.current_job()
     job.resume()
     for epoch in list_epochs():
-        if epoch % 2 == 0:
-            job.sleep(0.001)
-        end_epoch(job, epoch)
+        if epoch == 3 and not calls:
+            calls.append(epoch)
+            raise ConnectionError
+        if epoch % 3 == 0:
+            job.sleep(100)
+        Path(f"out/{epoch}").touch()
+        job.checkpoint()
 
 
 def test_occasional_sleeps_do_not_warn():

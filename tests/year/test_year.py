@@ -16,7 +16,6 @@ import pytest
 
 from blixard.core.services.dispatch.placement import MAX_CACHE_SIZE
 from blixard.core.storage.repositories.rows import SpecDecoder
-from blixard.core.storage.sqlite.database import READERS
 from blixard.core.storage.sqlite.statement_keeper import PERIOD
 from tests.conformance.services.receiver import Receiver
 from tests.support.environments import ROOT
@@ -27,8 +26,8 @@ from tests.year.traffic import DAILY
 
 ALWAYS_EMPTY = {"intake", "store_facts"}
 """Only earlier releases write to the first. The second has one row for each of a few fixed names."""
-CONNECTIONS = READERS + 2
-"""The pooled readers, the inline reader and the writer."""
+CONNECTIONS = 2
+"""Only the inline reader and the writer keep their statements compiled."""
 MAY_GROW = {
     "table queues": DAYS + 10,  # Pausing an unknown queue is an error, so names are kept.
     "table webhook_deliveries": 200,  # Each webhook keeps 100.

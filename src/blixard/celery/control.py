@@ -163,8 +163,7 @@ class Control:
         return job.started_at is not None
 
     def _may_start(self, job: JobView) -> bool:
-        is_due = job.run_at.timestamp() < time.time() + CANCEL_MARGIN_SECONDS
-        return is_due and any(job.queue in worker.offer.queues for worker in self._workers)
+        return is_due(job) and any(job.queue in worker.offer.queues for worker in self._workers)
 
     def _iter_jobs(self, *states: JobState) -> Iterator[JobView]:
         # A listing by tag would also read all finished jobs.
@@ -188,6 +187,11 @@ def _is_addressed(name: str, command: dict[str, Any]) -> bool:
     if command.get("destination"):
         return name in command["destination"]
     return not command.get("pattern") or bool(matcher.match(name, command["pattern"], command.get("matcher")))
+
+
+def is_due(job: JobView) -> bool:
+    """Return whether a job may be due before a cancellation reaches the server."""
+    return job.run_at.timestamp() < time.time() + CANCEL_MARGIN_SECONDS
 
 
 def _iter_unfinished(task_ids: list[str]) -> Iterator[JobView]:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any  # Commands are arbitrary JSON.
 
 from celery.utils.log import worker_logger
 
 from blixard.celery.broker import Broker
-from blixard.celery.control import CANCEL_MARGIN_SECONDS, INSPECTIONS, REVOCATIONS, Control
+from blixard.celery.control import INSPECTIONS, REVOCATIONS, Control, is_due
 from blixard.celery.messages import make_job_id
 from blixard.client.async_client import AsyncClient
 from blixard.domain.state_machine import JobState
@@ -55,7 +54,7 @@ async def cancel_delayed(broker: Broker, task_id: str, client: AsyncClient) -> N
     """Cancel the retry or replacement of a task that was revoked while it ran, since it may outlast the revocation."""
     try:
         for job in await client.task_jobs(make_job_id(task_id)):
-            is_delayed = job.state is JobState.PENDING and job.run_at.timestamp() > time.time() + CANCEL_MARGIN_SECONDS
+            is_delayed = job.state is JobState.PENDING and not is_due(job)
             if is_delayed and broker.app in job.tags:
                 await client.cancel(job.id)
     except BlixardError as error:

@@ -92,7 +92,6 @@ class NestedCalls:
     def __init__(self, records: StepRecords, numbers: ChildNumbers, position: int) -> None:
         self._records = records
         self._numbers = numbers
-        self.position = position
         self._name = f"calls in step {position + 1}"
         self._positions: set[int] = set()
         self._children: set[int] = set()

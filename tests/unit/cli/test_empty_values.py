@@ -13,11 +13,10 @@ def test_other_commands_accept_an_empty_namespace(shell):
     assert shell.run("--namespace", "", "jobs").code == 0
 
 
-@pytest.mark.parametrize("command", ["backup --keep 1", "restore --paused"])
-def test_a_backup_needs_a_path(shell, command):
-    said = shell.run("--data-dir", "data", *command.split(), "")
-    assert said.code == 2
-    assert "the path is empty" in said.err
+def test_an_empty_backup_path_is_the_current_directory(shell):
+    empty = shell.run("--data-dir", "data", "restore", "")
+    current = shell.run("--data-dir", "data", "restore", ".")
+    assert (empty.code, empty.err) == (current.code, current.err)
 
 
 def test_uninstall_refuses_an_empty_config(shell):

@@ -83,11 +83,9 @@ class Number(click.ParamType):  # type: ignore[type-arg]  # not generic in Click
 
 
 class LocalPath(click.Path):
-    """A path on this host. A URL is rejected, and so is an empty value if the path is required."""
+    """A path on this host. A URL is rejected."""
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        if value == "" and param is not None and param.required:
-            self.fail("the path is empty; use . for the current directory", param, ctx)
         super().convert(value, param, ctx)
         path = parse_local_path(value)
         # Path drops the ./ that tells ./name:x from a remote location.

@@ -9,7 +9,7 @@ from blixard.domain.worker import APP_LABEL, Registration
 from blixard.errors import InvalidRequest
 from blixard.protocol.jobs.apps import OutboxReport
 from blixard.protocol.jobs.functions import DeployRequest
-from tests.conformance.services.worker import NAMESPACE
+from tests.conformance.services.worker import NAMESPACE, submit
 
 
 async def report(plane, app="shop", **fields):
@@ -53,3 +53,12 @@ async def test_reports_are_bounded(plane, clock, monkeypatch):
     assert await names() == []
     with pytest.raises(InvalidRequest):
         await report(plane, "x" * 5000)
+
+
+async def test_task_jobs(plane, monkeypatch):
+    for job_id in ("task", "task:1", "task:2", "task2"):
+        await submit(plane, id=job_id)
+    assert {job.id for job in await plane.apps.task_jobs(NAMESPACE, task="task")} == {"task", "task:1", "task:2"}
+    assert await plane.apps.task_jobs("other", task="task") == []
+    monkeypatch.setattr(apps, "MAX_BATCH_JOBS", 2)
+    assert len(await plane.apps.task_jobs(NAMESPACE, task="task")) == 2

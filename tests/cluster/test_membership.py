@@ -65,6 +65,7 @@ async def test_a_node_joins_one_is_removed_and_one_returns_without_its_data(clus
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.release
 async def test_a_node_without_its_data_is_let_in_by_a_leader_that_it_does_not_know(cluster: Cluster) -> None:
     """Members come and go while a node is away, and may have other addresses."""
     leader = await cluster.find_leader()

@@ -102,6 +102,7 @@ async def test_a_single_machine_becomes_a_cluster_that_loses_and_replaces_a_node
         assert made["join_token"]["token"] not in machine.log
 
 
+@pytest.mark.release
 async def test_a_new_cluster_says_where_the_files_of_sandboxes_stay(machines: list[Machine]) -> None:
     one, two, *_ = machines
     await one.call("sandbox", "create", "report")

@@ -129,6 +129,7 @@ async def pull_from(registry, reference, directory, login=LOGIN):
     return directory / "pulled"
 
 
+@pytest.mark.release
 async def test_debian_behind_a_password_equals_umocis_tree(registry, tmp_path):
     pulled = await pull_from(registry, f"{registry.basic}/team/debian:13", tmp_path)
     assert_like_umoci(pulled, debian_base(), tmp_path)

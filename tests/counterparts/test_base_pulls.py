@@ -96,6 +96,7 @@ def blixard(registry, tmp_path):
     return run
 
 
+@pytest.mark.release
 def test_second_image_downloads_nothing(registry, blixard, tmp_path):
     base, show = ("--base", f"{registry.basic}/team/moving:1"), ("--", "sh", "-c", "echo $GREETING")
     registry.push(busybox_base(), "team/moving:1")

@@ -168,6 +168,7 @@ def test_kombu_alone_connects_after_one_import(shared):
     subprocess.run([sys.executable, "-c", program], env=shared.environment, timeout=PATIENCE, check=True)
 
 
+@pytest.mark.release
 def test_turns_lost_settings_and_max_lost(project):
     project.environment["CELERY_BROKER_URL"] += "?max_lost=2"
     project.evaluate("[record.delay('bulk') for _ in range(50)], record.apply_async(['mail'], queue='news')")

@@ -234,6 +234,7 @@ class TestBackport(BackendCases):
         job_id = site.eval(f"tasks.app.function({schedule.name!r}).submit().id")
         assert site.wait(job_id)["status"] == "SUCCESSFUL"
 
+    @pytest.mark.release
     def test_deploy_prunes_the_last_schedule(self, site):
         def deploy(tasks):
             # Without the app shop, no function is declared with @app.job.
@@ -248,6 +249,7 @@ class TestBackport(BackendCases):
         assert deploy({"periodic.tick": {"schedule": "0 3 29 2 *", "overlap": "skip"}}) == ["skip"]
         assert deploy({}) == []
 
+    @pytest.mark.release
     def test_inline_setting(self, site):
         (site.project / "testing.py").write_text("from mysite.settings import *\nBLIXARD_INLINE = True")
         before = len(site.jobs())

@@ -76,11 +76,13 @@ def test_snapshots_and_forks_keep_the_template_and_the_files(check, port, versio
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.release
 def test_a_step_that_cannot_be_applied_is_refused(check, registry):
     check("newest", "refusals", f"{registry.tokens}/public/debian:13")
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.release
 def test_tags(check):
     check("newest", "tags")
 

@@ -90,6 +90,7 @@ def compare_with_plain(modes, case):
         assert len(set(map(str, draws))) == len(reports), draws
 
 
+@pytest.mark.release
 def test_a_library_in_an_image_behaves_as_in_plain_python(python):
     case = CASES["numpy"]
     modes = run_everywhere(python, case.library, case.source, images=True)

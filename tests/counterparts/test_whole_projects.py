@@ -92,6 +92,7 @@ def test_child_reads_package_data(shop):
     assert shop.run(f"{sys.executable} src/shop/flow.py").stdout.split()[1] == "first"
 
 
+@pytest.mark.release
 def test_retry_applies_include(shop):
     include = "include=['shop/sql']"
     code = WORKFLOW.replace("CHILD", include)

@@ -417,6 +417,7 @@ def test_every_button_does_what_it_says(
 
 
 @pytest.mark.cluster
+@pytest.mark.release
 def test_a_machine_is_let_into_a_cluster(browser: Browser, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "blixard", "--data-dir", str(tmp_path / "node"), "cluster", "init"]
     subprocess.run([*command, "--address", pick_host()], check=True, capture_output=True)

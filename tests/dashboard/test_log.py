@@ -28,6 +28,7 @@ def job(site: Site) -> str:
     return job
 
 
+@pytest.mark.release
 def test_a_long_output_is_read_from_either_end(browser: Browser, site: Site, job: str) -> None:
     with open_tab(browser, site.url) as page:
         page.goto(f"/ui/jobs/{job}/log")

@@ -340,6 +340,7 @@ def test_no_chunk_reveals_a_secret(fleet):
             zstd.decompress(content)
 
 
+@pytest.mark.release
 def test_sandboxes_of_the_previous_release_move_to_a_worker(tmp_path):
     program = (
         "from blixard import Sandbox; box = Sandbox.create('old', files={'file': 'kept'}, env={'MODE': 'fast'});"

@@ -208,6 +208,7 @@ async def test_a_kernel_panic_loses_the_attempt_with_its_cause(rig: Rig) -> None
     assert_lost(await running.end(), "panic")
 
 
+@pytest.mark.release
 async def test_a_guest_out_of_memory_loses_the_attempt_with_its_cause(rig: Rig) -> None:
     running = await begin_waiting(rig)
     provoke(rig, "python3", "-c", "held = []\nwhile True: held.append(bytearray(b'x') * 4_000_000)")

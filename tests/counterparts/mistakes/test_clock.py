@@ -104,6 +104,7 @@ async def test_a_year_ahead_deletes_nothing_and_starts_nothing(host):
     assert host.log.count("has jumped ahead") == 1
 
 
+@pytest.mark.release
 async def test_a_retry_a_worker_and_the_audit_log_survive(hosts):
     host, lasting, expiring = hosts
     await host.serve_alone()
@@ -161,7 +162,8 @@ async def test_pruning_waits_until_it_is_requested(host, offset, retention, mess
     await host.see_alert("pruning_delayed", is_raised=False)
 
 
-@pytest.mark.parametrize("offset", [YEAR, pytest.param(7200, marks=pytest.mark.release)])
+@pytest.mark.parametrize("offset", [YEAR, 7200])
+@pytest.mark.release
 async def test_a_leader_that_is_ahead_steps_down(hosts, offset):
     await form_cluster(hosts)
     number = (await hosts[0].see(lambda view: view["leader"], "cluster", "status"))["leader"]

@@ -19,10 +19,10 @@ IS_CELERY = os.environ["SYSTEM"] == "celery"
 if IS_CELERY:
     import celery
 
-    for name in ("messages", "results"):
+    for name in ("outgoing", "messages", "results"):
         Path(name).mkdir(exist_ok=True)
     app = celery.Celery("compared", broker="filesystem://", backend=f"file://{Path.cwd()}/results")
-    folders = dict.fromkeys(("data_folder_in", "data_folder_out"), "messages")
+    folders = {"data_folder_in": "messages", "data_folder_out": "outgoing"}
     app.conf.update(broker_transport_options=folders | {"polling_interval": 0.05}, worker_lost_wait=1)
     task = app.task
     limited = app.task(soft_time_limit=1, time_limit=5)
@@ -120,7 +120,13 @@ def outlasts_sigterm():
 def submit(name):
     function = globals()[name]
     arguments = [Decimal(10)] if name == "multiplies" else []
-    return function.delay(*arguments) if IS_CELERY else function.submit(*arguments)
+    if not IS_CELERY:
+        return function.submit(*arguments)
+    result = function.delay(*arguments)
+    # Kombu does not write atomically, and its worker crashes on a message that is still empty.
+    for message in Path("outgoing").iterdir():
+        message.rename(Path("messages", message.name))
+    return result
 
 
 def run(name):

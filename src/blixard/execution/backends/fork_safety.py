@@ -34,6 +34,8 @@ OPENMP_MARK = "__KMP_REGISTERED_LIB_"
 _RESTARTED_THREAD = "jemalloc_bg_thd"
 """jemalloc's background thread. Its fork handler lets the child work without it."""
 _PF_EXITING = 0x4  # linux/sched.h
+_PF_IO_WORKER = 0x10
+"""Marks the kernel's threads for an io_uring, as in uvloop 0.20. A module's own ring is found as an open file."""
 _EXIT_SECONDS = 1.0
 _in_package = re.compile(r".*/(?:site|dist)-packages/([^/]+)").match
 
@@ -145,7 +147,9 @@ def _list_threads(ignored: Collection[threading.Thread]) -> dict[str, bool]:
         with contextlib.suppress(OSError), open(f"/proc/self/task/{thread}/stat", errors="replace") as file:
             head, _, fields = file.read().rpartition(")")
             if fields and not head.endswith(_RESTARTED_THREAD):
-                threads[thread] = bool(int(fields.split()[6]) & _PF_EXITING)
+                flags = int(fields.split()[6])
+                if not flags & _PF_IO_WORKER:
+                    threads[thread] = bool(flags & _PF_EXITING)
     # The main thread's ID equals the PID, as seen in the PID namespace of /proc.
     threads.pop(os.readlink("/proc/self"), None)
     for each in ignored:

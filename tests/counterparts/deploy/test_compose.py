@@ -29,6 +29,7 @@ def test_workers_for_sandboxes_and_an_installed_app(stack):
     (stack.host.directory / "app.yaml").write_text(service)
     token = stack.blixard("token", "create", "shop", "--scope=worker", "--scope=submit", "--scope=read")
     stack.compose("-f", "app.yaml", "up", "--detach", WORKER_SANDBOXES="2", SHOP_TOKEN=token)
+    stack.wait_until_ready()  # Compose has recreated the server.
     program = "import shop; print(shop.quote.submit('tea').result(timeout=120))"
     assert stack.host.run(sys.executable, "-c", program, cwd=project, env=stack.client).stdout == "4\n"
     assert stack.host.podman("exec", "blixard-shop-1", "find", "/secrets", "-type", "f") == ""

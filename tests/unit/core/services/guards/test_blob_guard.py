@@ -322,6 +322,18 @@ async def test_marker_errors_stop_only_deletion(site, owner, method, is_server, 
     await assert_deletes(site, owner)
 
 
+async def test_a_waiting_poll_keeps_the_alert_of_a_denied_write(owner):
+    async def deny(*_):
+        owner.blob_guard.start()
+        await asyncio.sleep(0)  # The first poll now waits for this check.
+        raise StoreUnavailable("denied")
+
+    with patch.object(owner.blobs, "write_marker", deny):
+        await owner.blob_guard.start_pass(dry_run=False)
+        async with owner.blob_guard._lock:  # The lock is fair, so that poll has finished.
+            assert await list_codes(owner) == ["blob_marker_fails"]
+
+
 @pytest.mark.parametrize("name", ["staging", "ab", "quarantine"])
 async def test_nested_prefixes_are_independent(site, name):
     inner = await site.open("staging", prefix=f"bucket/{name}")

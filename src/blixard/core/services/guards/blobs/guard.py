@@ -125,13 +125,15 @@ class BlobGuard:
 
     async def _poll(self) -> None:
         while True:
-            is_due = self._clock.monotonic() - self._advanced_at >= ADVANCE_SECONDS
-            await self._check(advance=is_due and self._uses > self._published_uses, is_routine=True)
+            await self._check(is_routine=True)
             await asyncio.sleep(POLL_SECONDS)
 
     async def _check(self, *, advance: bool = False, dry_run: bool = False, is_routine: bool = False) -> bool:
         async with self._lock:
             uses = self._uses
+            # Decided under the lock, because the previous holder's write may have failed.
+            if is_routine and uses > self._published_uses:
+                advance = advance or self._clock.monotonic() - self._advanced_at >= ADVANCE_SECONDS
             try:
                 reason = await self._ownership.check(advance=advance, dry_run=dry_run)
             except Exception as error:  # noqa: BLE001 -- no error may end the polling

@@ -62,3 +62,10 @@ async def test_the_job_waits_for_an_upgraded_worker(plane):
         worker = ScriptedWorker(plane, session, msgspec.structs.replace(OFFER, labels=labels))
         await worker.register()
         assert len(await worker.claim()) == count
+
+
+async def test_a_lost_blob_is_uploaded_again(plane):
+    await plane.namespaces.add(NAMESPACE, "team")
+    digest = await plane.blob_access.put("team", b"own")
+    await plane.blobs.delete(digest)
+    assert (await plane.blob_access.find_missing("team", BlobList([digest]))).digests == [digest]

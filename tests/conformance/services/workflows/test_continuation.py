@@ -317,3 +317,15 @@ async def test_an_error_beside_it_fails_the_workflow(rig):
     failed = await rig.run(body)
     assert failed.error.type == "ExceptionGroup"
     assert "ValueError: no" in failed.error.traceback
+
+
+@cluster_in_release
+async def test_a_generator_cannot_continue(rig, monkeypatch):
+    def count(name):
+        yield 1
+        if name == "main":
+            job().continue_as_new("next")
+
+    job_id = await rig.start(None)
+    monkeypatch.setattr(jobs, "flow", count)
+    assert "generator cannot continue as new" in (await rig.finish(job_id)).error.message

@@ -207,3 +207,9 @@ async def test_stop_keeps_a_handled_failure(rig):
     assert (await retry_with(rig, job_id, lambda: pay("USD"))).error.type == "StepChanged"
     value_of(await retry_with(rig, job_id, pay))
     assert calls == ["card", "invoice EUR"]
+
+
+async def test_the_list_of_skipped_calls_is_limited(rig):
+    job_id = await fail_after(rig, lambda: [job().step(f"pay-{number}", int) for number in range(12)])
+    value_of(await retry_with(rig, job_id, lambda: job().step("charge", int)))
+    assert "step('pay-9') and others" in (await rig.detail(job_id)).warnings[0]

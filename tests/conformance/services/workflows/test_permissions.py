@@ -488,3 +488,10 @@ async def test_an_earlier_attempt_on_the_same_worker_cannot_record_a_step(plane,
     monkeypatch.setattr(plane.workers._leases, "is_held", AsyncMock(return_value=True))
     with pytest.raises(LeaseLost, match="not held"):
         await stale.call(kind, {"position": 0, "name": "a", **report})
+
+
+@cluster_in_release
+async def test_the_state_of_another_job_is_forbidden(rig):
+    other = await rig.run(int)
+    error = await rig.result(lambda: error_in(app.handle(other.id).state))
+    assert error[0] == "Forbidden"

@@ -75,6 +75,16 @@ async def test_unused_pipelines_are_reported(rig, caplog):
 
 
 @cluster_in_release
+async def test_unused_pipelines_are_reported_on_exit(rig):
+    def body():
+        chain(echo.call(1))
+        raise SystemExit(0)
+
+    job = await rig.run(body)
+    assert "flow.echo was never submitted" in (await rig.detail(job.id)).warnings[0]
+
+
+@cluster_in_release
 async def test_an_empty_group_keeps_a_chain_in_order(rig):
     def body():
         return chain(echo.options(priority=-1).call("first"), group([]), group([]), echo.call())

@@ -413,3 +413,21 @@ async def test_journal_is_paged_and_limited(rig, monkeypatch, limit, value):
     monkeypatch.setattr(workflows, limit, value)
     assert await rig.result(lambda: [echo.submit(number).result() for number in range(3)]) == [0, 1, 2]
     assert limit in (await rig.run(lambda: [echo.submit(number).result() for number in range(9)])).error.message
+
+
+async def test_a_step_reads_the_progress_of_a_batch(rig):
+    def body():
+        batch = echo.submit_batch([1, 2])
+        was_done = job().step("progress", lambda: batch.progress().done)
+        return [was_done, list(batch.results(ordered=True))]
+
+    assert await rig.result(body) == [False, [1, 2]]
+
+
+async def test_the_timeout_of_a_subprocess_does_not_suspend(rig):
+    async def body():
+        process = await asyncio.create_subprocess_shell("sleep 0.3; exit 7")
+        async with asyncio.timeout(300):
+            return await process.wait()
+
+    assert await rig.result(body) == 7

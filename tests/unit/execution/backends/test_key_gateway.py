@@ -200,3 +200,8 @@ async def test_a_redirected_websocket_handshake_is_returned_and_not_followed(rig
     async with rig.job.get("/", headers=handshake, allow_redirects=False) as response:
         assert (response.status, await response.text()) == (307, "moved")
     assert [request.headers["Upgrade"] for request in rig.requests] == ["websocket"]
+
+
+def test_repr_hides_the_secret():
+    key = GrantedKey(use=KeyTarget(host="api.test:443", header="X-Key: {}"), secret=SECRET)
+    assert SECRET not in repr(key)

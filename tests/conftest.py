@@ -22,6 +22,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from blixard import telemetry
+from blixard.execution.worker.open_files import raise_open_file_limit
 from tests.cache import CACHE
 from tests.seeds import CHOSEN
 
@@ -52,6 +53,7 @@ os.environ["BLIXARD_SANDBOX__LINGER"] = "0"
 # Tests bind Unix sockets in their temporary directories, for which the default of macOS is too long.
 if sys.platform == "darwin":
     tempfile.tempdir = os.path.realpath("/tmp")
+    raise_open_file_limit()  # The event loops of replayed workflows stay open, and would use up its 256 descriptors.
 
 # The S3 client refuses to start without certificates, even for plain HTTP, and a minimal host has none.
 if ssl.get_default_verify_paths().cafile is None and not any(Path("/etc/ssl/certs").glob("*")):

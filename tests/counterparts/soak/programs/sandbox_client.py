@@ -13,7 +13,7 @@ import long_jobs
 import pacing
 
 import blixard
-from blixard.errors import CommandFailed
+from blixard.errors import CommandFailed, WorkerError
 
 GROUP = sys.argv[1]
 KIND = f"sandbox {GROUP}"
@@ -33,9 +33,10 @@ def check_file():
 def append(key):
     try:
         box.commands.run(f"echo {key} >> keys", check=True)
-    except CommandFailed as error:
-        # A deploy pauses the sandbox, which interrupts a running command. Its key is then not acknowledged.
-        if GROUP == "restarted" and "the sandbox stopped" in str(error):
+    except (CommandFailed, WorkerError) as error:
+        # A deploy or a kill of the worker interrupts a running command. Its key is then not acknowledged.
+        is_interrupted = "the sandbox stopped" in str(error) or "was lost during this call" in str(error)
+        if GROUP == "restarted" and is_interrupted:
             raise blixard.Unavailable(str(error)) from error
         raise
 

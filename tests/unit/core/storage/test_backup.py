@@ -18,12 +18,14 @@ from blixard.domain.job import NewJob
 from blixard.errors import ConfigError, Conflict, StoreFull, StoreUnavailable
 from blixard.protocol.jobs import SubmitRequest
 from tests.conformance.services.worker import NAMESPACE, make_spec
+from tests.migrated_store import copy_migrated_store
 
 
 @pytest.fixture
 async def plane(tmp_path: Path) -> ControlPlane:
     """One with a job that has a blob."""
-    database, blobs = SqliteDatabase(tmp_path / "blixard.db"), LocalBlobStore(tmp_path / "blobs")
+    database = SqliteDatabase(copy_migrated_store(tmp_path / "blixard.db"))
+    blobs = LocalBlobStore(tmp_path / "blobs")
     made = build_control_plane(database, blobs, LocalLogStore(tmp_path / "logs"), ControlPlaneConfig())
     await made.open()
     job = NewJob(arguments_blob=await blobs.put(b"large"))

@@ -31,6 +31,8 @@ from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
 from tests.support.triggers import SECRET, deliver
 
+pytestmark = pytest.mark.integration
+
 MIB = 1 << 20
 RESERVE = 2 * MIB
 

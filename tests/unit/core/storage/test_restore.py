@@ -31,6 +31,8 @@ from tests.support.processes import ROOT
 from tests.support.webhooks import add, send
 from tests.waiting import until_async
 
+pytestmark = pytest.mark.integration
+
 ALL = EventFilter()
 
 
@@ -229,7 +231,6 @@ async def test_only_a_closed_database_is_paused_in_place(stores, original):
     assert await (await stores.open(path)).hold.is_held()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("is_paused", [False, True])
 @pytest.mark.parametrize("archive", sorted(ROOT.glob("tests/compat/backup-*.tar.xz")), ids=lambda path: path.name)
 async def test_backups_of_earlier_releases(stores, tmp_path, archive, is_paused):

@@ -16,6 +16,7 @@ from blixard.domain.job import NewJob
 from blixard.errors import Conflict, StoreDamaged
 from blixard.protocol.jobs import SubmitRequest
 from tests.conformance.services.worker import NAMESPACE, make_spec
+from tests.migrated_store import copy_migrated_store
 
 YEAR = 365 * 86_400_000_000
 
@@ -38,7 +39,7 @@ class Store:
 @pytest.fixture
 async def store(tmp_path):
     store = Store(tmp_path)
-    database = SqliteDatabase(store.data / "blixard.db")
+    database = SqliteDatabase(copy_migrated_store(store.data / "blixard.db"))
     plane = build_control_plane(database, store.blobs, LocalLogStore(store.data / "logs"), ControlPlaneConfig())
     await plane.open()
     job = NewJob(arguments_blob=await store.blobs.put(b"large"))

@@ -12,7 +12,12 @@ from tests.seeds import choose_seed
 
 
 @pytest.mark.parametrize(
-    ("number", "histories"), [(0, 150), *(pytest.param(n, 500, marks=pytest.mark.release) for n in range(1, 11))]
+    ("number", "histories"),
+    [
+        (11, 20),
+        pytest.param(0, 150, marks=pytest.mark.integration),
+        *(pytest.param(n, 500, marks=pytest.mark.release) for n in range(1, 11)),
+    ],
 )
 def test_histories_follow_the_rules(number, histories, monkeypatch):
     # Otherwise, four histories in five would be slight variations of another. Hypothesis has no setting for this.

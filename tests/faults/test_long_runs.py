@@ -122,9 +122,9 @@ def test_entity_has_constant_cost(tmp_path):
     costs = []
     with plant(tmp_path) as processes, jobs.app.using(processes.client()):
         processes.serve()
+        run = jobs.entity.submit()  # The server listens before it creates the database, so wait for a reply.
         database = apsw.Connection(str(processes.data_dir / "blixard.db"), flags=apsw.SQLITE_OPEN_READONLY)
         database.set_busy_timeout(10_000)
-        run = jobs.entity.submit()
         for tenth in range(10):
             before = measure_cpu(processes)
             for number in range(tenth * signals // 10, (tenth + 1) * signals // 10):

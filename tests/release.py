@@ -56,6 +56,7 @@ CELLS = {
     ),
     "integration/test_sandbox_network.py": (
         "test_an_allowed_host_*[microvm-script]",
+        "test_a_slow_program_*[microvm-service]",
         *(
             f"test_{name}_*[{backend}]"
             for name in ("a_slow_program", "connections_do_not_wait", "what_a_job_sends")

@@ -217,8 +217,10 @@ def test_notices(shared):
     ("variable", "value", "message"),
     [
         ("CELERY_RESULT_BACKEND", "rpc://", "hint: set result_backend"),
-        ("BLIXARD_SERVER", "", "BLIXARD_SERVER is not set"),
-        ("CELERY_BROKER_URL", "blixard://127.0.0.1:3020", "must name the application"),
+        pytest.param("BLIXARD_SERVER", "", "BLIXARD_SERVER is not set", marks=pytest.mark.release),
+        pytest.param(
+            "CELERY_BROKER_URL", "blixard://127.0.0.1:3020", "must name the application", marks=pytest.mark.release
+        ),
         pytest.param("CELERY_BROKER_URL", "blixard://shop?priority=redis", "priorities=", marks=pytest.mark.release),
         pytest.param("CELERY_BROKER_URL", "blixard://shop?outbox=x", "not in DATABASES", marks=pytest.mark.release),
     ],

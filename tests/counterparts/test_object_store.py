@@ -71,7 +71,7 @@ async def test_what_was_kept_here_moves_and_what_is_new_goes_there(
     [
         ("AWS_SECRET_ACCESS_KEY", "wrong", "signature"),
         pytest.param("AWS_ACCESS_KEY_ID", "nobody", "does not exist", marks=pytest.mark.release),
-        ("BLIXARD_STORAGE__BLOB_URL", "s3://missing", "bucket does not exist"),
+        pytest.param("BLIXARD_STORAGE__BLOB_URL", "s3://missing", "bucket does not exist", marks=pytest.mark.release),
     ],
 )
 async def test_a_bucket_that_cannot_be_used_is_refused_at_the_start(

@@ -30,7 +30,7 @@ if __name__ == "__main__":
 COMMAND = "-m blixard map --keep-order --warm=keep --input data shop.py:read list"
 
 
-@pytest.mark.parametrize("command", [COMMAND, "shop.py"], ids=["cli", "sdk"])
+@pytest.mark.parametrize("command", [COMMAND, pytest.param("shop.py", marks=pytest.mark.release)], ids=["cli", "sdk"])
 def test_only_failed_calls_run_with_the_new_files(tmp_path, command):
     work = tmp_path / "work"
     (work / "data").mkdir(parents=True)

@@ -224,6 +224,7 @@ def test_installed_apps(site, server):
     site.run("old", "blixard", "workers")
 
 
+@pytest.mark.release
 def test_an_old_server_refuses_new_features(site):
     site.old_version = "0.3.0"
     site.serve("old")

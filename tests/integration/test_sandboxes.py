@@ -506,7 +506,7 @@ def call_again(call: Callable[[], object]) -> object:
     return call()
 
 
-@pytest.mark.parametrize("victim", ["host", "keeper"])
+@pytest.mark.parametrize("victim", [pytest.param("host", marks=pytest.mark.release), "keeper"])
 def test_whatever_is_killed_and_when_the_files_are_whole(data_dir: Path, victim: str) -> None:
     with Client(lambda: open_client(data_dir=data_dir)) as client, ThreadPoolExecutor(1) as pool:
         box, lock = Sandbox.create("one", client=client, files={"a.txt": "kept"}), data_dir / "boxes/host.lock"

@@ -485,7 +485,7 @@ async def test_clones_that_share_no_memory_have_files_of_their_own(
 
 
 @only_qemu
-@pytest.mark.parametrize("share_memory", [True, False])
+@pytest.mark.parametrize("share_memory", [True, pytest.param(False, marks=pytest.mark.release)])
 async def test_a_snapshot_does_not_make_unused_memory_count_as_used(machines, rig, tmp_path, share_memory):
     """A service VM that seems to use all of its memory is replaced."""
     template = await machines.template()

@@ -304,6 +304,7 @@ async def test_a_program_may_have_logs_and_blobs_of_its_own_in_a_new_data_direct
         await fill(tmp_path)
 
 
+@pytest.mark.release
 def test_each_state_of_the_schema_is_known_by_its_tables() -> None:
     migrations = load_migrations(files("blixard.core.storage") / "migrations")
     with closing(apsw.Connection(":memory:")) as connection:

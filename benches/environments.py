@@ -7,11 +7,12 @@ import hashlib
 import shutil
 from pathlib import Path
 
+from tests.support import previous_release
 from tests.support.environments import CONSTRAINTS, create_once, create_venv, install_commit, output, pip_install
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASE = "0.6.0"
-RELEASE_COMMIT = "70d20e51"
+RELEASE = previous_release.VERSION
+RELEASE_COMMIT = previous_release.COMMITS[RELEASE]
 
 
 @functools.cache

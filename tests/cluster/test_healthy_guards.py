@@ -17,7 +17,7 @@ CONTAINER = 'hostname recreated && mount --bind "$1" "$2" && shift 2 && exec "$@
 @pytest.fixture
 async def machines(tmp_path, monkeypatch):
     (tmp_path / "bucket").mkdir()
-    monkeypatch.setattr("tests.support.processes.ROOT", tmp_path)  # 0.6.0 would reject config/default.toml.
+    monkeypatch.setattr("tests.support.processes.ROOT", tmp_path)  # An older release may reject config/default.toml.
     monkeypatch.setenv("BLIXARD_STORAGE__BLOB_URL", f"file://{tmp_path}/bucket")
     monkeypatch.setenv("BLIXARD_STORAGE__FAILED_RETENTION", "2s")
     monkeypatch.setenv("BLIXARD_MAINTENANCE__PRUNE_INTERVAL", "1s")
@@ -64,7 +64,7 @@ async def test_restart_compaction_renaming_and_a_new_container(machines, tmp_pat
 async def test_rolling_upgrade_failover_and_replacement(machines, tmp_path, monkeypatch):
     *nodes, spare = machines
     (tmp_path / "old").mkdir()  # That release's own environment lacks the cluster store.
-    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv("0.6.0").glob("lib/*/site-packages/blixard")))
+    (tmp_path / "old/blixard").symlink_to(next(previous_release.venv().glob("lib/*/site-packages/blixard")))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "old"))
     await form_cluster(nodes)
     monkeypatch.delenv("PYTHONPATH")

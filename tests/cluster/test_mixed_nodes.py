@@ -7,17 +7,14 @@ import pytest
 from blixard import __version__
 from tests.cluster.operator import Machine, program
 from tests.support import previous_release
-from tests.support.processes import run
 
 pytestmark = pytest.mark.timeout(400)
 
 
 async def check_mixed_nodes(*, old, new):
-    """A takeover waits for all nodes, and the old one serves a new client. The three orders are waiting."""
+    """Both nodes accept a takeover, and the old one serves a new client. The three orders are waiting."""
     for node in (old, new):
-        code, _, err = await run(program(node.data_dir, "store", "takeover"))
-        assert code
-        assert "upgrade" in err
+        await node.call("store", "takeover")
     await old.call("cancel", "--name", "ship", "--contains", "4711")
     jobs = [await new.ask("job", order) for order in ("1", "2", "4711")]
     assert [job["state"] for job in jobs] == ["pending", "pending", "cancelled"]
@@ -51,7 +48,6 @@ async def test_sandboxes_and_new_operations_during_a_rolling_upgrade(tmp_path, m
             await first.see(lambda view, n=number: view["nodes"][n - 1]["version"] == __version__, "cluster", "status")
             if number == 2:
                 await check_mixed_nodes(old=nodes[2], new=first)
-        await first.call("store", "takeover")
         await first.call("function", "pause", "ship")
         assert (await nodes[2].ask("move", "--contains", "echo 1", "--to", "other"))["changed"] == 1
         assert await nodes[2].call("sandbox", "exec", "report", "--", "cat", "file") == "kept\n"

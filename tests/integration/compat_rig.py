@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.counterparts.install import celery_packages
 
-NEWEST = "70d20e51"
+NEWEST = "4351ae3f"
 """CI opens all archives of this release, and only the data directory of older ones."""
 COMPAT = Path(__file__).parents[1] / "compat"
 

@@ -152,8 +152,10 @@ def test_suspended_runs_survive_a_rolling_upgrade(site, version):
     jobs = site.run("old", "python", program, "start").split()
     for job in jobs:
         await_suspension(job)
+    store_id = site.get("cluster").get("store_id")  # Releases before 0.7.0 have none.
     stop(old_server)
     site.serve("new")
+    assert store_id in (None, site.get("cluster")["store_id"])
     site.work("new")
     stop(old_worker)
     site.run("old", "python", program, *jobs)
@@ -318,6 +320,7 @@ def train():
 @pytest.mark.release
 @pytest.mark.parametrize("server", ["old", "new"])
 def test_checkpoint_and_pipeline_retry_use_the_servers_features(site, server):
+    site.old_version = "0.6.0"
     (site.home / "train.py").write_text(CHECKPOINTED)
     site.serve(server)
     site.work("new")

@@ -161,7 +161,7 @@ async def test_relays_keep_their_rows(host, url):
     await host.run("blixard submit -- true && blixard backup monday")
     await restore(host, "--paused")
     host.variables["BLIXARD_SERVER"] = url
-    for python in (sys.executable, previous_release.python()):
+    for python in (sys.executable, previous_release.python("0.6.0")):
         _, printed, error = await host.attempt(f"{python} relay.py")
         assert (printed, "the store is paused" in error) == ("", True), error
     await host.run("python relay.py direct && blixard store resume")
@@ -178,8 +178,8 @@ async def test_restore_drill(site, host):
 
 
 @pytest.mark.release
-async def test_the_previous_release_opens_only_an_unpaused_restore(host):
-    old = previous_release.blixard()
+async def test_a_release_without_pauses_opens_only_an_unpaused_restore(host):
+    old = previous_release.blixard("0.6.0")
     await host.run(f"{old} submit --id before -- true && {old} backup monday")
     await host.run("blixard --data-dir paused restore --paused monday")
     assert "newer Blixard" in (await host.attempt(f"{old} --data-dir paused wait before"))[2]

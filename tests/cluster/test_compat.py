@@ -6,19 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.compat_rig import COMPAT, NEWEST, check, check_with_own_celery_worker, has_celery_tasks
+from tests.integration.compat_rig import NEWEST, RELEASES, check_archive, check_with_own_celery_worker
 from tests.release import cells
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "stored",
-    cells(
-        sorted(path.name.removesuffix(".tar.xz") for path in COMPAT.glob("cluster-*.tar.xz")), ci=[f"cluster-{NEWEST}"]
-    ),
-)
-def test_stored_nodes_of_a_release_go_on_as_a_cluster(stored: str) -> None:
-    check("check_data.py", f"{stored}.tar.xz", f"{stored}.json", with_celery=has_celery_tasks(f"{stored}.json"))
+@pytest.mark.parametrize("release", cells(RELEASES, ci=[NEWEST]))
+def test_stored_nodes_of_a_release_go_on_as_a_cluster(release: str) -> None:
+    check_archive(f"cluster-{release}", f"cluster-{release}.json")
 
 
 @pytest.mark.timeout(600)

@@ -10,9 +10,11 @@ import sys
 from pathlib import Path
 
 from tests.counterparts.install import celery_packages
+from tests.support.previous_release import COMMITS
 
-NEWEST = "4351ae3f"
-"""CI opens all archives of this release, and only the data directory of older ones."""
+RELEASES = ("b3b7de0", "fdd9a4da", "a3c7689f", *COMMITS.values())
+"""The commits of all releases, oldest first. No test installs the first three."""
+NEWEST = RELEASES[-1]
 COMPAT = Path(__file__).parents[1] / "compat"
 
 
@@ -33,6 +35,14 @@ def check(script: str, *words: str, with_celery: bool = False, **variables: str)
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-5_000:]
     assert not re.findall(r"^skip.*", f"{done.stdout}\n{done.stderr}", re.MULTILINE)
+
+
+def check_program(name: str) -> None:
+    check("run_programs.py", name, with_celery="celery" in name)
+
+
+def check_archive(stored: str, facts: str) -> None:
+    check("check_data.py", f"{stored}.tar.xz", facts, with_celery=has_celery_tasks(facts))
 
 
 def check_with_own_celery_worker(stored: str, facts: str, directory: Path) -> None:

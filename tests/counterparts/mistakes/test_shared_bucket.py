@@ -123,6 +123,35 @@ async def test_restored_copied_and_empty_stores_delete_nothing(bucket, add, tmp_
     assert select_codes(await production.ask("status")) == ["blobs_not_owned"]
 
 
+async def test_two_servers_keep_each_others_blobs(bucket, add, tmp_path):
+    async def see_codes(machine, *codes):
+        await machine.see(lambda status: select_codes(status) == list(codes), "status")
+
+    production = add("production")
+    restored = add("restored")
+    await production.serve("--host", production.host, "--no-worker")
+    await submit(production, "before")
+    await production.call("backup", str(tmp_path / "monday"))
+    await submit(production, "since")
+    await restored.call("restore", "--paused", str(tmp_path / "monday"))
+    await restored.serve("--host", restored.host, "--no-worker")
+    await submit(restored, "restored")
+    assert "kept_blobs" not in await production.ask("prune")
+
+    await restored.call("store", "resume")
+    await see_codes(production, "blobs_contested")
+    assert (await production.ask("prune"))["kept_blobs"] == 1
+
+    await restored.kill()
+    await restored.call("store", "takeover")
+    assert "is contested" in (await prune(restored))[1]
+    assert len(list_blobs(bucket)) == 3
+
+    await production.kill()
+    await restored.call("store", "takeover")
+    await see_codes(restored)
+
+
 async def test_clone_advances_first(bucket, add):
     production, clone = add("production"), add("clone")
     await production.serve("--host", production.host)

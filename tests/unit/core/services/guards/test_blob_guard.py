@@ -18,7 +18,7 @@ from blixard.core.storage.database import Statement
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.core.storage.files.object_blobs import open_object_store
 from blixard.core.storage.repositories.all import Repositories
-from blixard.core.storage.repositories.maintenance.store_facts import ORIGIN, Origin
+from blixard.core.storage.repositories.maintenance.store_facts import HOLD, ORIGIN, Origin
 from blixard.errors import StoreUnavailable
 from blixard.protocol.troubles import BLOB_GUARD_CODES
 from blixard.testing.clock import FakeClock
@@ -141,6 +141,49 @@ async def test_another_store_deletes_nothing(site, owner, is_copy):
     await reference(owner, site.add_old_blob().name)
     await assert_keeps(site, await site.open("staging", copy_of=owner if is_copy else None), "blobs_not_owned")
     await assert_deletes(site, owner)
+
+
+@pytest.mark.parametrize("method", ["put", "ensure"])
+async def test_upload_contests_the_prefix(site, owner, method):
+    digest = await owner.blobs.put(b"input")
+    staging = await site.open("staging")
+    await (staging.blobs.put(b"other") if method == "put" else staging.blobs.ensure(digest))
+    await staging.close()
+    await assert_keeps(site, owner, "blobs_contested")
+
+
+async def test_server_contests_each_takeover_until_it_stops(site, owner):
+    restored = await site.open("restored", copy_of=owner)
+    owner.blob_guard.start()
+    for _ in range(2):
+        await restored.blob_guard.take_over()
+        with during_wait(lambda: until_async(lambda: list_codes(restored))):
+            await assert_keeps(site, restored, "blobs_contested")
+        await assert_keeps(site, owner, "blobs_not_owned")
+    await owner.close()
+    await restored.blob_guard.take_over()
+    await assert_deletes(site, restored)
+
+
+async def test_paused_store_contests_once_it_resumes(site, owner):
+    drill = await site.open("drill", copy_of=owner)
+    await Repositories(drill.database).store_facts.put(HOLD, True)
+    drill.blob_guard.start()
+    await drill.blobs.put(b"input")
+    await assert_keeps(site, drill, "blobs_not_owned")
+    await assert_deletes(site, owner)
+    await drill.hold.resume()
+    await until_async(lambda: list_codes(owner))
+    await assert_keeps(site, owner, "blobs_contested")
+
+
+async def test_nodes_do_not_contest_their_own_takeover(site, owner):
+    node = await site.open(process_of=owner)
+    await node.blobs.put(b"input")
+    await node.blob_guard.close()
+    for _ in range(10):
+        await asyncio.gather(owner.blob_guard.take_over(), *(node.blob_guard.recheck() for _ in range(5)))
+        await assert_deletes(site, owner)
 
 
 async def test_copy_claims_a_prefix_of_its_own(site, owner):

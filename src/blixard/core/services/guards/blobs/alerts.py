@@ -16,7 +16,7 @@ UNCLAIMED = Trouble(
 )
 CONTESTED = Trouble(
     code=BLOBS_CONTESTED,
-    text="No blobs are deleted, because storage.blob_url is contested: two stores have claimed it, or a store was "
+    text="No blobs are deleted, because storage.blob_url is contested: two stores have used it, or a store was "
     "started from a disk snapshot",
     unblock="stop any copy or give it another URL, then run `blixard store takeover` on the store that remains",
 )
@@ -33,9 +33,10 @@ UNVERIFIED = Trouble(
 )
 
 
-def describe_owner(owner: str, own_id: str) -> Trouble:
+def describe_owner(owner: str, own_id: str, *, is_contested: bool) -> Trouble:
     other = "another copy of this store" if owner == own_id else f"another store ({owner})"
-    text = f"No blobs are deleted, because storage.blob_url belongs to {other}, which may delete this store's blobs"
+    effect = "now deletes none either" if is_contested else "may delete this store's blobs"
+    text = f"No blobs are deleted, because storage.blob_url belongs to {other}, which {effect}"
     return Trouble(code=BLOBS_NOT_OWNED, text=text, unblock=_TAKE_OVER)
 
 

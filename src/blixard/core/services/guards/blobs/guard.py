@@ -58,6 +58,7 @@ class BlobGuard:
     def start(self) -> None:
         """Start a server's polling."""
         self._is_server = True
+        self._ownership.is_in_use = True
         self._record_use()
 
     def _record_use(self) -> None:
@@ -82,6 +83,7 @@ class BlobGuard:
     @contextlib.asynccontextmanager
     async def _track_use(self) -> AsyncIterator[None]:
         """Surround an upload or a new reference. Errors of the marker do not affect it."""
+        self._ownership.is_in_use = True
         if not self._has_claim:  # After an upload, any prefix would look like this store's own.
             with contextlib.suppress(BlixardError, TimeoutError):
                 async with asyncio.timeout(TIMEOUT_SECONDS), self._lock:

@@ -46,6 +46,9 @@ class Ownership:
     """Any number of a store's processes may call these methods concurrently. They raise ``Unavailable``."""
 
     def __init__(self, core: Core, blobs: ObjectBlobStore, url: str) -> None:
+        self.is_in_use = False
+        """Whether this process serves from the prefix or uploads to it."""
+        self._hold = core.hold
         self._claims = BlobClaimRepository(core.database, STATEMENTS)
         self._blobs = blobs
         self._clock = core.clock
@@ -86,9 +89,11 @@ class Ownership:
             if found is None and not claim.is_eligible:
                 return alerts.UNCLAIMED
             marker = found or await self._create_marker(claim)
+            is_contested = await self._blobs.read_marker(f"{CONTESTED}/{marker.claim}") is not None
             if marker.claim != claim.id and (marker.is_takeover or not claim.is_eligible):
-                return alerts.describe_owner(marker.store, claim.store)
-            if await self._blobs.read_marker(f"{CONTESTED}/{marker.claim}") is not None:
+                is_contested = is_contested or (not dry_run and await self._contest_if_in_use(marker))
+                return alerts.describe_owner(marker.store, claim.store, is_contested=is_contested)
+            if is_contested:
                 return alerts.CONTESTED
             if has_unknown_stamp:
                 if not dry_run:
@@ -149,6 +154,13 @@ class Ownership:
         if not await self._claims.replace_claim(replace(claim, counter=counter, stamps=stamps)):
             return False
         await self._blobs.write_marker(MARKER, msgspec.json.encode(replace(marker, stamp=stamp)))
+        return True
+
+    async def _contest_if_in_use(self, marker: Marker) -> bool:
+        """Keep another store from deleting this store's blobs, and return whether its claim is now void."""
+        if not self.is_in_use or await self._hold.exists():  # A restore drill must not stop production's cleanup.
+            return False
+        await self._void(marker)
         return True
 
     async def _void(self, marker: Marker) -> None:

@@ -23,6 +23,7 @@ class Invocation:
     def __init__(self, connect: Connect | None = None) -> None:
         self._connect = connect
         self._config: AppConfig | None = None
+        self._has_warned = False
         self.overrides: dict[str, object] = {}
         self.config_file: str | None = None
         self.verbose = bool(os.environ.get("BLIXARD_DEBUG"))
@@ -94,9 +95,20 @@ class Invocation:
 
             prefork_worker(expects, is_command=is_command, is_simple=is_simple, is_map=is_map)
 
+    def warn_about_settings(self) -> None:
+        """Print the warnings about ambiguous settings, at most once."""
+        from blixard.cli.output import note
+
+        if not (self._has_warned or self.is_completing):
+            self._has_warned = True
+            for warning in self.config.warnings:
+                note(f"warning: {warning}")
+
     def connect(self) -> AsyncClient:
         """Return an unopened client for use in ``async with``. Raises ``ConfigError``."""
         self.config.check_token()
+        if self.config.warnings and not self.is_served:
+            self.warn_about_settings()
         if self._connect is not None:
             return self._connect(self.config)
         from blixard.client.links.link import ClientMode

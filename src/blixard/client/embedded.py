@@ -268,12 +268,13 @@ class DirectoryLink(Link):
             return LocalLink(
                 plane, self._namespace, submitter=submitter.acquire, missing_for_vms=factory.missing_for_vms
             )
-        return self._open_worker(factory, plane, submitter)
+        return await self._open_worker(factory, plane, submitter)
 
-    def _open_worker(self, factory: InfrastructureFactory, plane: ControlPlane, submitter: Submitter) -> Link:
+    async def _open_worker(self, factory: InfrastructureFactory, plane: ControlPlane, submitter: Submitter) -> Link:
         """Return a link to the store that runs jobs in a child worker while the client waits for them."""
         from blixard.client.links.local_link import LocalLink
         from blixard.client.local.job_supervisor import EmbeddedJobSupervisor
+        from blixard.config.recorded import has_explicit_retention
         from blixard.execution.worker.processes.child import ChildWorker
         from blixard.execution.worker.processes.prefork import has_preforked
         from blixard.execution.worker.processes.program_config import build_program_config
@@ -283,6 +284,10 @@ class DirectoryLink(Link):
         self._child = child = ChildWorker(config, stop_seconds=grace + STOP_MARGIN_SECONDS)
         supervisor = EmbeddedJobSupervisor(plane, self._namespace, submitter, child, self._settings.storage)
         self._opened.push_async_callback(self._stop, child, plane, submitter, supervisor)
+        if has_explicit_retention(self._settings):  # No other period can be shorter than the store's.
+            from blixard.client.local.pruning_alert import relay_pruning_alert
+
+            await self._opened.enter_async_context(relay_pruning_alert(plane, child))
         if has_preforked():  # Let the worker start up while the job is being submitted.
             supervisor.check_blobs()
             submitter.acquire()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import os
 from typing import TYPE_CHECKING
 
@@ -120,7 +121,15 @@ def _load_with_overrides(overrides: Mapping[str, object], patience: float | None
     config.check_token()
     settings = config.settings
     _check_outside_job(settings, is_default=overrides.get("storage.data_dir") is None)
+    if config.warnings and not settings.server.url:
+        _log_once(config.warnings)
     return settings
+
+
+@functools.lru_cache(maxsize=1)
+def _log_once(warnings: tuple[str, ...]) -> None:
+    for warning in warnings:
+        logging.getLogger(__name__).warning(warning)
 
 
 def _check_outside_job(settings: Settings, *, is_default: bool) -> None:

@@ -54,9 +54,17 @@ def inherit_retention(settings: Settings) -> Settings:
     """Return the settings with each retention period that was left unset raised to the last server's."""
     storage = settings.storage
     recorded = read_recorded(storage.data_dir).retentions
-    periods = {name: max(getattr(storage, name), recorded.get(name, 0)) for name in _RETENTIONS}
-    unset = {name: period for name, period in periods.items() if not storage.is_explicit(name)}
+    unset = {name: max(getattr(storage, name), recorded.get(name, 0)) for name in list_unset_retentions(settings)}
     return settings.model_copy(update={"storage": storage.model_copy(update=unset)})
+
+
+def list_unset_retentions(settings: Settings) -> tuple[str, ...]:
+    """Return the names of the retention periods that the user has not set."""
+    return tuple(name for name in _RETENTIONS if not settings.storage.is_explicit(name))
+
+
+def has_explicit_retention(settings: Settings) -> bool:
+    return list_unset_retentions(settings) != _RETENTIONS
 
 
 def has_external_key(settings: Settings) -> bool:

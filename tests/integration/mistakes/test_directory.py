@@ -25,6 +25,9 @@ release = pytest.mark.release
 BLOB_URL = "BLIXARD_STORAGE__BLOB_URL"
 RETENTION = "BLIXARD_STORAGE__COMPLETED_RETENTION"
 USER = 54321
+AGE_JOBS = "UPDATE jobs SET finished_at = finished_at - 40 * 86400000000"
+RUN_MAINTENANCE = "blixard run --delay 1s -- true"
+"""A delayed job starts only once its worker has run the maintenance passes."""
 
 
 @pytest.fixture
@@ -203,6 +206,38 @@ async def test_prune_inherits_the_retention(host):
     assert not (host.home / "backup/server-settings.json").exists()
     await host.run(f"{RETENTION}=7d blixard prune")
     assert list_jobs(host.data_dir) == []
+
+
+async def test_restored_store_keeps_its_retention(host):
+    await host.run(f"{RETENTION}=365d blixard run --id old -- true")
+    query(host.data_dir, AGE_JOBS)
+    await host.run("blixard backup saved && rm -r $D && blixard restore saved && blixard prune")
+    await host.run(RUN_MAINTENANCE)
+    assert "retention" not in await host.blixard("status")
+    await host.start(options="--no-worker")
+    await host.blixard("prune --unused")
+    assert "old" in list_jobs(host.data_dir)
+
+
+async def test_short_runs_keep_expired_jobs(host):
+    await host.blixard("run --id old -- true")
+    query(host.data_dir, AGE_JOBS)
+    await host.run(RUN_MAINTENANCE)
+    status = await host.blixard("status")
+    assert "1 job past the retention" in status
+    assert "blixard prune" in status
+    assert "retention" not in await host.run("blixard prune && blixard status")
+
+
+async def test_embedded_programs_warn_of_a_short_retention(host):
+    await host.blixard("run -- true")
+    host.variables[RETENTION] = "30"
+    _, _, warnings = await host.attempt(RUN_MAINTENANCE)
+    assert warnings.count("went from 7 d to 30") == 1
+    program = "python -c 'from blixard.client.opening import open_client; open_client(); open_client()'"
+    for command in ("blixard status", "blixard prune --dry-run", program):
+        _, _, warnings = await host.attempt(command)
+        assert warnings.count("30 is in seconds") == 1
 
 
 async def test_missing_blob_url(host):

@@ -2,21 +2,39 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import msgspec
 
 from blixard.core.operations.operation import Call, Operation
 from blixard.domain.rules.namespaces import is_default
-from blixard.errors import NotFound
+from blixard.domain.text.quantities import plural
+from blixard.errors import NotFound, Unavailable
 from blixard.protocol import routes
 
 
 async def show(call: Call[None]) -> routes.ClusterView:
     """Return the cluster's status. Outside the ``default`` namespace, only owners see node addresses and advice."""
     found = msgspec.structs.replace(await call.plane.cluster.view(), store_id=call.plane.identity.id)
+    if not call.is_served and (advice := await _describe_expired_jobs(call)):
+        found = msgspec.structs.replace(found, advice=(*found.advice, advice))
     if call.is_owner or is_default(call.namespace):
         return found
     nodes = tuple(msgspec.structs.replace(node, url="", raft="", api="") for node in found.nodes)
     return msgspec.structs.replace(found, nodes=nodes, advice=())
+
+
+async def _describe_expired_jobs(call: Call[None]) -> str | None:
+    """Return advice about jobs past their retention, which accumulate if embedded programs exit before they prune."""
+    plane = call.plane
+    with contextlib.suppress(Unavailable):  # The count can time out in a large store.
+        count = await plane.maintenance.count_expired_jobs(await plane.load_prune_periods())
+        if count and not await plane.hold.exists():
+            return (
+                f"the store has {plural(count, 'job')} past the retention period, because short runs without a server "
+                "delete nothing; to free the space, run `blixard prune`"
+            )
+    return None
 
 
 async def create_token(call: Call[routes.CreateJoinTokenRequest]) -> routes.CreateJoinTokenReply:

@@ -63,7 +63,8 @@ async def prune(call: Call[None]) -> dict[str, int]:
     if query.unless_held and await _is_pruning_held(call):
         counts = await call.plane.maintenance.prune_only_blobs(unused=query.unused)
     else:
-        counts = await call.plane.maintenance.prune_now(unused=query.unused)
+        periods = await call.plane.load_prune_periods()
+        counts = await call.plane.maintenance.prune_now(unused=query.unused, periods=periods)
         if call.plane.clock_guard is not None:
             await call.plane.clock_guard.delay.end()
     await call.plane.disk.shrink_now()
@@ -74,7 +75,8 @@ async def plan_prune(call: Call[None]) -> dict[str, int]:
     query = call.parse_query(routes.PruneQuery)
     if query.unless_held and await _is_pruning_held(call):
         return await call.plane.maintenance.prune_only_blobs(unused=query.unused, dry_run=True)
-    return await call.plane.maintenance.plan_pruning(unused=query.unused)
+    periods = await call.plane.load_prune_periods()
+    return await call.plane.maintenance.plan_pruning(unused=query.unused, periods=periods)
 
 
 async def _is_pruning_held(call: Call[None]) -> bool:

@@ -5,6 +5,8 @@ from unittest import mock
 import msgspec
 import pytest
 
+from blixard.client.async_client import AsyncClient
+from blixard.client.links.local_link import LocalLink
 from blixard.config import AppConfig
 from blixard.core.services.automation.webhook_transport import HttpWebhookTransport
 from blixard.core.services.cluster import ClusterService
@@ -15,7 +17,7 @@ from blixard.core.services.guards.guarded_clock import DOUBT_SECONDS, SECOND, Gu
 from blixard.core.services.maintenance.config import DAY, PrunerConfig
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
-from blixard.core.storage.repositories.maintenance.store_facts import StoreFactRepository
+from blixard.core.storage.repositories.maintenance.store_facts import HOLD, StoreFactRepository
 from blixard.domain.audit import AuditRecord
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
@@ -307,6 +309,53 @@ async def test_an_upgrade_infers_whether_the_retention_changed(host, age, retent
     await host.plane._core.repositories.store_facts.delete("pruning")
     await host.start(completed_retention=retention)
     assert await host.prunes() == prunes
+
+
+def make_client(host, **periods):
+    unset = tuple(name for name in ("completed_retention", "events_retention") if name not in periods)
+    config = ControlPlaneConfig(pruner=PrunerConfig(**periods), unset_retentions=unset)
+    plane = build_control_plane(host.database, host.plane.blobs, host.plane.log_store, config, GuardedClock(host.clock))
+    return AsyncClient(LocalLink(plane, NAMESPACE))
+
+
+@pytest.mark.parametrize(
+    ("recorded", "age", "explicit", "jobs"),
+    [(365, 40, {}, 0), (365, 366, {}, 1), (1, 5, {}, 0), (365, 40, {"completed_retention": 7 * DAY}, 1)],
+)
+async def test_longest_period_applies_unless_one_is_set(host, recorded, age, explicit, jobs):
+    await host.start(completed_retention=recorded * DAY)
+    await host.run_job()
+    await host.wait(age * DAY)
+    client = make_client(host, **explicit)
+    assert sum("blixard prune" in advice for advice in (await client.cluster()).advice) == jobs
+    assert (await client.prune(dry_run=True))["jobs"] == jobs
+    assert (await client.prune())["jobs"] == jobs
+
+
+async def test_prune_keeps_the_delay_of_lost_settings(host):
+    await host.start(completed_retention=365 * DAY, events_retention=365 * DAY)
+    await host.run_job()
+    await host.wait(100 * DAY)
+    await host.start()
+    counts = await make_client(host).prune(unused=True)
+    assert counts["jobs"] == counts["events"] == 0
+    assert not await host.prunes()
+    await host.wait(HOUR)
+    assert (await make_client(host).prune())["jobs"] == 1
+
+
+async def test_period_raised_during_a_delay_applies(host):
+    await host.run_job()
+    await host.wait(40 * DAY)
+    await host.start(completed_retention=365 * DAY, failed_retention=DAY)
+    assert (await make_client(host).prune())["jobs"] == 0
+
+
+async def test_paused_store_gets_no_advice_to_prune(host):
+    await host.run_job()
+    await host.wait(40 * DAY)
+    await host.plane._core.repositories.store_facts.put(HOLD, True)
+    assert "prune" not in str((await make_client(host).cluster()).advice)
 
 
 async def test_a_delay_ends_on_a_full_disk(host):

@@ -41,7 +41,7 @@ class _Removal(msgspec.Struct, frozen=True):
 
 @app.command(
     help="Delete expired jobs, events and blobs now instead of at the next cleanup. See `blixard config show` for the "
-    "retention periods.\n\n"
+    "retention periods. For a period that is not set, a longer one that the store last used applies.\n\n"
     "With ids or filters, delete those jobs or maps early, provided that they have finished and no other job needs "
     "them. In a terminal, deleting by filter requires confirmation. Unreferenced blobs (large results, code and files) "
     "are kept for one day, because a submission in progress may need them.",
@@ -98,8 +98,7 @@ def prune(
         alerts = await client.troubles() if counts.get("kept_blobs") and ctx.obj.is_served else []
         return msgspec.structs.replace(removal, counts=counts, alerts=alerts)
 
-    for warning in ctx.obj.config.warnings:
-        note(f"warning: {warning}")
+    ctx.obj.warn_about_settings()
     removal = ctx.obj.call(run_with_client)
     if removal is None:
         return 1

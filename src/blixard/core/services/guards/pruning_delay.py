@@ -46,6 +46,22 @@ class PruningRecord(msgspec.Struct, frozen=True):
     for_time: Delay | None = None
     for_retention: Delay | None = None
 
+    @property
+    def longest_periods(self) -> Periods:
+        """The applied periods, and those that were raised while another's reduction is delayed."""
+        pending = self.for_retention.periods if self.for_retention else {}
+        return {name: max(seconds, pending.get(name, 0)) for name, seconds in self.periods.items()}
+
+
+async def inherit_periods(core: Core, names: tuple[str, ...]) -> ControlPlaneConfig:
+    """Return the configuration with the named retention periods raised to those that the database records."""
+    record = await core.repositories.store_facts.find(FACT, PruningRecord)
+    recorded = record.longest_periods if record else {}
+    periods = _get_periods(core.config)
+    periods |= {name: max(periods[name], recorded.get(name, 0)) for name in names}
+    audit_retention = periods.pop("audit_retention")
+    return replace(core.config, audit_retention=audit_retention, pruner=replace(core.config.pruner, **periods))
+
 
 class PruningDelay:
     """The process that prunes jobs maintains the record. The others only read it, because their settings may differ."""
@@ -161,15 +177,17 @@ class PruningDelay:
                 return
             record = replace(stored, for_time=None)
             delay = record.for_retention
-            if delay is not None and all(self._periods.get(name, 0) <= kept for name, kept in delay.periods.items()):
+            applied = _get_periods(await inherit_periods(self._core, self._core.config.unset_retentions))
+            if delay is not None and all(applied.get(name, 0) <= kept for name, kept in delay.periods.items()):
                 record = replace(record, periods=delay.periods, for_retention=None)
             if record != stored:
                 await self._save(record)
 
     async def has_shorter_periods(self) -> bool:
-        """Return whether this process has a shorter retention period than the one that was last applied."""
+        """Return whether ``prune`` would apply a shorter retention period than the one that was last applied."""
         record = await self._load()
-        return record is not None and bool(self._list_shorter(record.periods))
+        shorter = self._list_shorter(record.periods) if record else []
+        return any(name not in self._core.config.unset_retentions for name in shorter)
 
     async def is_active(self) -> bool:
         """Return whether pruning is delayed, and update the alert."""
@@ -187,10 +205,13 @@ class PruningDelay:
             return False
         until = to_datetime(max(delay.until for delay in delays))
         reasons = ", and ".join(delay.reason for delay in delays)
+        prune = "`blixard prune`"
+        if record.for_retention in delays:
+            prune += ", which applies a shorter period only if it is set explicitly"
         alert = Trouble(
             code=PRUNING_DELAYED,
             text=f"Automatic pruning waits until {until:%Y-%m-%d %H:%M} UTC, because {reasons}",
-            unblock="correct the clock or the setting if it is wrong; otherwise wait, or run `blixard prune`",
+            unblock=f"correct the clock or the setting if it is wrong; otherwise wait, or run {prune}",
         )
         self._core.guard_alerts.report(alert)
         return True

@@ -79,12 +79,13 @@ class Pruner:
         self._checked = [OLDEST, OLDEST]
         self._next_sweep = self._clock.monotonic()
 
-    async def run_once(self) -> dict[str, int]:
+    async def run_once(self, periods: PrunerConfig | None = None) -> dict[str, int]:
         """Delete all expired jobs, events, specs, classes, keys, batches and sessions, and return counts by type."""
+        periods = periods or self._config
         is_sweep_due = self._clock.monotonic() >= self._next_sweep
         # Fix the cutoffs first, so that a long pass deletes nothing that the history aggregator has not counted.
-        events_before = self._ago(self._config.events_retention)
-        retention = self._get_retention()
+        events_before = self._ago(periods.events_retention)
+        retention = self._get_retention(periods)
         counts = {"jobs": await self._check_new_jobs(retention) + await self._recheck_jobs(retention)}
         await self._prune_old_logs()
         counts["events"] = await self._delete_all(self._maintenance.delete_events, events_before)
@@ -94,22 +95,26 @@ class Pruner:
         counts["sessions"] = await self._delete_all(self._maintenance.delete_ended_sessions, sessions_before)
         return counts
 
-    async def plan(self, grace: float) -> tuple[dict[str, int], UnusedBlobs]:
+    async def plan(self, grace: float, periods: PrunerConfig | None = None) -> tuple[dict[str, int], UnusedBlobs]:
         """Return the job and event counts and the blobs that pruning would delete now.
 
         Blobs that only these jobs reference are not included.
         """
-        jobs = await self._maintenance.count_expired(self._get_retention())
-        events = await self._maintenance.count_expired_events(self._ago(self._config.events_retention))
+        periods = periods or self._config
+        jobs = await self.count_expired_jobs(periods)
+        events = await self._maintenance.count_expired_events(self._ago(periods.events_retention))
         return {"jobs": jobs, "events": events}, await self.prune_blobs(grace, dry_run=True)
+
+    async def count_expired_jobs(self, periods: PrunerConfig) -> int:
+        return await self._maintenance.count_expired(self._get_retention(periods))
 
     def _ago(self, seconds: float) -> int:
         return self._clock.now() - int(seconds * 1e6)
 
-    def _get_retention(self) -> Retention:
+    def _get_retention(self, periods: PrunerConfig) -> Retention:
         return Retention(
-            completed_before=self._ago(self._config.completed_retention),
-            failed_before=self._ago(self._config.failed_retention),
+            completed_before=self._ago(periods.completed_retention),
+            failed_before=self._ago(periods.failed_retention),
             now=self._clock.now(),
         )
 

@@ -240,7 +240,8 @@ class OperatorCalls(Calls):
         # A dry run has its own route, so that an older server cannot ignore the flag and delete data.
         route = routes.PLAN_PRUNE if dry_run else routes.PRUNE
         query = routes.PruneQuery(unused=unused, unless_held=unless_held)
-        return await self._link.call(route, query=query, wait=PRUNE_SECONDS)
+        body = None if dry_run else routes.PruneRequest()
+        return await self._link.call(route, body, query=query, wait=PRUNE_SECONDS)
 
     async def remove_jobs(self, job_ids: Sequence[str], *, dry_run: bool = False) -> list[str]:
         """Delete finished jobs before their retention period expires, and return the deleted ids.

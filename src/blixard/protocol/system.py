@@ -71,6 +71,12 @@ class PruneQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     unless_held: bool = False
 
 
+class PruneRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """``dry_run`` only counts, as ``GET /prune`` does. Servers before 0.8 ignore it, and delete."""
+
+    dry_run: bool = False
+
+
 class RemoveJobsRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Delete up to 1,000 finished jobs before their retention period ends. ``dry_run`` only lists the eligible ones.
 
@@ -118,10 +124,11 @@ PRUNE = Route(
     summary="Delete data past its retention period now",
     method="POST",
     path="/prune",
-    request=NOTHING,
+    request=PruneRequest,
     reply=dict[str, int],
     scopes=OWNER_SCOPE,
     query=PruneQuery,
+    example={"dry_run": True},
 )
 
 

@@ -8,7 +8,7 @@ import contextlib
 import msgspec
 
 from blixard import __version__
-from blixard.core.operations.operation import Call, Operation
+from blixard.core.operations.operation import Call, Operation, Q
 from blixard.errors import Unavailable
 from blixard.protocol import routes
 
@@ -57,7 +57,9 @@ async def server_features(call: Call[None]) -> routes.ServerFeatures:
     return routes.ServerFeatures(features=[feature.value for feature in await call.plane.cluster.list_features()])
 
 
-async def prune(call: Call[None]) -> dict[str, int]:
+async def prune(call: Call[routes.PruneRequest]) -> dict[str, int]:
+    if call.body.dry_run:
+        return await plan_prune(call)
     query = call.parse_query(routes.PruneQuery)
     await call.plane.disk.release_ballast()
     if query.unless_held and await _is_pruning_held(call):
@@ -71,7 +73,7 @@ async def prune(call: Call[None]) -> dict[str, int]:
     return counts
 
 
-async def plan_prune(call: Call[None]) -> dict[str, int]:
+async def plan_prune(call: Call[Q]) -> dict[str, int]:
     query = call.parse_query(routes.PruneQuery)
     if query.unless_held and await _is_pruning_held(call):
         return await call.plane.maintenance.prune_only_blobs(unused=query.unused, dry_run=True)
@@ -79,7 +81,7 @@ async def plan_prune(call: Call[None]) -> dict[str, int]:
     return await call.plane.maintenance.plan_pruning(unused=query.unused, periods=periods)
 
 
-async def _is_pruning_held(call: Call[None]) -> bool:
+async def _is_pruning_held(call: Call[Q]) -> bool:
     guard = call.plane.clock_guard
     # In embedded mode, no maintenance may have seen the new retention yet.
     if guard is not None and await guard.delay.has_shorter_periods():

@@ -31,6 +31,7 @@ from blixard.protocol.routes import (
     SUBMIT_GRAPH,
     WORKER_LOGS,
 )
+from blixard.protocol.system import PRUNE
 from blixard.protocol.transport.problems import Problem
 
 # An OpenAPI document is free-form JSON, hence Any.
@@ -187,7 +188,7 @@ def _request_body(route: Route[object, object], by_kind: Mapping[str, Json]) -> 
     media = {JSON: content}
     if route.name == WORKER_LOGS.name:
         media[MSGPACK] = {"schema": {}}
-    return {"required": True, "content": media}
+    return {"required": route.name != PRUNE.name, "content": media}
 
 
 def _build_responses(route: Route[object, object], by_kind: Mapping[str, Json]) -> Json:

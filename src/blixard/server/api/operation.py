@@ -43,6 +43,7 @@ from blixard.protocol.routes import (
     WAITER_HEADER,
     WORKER_LOGS,
 )
+from blixard.protocol.system import PruneRequest
 from blixard.protocol.transport.loopback import SOCKET_HEADER
 from blixard.protocol.transport.problems import RETRY_AFTER_SECONDS, problem_from_error
 from blixard.server.api.admission import AdmissionQueue, weigh_submission
@@ -388,7 +389,16 @@ def _make_body_reader(route: Route[Q, R]) -> Reader[Q]:
             check_unique_fields(body)
         return request
 
-    return read
+    async def read_prune(scope: HTTPScope, receive: Receive, limit: int) -> Q:
+        # Earlier releases ignored this route's body, so callers send any media type, and any content or none.
+        body = await read_body(scope, receive, limit)
+        if b"dry_run" not in body:
+            return route.request()
+        request = decode(decoders[JSON], body)
+        check_unique_fields(body)
+        return request
+
+    return read_prune if route.request is PruneRequest else read
 
 
 async def _skip_body(scope: HTTPScope, receive: Receive, limit: int) -> Q:

@@ -286,6 +286,33 @@ async def test_the_server_tells_of_itself(api: Api) -> None:
     assert set((await api.client.post("/prune")).json().values()) == {0}
 
 
+@pytest.mark.parametrize(
+    ("body", "status", "is_kept"),
+    [
+        ('{"dry_run": true}', 200, True),
+        ('{"dry_run": "yes"}', 400, True),
+        ('{"dry_run": true, "dry_run": false}', 400, True),
+        ("dry_run=true", 400, True),
+        ('{"dry_run": false, "other": 1}', 200, False),
+        ("null", 200, False),
+        ("", 200, False),
+    ],
+)
+async def test_prune_honors_dry_run(
+    api: Api, monkeypatch: pytest.MonkeyPatch, body: str, status: int, is_kept: bool
+) -> None:
+    (job,) = await api.submit()
+    await api.client.post(f"/jobs/{job}/cancel")
+    later = api.plane.clock.now() + 40 * 86400 * 1_000_000
+    monkeypatch.setattr(api.plane.clock, "now", lambda: later)
+
+    response = await api.client.post("/prune", content=body)
+
+    assert response.status_code == status
+    assert response.is_error or response.json()["jobs"] == 1
+    assert (await api.client.get(f"/jobs/{job}")).is_success == is_kept
+
+
 async def test_a_closed_store_is_not_ready(api: Api) -> None:
     await api.plane.database.close()
 

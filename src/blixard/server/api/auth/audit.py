@@ -19,7 +19,7 @@ from blixard.protocol.boxes import ResumeQuery, SnapshotSandboxRequest
 from blixard.protocol.bulk import MANAGE_JOBS, BulkAction, BulkRequest
 from blixard.protocol.namespaces import SET_NAMESPACE, SET_QUOTA
 from blixard.protocol.route import Route, role_of
-from blixard.protocol.system import PRUNE, REMOVE_JOBS
+from blixard.protocol.system import PRUNE, REMOVE_JOBS, PruneRequest
 from blixard.protocol.tokens import CREATE_TOKEN
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.auth.access import Access, Authenticator
@@ -128,8 +128,8 @@ def audit_subject(parameters: Mapping[str, str], body: object, query: object = N
             parts.append(value)
         elif isinstance(value, list):
             parts += [str(each) for each in value[:10]]
-    if isinstance(body, BulkRequest):
-        parts += [f"{name}={value}" for name in _BULK_OPTIONS if (value := getattr(body, name))]
+    if isinstance(body, BulkRequest | PruneRequest):
+        parts += [f"{name}={value}" for name in _BULK_OPTIONS if (value := getattr(body, name, None))]
     if (where := getattr(body, "where", None)) is not None:
         parts += [f"{name}={value}" for name, value in msgspec.structs.asdict(where).items() if value]
     if isinstance(body, SnapshotSandboxRequest):

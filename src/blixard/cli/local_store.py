@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from blixard.cli.invocation import Invocation
+from blixard.cli.output import note
 from blixard.errors import ConfigError, InvalidRequest
 
 if TYPE_CHECKING:
@@ -29,6 +30,16 @@ def get_local_settings(invocation: Invocation) -> Settings:
             "--server cannot be used with this command, which works only on the local host", field="--server"
         )
     return invocation.config.settings
+
+
+def warn_if_remote(invocation: Invocation) -> None:
+    """Name the data directory if the user may expect the command to act on the configured server instead."""
+    if invocation.is_remote and not invocation.overrides.get("storage.data_dir"):
+        data_dir = invocation.config.settings.storage.data_dir
+        note(
+            f"warning: server.url is set, but this command acts on the local directory {data_dir}; "
+            "for the server's store, run it on that host with --data-dir"
+        )
 
 
 def find_database(data_dir: Path) -> tuple[Path, str]:

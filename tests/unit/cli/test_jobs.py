@@ -318,3 +318,10 @@ def test_maps_are_listed_with_the_numbers_of_their_jobs_and_last_names_the_newes
 
     assert shell.run("jobs", "--batch", "last").code == 0
     assert [where.batch for where, *_ in shell.client.filters] == [newest]
+
+
+@pytest.mark.parametrize(("age", "warnings"), [("7", 1), ("1M", 1), ("7s", 0), ("2026-01-01", 0)])
+def test_ambiguous_age_warns(shell: Shell, age: str, warnings: int) -> None:
+    result = shell.run("jobs", "--until", age)
+    assert result.code == 0
+    assert result.err.count(f"warning: --until: {age} is in") == warnings

@@ -157,6 +157,7 @@ class BatchNotFound(NotFound):
         self.batch_id = batch_id
 
 
+MISSING_BLOB_HINT = "check the server's storage.blob_url or the volume of its blobs/, and run `blixard verify` there"
 DAMAGED_BLOB_HINT = "check the disk, then upload the blob again or run the job again"
 
 
@@ -169,7 +170,8 @@ class BlobNotFound(NotFound):
         if was_damaged:
             super().__init__(f"blob {digest} was corrupt and has been quarantined", hint=DAMAGED_BLOB_HINT)
         else:
-            super().__init__(f"blob {digest} not found", hint="upload the blob first, then resubmit the job")
+            hint = f"upload the blob first, then resubmit the job. If it was stored before, {MISSING_BLOB_HINT}"
+            super().__init__(f"blob {digest} not found", hint=hint)
         self.digest = digest
 
 

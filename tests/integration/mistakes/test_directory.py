@@ -240,6 +240,15 @@ async def test_embedded_programs_warn_of_a_short_retention(host):
         assert warnings.count("30 is in seconds") == 1
 
 
+async def test_unmounted_blobs_are_reported(host):
+    await host.run("blixard submit --id waits hello.py && mv $D/blobs volume && mkdir $D/blobs")
+    await host.start()
+    assert "blobs are missing" in host.log
+    await host.attempt("blixard wait waits")
+    assert "the volume of its blobs/" in await host.blixard("job waits --json")
+    await host.run("cp -rT volume $D/blobs && blixard retry waits && blixard wait waits")
+
+
 async def test_missing_blob_url(host):
     await host.run("mkdir bucket other")
     host.unit[BLOB_URL] = f"file://{host.home}/bucket"

@@ -1,13 +1,18 @@
-"""Prepares an object store before a server starts."""
+"""Prepares the blob store before a server starts."""
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from blixard.core.storage.files.blobs import BlobStore
+from blixard.core.services.guards.blob_location import SAMPLE_SIZE
+from blixard.core.storage.database import Database
+from blixard.core.storage.files.blobs import BlobStore, LocalBlobStore
 from blixard.core.storage.files.object_blobs import ObjectBlobStore, move_blobs
-from blixard.errors import StoreUnavailable
+from blixard.core.storage.repositories.all import STATEMENTS
+from blixard.core.storage.repositories.maintenance.blob_claim import BlobClaimRepository
+from blixard.errors import MISSING_BLOB_HINT, BlobNotFound, StoreUnavailable
 from blixard.telemetry import Logger
 
 _UNAVAILABLE = "the blob store is currently unavailable"
@@ -38,8 +43,27 @@ async def migrate_blobs(blobs: ObjectBlobStore, local: Path) -> None:
     except StoreUnavailable as error:
         _log.warning(_UNAVAILABLE, reason=error.message)
         return
-    if moved:
+    if moved and await asyncio.to_thread(local.exists):
+        _log.warning(
+            "copied blobs to the object store, but cannot rename the old directory; unmount or empty it, or every "
+            "start copies them again",
+            directory=str(local),
+        )
+    elif moved:
         _log.info("moved blobs to the object store and renamed the old directory", count=moved)
+
+
+async def warn_of_missing_blobs(database: Database, blobs: BlobStore) -> None:
+    """Log a warning if a standalone host lacks some of its local blobs, as when their volume is not mounted."""
+    if not isinstance(blobs, LocalBlobStore):
+        return
+    try:
+        for digest in await BlobClaimRepository(database, STATEMENTS).sample_references(SAMPLE_SIZE):
+            await blobs.stat(digest)
+    except BlobNotFound as error:
+        _log.warning("blobs are missing, so jobs that need them fail", reason=error.message, hint=MISSING_BLOB_HINT)
+    except StoreUnavailable as error:
+        _log.warning("the blobs cannot be checked", reason=error.message)
 
 
 def _is_within(url: str, directory: Path) -> bool:

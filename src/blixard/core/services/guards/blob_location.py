@@ -12,6 +12,8 @@ from blixard.errors import BlobNotFound, ConfigError, StoreDamaged, StoreUnavail
 
 SAMPLE_SIZE = 20
 """How many blobs are looked up at a new URL."""
+LISTING_SECONDS = 20.0
+"""The longest that listing a new URL delays a server's start. For a larger bucket, the sample must suffice."""
 
 
 def check_url_not_missing(data_dir: Path, url: str) -> None:
@@ -36,13 +38,25 @@ async def check_new_url(data_dir: Path, url: str, blobs: BlobStore) -> None:
         digests = await asyncio.to_thread(_list_remote_blobs, data_dir)
         for digest in digests[:SAMPLE_SIZE]:
             await blobs.stat(digest)
-    except StoreUnavailable:  # An outage does not keep a server from starting.
+        await _check_all_listed(set(digests[SAMPLE_SIZE:]), blobs)
+    except (StoreUnavailable, TimeoutError):  # An outage does not keep a server from starting.
         return
     except BlobNotFound as error:
         raise ConfigError(
-            f"storage.blob_url is {url}, but the blobs of {data_dir} are in {recorded}",
+            f"storage.blob_url is {url}, but the blobs of {data_dir} are in {recorded} ({error.message})",
             hint=_make_hint(data_dir, recorded, url),
         ) from error
+
+
+async def _check_all_listed(missing: set[str], blobs: BlobStore) -> None:
+    """Raise ``BlobNotFound`` for an incomplete copy, which a sample would rarely expose."""
+    if not missing:
+        return
+    async with asyncio.timeout(LISTING_SECONDS):
+        async for digest in blobs.list_digests():
+            missing.discard(digest)
+    if missing:
+        raise BlobNotFound(min(missing))
 
 
 def _list_remote_blobs(data_dir: Path) -> list[str]:

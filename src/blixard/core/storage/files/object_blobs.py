@@ -368,7 +368,7 @@ class ObjectBlobStore:
 
 
 async def move_blobs(directory: Path, store: ObjectBlobStore) -> int:
-    """Copy the blobs in a local directory to ``store``, rename the directory, and return the number of blobs.
+    """Copy the blobs in a local directory to ``store``, try to rename the directory, and return the number of blobs.
 
     An interrupted move resumes on the next call, and several nodes may move their blobs concurrently. Raises
     ``StoreUnavailable``.
@@ -382,7 +382,9 @@ async def move_blobs(directory: Path, store: ObjectBlobStore) -> int:
         except BlobNotFound:
             await store.put(await local.get(digest))
         count += 1
-    await asyncio.to_thread(directory.rename, directory.with_name(f"{directory.name}.moved-{secrets.token_hex(4)}"))
+    moved = directory.with_name(f"{directory.name}.moved-{secrets.token_hex(4)}")
+    with contextlib.suppress(OSError):  # A mount point cannot be renamed, and another store may need its files.
+        await asyncio.to_thread(directory.rename, moved)
     return count
 
 

@@ -1,7 +1,12 @@
 """What the commands that work directly on a data directory print."""
 
+import contextlib
+
+import apsw
 import pytest
 
+from blixard.core.cluster.store_lookup import find_store_id
+from blixard.core.storage.recovery.origin import put_fact
 from tests.migrated_store import prepare_data_dir
 
 
@@ -14,9 +19,30 @@ def data_dir(here, monkeypatch):
 
 @pytest.mark.parametrize("command", ["backup saved", "verify", "compact"])
 @pytest.mark.parametrize("options", [(), ("--data-dir", "data")])
-def test_configured_server_is_not_silently_ignored(shell, data_dir, monkeypatch, port, command, options):
-    monkeypatch.setenv("BLIXARD_SERVER", f"http://127.0.0.1:{port}")
+def test_configured_server_is_not_silently_ignored(shell, data_dir, monkeypatch, unused_tcp_port, command, options):
+    monkeypatch.setenv("BLIXARD_SERVER", f"http://127.0.0.1:{unused_tcp_port}")
     result = shell.run(*options, *command.split())
     assert result.code == 0
     assert ("server.url is set" in result.err) == (not options)
     assert options or str(data_dir) in result.err
+
+
+def test_restore_omits_steps_that_do_not_apply(shell, data_dir, here):
+    shell.run("backup", "saved")
+    steps = shell.run("--data-dir", "new", "restore", "saved").err
+    assert f"change it to {find_store_id(here / 'new')}" in steps
+    assert "restore --paused" in steps
+    assert [word for word in ("secret.key", "_retention", "blob_url", "resume", "takeover") if word in steps] == []
+
+
+def test_restore_prints_the_remaining_steps(shell, data_dir, here, monkeypatch, unused_tcp_port):
+    with contextlib.closing(apsw.Connection(str(data_dir / "blixard.db"))) as connection:
+        put_fact(connection, "pruning", {"periods": {"completed_retention": 7 * 86400, "failed_retention": 99 * 86400}})
+        put_fact(connection, "blob_claim", {})
+    shell.run("backup", "saved")
+    monkeypatch.setenv("BLIXARD_SERVER", f"http://127.0.0.1:{unused_tcp_port}")
+    steps = shell.run("--data-dir", "new store", "restore", "--paused", "saved").err
+    assert 'storage.failed_retention = "99d"' in steps
+    assert "completed_retention" not in steps
+    for command in ("serve", "store resume", "store takeover"):
+        assert f"BLIXARD_SERVER= blixard --data-dir '{here}/new store' {command}\n" in steps

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -53,6 +54,7 @@ def restore(
     as_json: Json = False,
 ) -> int:
     invocation = ctx.obj
+    from blixard.cli.restore_steps import describe_steps
     from blixard.core.storage.recovery.backup import (
         DATABASE,
         count_encrypted,
@@ -78,8 +80,9 @@ def restore(
     repeats = read_repeats(database)
     if invocation.is_remote:
         note("warning: server.url is set, so other commands act on that server; for this store, set BLIXARD_SERVER=''")
-    if not (settings.secrets.key or settings.secrets.key_file or (data_dir / KEY_FILE).exists()):
-        _warn_missing_key(data_dir, count_encrypted(database))
+    has_key = settings.secrets.key or settings.secrets.key_file or (data_dir / KEY_FILE).exists()
+    sealed = {} if has_key else count_encrypted(database)
+    _warn_missing_key(data_dir, sealed)
     if as_json:
         contents = {"data_dir": str(data_dir), "jobs": jobs, "blobs": blobs, "backup_age_seconds": age}
         print_json(contents | msgspec.structs.asdict(repeats))
@@ -87,13 +90,7 @@ def restore(
     print_line(f"{data_dir}: {plural(jobs, 'job')}, {plural(blobs, 'blob')}")
     if not invocation.quiet:
         _print_repeats(repeats, age)
-        command = f"blixard --data-dir {data_dir}"
-        note(f"next: {command} serve")
-        note(f"  or, for a cluster: {command} cluster init --from {data_dir}")
-        if repeats.paused:
-            note(f"the store is paused; after your review, run: {command} store resume")
-        else:
-            note(f"to review first, or if the original still runs, pause it: {command} restore --paused {data_dir}")
+        _print_steps(describe_steps(settings, data_dir, is_paused=repeats.paused, lacks_key=bool(sealed)))
     return 0
 
 
@@ -142,6 +139,15 @@ def _print_repeats(repeats: Repeats, age: int | None) -> None:
         note(f"    and {repeats.at_most_once_jobs - MAX_PRINTED:,} more, which --json lists")
     note(f"  {plural(repeats.schedules, 'schedule')} and {plural(repeats.webhooks, 'webhook')} may fire again")
     note(f"  {plural(repeats.valid_tokens, 'valid token')} will be accepted, even if revoked since")
+
+
+def _print_steps(steps: Iterable[str]) -> None:
+    note("next:")
+    for number, step in enumerate(steps, 1):
+        action, *details = step.splitlines()
+        note(f"  {number}. {action}")
+        for detail in details:
+            note(f"       {detail}")
 
 
 def _warn_missing_key(data_dir: Path, sealed: dict[str, int]) -> None:

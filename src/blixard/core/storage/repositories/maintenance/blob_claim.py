@@ -7,7 +7,7 @@ import msgspec
 from blixard.core.storage.repositories.maintenance.store_facts import StoreFactRepository
 from blixard.core.storage.repositories.rows import first_column
 
-_FACT = "blob_claim"
+FACT = "blob_claim"
 
 
 class BlobClaim(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,12 +27,12 @@ class BlobClaim(msgspec.Struct, frozen=True, kw_only=True):
 
 class BlobClaimRepository(StoreFactRepository):
     async def find_claim(self) -> BlobClaim | None:
-        return await self.find(_FACT, BlobClaim)
+        return await self.find(FACT, BlobClaim)
 
     async def replace_claim(self, claim: BlobClaim) -> bool:
         """Store a claim if its counter directly follows the stored one, and return whether it does."""
         text = msgspec.json.encode(claim).decode()
-        return bool(await self._database.write(self._sql["replace_blob_claim"], {"name": _FACT, "value": text}))
+        return bool(await self._database.write(self._sql["replace_blob_claim"], {"name": FACT, "value": text}))
 
     async def sample_references(self, most: int) -> list[str]:
         """Return the digests of some referenced blobs."""

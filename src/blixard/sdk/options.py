@@ -198,10 +198,13 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
             changes["relative_grants"] = {**self.relative_grants, **relative}
         _normalize_schedule(changes, self)
         changes["explicit"] = self.explicit.union(arguments)
+        values = {**msgspec.structs.asdict(self), **changes}
+        run_at = values.pop("run_at")  # It is already validated, and msgspec rejects subclasses of datetime.
         try:
-            merged = msgspec.convert({**msgspec.structs.asdict(self), **changes}, JobOptions, strict=True)
+            merged = msgspec.convert(values, JobOptions, strict=True)
         except msgspec.ValidationError as error:
             raise _invalid_option_error(error) from error
+        merged = msgspec.structs.replace(merged, run_at=run_at)
         merged.check(arguments)
         _check_policies(merged, changes)
         _check_unique(merged._build_unique(), changes)  # noqa: SLF001 -- same class

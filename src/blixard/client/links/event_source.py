@@ -10,6 +10,7 @@ from contextlib import AbstractAsyncContextManager
 import msgspec
 
 from blixard.client.links.link import EventCursor
+from blixard.domain.clock import decode_datetime
 from blixard.errors import OutcomeUnknown, Unavailable
 from blixard.protocol.events import StreamEvent
 from blixard.protocol.transport.problems import Problem, error_from_problem
@@ -85,7 +86,7 @@ async def follow_events(
                     if frame.event == "error":
                         raise error_from_problem(msgspec.json.decode(frame.data, type=Problem))
                     if frame.event and frame.event != "end":
-                        yield msgspec.json.decode(frame.data, type=StreamEvent)
+                        yield msgspec.json.decode(frame.data, type=StreamEvent, dec_hook=decode_datetime)
                     cursor.after = frame.id if frame.id is not None else cursor.after
         except (Unavailable, OutcomeUnknown):
             if last_received_at is None or time.monotonic() - last_received_at > GIVE_UP_SECONDS or has_exited():

@@ -48,8 +48,10 @@ def require_json(value: object, what: str, *, field: str = "value") -> bytes:
 def _as_json(value: object) -> object:
     if isinstance(value, msgspec.Raw):
         return _decode(value)
-    if isinstance(value, dt.datetime) and value == value:  # noqa: PLR0124 -- NaT is not equal to itself
+    if isinstance(value, dt.date | dt.time) and value == value:  # noqa: PLR0124 -- NaT is not equal to itself
         return value.isoformat()
+    if isinstance(value, dt.timedelta):
+        return dt.timedelta(seconds=value.total_seconds())
     return to_builtin_scalar(value)
 
 

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from blixard.domain.clock import encode_datetime
+
 if TYPE_CHECKING:
     from pydantic_core import CoreSchema
 
@@ -17,7 +19,7 @@ class JsonView:
     __slots__ = ()
 
     def __iter__(self) -> Iterator[tuple[str, object]]:
-        plain: dict[str, object] = msgspec.json.decode(msgspec.json.encode(self))
+        plain: dict[str, object] = msgspec.json.decode(msgspec.json.encode(self, enc_hook=encode_datetime))
         return iter(plain.items())
 
     @classmethod

@@ -9,16 +9,18 @@ from typing import TypeVar
 
 import msgspec
 
+from blixard.domain.clock import decode_datetime, encode_datetime
 from blixard.errors import InvalidRequest
 
 R = TypeVar("R", bound=msgspec.Struct)
-_encode, _pack = msgspec.json.Encoder().encode, msgspec.msgpack.Encoder().encode
 _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0\xf8]")
 """Matches the start of infinity or NaN in MessagePack."""
 _UNBOUNDED_FIELDS = (".timeout", ".heartbeat_timeout", ".expires", ".total_timeout")
 """Fields in which infinity is equivalent to None."""
 _PATH = re.compile(r"^(?P<what>.*?)(?: - at `\$?\.?(?P<path>[^`]*)`)?$", re.DOTALL)
 _NAMED = re.compile(r"field `(?P<name>[^`]+)`")
+_encode = msgspec.json.Encoder(enc_hook=encode_datetime).encode
+_pack = msgspec.msgpack.Encoder(enc_hook=encode_datetime).encode
 
 
 def encode_request(request: object) -> bytes:
@@ -61,7 +63,7 @@ def round_trip_request(request: R) -> R:
     This converts strings to enums. Services compare them by identity, and ``"retry"`` is not ``BulkAction.RETRY``.
     """
     try:
-        return msgspec.json.decode(encode_request(request), type=type(request))
+        return msgspec.json.decode(encode_request(request), type=type(request), dec_hook=decode_datetime)
     except msgspec.ValidationError as error:
         raise invalid_value_error(str(error)) from None
 

@@ -1,6 +1,7 @@
 """Real servers whose clock libfaketime moves, and retention periods with the wrong unit."""
 
 import asyncio
+import datetime as dt
 import re
 import time
 
@@ -127,6 +128,45 @@ async def test_a_retry_a_worker_and_the_audit_log_survive(hosts):
     await host.see(lambda detail: detail["state"] == "failed", "job", job)
     await host.call("run", *MINIMAL, "--", "true")
     assert audit in await host.call("audit", "--json")
+
+
+async def test_a_resumed_vm_refuses_only_changes_by_time(host):
+    await host.serve_alone()
+    await host.pass_rounds()
+    host.set_clock(3 * DAY)
+    await host.see_alert("clock_jumped")
+    job = await host.submit()
+    form = {"action": "cancel", "filter": "queue:default"}
+    async with aiohttp.ClientSession(headers={"sec-fetch-site": "same-origin"}, raise_for_status=True) as client:
+        await client.post(f"{host.url}/ui/jobs/all", data=form)
+
+    code, _, error = await run(host.build_command("prune", "--ended-until", "2d", "--yes"), timeout=PATIENCE)
+    assert code != 0
+    assert "jumped ahead by 3 d" in error
+    assert (await host.list_states())[job] == "cancelled"
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.release)])
+async def test_a_corrected_clock_restores_a_delay(hosts, count):
+    def is_due_in_an_hour(detail):
+        return 3000 < dt.datetime.fromisoformat(detail["run_at"]).timestamp() - time.time() < 3610
+
+    first, *others = hosts[:count]
+    await (form_cluster(hosts) if others else first.serve_alone())
+    await first.pass_rounds()
+    for host in hosts:
+        host.set_clock(8 * 3600)
+    await first.see_alert("pruning_delayed")
+    await first.pass_rounds()
+    job = await first.submit("--delay", "1h")
+
+    first.set_clock(0)
+    if others:
+        await first.see_alert("clock_skew")
+        await others[0].pass_rounds()
+        assert not is_due_in_an_hour(await others[0].ask("job", job))
+        others[0].set_clock(0)
+    await first.see(is_due_in_an_hour, "job", job)
 
 
 async def test_a_server_does_not_start_in_1970(host):

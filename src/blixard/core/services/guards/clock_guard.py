@@ -7,6 +7,7 @@ import datetime as dt
 import math
 
 from blixard.core.services.core import Core
+from blixard.core.services.guards.delay_rewinder import DelayRewinder
 from blixard.core.services.guards.guarded_clock import (
     DOUBT_SECONDS,
     LARGE_STEP,
@@ -34,6 +35,9 @@ LEADER_LAG_SECONDS = 10.0
 """A leader accepts a step after its followers, so that none stores the previous time once the delays have moved."""
 STEP_DOWN_SECONDS = 60.0
 """Minimum interval between a node's attempts to step down, each of which interrupts writes."""
+END_DOUBT = (
+    f"correct the clock {_HOW_TO_SET}; if it is right, wait {DOUBT_SECONDS / 60:g} minutes or restart `blixard serve`"
+)
 _log = Logger("blixard.clock")
 
 
@@ -47,9 +51,28 @@ def check_year(now: int) -> None:
         )
 
 
+def describe_step(step: ClockStep) -> str:
+    direction = "ahead" if step.size > 0 else "back"
+    return f"system's clock has jumped {direction} by {format_duration(abs(step.size) / SECOND)}"
+
+
+async def find_doubted_step(core: Core) -> ClockStep | None:
+    """Return the step of this host's clock that this process or the one that runs maintenance doubts, if any."""
+    if not isinstance(core.clock, GuardedClock):
+        return None
+    return core.clock.find_step() or await _find_followed_step(core)
+
+
+async def _find_followed_step(core: Core) -> ClockStep | None:
+    """Return the stored step if this process has the new time. It lapses, because its writer may have exited."""
+    step = await core.repositories.store_facts.find(FACT, ClockStep, local=True)
+    return step if step is not None and abs(core.clock.now() - step.at - step.size) < DELAY else None
+
+
 class ClockGuard:
     def __init__(self, core: Core, clock: GuardedClock) -> None:
         self.delay = PruningDelay(core, clock)
+        self._rewinder = DelayRewinder(core)
         self._core = core
         self._clock = clock
         self._facts = core.repositories.store_facts
@@ -95,7 +118,10 @@ class ClockGuard:
         if step is not None and self._is_acceptable(step, is_leader=is_leader):
             await self._accept(step, is_leader=is_leader)
             step = None
+        if self._clock.find_step() is None:
+            await self._rewinder.observe()
         if is_leader:
+            await self._rewinder.apply()
             await self._store(step if step is not None and step.is_large else None)
             await self.delay.update_if_due()
         return is_leader
@@ -167,9 +193,7 @@ class ClockGuard:
         return bool(clocks.error) or clocks.may_be_ahead
 
     async def _follows_doubted_step(self) -> bool:
-        step = await self._facts.find(FACT, ClockStep, local=True)
-        now = self._clock.now()
-        return bool(self._clock.get_recent_advance()) or (step is not None and abs(now - step.at - step.size) < DELAY)
+        return await _find_followed_step(self._core) is not None or bool(self._clock.get_recent_advance())
 
     async def refresh_alerts(self) -> None:
         self._report_step()
@@ -182,12 +206,5 @@ class ClockGuard:
         if step is None or clocks.error or (clocks.has_majority and not step.is_large):
             self._core.guard_alerts.clear(CLOCK_JUMPED)
             return
-        text = (
-            f"The system's clock has jumped {'ahead' if step.size > 0 else 'back'} by "
-            f"{format_duration(abs(step.size) / SECOND)}, so jobs keep the previous time and nothing is pruned"
-        )
-        unblock = (
-            f"correct the clock {_HOW_TO_SET}; if it is right, wait {DOUBT_SECONDS / 60:g} minutes "
-            "or restart `blixard serve`"
-        )
-        self._core.guard_alerts.report(Trouble(code=CLOCK_JUMPED, text=text, unblock=unblock))
+        text = f"The {describe_step(step)}, so jobs keep the previous time and nothing is pruned"
+        self._core.guard_alerts.report(Trouble(code=CLOCK_JUMPED, text=text, unblock=END_DOUBT))

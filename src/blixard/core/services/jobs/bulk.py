@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from blixard.core.services.core import Core
+from blixard.core.services.guards.clock_guard import END_DOUBT, describe_step, find_doubted_step
 from blixard.core.services.jobs.bulk_selection import BulkSelector, Selection
 from blixard.core.services.jobs.job_commands import JobCommandService
 from blixard.core.services.jobs.job_queries import MAX_CURSOR_DIGITS, Budget, IdPage, JobQueryService
@@ -22,7 +23,7 @@ from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_PIPELINE_JOBS
 from blixard.domain.spec import check_queue
 from blixard.domain.state_machine import REOPENABLE, UNFINISHED, WAITING, JobState
-from blixard.errors import InvalidRequest
+from blixard.errors import Conflict, InvalidRequest
 from blixard.protocol.bulk import BULK, MANAGE_JOBS, BulkAction, BulkReply, BulkRequest, SkipReason, get_bulk_route
 from blixard.protocol.jobs import JobFilter, JobView
 from blixard.protocol.route import Route
@@ -50,6 +51,7 @@ class BulkService:
     def __init__(
         self, core: Core, queries: JobQueryService, commands: JobCommandService, removal: RemovalService
     ) -> None:
+        self._core = core
         self._stored = core.repositories
         self._cluster = core.cluster
         self._queries = queries
@@ -64,10 +66,12 @@ class BulkService:
 
         A retry also covers the matching jobs on later pages that these depend on. A bulk operation can be interrupted
         and repeated at any point. Raises ``InvalidRequest`` if the action does not apply to a requested state, or if
-        the filter is empty and ``request.everything`` is not set.
+        the filter is empty and ``request.everything`` is not set. Raises ``Conflict`` for a filter by time while a
+        step of the clock is in doubt.
         """
         _check_options(request, BULK)
         request = msgspec.structs.replace(request, where=_validated_filter(request))
+        await self._check_clock(request)
         page, since = _split_cursor(request.cursor)
         listed = await self._list_page(namespace, request, MAX_BATCH_JOBS, page)
         ids, cursor = listed.ids, listed.cursor
@@ -106,6 +110,7 @@ class BulkService:
         """Move or delete the next page of jobs. Raises like ``step``, and ``NotSupportedHere`` during an upgrade."""
         _check_options(request, MANAGE_JOBS)
         request = msgspec.structs.replace(request, where=_validated_filter(request))
+        await self._check_clock(request)
         if request.to_queue is not None:
             await self._check_target(namespace, request.to_queue)
         limit = TREES_PER_STEP if request.children else MAX_BATCH_JOBS
@@ -117,6 +122,15 @@ class BulkService:
             reply = await self._move(namespace, selection.jobs, request.to_queue, dry_run=request.dry_run)
         reply = msgspec.structs.replace(reply, cursor=listed.cursor, search=listed.search)
         return _add_skipped(reply, request, selection)
+
+    async def _check_clock(self, request: BulkRequest) -> None:
+        where = request.where
+        has_time = any((where.since, where.until, where.ended_since, where.ended_until))
+        if has_time and (step := await find_doubted_step(self._core)):
+            raise Conflict(
+                f"cannot {request.action} jobs by time: the {describe_step(step)}, and jobs keep the previous time",
+                hint=f"select the jobs without a time, or {END_DOUBT}",
+            )
 
     async def _list_page(self, namespace: str, request: BulkRequest, limit: int, cursor: str | None) -> IdPage:
         budget = Budget() if request.dry_run else None  # A preview responds quickly, even if matches are rare.

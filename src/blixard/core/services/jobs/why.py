@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable
 
 from blixard.core.services.core import Core
+from blixard.core.services.guards.clock_guard import END_DOUBT, describe_step, find_doubted_step
 from blixard.core.services.guards.hold import PAUSED, RESUME
 from blixard.core.services.jobs.waiters import Waiters
 from blixard.core.services.transfer_status import DOWNLOAD_REMEDY, TransferStatus
@@ -42,7 +43,7 @@ from blixard.domain.step import StepKind
 from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.worker import APP_LABEL, SessionState, WorkerSession
 from blixard.protocol.jobs import BacklogReason, Reason, WhyView
-from blixard.protocol.troubles import DOWNLOAD_STUCK, FUNCTION_PAUSED, KEY_MISSING, STORE_PAUSED
+from blixard.protocol.troubles import CLOCK_JUMPED, DOWNLOAD_STUCK, FUNCTION_PAUSED, KEY_MISSING, STORE_PAUSED
 from blixard.upgrade_guard import OUTDATED
 
 MAX_COUNTED_AHEAD = 10_000
@@ -63,6 +64,7 @@ REPAIR_WORKER = (
 
 class WhyService:
     def __init__(self, core: Core, waiters: Waiters, is_worker_starting: Callable[[], bool]) -> None:
+        self._core = core
         self._jobs = core.repositories.jobs
         self._listings = core.repositories.listings
         self._sessions = core.repositories.sessions
@@ -199,12 +201,21 @@ class WhyService:
         placement_class = await self._placement.find_class(found[0]) if found else None
         if placement_class is None:
             return reasons
+        if found and not found[1]:
+            reasons += await self._clock_reasons()
         reasons += await self._pause_reasons(job.namespace, [job.id], now)
         for limit in await self._limits.list_for_class(placement_class.id, now):
             reasons += await self._limit_reasons(job, limit, now)
         if placement_class.has_quota:
             reasons += await self._quota_reasons(placement_class)
         return [*reasons, *await self._worker_reasons(job, placement_class, is_held=bool(reasons))]
+
+    async def _clock_reasons(self) -> list[Reason]:
+        step = await find_doubted_step(self._core)
+        if step is None or self._core.cluster.clocks.error:  # One node's wrong clock holds no job back.
+            return []
+        text = f"the {describe_step(step)}, so the clock guard starts jobs by the previous time"
+        return [Reason(code=CLOCK_JUMPED, text=text, unblock=END_DOUBT)]
 
     async def _quota_wait_reasons(self, job: Job) -> list[Reason]:
         quota = await self._steps.find_quota_wait(job.namespace, job.id) if job.spec.wait_for_quota else None

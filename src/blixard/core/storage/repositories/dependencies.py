@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from blixard.core.storage.database import Params, Row, Statement
-from blixard.core.storage.repositories.jobs import arguments_text, encode_inputs, get_due_time
+from blixard.core.storage.repositories.jobs import arguments_text, encode_inputs, get_delay_stamp, get_due_time
 from blixard.core.storage.repositories.limits import build_cancel_excess
 from blixard.core.storage.repositories.placement import StoredSpec
 from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_text, encode, first_column
@@ -139,6 +139,7 @@ def _to_row(placed: PlacedJob, now: int) -> tuple[object, ...]:
             )
         ),
         encode(job.headers) if job.headers else None,
+        get_delay_stamp(job, now),
     )
 
 

@@ -1,7 +1,7 @@
 -- name: add_linked_jobs
 -- Submit jobs of any specs, parents before children: [[id, spec_id, class_id, priority, run_at, max_retries, max_lost, arguments as text,
 -- arguments_blob, inputs, batch, batch_index, after, results, expires_at, deadline,
--- unique key, scope, until, policy, headers], …], where after is [[id, condition], …] as text, with a 1 behind parents of the same
+-- unique key, scope, until, policy, headers, delay stamp], …], where after is [[id, condition], …] as text, with a 1 behind parents of the same
 -- submission and a 2 behind batches. What has ended already is seen here, and in one statement with the insertion. Ids that exist are left alone and not returned.
 -- With a :session they are children of the job :parent_id, and stored only while that session holds its attempt, the parent is not cancelled,
 -- and its living children are fewer than :most.
@@ -35,7 +35,7 @@ WITH element AS MATERIALIZED (
 INSERT INTO jobs (
     namespace, id, spec_id, class_id, state, is_ready, finished_at, outcome, error, waits_for, priority, run_at, max_retries, max_lost,
     arguments, arguments_blob, inputs, batch, batch_index, after, results, expires_at, deadline,
-    unique_key, unique_scope, unique_until, parent, actor, created_at, updated_at, headers
+    unique_key, unique_scope, unique_until, parent, actor, created_at, updated_at, headers, claim_number
 )
 SELECT
     :namespace, value ->> 0, value ->> 1, value ->> 2,
@@ -47,7 +47,7 @@ SELECT
     iif(excluded IS NULL, NULL, :now), iif(excluded IS NULL, NULL, 'cancelled'), excluded, n_open,
     value ->> 3, value ->> 4, value ->> 5, value ->> 6, value ->> 7, value ->> 8, value ->> 9, value ->> 10, value ->> 11, value ->> 12, value ->> 13,
     value ->> 14, value ->> 15, iif(excluded IS NULL, value ->> 16, NULL), value ->> 17, value ->> 18,
-    (SELECT parent_seq FROM holder), coalesce(:actor, (SELECT parent_actor FROM holder)), :now, :now, value ->> 20
+    (SELECT parent_seq FROM holder), coalesce(:actor, (SELECT parent_actor FROM holder)), :now, :now, value ->> 20, value ->> 21
 FROM linked
 WHERE :session IS NULL OR EXISTS (SELECT 1 FROM holder)
 ORDER BY place

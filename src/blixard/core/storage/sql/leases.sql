@@ -403,6 +403,8 @@ UPDATE jobs SET
     state = r_state,
     is_ready = r_state = 'pending' AND coalesce(r_retry_at, 0) <= :now,
     run_at = iif(r_state = 'pending', coalesce(r_retry_at, run_at), run_at),
+    -- Between leases, this column holds the delay stamp (see guards/clock_steps.sql).
+    claim_number = iif(r_state = 'pending' AND (r_retry_at IS NOT NULL OR r_outcome = 'suspended'), :now, claim_number),
     failures = failures + (r_outcome IN ('failed', 'timed_out')),
     lost = lost + (r_outcome = 'lost'),
     -- Only the worker knows that a job never started. What lose_leases releases may have started unreported.

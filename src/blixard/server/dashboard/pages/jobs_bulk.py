@@ -9,6 +9,7 @@ from collections.abc import Mapping
 import msgspec
 
 from blixard.config.units import parse_duration
+from blixard.core.services.guards.guarded_clock import is_in_doubt
 from blixard.core.services.jobs.bulk import DEFAULT_STATES
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
@@ -118,6 +119,8 @@ async def apply_to_all(request: PageRequest) -> Response:
     options = _read_options(fields)
     # Bound the filter by the time of the first step, so that jobs submitted since are not affected.
     started = get_first(fields, "started") or request.now.isoformat()
+    if is_in_doubt(request.context.plane.clock):  # A time would be refused, so only the cursor excludes new jobs.
+        started = ""
     step = _build_request(action, _build_filter(request, text, started), options)
     cursor = get_first(fields, "cursor") or None
     changed = int(get_first(fields, "changed", "0")[:12])

@@ -16,7 +16,7 @@ WHERE state = 'pending' AND is_ready = 0 AND held_by IS NULL AND run_at > :now A
 
 -- name: wake_jobs_awaiting_key
 -- Make those jobs due.
-UPDATE jobs SET run_at = :now, updated_at = :now
+UPDATE jobs SET run_at = :now, claim_number = :now, updated_at = :now
 WHERE seq IN (SELECT value FROM json_each(:seqs)) AND +state = 'pending' AND error ->> 'type' = :type;
 
 -- name: postpone_webhook

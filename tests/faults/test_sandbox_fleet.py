@@ -16,11 +16,17 @@ from blixard import JobFilter, LimitRule, Sandbox, errors
 from blixard.domain.payload import CommandPayload
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.domain.spec import JobSpec
+from blixard.errors import Conflict
 from blixard.protocol.boxes import StartProgramRequest
 from blixard.protocol.tokens import CreateTokenRequest
 from blixard.protocol.workers import Scope
 from blixard.sandboxes.fleet.checkpoints import zstd
-from blixard.server.mcp.tools import PREFIX, AgentLimits, Toolset
+from blixard.server.mcp.copying.copy_out import copy_out
+from blixard.server.mcp.copying.record_store import RecordStore
+from blixard.server.mcp.limits import AgentLimits
+from blixard.server.mcp.messages import ToolCall
+from blixard.server.mcp.sandbox_files import SandboxFiles
+from blixard.server.mcp.tools import PREFIX, Toolset
 from tests.integration.sandbox_rig import hosts
 from tests.integration.terminal_rig import PROGRAM
 from tests.support import previous_release
@@ -166,6 +172,19 @@ def test_the_dashboard_and_agents_can_roll_back(fleet, box):
     holder.start()
     tools.call("roll_back_sandbox", {"sandbox": "own"}, None)
     assert agents.files.list() == []
+
+
+@pytest.mark.release
+def test_copy_out_notices_a_rollback(fleet, box, tmp_path):
+    files = SandboxFiles(fleet.client, box.id, ToolCall(lambda _: None, PATIENCE))
+    records = RecordStore(tmp_path / "records")
+    box.files.write("file", "delivered")
+    copy_out(files, records, "file", tmp_path / "file")
+    fleet.lose(holder := fleet.holder(box))
+    box.resume(rollback=True)
+    holder.start()
+    with pytest.raises(Conflict, match="rollback: file"):
+        copy_out(files, records, "file", tmp_path / "file")
 
 
 @pytest.mark.release

@@ -269,8 +269,8 @@ def test_a_share_that_turns_out_to_be_everything_opens_nothing(tmp_path: Path, s
         agent.use("copy_in", source="secret.txt"),
         agent.use("copy_out", source=".", target=str(tmp_path / "project/out")),
     ):
-        assert f"--share {share or repr(share)}` resolves to {tmp_path}" in said[1]
-        assert "blixard mcp --share /home/NAME/PROJECT" in said[1]
+        assert f"--share-dir {share or repr(share)}` resolves to {tmp_path}" in said[1]
+        assert "blixard mcp --share-dir /home/NAME/PROJECT" in said[1]
     assert agent.use("run_command", command=f"cat {tmp_path}/project/secret.txt")[1] == "exit code 1"
     agent.close()
 
@@ -516,3 +516,44 @@ def test_the_person_can_leave_out_jobs(tmp_path: Path) -> None:
     assert "submit_job" not in [tool["name"] for tool in agent.ask("tools/list")["result"]["tools"]]
     assert agent.ask("tools/call", name="submit_job", arguments={"command": "true"})["error"]["code"] == -32602
     agent.close()
+
+
+def test_work_is_handed_back_after_a_restart(tmp_path):
+    app = tmp_path / "shared/app"
+    (app / "empty").mkdir(parents=True)
+    (app / "notes").write_text("old")
+    (app / "build").write_text("cp build built; head -c 3000000 /dev/zero > empty/large; echo >> build")
+    (app / "build").chmod(0o755)
+    (app / "link").symlink_to("build")
+    first = Agent(tmp_path, "--share-dir", str(app.parent))
+    first.use("copy_in", source="app")
+    assert first.use("run_command", command="test -L link && ./link", cwd="app")[1] == "exit code 0"
+    first.close()
+    (app / "notes").write_text("user")
+
+    second = Agent(tmp_path, "--share-dir", str(app.parent))
+    assert "Wrote: build, built, empty/large" in second.use("copy_out", source="/work/app/", target="app")[0]
+    assert os.access(app / "built", os.X_OK)
+    assert (app / "empty/large").stat().st_size == 3_000_000
+    second.use("write_file", path="app/notes", text="agent")
+    assert "Changed on both sides" in second.use("copy_out", source="app/notes", target="app")[1]
+    assert (app / "notes").read_text() == "user"
+    second.close()
+
+
+def test_a_job_takes_a_directory_and_returns_files(agent):
+    script = "mkdir tools; echo 'echo 42 > out/answer' > tools/run; chmod +x tools/run; touch tools/.env"
+    agent.use("run_command", command=script, sandbox="other")
+    (submitted,) = agent.use("submit_job", command="tools/run", files=["tools"], sandbox="other")
+    assert submitted.endswith("Skipped hidden files and links: tools/.env")
+    job = submitted.split()[0]
+    for content in ("42\n", "edited"):
+        assert agent.use("wait", id=job)[0] == f"[The job's files are in {job}/ in the sandbox: answer]\n"
+        assert agent.use("read_file", path=f"{job}/answer", sandbox="other") == (content,)
+        agent.use("write_file", path=f"{job}/answer", text="edited", sandbox="other")
+
+
+def test_wait_can_stop_a_job(agent):
+    job = agent.use("submit_job", command="true", delay=1000)[0].split()[0]
+    for _ in range(2):
+        assert "cancelled" in agent.use("wait", id=job, stop=True)[1]

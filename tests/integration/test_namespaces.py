@@ -25,8 +25,9 @@ from blixard.client.opening import create_client
 from blixard.domain.job import NewJob
 from blixard.errors import BlixardError
 from blixard.protocol.jobs import SubmitRequest
+from blixard.server.mcp.limits import AgentLimits
 from blixard.server.mcp.messages import ToolCall
-from blixard.server.mcp.tools import AgentLimits, Toolset
+from blixard.server.mcp.tools import Toolset
 from tests.integration.serve_rig import running
 from tests.support.namespace_commands import SECRET, TRIED
 from tests.waiting import until

@@ -28,7 +28,10 @@ from blixard.errors import BlixardError, Conflict
 from blixard.execution.vm.image.store import NAMES
 from blixard.locks import FileLock, is_free
 
+_AGENT_COPIES = "agent-copies"
+"""The only entry if `blixard mcp` uses a remote server."""
 IN_DATA = (
+    _AGENT_COPIES,
     "backup.series",
     "backup.time",
     "ballast",
@@ -88,7 +91,7 @@ def find_local_data(invocation: Invocation) -> list[LocalData]:
             data,
             "data directory: jobs, results, logs, secrets, VM images",
             IN_DATA,
-            (*_FIRST, _DATA_MARKER),
+            (*_FIRST, _DATA_MARKER, _AGENT_COPIES),
         ),
         None
         if vms.is_relative_to(data)

@@ -198,10 +198,13 @@ class Interpreter:
                 return False
             _remove_own_frames(error)
             if isinstance(error, ModuleNotFoundError):
-                error.add_note(
-                    "hint: create the sandbox from an image that has the package (`blixard image build --with`), "
-                    "or allow access to the package index (--allow-host pip) and use %pip"
-                )
+                hint = "hint: use `%pip install PACKAGE`"
+                if "PIP_INDEX_URL" not in os.environ:  # Allowing the index sets this variable.
+                    hint += (
+                        " if the sandbox can reach the package index (--allow-host pip), or create the sandbox from an "
+                        "image that has the package (`blixard image build --with`)"
+                    )
+                error.add_note(hint)
             self._send_event(CellError(type(error).__name__, safe_str(error), format_traceback(error)))
             return False
         return True

@@ -196,7 +196,7 @@ class AsyncFiles:
         files = _read_files(parse_local_path(local, "local"), path, inside)
         name = None if path is None or await asyncio.to_thread(Path(local).is_dir) else Path(local).name
         try:
-            while batch := await asyncio.to_thread(_next_batch, files):
+            while batch := await asyncio.to_thread(next_batch, files):
                 last = batch.popitem()  # the last file may be large
                 if batch:
                     await self._sandboxes.write_all(self._sandbox, batch)
@@ -219,7 +219,7 @@ class AsyncFiles:
 
     async def download(self, path: str, local: str | os.PathLike[str]) -> None:
         target = parse_local_path(local, "local")
-        is_directory = await self._is_directory(path)
+        is_directory = await is_sandbox_directory(self._sandboxes, self._sandbox, path)
         if not is_directory and await asyncio.to_thread(target.is_dir):
             target = await asyncio.to_thread(_local_path, target, path.rpartition("/")[2])
         try:
@@ -235,7 +235,7 @@ class AsyncFiles:
             return [target]
         saved: list[Path] = []
         await asyncio.to_thread(partial(target.mkdir, parents=True, exist_ok=True))
-        async for entries in self._read_all(path):
+        async for entries in read_pages(self._sandboxes, self._sandbox, path):
             await asyncio.to_thread(_save_all, target, entries)
             saved += [target / entry.name for entry in entries if entry.data is not None]
             for entry in entries:
@@ -246,26 +246,28 @@ class AsyncFiles:
                     )
         return saved
 
-    async def _read_all(self, path: str) -> AsyncIterator[Sequence[FileView]]:
-        """Yield a directory's entries in pages, including the content of small files."""
-        after = ""
-        while True:
-            try:
-                entries = await self._sandboxes.files(self._sandbox, path, after=after)
-            except InvalidRequest:  # older servers can read only one file per request
-                yield await self.list(path)
-                return
-            if not entries:
-                return
-            yield entries
-            after = entries[-1].name
 
-    async def _is_directory(self, path: str) -> bool:
-        parent, _, name = path.rstrip("/").rpartition("/")
-        if name in ("", ".", ".."):
-            return True
-        directory = parent or ("/" if path.startswith("/") else ".")
-        return any(entry.name == name and entry.kind == "directory" for entry in await self.list(directory))
+async def read_pages(sandboxes: SandboxCalls, sandbox: str, path: str) -> AsyncIterator[Sequence[FileView]]:
+    """Yield a directory's entries in pages, including the content of small files."""
+    after = ""
+    while True:
+        try:
+            entries = await sandboxes.files(sandbox, path, after=after)
+        except InvalidRequest:  # older servers can read only one file per request
+            yield await sandboxes.files(sandbox, path)
+            return
+        if not entries:
+            return
+        yield entries
+        after = entries[-1].name
+
+
+async def is_sandbox_directory(sandboxes: SandboxCalls, sandbox: str, path: str) -> bool:
+    parent, _, name = path.rstrip("/").rpartition("/")
+    if name in ("", ".", ".."):
+        return True
+    directory = parent or ("/" if path.startswith("/") else ".")
+    return any(entry.name == name and entry.kind == "directory" for entry in await sandboxes.files(sandbox, directory))
 
 
 def _read_files(
@@ -288,7 +290,7 @@ def _read_files(
                 yield f"{subdirectory}/{name}", file.read_bytes()
 
 
-def _next_batch(files: Iterator[tuple[str, bytes]]) -> dict[str, bytes]:
+def next_batch(files: Iterator[tuple[str, bytes]]) -> dict[str, bytes]:
     """Return the next files that fit in one request, or none when exhausted. Only the last file can be large."""
     batch: dict[str, bytes] = {}
     size = 0

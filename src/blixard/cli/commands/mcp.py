@@ -61,13 +61,14 @@ def mcp(
     from blixard.cli.run.submission import make_spec
     from blixard.client.blocking import Client
     from blixard.protocol.boxes import check_supported
+    from blixard.server.mcp.limits import AgentLimits
     from blixard.server.mcp.server import McpServer
     from blixard.server.mcp.sharing import ABSOLUTE_PATH_HINT, filter_shared, real_path
-    from blixard.server.mcp.tools import AgentLimits, Toolset
+    from blixard.server.mcp.tools import Toolset
 
     check_supported(options.isolation)
     withheld: list[str] = []
-    directories = [real_path(path) for path in filter_shared("--share", shared or [], withheld)]
+    directories = [real_path(path) for path in filter_shared("--share-dir", shared or [], withheld)]
     options = msgspec.structs.replace(
         options,
         allow_read=filter_shared("--allow-read", options.allow_read, withheld),
@@ -88,6 +89,7 @@ def mcp(
         max_sandboxes=max_sandboxes,
         idle_timeout=parse_seconds(idle, "--idle"),
         jobs=not no_jobs,
+        is_served=ctx.obj.is_served,
     )
     if sys.stdin.isatty():
         note(
@@ -97,5 +99,6 @@ def mcp(
     # Redirect stray output to standard error, so that it cannot corrupt the protocol stream.
     with os.fdopen(os.dup(sys.stdout.fileno()), "wb") as target, Client(ctx.obj.connect) as client:
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-        McpServer(Toolset(client, limits, Path.cwd())).run(sys.stdin.buffer, target)
+        tools = Toolset(client, limits, Path.cwd(), data_dir=ctx.obj.config.settings.storage.data_dir)
+        McpServer(tools).run(sys.stdin.buffer, target)
     return 0

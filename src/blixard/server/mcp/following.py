@@ -17,13 +17,12 @@ from blixard.protocol.boxes import ProgramView
 from blixard.sdk.sandbox import Commands, Program
 from blixard.server.mcp.images import MAX_BYTES, MAX_IMAGES, Picture, fit_image, read_image
 from blixard.server.mcp.messages import Object, ToolCall, text_block
+from blixard.server.mcp.text import MAX_TEXT, truncate
 
 POLL_SECONDS = 1.0
 """Interval at which a waiting call checks for cancellation."""
 DRAIN_SECONDS = 2.0
 """Extra time allowed for draining available output. It is bounded because some programs never stop writing."""
-MAX_TEXT = 20_000
-"""Maximum number of characters in a response. Longer output is cut in the middle."""
 EXPECTED = ("done", "failed", "exit code 0", "the job completed")
 """Statuses that are not appended to the output. Failed code already ends with its error."""
 SOURCES = ("text/markdown", "text/latex", "text/html")
@@ -176,9 +175,3 @@ def build_status_text(output: str, state: str) -> str:
     if not output or state in EXPECTED:
         return output or state
     return "\n".join([output.removesuffix("\n"), f"[{state}]", ""])
-
-
-def truncate(output: str, where: str = "") -> str:
-    half = MAX_TEXT // 2
-    omitted = len(output) - MAX_TEXT
-    return output if omitted <= 0 else f"{output[:half]}\n[… {omitted} characters omitted{where} …]\n{output[-half:]}"

@@ -19,17 +19,20 @@ import msgspec
 
 from blixard.client.results import describe_outcome
 from blixard.domain.dependency import Dependency
-from blixard.domain.grants import InputFile
+from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import NewJob
 from blixard.domain.payload import CommandPayload, ScriptPayload
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import TERMINAL, UNFINISHED, JobState, StateWord
-from blixard.errors import BlixardError, InvalidRequest, JobNotFound, LimitExceeded
+from blixard.errors import BlixardError, Conflict, InvalidRequest, JobNotFound, LimitExceeded
 from blixard.protocol.jobs import JobFilter, JobView
 from blixard.sdk.connection import AppConnection
 from blixard.sdk.sandbox_requests import SHELL
+from blixard.server.mcp.job_files import deliver_artifacts, upload_input
 from blixard.server.mcp.messages import ToolCall
+from blixard.server.mcp.sandbox_files import SandboxFiles
+from blixard.server.mcp.text import describe_groups, join_paths, truncate
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -38,6 +41,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 TAG = "agent"
 """Tag on every agent job. A second tag identifies the project."""
+SANDBOX_TAG = "mcp.sandbox="
+"""Prefix of the tag that names the sandbox for a job's artifacts, unless it is the project's."""
 MAX_UNFINISHED = 100
 """Maximum number of unfinished agent jobs per project."""
 MAX_LISTED = 50
@@ -50,7 +55,8 @@ POLL_SECONDS = 1.0
 class SubmitJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Submit a shell command or Python code as a durable job, for work that may outlive this chat.
 
-    The job runs in the background in a fresh sandbox. Call `wait` with its id to get its output and result.
+    It runs in a fresh sandbox, without your files and installed packages; for long work that needs them, use
+    run_command. Only files that it writes to out/ are kept: `wait` returns its output and copies them to your sandbox.
     """
 
     command: Annotated[
@@ -58,10 +64,10 @@ class SubmitJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = None
     code: Annotated[str | None, msgspec.Meta(description="A Python program.")] = None
     files: Annotated[
-        list[str], msgspec.Meta(description="Sandbox files to copy into the job, at the same relative paths.")
+        list[str], msgspec.Meta(description="Sandbox files or directories for the job to read, at the same paths.")
     ] = []
     sandbox: Annotated[
-        str | None, msgspec.Meta(description="Sandbox to copy the files from. Default: the project's sandbox.")
+        str | None, msgspec.Meta(description="Sandbox for `files` and results. Default: the project's.")
     ] = None
     after: Annotated[list[str], msgspec.Meta(description="Ids of jobs that must complete first.")] = []
     name: Annotated[str, msgspec.Meta(description="Display name of the job.")] = "agent"
@@ -91,23 +97,23 @@ class ExplainJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 class JobTools:
     """The job tools. Each returns a list of texts for the agent.
 
-    ``allowed`` holds the permissions of submitted jobs, and ``read`` reads a file from a sandbox.
+    ``allowed`` holds the permissions of submitted jobs, and ``open_files`` returns the files of a named sandbox.
     """
 
     def __init__(
-        self, client: Client, allowed: JobSpec, read: Callable[[str | None, str], bytes], project: str
+        self, client: Client, allowed: JobSpec, open_files: Callable[[str | None, ToolCall], SandboxFiles], project: str
     ) -> None:
         """Only agents with the same ``project`` can access each other's jobs."""
         self._tag = f"{TAG}.{project}"
         self._client = client
         self._allowed = allowed
-        self._read_file = read
+        self._open_files = open_files
         self._positions: dict[str, tuple[int, int]] = {}
         """The attempt and offset up to which each job's output has been read."""
         self._partial: dict[str, bytes] = {}
         """The incomplete UTF-8 sequence at the end of each job's output so far."""
 
-    def submit(self, request: SubmitJob) -> list[str]:
+    def submit(self, request: SubmitJob, call: ToolCall) -> list[str]:
         unfinished = self._client.jobs(JobFilter(tag=self._tag, states=UNFINISHED), limit=MAX_UNFINISHED).jobs
         if len(unfinished) >= MAX_UNFINISHED:
             raise LimitExceeded(
@@ -120,6 +126,7 @@ class JobTools:
             )
         for before in request.after:
             self._get_own_job(before)
+        sandbox_tags = [SANDBOX_TAG + check_id(request.sandbox, field="sandbox")] if request.sandbox else []
         spec = msgspec.structs.replace(
             self._allowed,
             name=request.name,
@@ -128,10 +135,11 @@ class JobTools:
             else CommandPayload(argv=(*SHELL, request.command)),
             retry=RetryPolicy(retries=request.retries),
             timeout=request.timeout,
-            tags=(TAG, self._tag, *self._allowed.tags),
+            tags=(TAG, self._tag, *sandbox_tags, *self._allowed.tags),
         )
+        skipped: list[str] = []
         inputs = tuple(
-            InputFile(path=path, digest=self._client.put_blob(self._read_file(request.sandbox, path)))
+            upload_input(self._client, self._open_files(request.sandbox, call), path, skipped)
             for path in dict.fromkeys(request.files)
         )
         after = tuple(Dependency(job=before) for before in dict.fromkeys(request.after))
@@ -143,7 +151,8 @@ class JobTools:
                 await client.result(job_id)
 
         self._client.start(keep_waiting)
-        return [f"{job_id} was submitted and runs in the background. Call `wait` with this id for its output."]
+        summary = f"{job_id} was submitted and runs in the background. Call `wait` with this id for its output."
+        return ["\n".join([summary, *describe_groups({"Skipped hidden files and links": skipped})])]
 
     def _pack(self, code: str | None) -> ScriptPayload:
         """Bundle the code as a script payload, in the same way as for a user's job."""
@@ -156,9 +165,11 @@ class JobTools:
 
     def jobs(self, request: ListJobs) -> list[str]:
         states = () if request.state is None else request.state.states
-        listed = self._client.jobs(JobFilter(tag=self._tag, states=states), limit=MAX_LISTED).jobs
-        job_view = [job for job in listed if self._is_visible(job)]
-        return ["\n".join(f"{job.id}\t{job.state}\t{job.name}" for job in job_view) or "No jobs."]
+        listed = self._client.jobs(JobFilter(tag=self._tag, states=states), limit=MAX_LISTED + 1).jobs
+        lines = [f"{job.id}\t{job.state}\t{job.name}" for job in listed[:MAX_LISTED] if self._is_visible(job)]
+        if len(listed) > MAX_LISTED:
+            lines.append("[older jobs omitted]")
+        return ["\n".join(lines) or "No jobs."]
 
     def cancel(self, job_id: str) -> list[str]:
         self._client.cancel(self._get_own_job(job_id).id)
@@ -170,12 +181,15 @@ class JobTools:
     def created_at(self, job_id: str) -> dt.datetime:
         return self._get_own_job(job_id).created_at
 
-    def wait(self, job_id: str, seconds: float, call: ToolCall) -> list[str]:
+    def wait(self, job_id: str, seconds: float, call: ToolCall, *, cancel: bool = False) -> list[str]:
         """Wait up to ``seconds`` for a job to finish, and return its new output and status.
 
-        If the call is a task, cancelling it cancels the job.
+        With ``cancel``, the job is cancelled first. If the call is a task, cancelling it cancels the job.
         """
         self._get_own_job(job_id)
+        if cancel:
+            with contextlib.suppress(Conflict):  # the job has already finished
+                self._client.cancel(job_id)
 
         def stop() -> None:
             with contextlib.suppress(BlixardError):  # the job has already finished
@@ -192,14 +206,33 @@ class JobTools:
                 end_text = (
                     "the job completed" if job_view.state is JobState.COMPLETED else self._describe_outcome(job_id)
                 )
-                return [output.decode(errors="replace"), end_text]
+                text = truncate(output.decode(errors="replace"))
+                notes = "".join(f"[{line}]\n" for line in self._deliver(job_view, call))
+                separator = "\n" if notes and text and not text.endswith("\n") else ""
+                return [text + separator + notes, end_text]
             if call.cancelled.is_set() or (time.monotonic() >= deadline and not call.is_task):
                 text, consumed = codecs.utf_8_decode(output, "replace", False)
                 lru_put(self._partial, job_id, output[consumed:])
-                return [text, f"The job is {job_view.state}. Call `wait` again, or `explain_job` for details."]
+                return [
+                    truncate(text),
+                    f"The job is {job_view.state}. Call `wait` again, or `explain_job` for details.",
+                ]
             self._client.wait(
                 [job_id], wait=POLL_SECONDS if call.is_task else min(POLL_SECONDS, deadline - time.monotonic())
             )
+
+    def _deliver(self, job: JobView, call: ToolCall) -> list[str]:
+        """Copy a finished job's artifacts into its sandbox, and return the lines of a report."""
+        listed = self._client.artifacts(job.id)
+        if not listed.artifacts:
+            return []
+        sandbox = next((tag.removeprefix(SANDBOX_TAG) for tag in job.tags if tag.startswith(SANDBOX_TAG)), None)
+        directory = job.id if listed.attempt == 1 else f"{job.id}-{listed.attempt}"
+        try:
+            return deliver_artifacts(self._client, self._open_files(sandbox, call), listed.artifacts, directory)
+        except BlixardError as error:  # The job's output is returned only once, so it must not be lost.
+            names = join_paths([artifact.name for artifact in listed.artifacts])
+            return [f"The job's files ({names}) were not copied: {error}. Another `wait` tries again."]
 
     def _describe_outcome(self, job_id: str) -> str:
         return describe_outcome(self._client.result(job_id, timeout=POLL_SECONDS))
@@ -213,6 +246,8 @@ class JobTools:
             if page.attempt != attempt:
                 attempt, offset = page.attempt, 0
                 page = self._client.logs(job_id, attempt=attempt or None)
+                if attempt > 1:
+                    output += f"\n[Attempt {attempt}: the job started over.]\n".encode()
             output += b"".join(entry.data for entry in page.entries)
             offset = page.offset
             lru_put(self._positions, job_id, (attempt, offset))

@@ -23,9 +23,10 @@ from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.errors import LimitExceeded
 from blixard.protocol.boxes import DEFAULT_IDLE_SECONDS
 from blixard.sdk.options import JobOptions, OptionArguments
+from blixard.server.mcp.limits import AgentLimits
 from blixard.server.mcp.messages import HEADER_MISMATCH, VERSION_FIELD, Incoming, Object
 from blixard.server.mcp.server import McpServer, Send, invalid_request_reply
-from blixard.server.mcp.tools import AgentLimits, Toolset
+from blixard.server.mcp.tools import Toolset
 
 MAX_AGENTS = 64
 """Maximum number of agents.

@@ -53,6 +53,7 @@ OLD_METHODS = ("initialize", "ping")
 CACHE = {"ttlMs": 3_600_000, "cacheScope": "private"}
 """Cache hints for clients. The tools never change during the life of the process."""
 INFO = {"name": "blixard", "version": __version__}
+MODERN_FIELDS = {"resultType": "complete", "_meta": {SERVER_FIELD: INFO}}
 logger = logging.getLogger(__name__)
 
 
@@ -97,8 +98,8 @@ class McpServer:
                 line, is_complete = found
                 if not is_complete:
                     send(
-                        invalid_request_reply(
-                            line,
+                        self._reject(
+                            find_id(line),
                             INVALID_REQUEST,
                             f"messages are limited to {MAX_LINE_BYTES} bytes; use copy_in for files",
                         )
@@ -121,9 +122,9 @@ class McpServer:
         try:
             found = msgspec.json.decode(line, type=Incoming | list[msgspec.Raw])
         except msgspec.ValidationError as error:
-            send(invalid_request_reply(line, INVALID_REQUEST, f"invalid request: {error}"))
+            send(self._reject(find_id(line), INVALID_REQUEST, f"invalid request: {error}"))
         except (msgspec.DecodeError, RecursionError) as error:
-            send(invalid_request_reply(line, PARSE_ERROR, f"invalid JSON or incomplete character: {error}"))
+            send(self._reject(find_id(line), PARSE_ERROR, f"invalid JSON or incomplete character: {error}"))
         else:
             if isinstance(found, Incoming):
                 self._dispatch(found, send, send)
@@ -133,13 +134,18 @@ class McpServer:
                     self._dispatch_part(bytes(part), batch, send)
             else:
                 for request_id in dict.fromkeys(find_id(bytes(part)) for part in found or [msgspec.Raw()]):
-                    send(_error(request_id, INVALID_REQUEST, "send each message on its own line"))
+                    send(self._reject(request_id, INVALID_REQUEST, "send each message on its own line"))
+
+    def _reject(self, request_id: str | int | None, code: int, message: str) -> Object:
+        """Return an error response. An unknown id is null for a legacy client, and otherwise omitted."""
+        legacy = {} if self._revision is None else {"id": None}
+        return {**legacy, **_error(request_id, code, message)}
 
     def _dispatch_part(self, message: bytes, batch: ResponseBatch, send: Send) -> None:
         try:
             request = msgspec.json.decode(message, type=Incoming)
         except (msgspec.DecodeError, RecursionError) as error:
-            batch.add(_error(find_id(message), INVALID_REQUEST, f"invalid request: {error}"))
+            batch.add(self._reject(find_id(message), INVALID_REQUEST, f"invalid request: {error}"))
         else:
             self._dispatch(request, batch.add, send)
 
@@ -167,7 +173,7 @@ class McpServer:
         assert request.id is not None
         if len(self._running) >= MAX_OPEN:
             message = f"Too many calls in progress ({MAX_OPEN}). Try again when some have finished."
-            reply({"id": request.id, "result": {"content": [text_block(message)], "isError": True}})
+            reply(self._refuse_call(request, message))
             return
         may_wait = supports_tasks(request.params)
         call = self._calls[request.id] = ToolCall(
@@ -175,32 +181,36 @@ class McpServer:
         )
         call.reply = reply
         seconds, end = (TASK_SECONDS, self._make_task) if may_wait else (RESPONSE_TIMEOUT_SECONDS, self._time_out)
-        call.timer = threading.Timer(seconds, end, (request.id, call))
+        call.timer = threading.Timer(seconds, end, (request, call))
         call.timer.daemon = True
         call.timer.start()
         running = self._threads.submit(copy_context().run, self._run_call, request, call)
         self._running.add(running)
         running.add_done_callback(self._running.discard)
 
-    def _time_out(self, request_id: str | int, call: ToolCall) -> None:
+    def _refuse_call(self, request: Incoming, message: str) -> Object:
+        return {"id": request.id, **self._serve(request, lambda _: _tool_error(message))}
+
+    def _time_out(self, request: Incoming, call: ToolCall) -> None:
         """Respond with an error to a call that has timed out, and cancel it."""
         with self._reply_lock:
             reply, call.reply = call.reply, None
         if reply is not None:
             message = f"The call timed out after {RESPONSE_TIMEOUT_SECONDS:g} seconds. Split up the work, or retry."
-            reply({"id": request_id, "result": {"content": [text_block(message)], "isError": True}})
+            reply(self._refuse_call(request, message))
             call.cancel()
 
-    def _make_task(self, request_id: str | int, call: ToolCall) -> None:
+    def _make_task(self, request: Incoming, call: ToolCall) -> None:
         """Turn a running call into a task, and respond with the task's handle."""
+        assert request.id is not None
         with self._reply_lock:
             reply = call.reply
             if reply is None or call.cancelled.is_set():
                 return
             call.reply = None
-            self._unregister(request_id, call)
+            self._unregister(request.id, call)
             task = self._tasks.begin(call)
-        reply({"id": request_id, "result": {"resultType": "task", **task.view()}})
+        reply({"id": request.id, **self._serve(request, lambda _: {"resultType": "task", **task.view()})})
 
     def _resume_task(self, name: str, params: Object) -> McpTask | None:
         """Recreate the task for a program or job that a previous server process started."""
@@ -239,8 +249,8 @@ class McpServer:
         """Run a method handler and return a response body with either ``result`` or ``error``."""
         method, params = request.method, request.params
         try:
-            # Legacy clients reject this field.
-            kind = {"resultType": "complete"} if self._check_revision(method, params) else {}
+            # Legacy clients reject these fields.
+            kind = MODERN_FIELDS if self._check_revision(method, params) else {}
             return {"result": {**kind, **serve(params)}}
         except ProtocolError as protocol_error:
             return {"error": protocol_error.error}
@@ -300,7 +310,11 @@ class McpServer:
         except (BlixardError, OSError) as error:
             hint = getattr(error, "hint", None) or ""
             hint = hint.partition(f"; or, {WITHOUT_SANDBOX}")[0]  # An agent's code always needs a sandbox.
-            return {"content": [text_block(f"{error}" + (f"\nWhat to do: {hint}" if hint else ""))], "isError": True}
+            return _tool_error(f"{error}" + (f"\nWhat to do: {hint}" if hint else ""))
+
+
+def _tool_error(message: str) -> Object:
+    return {"content": [text_block(message)], "isError": True}
 
 
 def invalid_request_reply(line: bytes, code: int, message: str) -> Object:
@@ -329,7 +343,8 @@ def _progress_reporter(params: Object, send: Send) -> Callable[[str], None]:
 
 
 def _error(request_id: str | int | None, code: int, message: str) -> Object:
-    return {"id": request_id, "error": {"code": code, "message": message}}
+    known = {} if request_id is None else {"id": request_id}
+    return {**known, "error": {"code": code, "message": message}}
 
 
 def _reject_method(params: Object) -> Object:

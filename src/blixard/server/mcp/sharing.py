@@ -1,4 +1,4 @@
-"""Filter out shared directories that the user cannot have intended to share."""
+"""Decides which host paths an agent may copy."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from blixard.client.grants import split_grant
+from blixard.errors import Conflict, Forbidden, InvalidRequest
+from blixard.server.mcp.limits import AgentLimits
 
 ABSOLUTE_PATH_HINT = (
-    "use the directory's absolute path in the MCP client's configuration: blixard mcp --share /home/NAME/PROJECT"
+    "use the directory's absolute path in the MCP client's configuration: blixard mcp --share-dir /home/NAME/PROJECT"
 )
 
 
@@ -36,3 +38,36 @@ def filter_shared(option: str, paths: Iterable[str], withheld: list[str]) -> lis
         else:
             withheld.append(f"`{option} {path or repr(path)}` resolves to {real_path(path)} here, so it is ignored")
     return intended
+
+
+def resolve_shared_path(path: str, limits: AgentLimits) -> Path:
+    """Resolve a path, and raise ``Forbidden`` unless it is inside a shared directory.
+
+    A relative path starts in the working directory or, if the result is not shared, in a shared directory.
+    """
+    try:
+        found = real_path(path)
+    except FileNotFoundError as error:
+        raise Conflict(f"{path} is in a directory that was deleted", hint="use an absolute path") from error
+    directories = limits.shared or ()
+    if any(found.is_relative_to(directory) for directory in directories):
+        return found
+    if path and not path.startswith("~") and (inside := _find_in_directories(path, directories)):
+        return inside
+    shared = [f"{each}{'' if each.exists() else ' (moved or deleted since)'}" for each in directories]
+    others = [f"shared directories: {', '.join(shared)}"] if shared else []
+    hint = f"ask the user to {ABSOLUTE_PATH_HINT}" if limits.withheld else limits.option_hint("share-dir", "DIR")
+    raise Forbidden(
+        "; ".join([f"{found} is not shared with you", *others, *limits.withheld]),
+        hint=f"use a path in a shared directory, or {hint}" if shared else hint,
+    )
+
+
+def _find_in_directories(path: str, directories: Iterable[Path]) -> Path | None:
+    """Resolve a relative path in the only directory that has it, or else in the only one that could."""
+    resolved = {directory: (directory / path).resolve() for directory in directories if directory.is_dir()}
+    inside = {found for directory, found in resolved.items() if found.is_relative_to(directory)}
+    candidates = sorted(filter(Path.exists, inside)) or sorted(inside)
+    if len(candidates) > 1:
+        raise InvalidRequest(f"{path} could be {' or '.join(map(str, candidates))}", hint="use an absolute path")
+    return candidates[0] if candidates else None

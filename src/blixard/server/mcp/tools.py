@@ -10,31 +10,35 @@ import io
 import re
 import signal
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from concurrent.futures import CancelledError
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
 from blixard.client.blocking import Client
+from blixard.config.locations import platform_data_dir
 from blixard.domain.grants import Grants
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.network.host import PIP
 from blixard.domain.network.offline import has_network_error
 from blixard.domain.requirements import Isolation
-from blixard.domain.spec import JobSpec
 from blixard.errors import Conflict, Forbidden, InvalidRequest, JobNotFound, LimitExceeded, SandboxNotFound
-from blixard.protocol.boxes import DEFAULT_IDLE_SECONDS, SandboxState, SandboxView
+from blixard.protocol.boxes import ProgramState, SandboxState, SandboxView
 from blixard.protocol.cells import RunCellRequest
-from blixard.sdk.async_sandbox import AsyncFiles
 from blixard.sdk.sandbox import Commands, Program, Sandbox
 from blixard.sdk.sandbox_requests import build_command_request, request_from_spec
-from blixard.server.mcp.following import MAX_TEXT, RunningProgram, build_status_text, truncate
+from blixard.server.mcp.copying.copy_in import copy_in
+from blixard.server.mcp.copying.copy_out import copy_out
+from blixard.server.mcp.copying.record_store import RecordStore
+from blixard.server.mcp.following import RunningProgram, build_status_text
 from blixard.server.mcp.images import fit_image, read_image
 from blixard.server.mcp.jobs import CancelJob, ExplainJob, JobTools, ListJobs, SubmitJob, lru_put
+from blixard.server.mcp.limits import AgentLimits
 from blixard.server.mcp.messages import Object, ToolCall, text_block
-from blixard.server.mcp.sharing import ABSOLUTE_PATH_HINT, real_path
+from blixard.server.mcp.sandbox_files import SandboxFiles
+from blixard.server.mcp.sharing import resolve_shared_path
+from blixard.server.mcp.text import join_fitting, select_lines
 
 CALL_SECONDS = 45.0
 """Time limit of a call. Clients time out after a minute."""
@@ -42,7 +46,6 @@ CELL = "cell"
 """Id prefix of Python code runs."""
 PREFIX = "agent."
 """Name prefix of agents' sandboxes. Agents cannot use other sandboxes, which may have more permissions."""
-R = TypeVar("R")
 PROGRAMS = ("run_code", "run_command", "submit_job")
 """Tools that can do anything that the grants allow a program to do."""
 WRITERS = ("write_file", "copy_in")
@@ -51,43 +54,13 @@ DESTRUCTIVE = ("stop_sandbox", "roll_back_sandbox", "copy_out", "cancel_job")
 """Tools that can destroy data without any grant."""
 NARROW = "chosen-hosts"
 """Tag for sandboxes whose hosts the agent chose itself. They never receive additional grants later."""
-PIP_NOT_FOUND = "No matching distribution found"
-"""An error that pip also prints when it cannot reach any index."""
-
-
-INSTRUCTIONS = (
-    "Run commands and Python code in sandboxes on {machine}. Tools use this project's sandbox unless you pass "
-    "`sandbox`. Its files persist across sessions. It cannot see the host's files{copies}."
+PIP_FAILED = re.compile("No matching distribution found|Could not find a suitable TLS CA certificate bundle")
+"""Errors that pip also prints without network. Such a sandbox lacks the certificates that Debian's pip looks for."""
+OLD_INDEX = (
+    "[If the user has changed pip's index, it applies once all sandboxes are paused and Blixard has been restarted.]"
 )
 
-
-class AgentLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """The limits that the user has set for an agent.
-
-    - ``spec``: the permissions of sandboxes and jobs, expressed as a job spec.
-    - ``shared``: the host directories available for copying. None for a remote agent, which cannot copy files and gets
-      its limits from the server URL.
-    - ``withheld``: explanations of options that were ignored because the user cannot have intended their paths.
-    """
-
-    spec: JobSpec
-    shared: tuple[Path, ...] | None = ()
-    withheld: tuple[str, ...] = ()
-    max_sandboxes: int = 10
-    idle_timeout: float = DEFAULT_IDLE_SECONDS
-    jobs: bool = True
-
-    def option_hint(self, option: str, *values: str) -> str:
-        """Return a hint on how the user can set an option, for the agent to pass on."""
-        if self.shared is None:
-            name = option.replace("-", "_")
-            return f"ask the user to add this to the server's URL: {'&'.join(f'{name}={value}' for value in values)}"
-        return f"ask the user to start the server with: {' '.join(f'--{option} {value}' for value in values)}"
-
-
-SandboxName = Annotated[
-    str | None, msgspec.Meta(description="Sandbox name, created on first use. Default: the project's sandbox.")
-]
+SandboxName = Annotated[str | None, msgspec.Meta(description="Created on first use. Default: the project's.")]
 
 
 class RunCommand(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -127,7 +100,7 @@ class Wait(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     seconds: Annotated[float, msgspec.Meta(description="Maximum time to wait, in seconds.", ge=0, le=CALL_SECONDS)] = (
         CALL_SECONDS
     )
-    stop: Annotated[bool, msgspec.Meta(description="Stop the command, or interrupt the code, before waiting.")] = False
+    stop: Annotated[bool, msgspec.Meta(description="First stop the command, code or job.")] = False
 
 
 class ReadFile(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -155,19 +128,25 @@ class ListFiles(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class CopyIn(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """Copy a file or directory from the user's machine into the sandbox. The source must be in a shared directory."""
+    """Copy a file or directory from a shared directory into the sandbox, replacing files of the same names."""
 
     source: Annotated[str, msgspec.Meta(description="Path on the user's machine.")]
-    target: Annotated[str | None, msgspec.Meta(description="Path in the sandbox. Default: the same name.")] = None
+    target: Annotated[str | None, msgspec.Meta(description="Path of the copy. Default: the same name.")] = None
     sandbox: SandboxName = None
+    exclude: Annotated[list[str], msgspec.Meta(description="Names, paths or globs to skip, such as .venv.")] = []
 
 
 class CopyOut(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """Copy a file or directory from the sandbox to the user's machine. The target must be in a shared directory."""
+    """Copy a file or directory from the sandbox to a shared directory.
+
+    Over the original, it writes only what you changed, and refuses if the user changed the same file. It never deletes,
+    creates links or changes an existing .git.
+    """
 
     source: Annotated[str, msgspec.Meta(description="Path in the sandbox.")]
-    target: Annotated[str, msgspec.Meta(description="Path on the user's machine.")]
+    target: Annotated[str, msgspec.Meta(description="Path of the copy on the user's machine.")]
     sandbox: SandboxName = None
+    exclude: Annotated[list[str], msgspec.Meta(description="As in copy_in. Skip caches, such as __pycache__.")] = []
 
 
 class CreateSandbox(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -209,9 +188,13 @@ class Toolset:
     """The tools of one agent.
 
     The default sandbox is named after the path ``project``. Only agents with the same ``owner`` share sandboxes.
+    The records of copies are kept in ``data_dir``, or else in the default data directory.
     """
 
-    def __init__(self, client: Client, limits: AgentLimits, project: Path, owner: str = "") -> None:
+    def __init__(
+        self, client: Client, limits: AgentLimits, project: Path, owner: str = "", data_dir: Path | None = None
+    ) -> None:
+        self._records = RecordStore(data_dir or Path(platform_data_dir()))
         self._prefix = f"{PREFIX}{_short_hash(owner)}." if owner else PREFIX
         self._client = client
         self._limits = limits
@@ -236,10 +219,10 @@ class Toolset:
             "roll_back_sandbox": (RollBackSandbox, self._roll_back_sandbox, False),
             "stop_sandbox": (StopSandbox, self._stop_sandbox, False),
         }
-        self._jobs = JobTools(client, limits.spec, self._read_for_job, self._project)
+        self._jobs = JobTools(client, limits.spec, self._open_files, self._project)
         if limits.jobs:
             self._table |= {
-                "submit_job": (SubmitJob, lambda params, _: _text_blocks(self._jobs.submit(params)), False),
+                "submit_job": (SubmitJob, lambda params, call: _text_blocks(self._jobs.submit(params, call)), False),
                 "list_jobs": (ListJobs, lambda params, _: _text_blocks(self._jobs.jobs(params)), True),
                 "cancel_job": (CancelJob, lambda params, _: _text_blocks(self._jobs.cancel(params.id)), False),
                 "explain_job": (ExplainJob, lambda params, _: _text_blocks(self._jobs.explain(params.id)), True),
@@ -251,10 +234,7 @@ class Toolset:
     @property
     def instructions(self) -> str:
         """Usage instructions that clients show to the agent."""
-        if self._limits.shared is None:
-            return INSTRUCTIONS.format(machine="a server", copies="")
-        copies = "; use copy_in and copy_out for directories that the user has shared"
-        return "\n".join([INSTRUCTIONS.format(machine="the user's own machine", copies=copies), *self._limits.withheld])
+        return self._limits.build_instructions()
 
     def describe(self) -> list[Object]:
         """Return the tools for `tools/list`, always in the same order."""
@@ -322,6 +302,7 @@ class Toolset:
                 self._client.sandboxes.extend(found.id, grants=allowed.grants, secrets=allowed.secrets)
             if view.idle_timeout != self._limits.idle_timeout:
                 found.extend(idle_timeout=self._limits.idle_timeout)
+            self._records.touch(found.id)
             return found
 
     def _image_tags(self) -> tuple[str, ...]:
@@ -344,10 +325,12 @@ class Toolset:
 
     def _explain_network(self, sandbox_ref: str, output: str) -> str:
         """Return a hint on how to allow network access, if the output shows that a host was unreachable."""
-        if PIP_NOT_FOUND not in output and not has_network_error(output):
+        if not PIP_FAILED.search(output) and not has_network_error(output):
             return ""
         view = self._client.sandboxes.get(sandbox_ref)
         hosts = view.grants.hosts
+        if PIP in hosts and not has_network_error(output):
+            return OLD_INDEX
         if view.grants.network or (hosts and not has_network_error(output)):
             return ""
         lacks = f"can only reach {', '.join(hosts)}" if hosts else "has no network"
@@ -409,9 +392,6 @@ class Toolset:
         self._client.sandboxes.resume(self._prefix + name, rollback=True)
         return [text_block(f"{name} is running, with the files of its last pause.")]
 
-    def _read_for_job(self, sandbox: str | None, path: str) -> bytes:
-        return self._sandbox(sandbox).files.read_bytes(path)
-
     def _list_owned_sandboxes(self) -> dict[str, str]:
         views = Sandbox.list(client=self._client)
         named = [(view.name or "", view.reason) for view in views]
@@ -423,11 +403,13 @@ class Toolset:
             f"{name}{' (the project)' * (name == self._project)}: {reason}"
             for name, reason in self._list_owned_sandboxes().items()
         ]
-        return [text_block("\n".join(lines) or "No sandboxes yet; one is created when you first run a command.")]
+        return [text_block(join_fitting(lines) or "No sandboxes yet; one is created when you first run a command.")]
 
     def _stop_sandbox(self, params: StopSandbox, call: ToolCall) -> list[Object]:
         del call
-        Sandbox.connect(self._prefix + check_id(params.sandbox, field="sandbox"), client=self._client).kill()
+        sandbox = Sandbox.connect(self._prefix + check_id(params.sandbox, field="sandbox"), client=self._client)
+        sandbox.kill()
+        self._records.remove(sandbox.id)
         return [text_block(f"{params.sandbox} and its files were deleted.")]
 
     # -- commands ------------------------------------------------------------------------------------------------------
@@ -457,9 +439,18 @@ class Toolset:
                 self._client.sandboxes.run_cell(sandbox_ref, request)
             except Conflict:
                 if call.cancelled.is_set() or not call.seconds:
+                    self._check_no_code_runs(sandbox_ref)
                     raise
             else:
                 return
+
+    def _check_no_code_runs(self, sandbox_ref: str) -> None:
+        for program in self._client.sandboxes.programs(sandbox_ref):
+            if program.state is ProgramState.RUNNING and program.id.startswith(f"{CELL}_"):
+                raise Conflict(
+                    "this code did not run, because earlier code is still running",
+                    hint=f"call `wait` with the id {program.id}, and with `stop` to interrupt it; or use run_command",
+                )
 
     def _track_program(self, sandbox_ref: str, program: str) -> RunningProgram:
         explain = functools.partial(self._explain_network, sandbox_ref)
@@ -491,8 +482,8 @@ class Toolset:
     def _wait(self, params: Wait, call: ToolCall) -> list[Object]:
         with self._exclusive_wait(params.id, call):
             if self._is_job(params.id):
-                output, end = self._jobs.wait(params.id, min(params.seconds, call.seconds), call)
-                return _text_blocks([build_status_text(truncate(output), end), end])
+                output, end = self._jobs.wait(params.id, min(params.seconds, call.seconds), call, cancel=params.stop)
+                return _text_blocks([build_status_text(output, end), end])
             running = self._running.get(params.id) or self._find(params.id)
             if running is None:
                 raise InvalidRequest(
@@ -529,22 +520,11 @@ class Toolset:
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
-    def _run_file_operation(
-        self, sandbox: str | None, call: ToolCall, work: Callable[[AsyncFiles], Coroutine[None, None, R]]
-    ) -> R:
-        """Run ``work`` on a sandbox's files and return its result. Cancelling the call cancels the work."""
-        sandbox_ref = self._sandbox(sandbox).id
-        working = self._client.begin(lambda client: work(AsyncFiles(client.sandboxes, sandbox_ref)))
-        call.stop = working.cancel
-        if call.cancelled.is_set():  # cancelled before call.stop was set
-            working.cancel()
-        try:
-            return working.result()
-        except CancelledError:
-            raise Conflict("the call was cancelled") from None
+    def _open_files(self, sandbox: str | None, call: ToolCall) -> SandboxFiles:
+        return SandboxFiles(self._client, self._sandbox(sandbox).id, call)
 
     def _read_file(self, params: ReadFile, call: ToolCall) -> list[Object]:
-        data = self._run_file_operation(params.sandbox, call, lambda files: files.read_bytes(params.path))
+        data = self._open_files(params.sandbox, call).read(params.path)
         if (image := read_image(data)) is not None:
             if not image.problem:
                 return [image.content]
@@ -559,46 +539,27 @@ class Toolset:
                 f"{params.path} is not a text file or a valid image",
                 hint="inspect the file with a command or Python code",
             ) from None
-        chosen = lines[params.first_line - 1 : params.first_line - 1 + params.lines]
-        shown = "".join(chosen)
-        rest = f"\n[lines {params.first_line} to {params.first_line + len(chosen) - 1} of {len(lines)}]"
-        cut = "\n[truncated: request fewer lines]" if len(shown) > MAX_TEXT else ""
-        return [text_block(shown[:MAX_TEXT] + cut + (rest if len(chosen) < len(lines) else "") or "It is empty.")]
+        return [text_block(select_lines(lines, params.first_line, params.lines))]
 
     def _write_file(self, params: WriteFile, call: ToolCall) -> list[Object]:
-        self._run_file_operation(params.sandbox, call, lambda files: files.write(params.path, params.text))
+        self._open_files(params.sandbox, call).write(params.path, params.text.encode())
         return [text_block(f"Wrote {params.path}.")]
 
     def _list_files(self, params: ListFiles, call: ToolCall) -> list[Object]:
-        entries = self._run_file_operation(params.sandbox, call, lambda files: files.list(params.path))
+        entries = self._open_files(params.sandbox, call).list_directory(params.path)
         lines = [f"{entry.name}{'/' * (entry.kind == 'directory')}\t{entry.size}" for entry in entries]
-        return [text_block("\n".join(lines)[:MAX_TEXT] or "It is empty.")]
+        return [text_block(join_fitting(lines) or "It is empty.")]
 
     def _copy_in(self, params: CopyIn, call: ToolCall) -> list[Object]:
-        source = self._resolve_shared_path(params.source)
-        self._run_file_operation(params.sandbox, call, lambda files: files.upload(source, params.target, inside=source))
-        return [text_block(f"Copied {source} to {params.target or source.name}.")]
+        source = resolve_shared_path(params.source, self._limits)
+        target = source.name if params.target is None else params.target
+        files = self._open_files(params.sandbox, call)
+        return [text_block(copy_in(files, self._records, source, target or ".", params.exclude))]
 
     def _copy_out(self, params: CopyOut, call: ToolCall) -> list[Object]:
-        target = self._resolve_shared_path(params.target)
-        self._run_file_operation(params.sandbox, call, lambda files: files.download(params.source, target))
-        return [text_block(f"Copied {params.source} to {target}.")]
-
-    def _resolve_shared_path(self, path: str) -> Path:
-        """Resolve a path, and raise ``Forbidden`` unless it is inside a shared directory."""
-        try:
-            found = real_path(path)
-        except FileNotFoundError as error:
-            raise Conflict(f"{path} is in a directory that was deleted", hint="use an absolute path") from error
-        directories = self._limits.shared or ()
-        if any(found.is_relative_to(directory) for directory in directories):
-            return found
-        shared = [f"{each}{'' if each.exists() else ' (moved or deleted since)'}" for each in directories]
-        others = [f"shared directories: {', '.join(shared)}"] if shared else []
-        raise Forbidden(
-            "; ".join([f"{found} is not shared with you", *others, *self._limits.withheld]),
-            hint=f"ask the user to {ABSOLUTE_PATH_HINT}",
-        )
+        target = resolve_shared_path(params.target, self._limits)
+        files = self._open_files(params.sandbox, call)
+        return [text_block(copy_out(files, self._records, params.source, target, params.exclude))]
 
 
 def _short_hash(text: str) -> str:

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
 
 from blixard import CommandPayload, JobSpec
 from blixard.domain.grants import Grants
-from blixard.server.mcp.tools import AgentLimits, Toolset
+from blixard.errors import Conflict
+from blixard.protocol.boxes import ProgramState
+from blixard.server.mcp.limits import AgentLimits
+from blixard.server.mcp.messages import ToolCall
+from blixard.server.mcp.tools import Toolset
 
 
 def hints(grants: Grants) -> dict[str, tuple[bool, ...]]:
@@ -41,3 +48,24 @@ def test_schemas_ask_for_nothing_that_can_be_left_out() -> None:
 def test_what_can_stop_a_program_is_not_read_only() -> None:
     found = hints(Grants())
     assert not any(found[tool][0] for tool in ("wait", "pause_sandbox", "stop_sandbox", "cancel_job"))
+
+
+def make_tools(client):
+    limits = AgentLimits(spec=JobSpec(name="agent", payload=CommandPayload(argv=("true",))))
+    return Toolset(client, limits, Path("/project"))
+
+
+def test_busy_code_names_wait():
+    client = Mock()
+    client.sandboxes.run_cell.side_effect = Conflict("busy")
+    client.sandboxes.programs.return_value = [Mock(id="cell_1", state=ProgramState.RUNNING)]
+    with pytest.raises(Conflict) as caught:
+        make_tools(client)._begin_code("box_1", None, ToolCall(lambda _: None, 0.0))
+    assert "`wait` with the id cell_1, and with `stop`" in caught.value.hint
+
+
+def test_missing_certificates_mean_no_network():
+    client = Mock()
+    client.sandboxes.get.return_value = Mock(grants=Grants(), secrets=())
+    output = "OSError: Could not find a suitable TLS CA certificate bundle"
+    assert "--allow-host pip" in make_tools(client)._explain_network("box_1", output)

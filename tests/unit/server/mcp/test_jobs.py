@@ -8,9 +8,10 @@ import pytest
 
 from blixard.domain.state_machine import JobState
 from blixard.errors import JobNotFound
-from blixard.server.mcp import jobs
+from blixard.server.mcp import job_files, jobs
 from blixard.server.mcp.jobs import TAG, JobTools, SubmitJob
 from blixard.server.mcp.messages import ToolCall
+from tests.unit.server.mcp.local_sandbox import LocalFiles, read_tree
 
 
 class ClientOfOneJob:
@@ -19,6 +20,7 @@ class ClientOfOneJob:
     written = b""
     tags = (TAG,)
     actor = None
+    attempt = 1
     why = cancel = None  # nobody gets so far
 
     def job(self, job_id: str) -> SimpleNamespace:
@@ -28,7 +30,7 @@ class ClientOfOneJob:
         del job_id, attempt
         data = self.written[offset:]
         entries = [SimpleNamespace(data=data)] if data else []
-        return SimpleNamespace(attempt=1, entries=entries, offset=len(self.written))
+        return SimpleNamespace(attempt=self.attempt, entries=entries, offset=len(self.written))
 
 
 def test_a_character_of_which_a_part_is_written_is_told_with_the_next_answer() -> None:
@@ -72,7 +74,24 @@ def test_jobs_of_users_and_of_other_agents_are_not_found(tags: tuple[str, ...], 
         tools.cancel,
         tools.created_at,
         lambda job_id: tools.wait(job_id, 0.0, ToolCall(lambda _: None, 0.0)),
-        lambda job_id: tools.submit(SubmitJob(command="true", after=[job_id])),
+        lambda job_id: tools.submit(SubmitJob(command="true", after=[job_id]), None),
     ):
         with pytest.raises(JobNotFound):
             use("job_1")
+
+
+def test_a_new_attempt_is_marked():
+    client = ClientOfOneJob()
+    client.written = b"out"
+    client.attempt = 2
+    output, _ = JobTools(client, None, None, "project").wait("job_1", 0.0, ToolCall(lambda _: None, 0.0))
+    assert output == "\n[Attempt 2: the job started over.]\nout"
+
+
+def test_artifacts_over_the_limit_are_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(job_files, "MAX_DELIVERED_BYTES", 5)
+    files = LocalFiles(tmp_path / "sandbox")
+    artifacts = [SimpleNamespace(name=name, size=len(name), digest=name) for name in ("large", "a/b")]
+    _, omitted = job_files.deliver_artifacts(SimpleNamespace(get_blob=str.encode), files, artifacts, "job_1")
+    assert read_tree(files.root) == {"job_1/a/b": "a/b"}
+    assert omitted.endswith(": large")

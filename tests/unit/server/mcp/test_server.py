@@ -13,7 +13,8 @@ import pytest
 from blixard.domain.requirements import WITHOUT_SANDBOX
 from blixard.errors import NotSupportedHere
 from blixard.server.mcp import server
-from blixard.server.mcp.messages import Object, ToolCall
+from blixard.server.mcp.messages import MODERN, SERVER_FIELD, VERSION_FIELD, Object, ToolCall
+from blixard.server.mcp.tasks import CAPABILITIES_FIELD
 from tests.waiting import PATIENCE
 
 
@@ -117,3 +118,20 @@ def test_a_client_that_hangs_up_stops_what_its_calls_wait_for() -> None:
     assert tools.begun.wait(PATIENCE)
     talk.close()
     assert tools.stopped.is_set()
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_OPEN", 0), ("RESPONSE_TIMEOUT_SECONDS", 0.1)])
+def test_a_refusal_is_a_complete_result(monkeypatch, limit, value):
+    monkeypatch.setattr(server, limit, value)
+    talk = Talk(Endless())
+    meta = {VERSION_FIELD: MODERN, CAPABILITIES_FIELD: {}}
+    talk.send(id=1, method="tools/call", params={"name": "wait", "_meta": meta})
+    result = talk.read()["result"]
+    talk.close()
+    assert (result["resultType"], result["_meta"][SERVER_FIELD]["name"]) == ("complete", "blixard")
+
+
+def test_an_unknown_id_is_omitted():
+    sent = []
+    server.McpServer(Endless()).handle_message(b"{", sent.append)
+    assert list(sent[0]) == ["error"]

@@ -1,0 +1,218 @@
+"""Writes what an untrusted sandbox has changed to the host. Everything is read and checked before the first write."""
+
+from __future__ import annotations
+
+import functools
+import posixpath
+import tempfile
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from blixard.errors import Conflict, Forbidden, InvalidRequest
+from blixard.platforms import check_download_name
+from blixard.server.mcp.copying.exclusion import is_excluded
+from blixard.server.mcp.copying.host_files import (
+    is_existing_git,
+    is_git_name,
+    is_writable,
+    read_version,
+    replace_file,
+    resolve,
+)
+from blixard.server.mcp.copying.record import ABSENT, DIRECTORY, OBSTACLE, CopyRecord, Verdict, Version
+from blixard.server.mcp.copying.record_store import RecordStore
+from blixard.server.mcp.sandbox_files import SandboxFiles, check_entry_count
+from blixard.server.mcp.text import describe_groups, join_paths
+
+BOTH_CHANGED = "Changed on both sides, or different after a rollback"
+MERGE_HINT = (
+    "to merge a file, save your version under another name, copy_in the user's file to its original path in the "
+    "sandbox, apply your change to it, and repeat copy_out; or "
+)
+
+
+def copy_out(files: SandboxFiles, records: RecordStore, source: str, target: Path, exclude: Sequence[str] = ()) -> str:
+    """Copy the changes in ``source`` to the resolved path ``target``, and return a report."""
+    with records.edit(files) as record, tempfile.TemporaryDirectory(prefix="blixard-copy-") as staging:
+        download = _Download(files, record, target, Path(staging), records.directory)
+        if files.is_directory(source):
+            download.add_tree(source, exclude)
+        elif is_excluded(posixpath.basename(source), exclude):
+            raise InvalidRequest(f"{source} is excluded, so there is nothing to copy")
+        else:
+            download.add_file(source)
+        download.check()
+        written = download.write()
+    summary = f"Copied {source} to {target}." if written else f"No file in {target} needed to be written."
+    return "\n".join([summary, *describe_groups({"Wrote": written, **download.left})])
+
+
+class _Item(NamedTuple):
+    """An entry with its name in reports, its path on both sides, and what the host has, is offered and will have."""
+
+    name: str
+    host: Path
+    sandbox: str
+    found: Version
+    offered: Version
+    wanted: Version
+
+
+class _Download:
+    """The plan of one copy. New contents wait in ``staging``, and nothing is written into ``private``."""
+
+    def __init__(self, files: SandboxFiles, record: CopyRecord, target: Path, staging: Path, private: Path) -> None:
+        self.left: dict[str, list[str]] = defaultdict(list)
+        self._refused: dict[str, list[str]] = defaultdict(list)
+        self._files = files
+        self._record = record
+        self._target = target
+        self._staging = staging
+        self._private = private
+        self._writes: dict[Path, _Item] = {}
+        self._equal: list[_Item] = []
+        self._executables: set[str] | None = None
+        self._is_named = False
+        self._is_new_target = False
+        self._is_protected = functools.cache(self._check_protected)
+
+    def add_file(self, source: str) -> None:
+        directory, name = posixpath.split(source)
+        host = self._target / check_download_name(name) if self._target.is_dir() else self._target
+        data = self._files.read(source)
+        self._is_named = True
+        self._begin(host, directory, name)
+        self._add(name, host, source, data)
+
+    def add_tree(self, source: str, exclude: Sequence[str]) -> None:
+        self._begin(self._target, source)
+        self._add(".", self._target, source, None)
+        seen = set()
+        directories = [self._target]
+
+        def is_wanted(name: str) -> bool:
+            seen.add(name)
+            if is_excluded(name, exclude):
+                self.left["Excluded"].append(name)
+                return False
+            host = self._target / check_download_name(name)
+            if self._is_protected(host) or self._is_protected(resolve(host)):
+                self.left["Left alone, because Git's and Blixard's own data is never changed"].append(name)
+                return False
+            return True
+
+        for name, kind, data in self._files.walk(source, is_wanted):
+            if kind == "file":
+                self._add(name, self._target / name, posixpath.join(source, name), data)
+            elif kind == "directory":
+                self._add(name, self._target / name, posixpath.join(source, name), None)
+                directories.append(self._target / name)
+            else:
+                self.left["Not copied (links and special files)"].append(name)
+        for directory in filter(Path.is_dir, directories):
+            for host in directory.glob("*"):
+                name = host.relative_to(self._target).as_posix()
+                if name not in seen and self._record.get_copy(host, posixpath.join(source, name)):
+                    self.left["Removed in the sandbox, but only the user can delete them"].append(name)
+
+    def _begin(self, host: Path, directory: str, name: str = "") -> None:
+        if self._is_protected(host) or self._is_protected(resolve(host)):
+            raise Forbidden(
+                f"{host} is part of Git's or Blixard's own data, which copy_out never changes",
+                hint="copy the working files; to hand over commits, copy the output of git format-patch or git bundle",
+            )
+        self._is_new_target = not host.exists()
+        self._executables = self._files.find_executables(directory, name)
+        if self._executables is None:
+            self.left["Executable bits were not copied, because `find` failed in"].append(directory or ".")
+
+    def _check_protected(self, path: Path) -> bool:
+        if is_existing_git(path) or str(path).casefold() == str(self._private).casefold():
+            return True
+        return path != path.parent and self._is_protected(path.parent)
+
+    def _add(self, name: str, host: Path, sandbox: str, data: bytes | None) -> None:
+        """Decide what happens to a file or, without ``data``, to a directory."""
+        # A link of the user's is followed, unless it may have replaced something that was copied.
+        if not self._record.covers(host) and resolve(host).is_relative_to(self._target):
+            host = resolve(host)
+        item = self._compare(name, host, sandbox, data)
+        if item.found == item.wanted:
+            if data is not None:  # An existing directory may have files that were never copied.
+                self._equal.append(item)
+            return
+        verdict = Verdict.WRITE
+        if not self._is_new_target:
+            verdict = self._record.judge(host, sandbox, item.found, item.offered, is_named=self._is_named)
+        if verdict is Verdict.KEEP:
+            self.left["Left alone, because they changed only on the user's machine"].append(name)
+        elif item.found in (OBSTACLE, DIRECTORY) or (data is None and item.found != ABSENT):
+            self._refused["A link or another kind of file is in the way"].append(name)
+        elif verdict is Verdict.CONFLICT:
+            self._refused[BOTH_CHANGED].append(name)
+        elif not is_writable(host):
+            self._refused["Not writable"].append(name)
+        elif self._writes.setdefault(host, item).wanted != item.wanted:
+            self._refused["Different in the sandbox, but one file for the user"] += [self._writes[host].name, name]
+        elif data is not None:
+            (self._staging / item.wanted.content).write_bytes(data)
+
+    def _compare(self, name: str, host: Path, sandbox: str, data: bytes | None) -> _Item:
+        found = read_version(host)
+        if data is None:
+            return _Item(name, host, sandbox, found, DIRECTORY, DIRECTORY)
+        copy = self._record.get_copy(host, sandbox)
+        was_executable = copy is not None and copy.version.is_executable
+        is_executable = was_executable if self._executables is None else name in self._executables
+        offered = Version.from_data(data, is_executable=is_executable)
+        if any(map(is_git_name, host.parts)):  # Git would run an executable hook.
+            is_executable = False
+        elif is_executable == was_executable and found != ABSENT:
+            is_executable = found.is_executable
+        return _Item(name, host, sandbox, found, offered, Version(offered.content, is_executable))
+
+    def check(self) -> None:
+        """Raise ``Conflict`` unless every change can be written."""
+        check_entry_count(self._record.count_with([*self._writes, *(item.host for item in self._equal)]))
+        for item in self._writes.values():  # The user may have saved a file while the sandbox was being read.
+            if read_version(item.host) != item.found:
+                self._refused[BOTH_CHANGED].append(item.name)
+        if self._refused:
+            merge = MERGE_HINT if BOTH_CHANGED in self._refused else ""
+            raise Conflict(
+                "\n".join([f"Nothing was written to {self._target}.", *describe_groups(self._refused)]),
+                hint=f"{merge}leave these paths out with `exclude`, or copy to a new target",
+            )
+        self._files.check_cancelled()
+
+    def write(self) -> list[str]:
+        """Write and record the changes. Return the names of the files and the empty directories."""
+        for item in self._equal:
+            self._record.remember(item.host, item.sandbox, found=item.found, left=item.found, copy=item.offered)
+        parents = {host.parent for host in self._writes}
+        written: list[str] = []
+        for item in self._writes.values():
+            try:
+                self._write_item(item)
+            except (OSError, Conflict) as error:
+                raise Conflict(
+                    f"the copy stopped at {item.host}: {error}\nWrote: {join_paths(written) or 'nothing'}",
+                    hint="remove the cause, and repeat copy_out for the rest",
+                ) from error
+            if item.host not in parents:
+                written.append(f"{item.name}/" if item.wanted == DIRECTORY else item.name)
+        return written
+
+    def _write_item(self, item: _Item) -> None:
+        if read_version(item.host) not in (item.found, item.wanted):
+            raise Conflict("it has just changed, or this volume treats two of the copied names as one")
+        if item.wanted == DIRECTORY:
+            item.host.mkdir(parents=True, exist_ok=True)
+            left = DIRECTORY
+        else:
+            content = self._staging / item.wanted.content
+            is_executable = replace_file(item.host, content, is_executable=item.wanted.is_executable)
+            left = Version(item.wanted.content, is_executable)
+        self._record.remember(item.host, item.sandbox, found=item.found, left=left, copy=item.offered)

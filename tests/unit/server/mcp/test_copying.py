@@ -1,0 +1,243 @@
+"""What copy_in keeps, and what copy_out writes, leaves and refuses."""
+
+import os
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from blixard.errors import Conflict, Forbidden, InvalidRequest, LimitExceeded
+from blixard.server.mcp import sandbox_files
+from blixard.server.mcp.copying import record
+from blixard.server.mcp.copying.exclusion import is_excluded
+from blixard.server.mcp.copying.record_store import RecordStore
+from tests.unit.server.mcp.local_sandbox import Project, put, read_tree
+
+
+@pytest.fixture
+def project(tmp_path):
+    made = Project(tmp_path)
+    put(made.host / "a", "old")
+    put(made.host / "b", "old")
+    return made
+
+
+def mode(path):
+    return path.stat().st_mode & 0o7777
+
+
+def test_copy_in_keeps_modes_links_and_empty_directories(project):
+    odd = "-it's $(a) \n*"
+    put(project.host / odd, "")
+    put(project.host / ".venv/large", "")
+    (project.host / odd).chmod(0o4750)
+    (project.host / "empty").mkdir(0o700)
+    for name, text in (("relative", f"./{odd}"), ("absolute", project.host / "a"), ("outside", "../data")):
+        (project.host / name).symlink_to(text)
+    report = project.copy_in(exclude=[".venv"])
+    assert (mode(project.box / odd), mode(project.box / "empty")) == (0o750, 0o700)
+    assert [str((project.box / name).readlink()) for name in ("relative", "absolute")] == [odd, "a"]
+    assert not {"outside", ".venv"} & {path.name for path in project.box.iterdir()}
+    assert report.splitlines()[1:] == ["Excluded: .venv", "Skipped links that leave the directory: outside"]
+
+
+def test_copy_in_replaces_a_former_link(project):
+    (project.host / "link").symlink_to("a")
+    project.copy_in()
+    (project.host / "link").unlink()
+    put(project.host / "link", "own")
+    project.copy_in()
+    assert read_tree(project.box) == read_tree(project.host)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matches"),
+    [("b", "b a/b x/a/b"), ("b/", "b a/b x/a/b"), ("./b", "b"), ("a/b", "a/b"), ("**/a/b", "a/b x/a/b"), ("", "")],
+)
+def test_exclusion(pattern, matches):
+    assert [path for path in ("b", "a/b", "x/a/b", "bb") if is_excluded(path, [pattern])] == matches.split()
+
+
+def test_report_names_what_was_written_and_left(project):
+    project.copy_in()
+    (project.box / "a").rename(project.box / "c")
+    (project.box / "link").symlink_to("c")
+    (project.box / "empty").mkdir()
+    put(project.host / "b", "user")
+    assert project.copy_out().splitlines()[1:] == [
+        "Wrote: c, empty/",
+        "Left alone, because they changed only on the user's machine: b",
+        "Not copied (links and special files): link",
+        "Removed in the sandbox, but only the user can delete them: a",
+    ]
+    assert read_tree(project.host) == {"a": "old", "b": "user", "c": "old"}
+    assert project.copy_out().startswith("No file")
+
+
+def test_without_a_record_files_are_overwritten(project):
+    project.copy_in()
+    project.files.id = "box_2"
+    put(project.host / "a", "user")
+    (project.host / "a").chmod(0o750)
+    project.copy_out()
+    assert (read_tree(project.host)["a"], mode(project.host / "a")) == ("old", 0o750)
+
+
+def test_an_excluded_file_is_not_overwritten(project):
+    project.copy_in(exclude=["b"])
+    put(project.box / "a", "agent")
+    put(project.box / "b", "agent")
+    with pytest.raises(Conflict, match=r"both sides.*: b"):
+        project.copy_out()
+    project.copy_out(exclude=["b"])
+    assert read_tree(project.host) == {"a": "agent", "b": "old"}
+
+
+def test_a_moved_copy_keeps_its_record(project):
+    project.copy_in()
+    put(project.box / "a", "agent")
+    put(project.host / "b", "user")
+    project.box.rename(project.files.root / "moved")
+    project.copy_out("moved")
+    assert read_tree(project.host) == {"a": "agent", "b": "user"}
+
+
+def test_results_replace_each_other(project, monkeypatch):
+    monkeypatch.setattr(record, "MAX_COPIES", 2)
+    for name in ("one", "two", "three", "one"):
+        put(project.box / name, name)
+        project.copy_out(f"app/{name}", "plot")
+        assert (project.host / "plot").read_text() == name
+    with RecordStore(project.data_dir).edit(project.files) as stored:
+        assert [len(entry.copies) for entry in stored.entries.values()] == [2]
+
+
+def test_a_deleted_target_is_written_again(project):
+    project.copy_in()
+    shutil.rmtree(project.host)
+    project.copy_out()
+    assert read_tree(project.host) == {"a": "old", "b": "old"}
+
+
+def test_a_rollback_does_not_undo_delivered_work(project):
+    project.copy_in()
+    project.checkpoint()
+    put(project.box / "a", "agent")
+    project.copy_out()
+    project.roll_back()
+    for _ in range(2):
+        with pytest.raises(Conflict, match="rollback: a"):
+            project.copy_out()
+
+
+def test_an_edit_during_the_copy_is_kept(project):
+    project.copy_in()
+    for name in "abc":
+        put(project.box / name, "agent")
+    read = project.files.read
+
+    def read_and_edit(path):
+        if path == "app/c":
+            put(project.host / "b", "user")
+        return read(path)
+
+    project.files.read = read_and_edit
+    with pytest.raises(Conflict, match="both sides"):
+        project.copy_out()
+    assert read_tree(project.host) == {"a": "old", "b": "user"}
+
+
+def test_only_the_executable_bit_leaves(project):
+    (project.host / "a").chmod(0o640)
+    (project.host / "b").chmod(0o755)
+    project.copy_in()
+    put(project.box / "new/.Git/hooks/pre-commit", "")
+    for name, bits in (("a", 0o6777), ("b", 0o666), ("new/.Git/hooks/pre-commit", 0o755)):
+        (project.box / name).chmod(bits)
+    project.copy_out()
+    assert (mode(project.host / "a"), mode(project.host / "b")) == (0o750, 0o644)
+    assert not mode(project.host / "new/.Git/hooks/pre-commit") & 0o111
+
+
+def test_copies_work_without_a_shell(project):
+    (project.host / "a").chmod(0o755)
+    project.files.run_script = lambda _: "no shell"
+    assert "missing: no shell" in project.copy_in()
+    put(project.box / "a", "agent")
+    assert "bits were not copied" in project.copy_out()
+    assert (read_tree(project.host)["a"], mode(project.host / "a")) == ("agent", 0o755)
+
+
+@pytest.mark.parametrize(
+    "name", [".git/HEAD", ".git/hooks/new", ".GIT/config", "alias/HEAD", "module/.git", "moved/config"]
+)
+def test_an_existing_git_is_never_written(project, name):
+    for existing in (".git/HEAD", "module/.git", "moved/HEAD", "moved/objects/x", "moved/refs/x"):
+        put(project.host / existing, "user")
+    (project.host / "alias").symlink_to(".git")
+    before = read_tree(project.host)
+    put(project.box / name, "agent")
+    assert "Git's" in project.copy_out()
+    with pytest.raises(Forbidden):
+        project.copy_out(f"app/{name}", name)
+    assert read_tree(project.host) == before
+
+
+def test_the_target_of_a_linked_git_is_never_written(project):
+    put(project.host / "meta/data/HEAD", "user")
+    (project.host / ".git").symlink_to("meta/data")
+    put(project.box / "meta/data/HEAD", "agent")
+    project.copy_out()
+    assert (project.host / ".git/HEAD").read_text() == "user"
+
+
+def test_the_record_is_never_written(project):
+    project.data_dir = project.host / "data"
+    put(project.box / "data/agent-copies/box_2.json", "{}")
+    project.copy_out()
+    assert not (project.data_dir / "agent-copies/box_2.json").exists()
+
+
+@pytest.mark.parametrize("name", ["outside", "b/file", "directory", "pipe"])
+def test_an_obstacle_stops_the_whole_copy(project, name):
+    (project.host / "outside").symlink_to("../secret")
+    (project.host / "directory").mkdir()
+    os.mkfifo(project.host / "pipe")
+    put(project.box / "a", "agent")
+    put(project.box / name, "agent")
+    with pytest.raises(Conflict, match="in the way"):
+        project.copy_out()
+    assert read_tree(project.host) == {"a": "old", "b": "old"}
+
+
+@pytest.mark.parametrize("name", ["..", "../secret", "/secret", ""])
+def test_invalid_names_are_refused(project, name):
+    project.box.mkdir()
+    project.files.read_directory = lambda _: [SimpleNamespace(name=name, kind="file", data=b"")]
+    with pytest.raises(InvalidRequest, match="invalid name"):
+        project.copy_out()
+
+
+def test_the_record_is_limited(project, monkeypatch):
+    monkeypatch.setattr(sandbox_files, "MAX_ENTRIES", 3)
+    project.copy_in()
+    project.copy_in()
+    with pytest.raises(LimitExceeded):
+        project.copy_out("app/a", "c")
+
+
+def test_unused_records_expire(project):
+    store = RecordStore(project.data_dir)
+    for name in ("box_used", "box_gone"):
+        put(store.directory / f"{name}.json", "{}")
+        os.utime(store.directory / f"{name}.json", (0, 0))
+    store.touch("box_used")
+    project.copy_in()
+    assert {path.stem for path in store.directory.iterdir()} == {"box_1", "box_used"}
+
+
+def test_a_damaged_record_is_not_ignored(project):
+    project.copy_in()
+    put(project.data_dir / "agent-copies/box_1.json", "{")
+    with pytest.raises(Conflict, match="damaged"):
+        project.copy_out()

@@ -257,7 +257,7 @@ async def test_a_schedule_tells_how_its_last_run_ended_and_leads_to_its_jobs(api
     page = (await api.client.get(UI + "jobs?filter=schedule:nightly")).text
     assert re.findall(r'id="row-([^"]+)"', page) == runs[::-1]
     assert "A schedule has this name: show its jobs" in await show(api, "jobs?filter=nightly")
-    assert "Schedules / nightly / report.py" in await show(api, f"jobs/{runs[0]}")
+    assert "Schedules / nightly / All with this name report.py" in await show(api, f"jobs/{runs[0]}")
     assert "schedule 'nightyl' not found" in await show(api, "jobs?filter=schedule:nightyl")
 
 

@@ -11,7 +11,7 @@ import pytest
 from blixard.core.services.jobs import backlog, listings
 from blixard.core.storage.repositories import backlog as stored_backlog
 from blixard.server.dashboard import waiting
-from blixard.server.dashboard.filter_box import parse_filter, replace_state
+from blixard.server.dashboard.filter_box import parse_filter, replace_term
 
 UI = "http://127.0.0.1:3020/ui/"
 
@@ -52,7 +52,7 @@ async def test_tabs_count_the_filter(api, monkeypatch):
     ],
 )
 def test_a_search_keeps_its_own_quotes(typed, text):
-    terms = replace_state(f'state:waiting contains:{typed} name:"my job"', "failed")
+    terms = replace_term(f'state:waiting contains:{typed} name:"my job"', "state", "failed")
     where = parse_filter(terms, dt.datetime.now(dt.UTC))
     assert (where.contains, where.name, where.states) == (text, "my job", ("failed",))
 

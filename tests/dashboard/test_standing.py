@@ -15,9 +15,13 @@ from tests.unit.server.api.harness import Api
 UI = "http://127.0.0.1:3020/ui/"
 
 
+async def read_overview(api):
+    return (await api.client.get(UI)).text
+
+
 async def headline(api: Api) -> str:
     """Return the first line of the overview as text."""
-    page = (await api.client.get(UI)).text
+    page = await read_overview(api)
     found = re.search(r"<h1>(.*?)</h1>", page, re.DOTALL)
     assert found
     return re.sub(r"<[^>]+>", "", found[1]).strip()
@@ -26,24 +30,26 @@ async def headline(api: Api) -> str:
 async def test_the_first_line_says_what_is_stuck_and_why(api: Api) -> None:
     assert await headline(api) == "No worker is connected, and no jobs are waiting"
     await api.submit(3)
-    assert await headline(api) == "3 jobs like &#39;greet&#39; cannot run: no worker is connected"
+    assert await headline(api) == "No worker is connected"
+    assert "3 jobs like &#39;greet&#39; cannot run: no worker is connected" in await read_overview(api)
     await api.register()
     assert await headline(api) == "All is well: 1 worker, nothing stuck"
     await api.submit(1, name="train", requirements={"labels": {"gpu": "a100"}})
-    assert "&#39;train&#39; cannot run: w cannot claim it: it lacks the label gpu=a100" in await headline(api)
+    assert "&#39;train&#39; cannot run: w cannot claim it: it lacks the label gpu=a100" in await read_overview(api)
+    assert await headline(api) == "No worker fits some jobs in queue &#39;default&#39;"
     await api.trusted.post("/queues/default/pause")
-    assert (await headline(api)).startswith("4 jobs like &#39;greet&#39; cannot run: queue &#39;default&#39;")
+    assert await headline(api) == "The queue &#39;default&#39; is paused"
     await api.submit(1, queue="mail", requirements={"labels": {"gpu": "a100"}})
-    assert await headline(api) == "2 problems need attention"
+    assert await headline(api) == "2 alerts need attention"
 
 
 async def test_what_holds_up_many_kinds_of_jobs_is_one_thing(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(4):
         await api.submit(2, name=f"kind-{number}", queue=f"queue-{number}")
-    assert await headline(api) == "8 jobs like &#39;kind-0&#39; cannot run: no worker is connected"
+    assert "8 jobs like &#39;kind-0&#39; cannot run: no worker is connected" in await read_overview(api)
     monkeypatch.setattr("blixard.core.services.jobs.job_queries.MAX_BACKLOGS", 3)
     monkeypatch.setattr("blixard.core.services.alerts.MAX_BACKLOGS", 3)
-    assert (await headline(api)).startswith("At least 6 jobs like")
+    assert "At least 6 jobs like" in await read_overview(api)
 
 
 async def test_an_open_page_does_not_try_the_store_by_a_write_each_time(

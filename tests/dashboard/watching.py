@@ -68,7 +68,7 @@ def barriers(page: Page) -> dict[str, str]:
     """Return what keeps people from using this page, as axe finds it: the rule and the first element."""
     if not page.evaluate("'axe' in window"):
         page.evaluate(AXE)  # by the debugger, so the page's policy has no say
-    options: dict[str, object] = {"resultTypes": ["violations"]}
+    options: dict[str, object] = {"resultTypes": ["violations"], "rules": {"target-size": {"enabled": True}}}
     found = page.evaluate("options => axe.run(document, options)", options)
     return {
         each["id"]: each["nodes"][0]["html"][:200] + each["nodes"][0]["failureSummary"] for each in found["violations"]

@@ -96,13 +96,14 @@ class Trouble(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     queue: str | None = None
 
 
-def summarize_status(stats: StatsView, ready: int, alerts: Sequence[str]) -> str:
+def summarize_status(stats: StatsView, ready: int, alerts: Sequence[str], *, noun: str = "problems") -> str:
     """Summarize the system's status in one line.
 
-    ``ready`` is the number of workers that accept jobs, and ``alerts`` holds one sentence per alert.
+    ``ready`` is the number of workers that accept jobs, and ``alerts`` holds one sentence per alert. ``noun`` is the
+    word for several of them.
     """
     if alerts:
-        return alerts[0] if len(alerts) == 1 else f"{len(alerts)} problems need attention"
+        return alerts[0] if len(alerts) == 1 else f"{len(alerts)} {noun} need attention"
     if not ready:
         return "No worker is connected, and no jobs are waiting"
     running = count_jobs(stats.jobs, LEASED)

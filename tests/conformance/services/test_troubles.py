@@ -7,6 +7,7 @@ from blixard.core.storage.repositories.webhooks import StoredWebhook
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.schedule import Schedule, Timing
 from blixard.protocol.bulk import BulkAction, BulkRequest
+from blixard.protocol.history import HistoryRange
 from blixard.protocol.jobs import JobFilter
 from blixard.protocol.schedules import PutScheduleRequest, RunScheduleRequest
 from blixard.protocol.webhooks import AddWebhookRequest
@@ -50,6 +51,16 @@ async def test_few_failures_among_many_jobs_are_none(plane: ControlPlane, worker
     assert await codes(plane) == ["jobs_fail"]
     await end(plane, worker, 46, good=True)
     assert await codes(plane) == []
+
+
+async def test_an_alert_counts_only_the_function_that_it_names(plane, worker):
+    await end(plane, worker, 4, good=False, name="flow")
+    await end(plane, worker, 2, good=False, name="other")
+    await end(plane, worker, 60, good=True)
+    assert await codes(plane) == ["jobs_fail"]
+    (alert,) = await plane.alerts.find(NAMESPACE)
+    assert alert.text == "4 jobs like 'flow' failed in the last hour, as did jobs of 1 other function"
+    assert await plane.history.count_failures(NAMESPACE, HistoryRange.HOUR) == {"flow": 4, "other": 2}
 
 
 async def test_a_large_map_hides_no_failures(plane, worker):

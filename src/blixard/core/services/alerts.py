@@ -30,6 +30,7 @@ from blixard.core.storage.repositories.webhooks import StoredWebhook
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.state_machine import JobState
+from blixard.domain.text.quantities import plural
 from blixard.errors import StoreUnavailable
 from blixard.protocol.jobs import Reason
 from blixard.protocol.schedules import MAX_RECENT_RUNS
@@ -241,7 +242,11 @@ class AlertService:
         failed = sum(count for _, count in failing) - dismissed
         if failed < MIN_FAILED_JOBS:
             return []
-        text = f"{failed:,} jobs like {failing[0][0]!r} failed in the last hour"
+        worst = failing[0][0]
+        own = sum(count for name, count, _ in rates if name == worst)  # A name has a row for each of its queues.
+        text = f"{plural(own, 'job')} like {worst!r} failed in the last hour"
+        if others := {name for name, _ in failing} - {worst}:
+            text += f", as did jobs of {plural(len(others), 'other function')}"
         return [Trouble(code="jobs_fail", text=text, unblock=_SEE_PROBLEMS)]
 
     async def _find_job_warnings(self, namespace: str) -> list[Trouble]:

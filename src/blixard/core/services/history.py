@@ -22,6 +22,8 @@ from blixard.protocol.history import (
 
 MAX_FAILING = 5
 MAX_FUNCTIONS = 100
+MAX_FAILURE_ROWS = 5_000
+"""Pairs of a queue and a job name whose failures are counted."""
 MAX_KEYS = 20
 RANGES = {
     HistoryRange.HOUR: (60, 1),
@@ -66,10 +68,7 @@ class HistoryService:
 
     async def workload(self, namespace: str, time_range: HistoryRange) -> Workload:
         """Return each job name's run times beside those of the previous period, and the largest backlogs by key."""
-        length, _ = RANGES[time_range]
-        unit = HOUR if length > HOUR else 1
-        until = self._clock.now() // (unit * 60_000_000) + 1
-        span = Span(since=until - length // unit, until=until, width=1, is_hourly=unit == HOUR)
+        span = self._get_workload_span(time_range)
         current: defaultdict[str, dict[int, int]] = defaultdict(dict)
         previous: defaultdict[str, dict[int, int]] = defaultdict(dict)
         for name, is_current, measure, n in await self._history.sum_run_times(namespace, span, MAX_FUNCTIONS):
@@ -89,6 +88,20 @@ class HistoryService:
         backlogs = await self._history.list_key_backlogs(namespace, MAX_KEYS)
         keys = [KeyBacklog(key=key, waiting=waiting) for key, waiting in backlogs]
         return Workload(range=time_range, functions=functions, keys=keys)
+
+    async def count_failures(self, namespace: str, time_range: HistoryRange) -> Counter[str]:
+        """Return the number of failed jobs by name, for the same period as ``workload``."""
+        span = self._get_workload_span(time_range)
+        failures: Counter[str] = Counter()
+        for _, name, failed in await self._history.list_top_failures(namespace, "", span, MAX_FAILURE_ROWS):
+            failures[name] += failed
+        return failures
+
+    def _get_workload_span(self, time_range: HistoryRange) -> Span:
+        length, _ = RANGES[time_range]
+        unit = HOUR if length > HOUR else 1
+        until = self._clock.now() // (unit * 60_000_000) + 1
+        return Span(since=until - length // unit, until=until, width=1, is_hourly=unit == HOUR)
 
     async def list_failure_rates(self, namespace: str, limit: int) -> list[tuple[str, int, int]]:
         """Return (job name, failed, completed) rows for the job names that failed most in the last hour."""

@@ -39,7 +39,8 @@ summary span { opacity: .75; margin-left: .6rem; }
 table { border-collapse: collapse; width: 100%; margin: .4rem 0; }
 th, td { text-align: left; padding: .3rem .6rem .3rem 0; border-bottom: 1px solid var(--line); vertical-align: top; }
 h4 { margin: .8rem 0 .2rem; font-size: .85rem; }
-@media (max-width: 48rem) { body { display: block; } nav { display: none; } main { padding: 1rem; } }
+@media (max-width: 48rem) { body { display: block; } nav { display: none; } main { padding: 1rem; \
+overflow-wrap: anywhere; } }
 """
 
 

@@ -74,14 +74,14 @@ def check_unique_times(text: str) -> None:
             )
 
 
-def replace_state(text: str, state: str) -> str:
-    """Return a valid filter with another ``state:`` term, or without one if ``state`` is empty."""
-    terms = [f"state:{state}"] if state else []
+def replace_term(text: str, name: str, wanted: str) -> str:
+    """Return a valid filter with another value for the term ``name``, or without it if ``wanted`` is empty."""
+    terms = [f"{name}:{shlex.quote(wanted)}"] if wanted else []
     for term in _split_terms(text):
         key, colon, value = term.partition(":")
         if not colon:
             terms.append(shlex.quote(term))
-        elif key != "state":
+        elif key != name:
             terms.append(f"{key}:{shlex.quote(value)}")
     return " ".join(terms)
 

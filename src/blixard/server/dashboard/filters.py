@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import functools
+import hashlib
 import re
 import shlex
 from collections.abc import Sequence
@@ -159,7 +160,13 @@ def capital(text: str) -> str:
     return text[:1].upper() + text[1:] if _WORD.match(text) else text
 
 
+def element_id(parts: object) -> str:
+    """Return an HTML id that depends only on ``parts``, whatever characters they contain."""
+    return f"id-{hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]}"
+
+
 FILTERS = {
+    "element_id": element_id,
     "urlencode": functools.partial(quote, safe=""),  # Jinja's version does not escape slashes
     "command": command,
     "seconds": seconds,

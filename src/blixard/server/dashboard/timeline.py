@@ -16,13 +16,14 @@ STEP = 1.25
 
 
 class Bar(msgspec.Struct, frozen=True, kw_only=True):
-    """A timeline bar. ``left`` and ``width`` are percentages of the total duration."""
+    """A timeline bar. ``left`` and ``width`` are percentages of ``total``, the timeline's seconds."""
 
     label: str
     kind: str
     detail: str
     left: float
     width: float
+    total: float
     started_at: dt.datetime
     ended_at: dt.datetime | None
     note: str = ""
@@ -84,6 +85,7 @@ def _make_bar(
         detail=detail,
         left=round(left, 2),
         width=round(max(width, 0.5), 2),
+        total=total,
         started_at=started,
         ended_at=ended,
         note=note,

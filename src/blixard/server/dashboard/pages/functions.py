@@ -19,6 +19,7 @@ async def show_all(request: PageRequest) -> Response:
         "functions.html",
         functions=functions,
         workload=workload,
+        failures=await request.context.plane.history.count_failures(request.access.namespace, workload.range),
         ranges=RANGES,
         paused=paused,
         held=(await request.read_backlog()).count_held() if paused else {},

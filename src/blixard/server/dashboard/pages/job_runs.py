@@ -42,9 +42,10 @@ class ComparedField(msgspec.Struct, frozen=True):
 
 
 async def list_runs(request: PageRequest, job: JobDetail) -> list[JobRun]:
-    """Return the newest runs of the same schedule, or else the newest jobs of the same name, oldest first."""
+    """Return the newest finished runs of the same schedule, or else of the same name, oldest first."""
     where = routes.JobFilter(schedule=job.schedule) if job.schedule else routes.JobFilter(name=job.name)
-    return to_bars(await request.sample_jobs(where, RUNS))
+    finished = msgspec.structs.replace(where, states=(JobState.COMPLETED, JobState.FAILED))
+    return to_bars(await request.sample_jobs(finished, RUNS))
 
 
 def to_bars(jobs: Sequence[JobView]) -> list[JobRun]:

@@ -22,7 +22,7 @@ from blixard.server.api.http.response import Response
 from blixard.server.dashboard.filter_box import check_unique_times, parse_filter, suggest_terms
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
 from blixard.server.dashboard.pages.jobs_search import FIRST_SLICE, continue_search
-from blixard.server.dashboard.pages.jobs_tabs import Tab, build_tabs, count_found
+from blixard.server.dashboard.pages.jobs_tabs import Tab, build_queue_tabs, build_tabs, count_found
 from blixard.server.dashboard.remedies import explain_waiting
 
 ROWS = 50
@@ -79,6 +79,7 @@ async def show(request: PageRequest) -> Response:
         wrong=filter_error,
         problem=problem,
         tabs=tabs,
+        queue_tabs=[] if filter_error else await _list_queue_tabs(request, text),
         words=suggest_terms(""),
         matching=None if filter_error else await _count_matching(request, text, tabs),
         are_ticked="ticked" in request.query,
@@ -118,6 +119,13 @@ async def _list_tabs(
         counted = await request.context.plane.queries.lister.count_stages(request.access.namespace, where)
         counts = {stage: count if count.is_exact else max(count, counts[stage]) for stage, count in counted.items()}
     return build_tabs(text, where, counts)
+
+
+async def _list_queue_tabs(request: PageRequest, text: str) -> list[Tab]:
+    where = parse_filter(text, request.now)
+    if where != JobFilter(states=where.states, queue=where.queue):  # Counters cannot answer other terms.
+        return []
+    return build_queue_tabs(text, where, await request.call(routes.STATS))
 
 
 async def _count_matching(request: PageRequest, text: str, tabs: list[Tab]) -> int | None:

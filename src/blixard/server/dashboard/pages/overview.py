@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from blixard.core.services.jobs.backlog import DUE, NOT_DUE
-from blixard.domain.state_machine import LEASED, JobState, count_jobs
+from blixard.domain.state_machine import LEASED, STAGES, JobState, count_jobs
 from blixard.protocol import routes
 from blixard.protocol.job_problems import JobProblem
 from blixard.protocol.jobs import JobView
@@ -25,19 +25,12 @@ async def show(request: PageRequest) -> Response:
     problems = await _recent_failures(request)
     failed = [job for job, _ in problems]
     backlog = await request.read_backlog()
-    tiles = (
-        ("running", "state:running", count_jobs(stats.jobs, LEASED), JobState.IN_PROGRESS),
-        ("pending", "state:pending", count_jobs(stats.jobs, (JobState.PENDING,)), JobState.PENDING),
-        ("blocked", "state:blocked", count_jobs(stats.jobs, (JobState.BLOCKED,)), JobState.BLOCKED),
-        ("failed", "state:failed", count_jobs(stats.jobs, (JobState.FAILED,)), JobState.FAILED),
-        ("completed", "state:completed", count_jobs(stats.jobs, (JobState.COMPLETED,)), JobState.COMPLETED),
-        ("cancelled", "state:cancelled", count_jobs(stats.jobs, (JobState.CANCELLED,)), JobState.CANCELLED),
-    )
     return request.render(
         "overview.html",
         live_view="",
         health=await check_service(request, stats, workers, cluster),
-        tiles=tiles,
+        tiles={stage: count_jobs(stats.jobs, stage.states) for stage in STAGES},
+        blocked=stats.jobs.get(JobState.BLOCKED, 0),
         has_jobs=any(stats.jobs.values()),
         failed=failed,
         alike={job.id: problem for job, problem in problems if problem.jobs > 1},

@@ -196,12 +196,14 @@ function step(by) {
 }
 
 document.addEventListener("keydown", (event) => {
-  if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select")) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input:not([type=checkbox], [type=radio]), textarea, select")) return;
   if (event.key === "/") {
     const filter = document.getElementById("filter");
     if (filter) { event.preventDefault(); filter.focus(); filter.select(); }
   } else if (event.key === "j") step(1);
   else if (event.key === "k") step(-1);
+  else if (event.key === "x") event.target.closest("tr")?.querySelector("input[form=selected]")?.click();
+  else if (event.key === "a") document.querySelector("#job-actions button")?.focus();
   else if (event.key === "?") document.getElementById("keys")?.togglePopover();
 });
 
@@ -251,5 +253,5 @@ if (pressed && document.querySelector(".said")) {
 }
 document.addEventListener("click", (event) => {
   const button = event.target.closest("form[method=post] button");
-  if (button && !event.detail) sessionStorage.setItem(PRESSED, button.closest("[id]:not([popover])")?.id ?? "main");
+  if (button && !event.detail) sessionStorage.setItem(PRESSED, button.closest("[id]:not([popover], .one)")?.id ?? "main");
 });

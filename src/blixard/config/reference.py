@@ -57,6 +57,13 @@ option or argument, is still sent.
 - **table of labels**: in TOML `{ zone = "a" }`, in an environment variable `zone=a,disk=fast`.
 - **path**: `~` is your home directory; relative paths are resolved from the current directory. Empty means unset.
 
+An empty `--namespace`, `--server` or `--config`, or its variable, selects the default, and a command that deletes or
+cancels then names its target. Because an unset shell variable is a likely cause, three cases are refused:
+
+- `token create` for an admin, with an empty namespace;
+- `uninstall` with an empty `--config` or `CONFIG_FILE`, unless it has `--data-dir`;
+- a command that deletes or cancels, if an empty `--config` overrides `CONFIG_FILE`, unless it has `--data-dir`.
+
 ## Other environment variables
 
 | Variable | Meaning |

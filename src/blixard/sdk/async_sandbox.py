@@ -31,6 +31,7 @@ from blixard.protocol.cells import DEFAULT_CONTEXT, RunCellRequest
 from blixard.protocol.images import NamedImage
 from blixard.protocol.ports import DEFAULT_LINK_SECONDS
 from blixard.sdk.connection import shared_client
+from blixard.sdk.empty_paths import warn_if_empty
 from blixard.sdk.sandbox_requests import (
     CommandResult,
     SandboxOptions,
@@ -193,6 +194,7 @@ class AsyncFiles:
         *,
         inside: str | os.PathLike[str] | None = None,
     ) -> None:
+        warn_if_empty(local, "upload")
         files = _read_files(parse_local_path(local, "local"), path, inside)
         name = None if path is None or await asyncio.to_thread(Path(local).is_dir) else Path(local).name
         try:
@@ -218,6 +220,7 @@ class AsyncFiles:
             await self.write(f"{path}/{name}", data)
 
     async def download(self, path: str, local: str | os.PathLike[str]) -> None:
+        warn_if_empty(local, "download")
         target = parse_local_path(local, "local")
         is_directory = await is_sandbox_directory(self._sandboxes, self._sandbox, path)
         if not is_directory and await asyncio.to_thread(target.is_dir):

@@ -22,6 +22,7 @@ from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
 from blixard.sdk.changes import warn_if_signal_changes
 from blixard.sdk.connection import current_workflow
+from blixard.sdk.empty_paths import warn_if_empty
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.parent import Parent
 from blixard.sdk.results import fetch_result, inline_result, wait_for_app
@@ -65,6 +66,7 @@ class JobArtifact:
         If ``path`` is a directory, the file is saved in it under its own name. Raises ``BlobNotFound`` if the content
         is no longer stored, and ``InvalidRequest`` if the path is not writable.
         """
+        warn_if_empty(path, "download")
         target = parse_local_path(path, "path")
         if target.is_dir():
             target = artifact_path(target, msgspec.structs.replace(self._artifact, name=self.name.rpartition("/")[2]))

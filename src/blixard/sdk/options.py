@@ -41,6 +41,7 @@ from blixard.domain.spec import (
 )
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.errors import InvalidRequest, LimitExceeded
+from blixard.sdk.empty_paths import warn_if_empty
 from blixard.sdk.parent import Parent
 from blixard.sdk.submitting.arguments import BoundCall
 
@@ -419,6 +420,7 @@ def _path_list(field: str, value: object) -> tuple[str, ...]:
 def _path_to_str(field: str, path: object) -> str:
     if not isinstance(path, str | os.PathLike):
         raise InvalidRequest(f"{field}: {path!r} is not a path", field=field, hint=_expected_hint(field))
+    warn_if_empty(path, field)
     return os.fspath(path)
 
 

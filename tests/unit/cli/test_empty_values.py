@@ -1,6 +1,13 @@
 """An unset shell variable does not make an owner, or select another directory."""
 
+import shlex
+from unittest.mock import Mock
+
 import pytest
+
+from blixard.cli.invocation import Invocation
+from blixard.sdk import empty_paths
+from blixard.sdk.options import JobOptions
 
 
 def test_an_admin_token_needs_a_namespace(shell):
@@ -30,3 +37,58 @@ def test_a_member_needs_a_namespace(shell, command):
     said = shell.run("member", *command.split(), "", "ada@acme.example")
     assert (said.code, shell.clients) == (2, [])
     assert "the namespace is empty" in said.err
+
+
+@pytest.mark.parametrize(
+    ("variables", "command"),
+    [
+        ({}, "run --allow-read '' -- true"),
+        ({}, "submit --allow-write '' hello.py"),
+        ({}, "sandbox create box --allow-read ''"),
+        ({}, "sandbox copy '' box:in"),
+        ({"BLIXARD_NAMESPACE": ""}, "token create ci --role admin"),
+        ({"BLIXARD_SERVER__NAMESPACE": " "}, "token create ci --role admin"),
+        ({"CONFIG_FILE": ""}, "uninstall --dry-run"),
+        ({"CONFIG_FILE": "staging.toml"}, "--config '' secret delete KEY"),
+        ({"CONFIG_FILE": "staging.toml"}, "--config '' cancel --all"),
+    ],
+)
+def test_refusals(shell, monkeypatch, variables, command):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    said = shell.run(*shlex.split(command))
+    assert (said.code, shell.clients) == (2, [])
+    assert "is empty" in said.err
+
+
+@pytest.mark.parametrize("flag", ["--namespace", "--server", "--config"])
+def test_a_deletion_names_its_target(shell, here, flag):
+    said = shell.run("--data-dir", "data", flag, "", "cancel", "missing")
+    assert f"{flag} is empty, so this acts on the namespace default in {here / 'data'}" in said.err
+    assert shell.clients
+
+
+def test_a_flag_overrides_an_empty_variable(shell, monkeypatch):
+    monkeypatch.setenv("BLIXARD_NAMESPACE", "")
+    assert "is empty" not in shell.run("--namespace", "team", "cancel", "missing").err
+
+
+def test_an_empty_destination_is_named(shell):
+    assert "DIR is empty, so the current directory is used" in shell.run("--data-dir", "data", "backup", "").err
+
+
+@pytest.mark.parametrize("options", [{"allow_read": [""]}, {"allow_write": [""]}, {"input": {"model": ""}}])
+def test_python_warns_once(monkeypatch, options):
+    monkeypatch.setattr(empty_paths, "logger", Mock())
+    empty_paths._warn_once.cache_clear()
+    for _ in range(2):
+        JobOptions().changed(options)
+    empty_paths.logger.warning.assert_called_once()
+
+
+@pytest.mark.parametrize(("value", "is_noted"), [("made-up \n", True), ("made-up\n\n", False)])
+def test_spaces_around_a_secret_are_noted(shell, here, monkeypatch, value, is_noted):
+    (here / "key").write_text(value)
+    monkeypatch.setattr(Invocation, "call", Mock())
+    said = shell.run("secret", "set", "KEY", "--file", "key")
+    assert (said.code, "whitespace" in said.err) == (0, is_noted)

@@ -305,6 +305,11 @@ def test_empty_lines_are_inputs_and_are_told(mapping: Shell, here: Path) -> None
     assert "2 empty lines in the list (first: line 2)" in said.err
 
 
+def test_a_line_of_spaces_counts_as_empty(mapping, here):
+    (here / "list.txt").write_text("a\n  \n")
+    assert "1 empty line in the list" in mapping.run("map", "facts.py:measure", "list.txt").err
+
+
 def test_a_long_line_is_not_taken_for_a_file(mapping: Shell, here: Path) -> None:
     (here / "list.txt").write_text(f"{'x' * 300}\n")
     assert mapping.run("map", "--files", "facts.py:measure", "list.txt").out.endswith("\t300\n")

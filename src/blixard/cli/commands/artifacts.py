@@ -41,7 +41,8 @@ def artifacts(
     job_id: Id,
     names: Annotated[list[str] | None, argument(metavar="[NAME]...", help="Files to select. Default: all.")] = None,
     directory: Annotated[
-        Path | None, option("--download", metavar="DIR", help="Download the files to this directory.")
+        Path | None,
+        option("--download", metavar="DIR", help="Download the files to this directory.", is_destination=True),
     ] = None,
     output: Annotated[
         str | None,

@@ -156,7 +156,7 @@ def _warn_about_list(inputs: MapInputs, list_name: str, *, files: bool, null_ter
         count = plural(len(inputs.empty), "empty line")
         note(
             f"{count} in the list (first: line {inputs.empty[0]}); "
-            f"empty lines count as inputs, so remove them with `grep . LIST`"
+            f"empty lines count as inputs, so remove them with `grep '[^[:space:]]' LIST`"
         )
     if inputs.without_file:
         first = inputs.without_file[0]

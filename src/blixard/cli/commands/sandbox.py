@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from blixard.cli.empty_values import note_empty_destination, refuse_empty_path
 from blixard.cli.error_report import NOT_EXECUTABLE, NOT_FOUND, TIMED_OUT, show_error
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import (
@@ -436,7 +437,9 @@ def code(
         option(metavar="NAME", help="Python session to use. Each session has its own variables."),
     ] = DEFAULT_CONTEXT,
     timeout: Annotated[str | None, option(metavar="TIME", help="Interrupt the code after this time: 30s, 5m.")] = None,
-    images: Annotated[Path | None, option(metavar="DIR", help="Save generated figures in this directory.")] = None,
+    images: Annotated[
+        Path | None, option(metavar="DIR", help="Save generated figures in this directory.", is_destination=True)
+    ] = None,
     as_json: Json = False,
 ) -> int:
     with Client(ctx.obj.connect) as client:
@@ -525,12 +528,15 @@ def copy(
     from blixard.sdk.sandbox import Files
 
     (source_name, inside, outside), is_upload = _parse_copy_args(source, target)
+    refuse_empty_path(source, "FROM")
+    if not target:
+        note_empty_destination("TO")
     with Client(ctx.obj.connect) as client:
         files = Files(client, source_name)
         if is_upload:
             files.upload(outside, inside or None)
         else:
-            files.download(inside or ".", outside)
+            files.download(inside or ".", outside or ".")
     return 0
 
 

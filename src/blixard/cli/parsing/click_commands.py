@@ -171,6 +171,8 @@ class DeclaredGroup(BaseGroup):
         return super().resolve_command(ctx, args)
 
 
+DELETING_COMMANDS = frozenset({"cancel", "delete", "prune", "remove", "revoke", "stop", "sync", "undeploy", "unset"})
+"""The last words of the commands that delete something from a store."""
 _CLASSES = {Shape.PLAIN: PlainCommand, Shape.SECTIONED: SectionedCommand, Shape.WORDS: PassthroughCommand}
 
 
@@ -224,6 +226,10 @@ def bind_function(function: Callable[..., object]) -> dict[str, Any]:  # Click's
         values = {parameter.name: _get_value(ctx, parameter) for parameter in parameters}
         if ctx.invoked_subcommand is not None:
             return function(**values)
+        if ctx.command.name in DELETING_COMMANDS:
+            from blixard.cli.empty_values import check_deletion_target
+
+            check_deletion_target(ctx.obj)
         return functools.partial(function, **values)  # for run_command
 
     params = [build_parameter(parameter) for parameter in parameters if parameter.annotation is not Context]

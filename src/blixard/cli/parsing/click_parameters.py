@@ -92,6 +92,17 @@ class LocalPath(click.Path):
         return path.absolute() if re.match(r"\./[^/]*:", os.fspath(value)) else path
 
 
+class Destination(LocalPath):
+    """A local path that the command writes to."""
+
+    def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        if value == "" and param is not None and ctx is not None and not ctx.resilient_parsing:
+            from blixard.cli.empty_values import note_empty_destination
+
+            note_empty_destination(param.opts[0] if isinstance(param, Option) else param.human_readable_name)
+        return super().convert(value, param, ctx)
+
+
 class EnumChoice(click.Choice):  # type: ignore[type-arg]  # not generic in Click 8.1
     """A member of an enum, selected by its value. Click would select it by its name."""
 
@@ -144,7 +155,7 @@ def _build_type(value_type: type, declared: Parameter) -> object:
     if issubclass(value_type, int | float):
         return Number(value_type, declared.min, declared.max)
     if value_type is Path:
-        return LocalPath(path_type=Path)
+        return Destination(path_type=Path) if declared.is_destination else LocalPath(path_type=Path)
     return value_type
 
 

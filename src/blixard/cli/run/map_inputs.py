@@ -69,7 +69,7 @@ class MapInputs:
         self.without_file = array.array("Q")
         """With ``--files``, the numbers of the lines that do not name a file."""
         self.empty = array.array("Q")
-        """Numbers of the empty lines, which editors and spreadsheets tend to append."""
+        """Numbers of the empty or blank lines, which editors and spreadsheets tend to append."""
 
     def __len__(self) -> int:
         return len(self._starts) - 1
@@ -86,7 +86,7 @@ class MapInputs:
         """
         for number, line in enumerate(_read_null_terminated(lines) if null_terminated else _read_lines(lines), start=1):
             item = _read_line(line, number, with_files=with_files, isolation=isolation)
-            if not item.line:
+            if not item.line.strip():
                 self.empty.append(number)
             if with_files and item.file is None:
                 self.without_file.append(number)

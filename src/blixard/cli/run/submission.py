@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from blixard.cli.empty_values import refuse_empty_path
 from blixard.cli.output import note
 from blixard.cli.parsing.flags import read_flags
 from blixard.cli.parsing.options import CliJobOptions
@@ -321,6 +322,8 @@ def _parse_environment(items: list[str]) -> Iterator[tuple[str, str]]:
 
 def _resolve_grants(paths: list[str], option: str, *, is_remote: bool) -> tuple[str, ...]:
     """Return the grants with absolute paths. Their existence is checked only if the job runs on this host."""
+    for path in paths:
+        refuse_empty_path(path, option)
     granted = tuple(dict.fromkeys(map(make_absolute, paths)))
     for path, _ in map(split_grant, granted):
         if not is_remote and not Path(path).exists():

@@ -79,7 +79,8 @@ class Masker:
 def _build_search_patterns(values: Iterable[str]) -> list[bytes]:
     """Return the common encodings of each value, longest first, because the first match wins."""
     found: set[bytes] = set()
-    for value in values:
+    # Programs and shells strip the whitespace that was pasted with a key.
+    for value in {form for given in values for form in (given, given.strip())}:
         forms = {
             value,
             json.dumps(value)[1:-1],

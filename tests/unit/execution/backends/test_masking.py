@@ -126,3 +126,8 @@ async def test_a_job_whose_secret_is_gone_fails_and_says_so(tmp_path: Path) -> N
     assert ended.outcome.error is not None
     assert (ended.outcome.error.type, ended.outcome.error.retryable) == ("SecretUnavailable", False)
     assert "'API_KEY' was removed" in ended.outcome.error.message
+
+
+@pytest.mark.parametrize("value", [" made-up", "made-up\t", "made-up \n"])
+def test_a_stripped_secret_is_masked(value):
+    assert Masker([value]).mask("key=made-up") == "key=***"

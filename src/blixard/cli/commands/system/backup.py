@@ -29,7 +29,7 @@ BACKUP_HELP = (
 @app.command(help=BACKUP_HELP, epilog=examples("backup /mnt/backups/monday", "backup --keep 7 /mnt/backups/daily"))
 def backup(
     ctx: Context,
-    target: Annotated[Path, argument(metavar="DIR", help="Directory to create for the backup.")],
+    target: Annotated[Path, argument(metavar="DIR", help="Directory to create for the backup.", is_destination=True)],
     keep: Annotated[
         int | None,
         option(

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from typing import Annotated
 
+from blixard.cli.empty_values import find_empty_config
 from blixard.cli.output import note, print_json, print_line, print_table, prompt
 from blixard.cli.parsing.grammar import CommandGroup, Context, examples, option
 from blixard.domain.text.quantities import format_size, plural
@@ -34,11 +35,11 @@ def uninstall(
     as_json: Annotated[bool, option("--json", help="Print JSON. Requires --yes or --dry-run.")] = False,
 ) -> int:
     require_unix("`blixard uninstall`", "a client stores only ~/.config/blixard: delete it, and uninstall the package")
-    if ctx.obj.config_file == "" and not ctx.obj.overrides.get("storage.data_dir"):
+    if (empty := find_empty_config(ctx.obj)) and not ctx.obj.overrides.get("storage.data_dir"):
         raise InvalidRequest(
-            "--config is empty, so this could delete the wrong data directory",
-            field="--config",
-            hint="name the file, add --data-dir, or omit the option",
+            f"{empty} is empty, so this could delete the wrong data directory",
+            field=empty,
+            hint=f"name the file, add --data-dir, or leave {empty} unset",
         )
     locations = find_local_data(ctx.obj)
     removable = [location for location in locations if not location.strangers]

@@ -58,6 +58,8 @@ def set_secret(
     invocation.config.check_destination(f"the secret {name}")
     value = read_secret(f"Value of {name}", file)
     view = invocation.call(lambda client: client.secrets.set(name, value, host=host, header=header))
+    if value.strip() != value.strip("\r\n"):
+        note(f"the value of {name} starts or ends with whitespace, which is stored as part of it")
     if as_json:
         print_json(view)
     elif not invocation.quiet:

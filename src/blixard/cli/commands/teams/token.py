@@ -7,6 +7,7 @@ import datetime as dt
 from pathlib import Path
 from typing import Annotated
 
+from blixard.cli.empty_values import find_empty_namespace
 from blixard.cli.output import format_time, note, print_json, print_line, print_list
 from blixard.cli.parsing.completion import complete_tokens
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
@@ -61,13 +62,12 @@ def create(
         expires_in=None if expires is None else parse_seconds(expires, "--expires"),
         e2b=e2b,
     )
-    namespace = invocation.overrides.get("server.namespace")
     is_team_admin = Scope.ADMIN in request.scopes and Scope.OWNER not in request.scopes
-    if is_team_admin and isinstance(namespace, str) and not namespace.strip():
+    if is_team_admin and (empty := find_empty_namespace(invocation)):
         raise InvalidRequest(
-            "--namespace is empty, and an admin of the default namespace would own the server",
-            field="--namespace",
-            hint="name the namespace, or omit the option",
+            f"{empty} is empty, and an admin of the default namespace would own the server",
+            field=empty,
+            hint="name the namespace; for an owner of the server, that is `default`",
         )
 
     async def run_with_client(client: AsyncClient) -> tuple[CreateTokenReply, bool]:

@@ -86,7 +86,7 @@ class ProcessBackend(RunnerBackend):
             entry=_ENTRY,
             directory=directory,
             working_directory=os.path.join(directory, "work"),
-            environment=_build_environment(directory, self._short_scratch),
+            environment=self._build_environment(directory),
             single_use=False,
             forks=spec.warm == "fork",
             keeps=spec.warm == "keep",
@@ -109,6 +109,23 @@ class ProcessBackend(RunnerBackend):
         """A short path to ``scratch``. Executors do not need it: they have their own for ``multiprocessing``."""
         return create_short_link(str(self.settings.scratch))
 
+    def _shorten(self, path: str) -> str:
+        """Return the short path to an entry of ``scratch``."""
+        return os.path.join(self._short_scratch, os.path.basename(path))
+
+    def _avoid_whitespace(self, path: str) -> str:
+        """Shorten a path that an unquoted variable would split, as below ``Application Support`` on macOS."""
+        return self._shorten(path) if any(map(str.isspace, path)) else path
+
+    def _build_environment(self, directory: str) -> dict[str, str]:
+        """Return the base environment for a job in ``directory``."""
+        visible = self._avoid_whitespace(directory)
+        return base_environment(
+            home=os.path.join(visible, "home"),
+            temporary=os.path.join(self._shorten(directory), "tmp"),
+            working_directory=os.path.join(visible, "work"),
+        )
+
     def _remove_directories(self) -> None:
         super()._remove_directories()
         remove_short_link(str(self.settings.scratch))
@@ -124,9 +141,9 @@ class ProcessBackend(RunnerBackend):
             entry=_ENTRY,
             directory=directory,
             working_directory=os.path.join(directory, "work") if granted is None else granted.source,
-            environment=_build_environment(directory, self._short_scratch)
+            environment=self._build_environment(directory)
             | spec.environment
-            | job_variables(execution, report_path),
+            | job_variables(execution, self._avoid_whitespace(report_path)),
             argv=argv,
             inputs=list_input_placements(access) if granted is None else (),
             home_links=find_home_links(spec.grants, os.path.join(directory, "home")),
@@ -148,13 +165,3 @@ def _check_macos(execution: Execution) -> None:
         if limit is not None:
             message = f"macOS cannot enforce {option}; remove this limit, or run the job on a Linux worker"
             raise AttemptRefused(refused_outcome("NotSupportedHere", message))
-
-
-def _build_environment(directory: str, short_parent: str | None = None) -> dict[str, str]:
-    """Return the base environment for a job in ``directory``. ``short_parent`` is a short path to its parent."""
-    base = directory if short_parent is None else os.path.join(short_parent, os.path.basename(directory))
-    return base_environment(
-        home=os.path.join(directory, "home"),
-        temporary=os.path.join(base, "tmp"),
-        working_directory=os.path.join(directory, "work"),
-    )

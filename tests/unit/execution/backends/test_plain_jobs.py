@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from blixard.domain.outcome import OutcomeKind
+from blixard.execution.backends.environment import REPORT_VARIABLE
 from blixard.execution.backends.files.workspace import create_short_link, remove_short_link
 from tests.support.process_backend import Ear, Jobs, backend, jobs, make
 
@@ -51,3 +52,17 @@ def test_short_paths_to_directories_that_are_gone_are_removed(tmp_path: Path) ->
     assert [Path(path).is_symlink() for path in (old, used, new)] == [False, True, True]
     for directory in (other, tmp_path):
         remove_short_link(str(directory))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["Application Support", "plain"])
+async def test_variables_work_without_quotes(tmp_path, jobs, name):
+    (tmp_path / name).mkdir()
+    backend = make(tmp_path / name)
+    ear = Ear()
+    await backend.start()
+    script = f"test -d $HOME && test -d $BLIXARD_OUTPUT && test -e ${REPORT_VARIABLE} && echo $HOME"
+    outcome = await backend.execute(jobs.command("sh", "-c", script), ear)
+    await backend.stop()
+    assert outcome.kind is OutcomeKind.COMPLETED, ear.data.decode()
+    assert ear.data.decode().startswith(str(tmp_path)) == (name == "plain")

@@ -13,7 +13,9 @@ NEEDED_FOR_NEW_LINUX = (1, 16)
 
 def recommend_version() -> str:
     """Return the advice to install a release that gets no warning on this host."""
-    return "install a Firecracker release after 1.16.1" if _has_new_linux() else "install Firecracker 1.15.1"
+    if _has_new_linux():
+        return "install a Firecracker release after 1.16.1"
+    return "install a supported Firecracker release other than 1.16.0 and 1.16.1"
 
 
 def check_support(version: str) -> list[str]:

@@ -14,6 +14,7 @@ from pathlib import Path
 import uvicorn
 
 from blixard.errors import ConfigError
+from blixard.platforms import IS_MACOS
 from blixard.server.api.http.asgi import Application
 from blixard.server.api.http.certificate import Certificate
 from blixard.server.api.http.connection import HttpConnection, ListenerState
@@ -127,6 +128,8 @@ def bind_tcp(host: str, port: int) -> socket.socket:
     except OSError as error:
         raise ConfigError(f"server.host: {host!r} is not an address of this host: {error}") from error
     try:
+        if IS_MACOS and port:
+            _check_wildcard_is_free(family, port)
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         bound.bind(address)
         # Listen now to detect conflicts: two sockets can bind the same port, but only one can listen on it.
@@ -136,6 +139,16 @@ def bind_tcp(host: str, port: int) -> socket.socket:
         raise _bind_error(host, port, error) from error
     bound.setblocking(False)
     return bound
+
+
+def _check_wildcard_is_free(family: socket.AddressFamily, port: int) -> None:
+    """Raise ``OSError`` if another program has the port on all addresses. The probe never listens.
+
+    macOS would allow binding one of those addresses, which would take that program's traffic.
+    """
+    with socket.socket(family) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind(("", port))
 
 
 def _bind_error(host: str, port: int, error: OSError) -> ConfigError:

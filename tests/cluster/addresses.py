@@ -36,6 +36,7 @@ def make_settings(node_id: int, members: tuple[Member, ...], data_dir: Path) -> 
         raft_secret="raft secret of a test",
         api_secret="api secret of a test",
         listen=own.raft.rpartition(":")[0],
+        may_found=True,
     )
 
 

@@ -135,7 +135,18 @@ class ServedCluster:
         """All servers, as ``BLIXARD_SERVER`` takes them."""
         return ",".join(node.url for node in self.nodes)
 
+    async def _found(self) -> None:
+        """Write the log of node 1, as `cluster init` does."""
+        from blixard.core.storage.hiqlite.database import HiqliteDatabase
+
+        settings = self.nodes[0].settings.with_heartbeat(0.05)
+        database = HiqliteDatabase(msgspec.structs.replace(settings, members=settings.members[:1], may_found=True))
+        await database.open()
+        await database.close()
+
     async def start(self) -> None:
+        if not self.nodes[0].settings.data_dir.exists():
+            await self._found()
         await asyncio.gather(*(node.start() for node in self.nodes))
         if len(self.nodes) >= MIN_VOTERS:
             await self.settle()  # before all vote, the first is a majority by itself

@@ -8,6 +8,7 @@ import asyncio
 import json
 import os
 import select
+import shutil
 import signal
 import sys
 import time
@@ -135,8 +136,10 @@ async def test_a_cluster_for_trying_out_lives_and_dies_as_one(dev: Dev, tmp_path
     assert await asyncio.wait_for(dev.process.wait(), SECONDS) == 0
     await dev.wait_nodes_gone()
 
+    shutil.rmtree(Path(dev.nodes[0]["data_dir"], "store"))
     await dev.start()
     assert dev.urls == first_urls
+    assert [node["id"] for node in dev.nodes] == [4, 2, 3]
     async with HttpClient(ServerAddress(url=dev.urls[2])) as client:
         assert (await client.job(job)).id == job
     dev.process.kill()

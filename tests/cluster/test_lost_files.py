@@ -25,5 +25,6 @@ async def test_node_stops_and_rejoins(tmp_path_factory, files):
         assert "while the server was using it" in node.log
         await node.run(f"rm -rf {node.data_dir}/store")
         await node.start()
+        node.node_id = 4
         await site.wait_until_healthy()
         assert "kept" in await node.blixard("jobs --json")

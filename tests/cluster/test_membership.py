@@ -151,7 +151,7 @@ async def test_node_1_without_its_data_begins_no_cluster_of_its_own(
     await database.close()
     shutil.rmtree(alone.data_dir)
     monkeypatch.setattr("blixard.core.storage.hiqlite.database.START_SECONDS", 1.0)
-    settings = msgspec.structs.replace(alone, members=(*alone.members, make_member(2)))
+    settings = msgspec.structs.replace(alone, members=(*alone.members, make_member(2)), may_found=False)
     with pytest.raises(StoreUnavailable, match="new, empty cluster"):
         await HiqliteDatabase(settings).open()
     assert list(settings.data_dir.iterdir()) == []

@@ -80,10 +80,11 @@ async def test_replace_each_node(site, nodes):
     await three.kill()
     shutil.rmtree(three.data_dir / section("Replace a failed node").inline("store"))
     await three.start()
+    three.node_id = 6
     await site.wait_until_healthy()
 
     await replace(site, three, through=five)
-    with pytest.raises(AssertionError, match="node 3 was removed"):
+    with pytest.raises(AssertionError, match="node 6 was removed"):
         await three.start()
     await three.kill()
     await site.restart_and_check()

@@ -229,42 +229,45 @@ class DevCluster:
         found = self._find_existing_nodes()
         if not found:
             self._progress(f"creating a cluster of {self._count} nodes in {self._directory}")
-            found = [await self._bootstrap()]
-        await asyncio.gather(*(self._launch(identity) for identity in found))
+            await self._bootstrap()
+            found = [self._node_dir(1)]
+        await asyncio.gather(*map(self._launch, found))
         for number in range(len(found) + 1, self._count + 1):
-            await self._launch(await self._join(number, found[0]))
+            await self._join(number, found[0])
+            await self._launch(self._node_dir(number))
         if self._count > len(found):
             await self._wait_for_catch_up(found[0])
         return True
 
-    def _find_existing_nodes(self) -> list[ClusterIdentity]:
-        """Return the nodes that already exist in the directory. Raises ``Conflict`` if there are too many."""
-        names = [path for path in self._directory.glob("node-*") if path.is_dir()]
-        found = [identity for path in sorted(names) if (identity := load_identity(path)) is not None]
+    def _find_existing_nodes(self) -> list[Path]:
+        """Return the data directories of the existing nodes. Raises ``Conflict`` if there are too many."""
+        found = [path for path in sorted(self._directory.glob("node-*")) if load_identity(path) is not None]
         if len(found) > self._count:
             raise Conflict(
                 f"{self._directory} has {len(found)} nodes, but --nodes is {self._count}",
                 hint=f"use --nodes {len(found)}, or choose another directory",
             )
-        return sorted(found, key=lambda identity: identity.node_id)
+        return found
 
     def _node_dir(self, number: int) -> Path:
         return self._directory / f"node-{number}"
 
-    async def _launch(self, identity: ClusterIdentity) -> None:
-        number = identity.node_id
-        process = _NodeProcess(identity, self._node_dir(number), self._directory / f"node-{number}.log", self._options)
+    async def _launch(self, data_dir: Path) -> None:
+        identity = load_identity(data_dir)
+        assert identity is not None
+        process = _NodeProcess(identity, data_dir, self._directory / f"{data_dir.name}.log", self._options)
         self._processes.append(process)
         await process.launch()
         await process.wait_ready()
+        process.identity = load_identity(data_dir) or identity  # A node that had lost its store has a new number.
 
-    async def _bootstrap(self) -> ClusterIdentity:
+    async def _bootstrap(self) -> None:
         plan = BootstrapPlan(
             data_dir=self._node_dir(1), name="dev", listen=HOST, addresses=choose_addresses(1, self._port)
         )
-        return (await bootstrap_cluster(plan, SystemClock())).identity
+        await bootstrap_cluster(plan, SystemClock())
 
-    async def _wait_for_catch_up(self, first: ClusterIdentity) -> None:
+    async def _wait_for_catch_up(self, first: Path) -> None:
         """Wait until the new nodes have caught up, so that the cluster tolerates a node failure.
 
         A timeout is not an error; `blixard status` shows the remaining progress.
@@ -274,18 +277,18 @@ class DevCluster:
                 while (await client.cluster()).tolerates < (self._count - 1) // 2:  # noqa: ASYNC110 -- remote state
                     await asyncio.sleep(CATCH_UP_POLL_SECONDS)
 
-    def _open_client(self, node: ClusterIdentity) -> HttpClient:
+    def _open_client(self, data_dir: Path) -> HttpClient:
         from blixard.client.http import HttpClient
         from blixard.client.links.http_link import ServerAddress
 
-        return HttpClient(ServerAddress(socket=self._node_dir(node.node_id) / "server.sock"))
+        return HttpClient(ServerAddress(socket=data_dir / "server.sock"))
 
-    async def _join(self, number: int, first: ClusterIdentity) -> ClusterIdentity:
+    async def _join(self, number: int, first: Path) -> None:
         async with self._open_client(first) as client:
             token = parse_token((await client.create_join_token(CreateJoinTokenRequest())).token)
-        addresses = choose_addresses(number, self._port + PORT_STEP * (number - 1))
+        addresses = choose_addresses(0, self._port + PORT_STEP * (number - 1))
         plan = JoinPlan(token=token, data_dir=self._node_dir(number), listen=HOST, addresses=addresses)
-        return await asyncio.to_thread(join_cluster, plan, SystemClock())
+        await asyncio.to_thread(join_cluster, plan, SystemClock())
 
 
 def choose_addresses(number: int, port: int) -> NodeAddresses:

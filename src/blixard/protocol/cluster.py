@@ -114,6 +114,13 @@ class NodeAddresses(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     http: str
 
 
+class Readmission(msgspec.Struct, frozen=True, kw_only=True):
+    """The new number of a node that has lost its log, and the current members. Only nodes exchange it."""
+
+    node_id: int
+    nodes: tuple[NodeAddresses, ...]
+
+
 class JoinRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Join the cluster. ``request`` is a certificate signing request, whose key also identifies retries."""
 

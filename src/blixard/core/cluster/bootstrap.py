@@ -112,6 +112,7 @@ async def create_first_node(plan: BootstrapPlan, clock: Clock) -> BootstrapResul
     with _rollback_on_failure(plan):
         identity, request = await asyncio.to_thread(_write_files, plan, clock)
         settings = _shorten_timeouts(store_settings(identity, plan.data_dir))
+        settings = msgspec.structs.replace(settings, may_found=True)
         if plan.source is not None:
             from blixard.core.storage.hiqlite.bootstrap import bootstrap_from
 

@@ -28,6 +28,7 @@ from blixard.core.cluster.joining import JoinPlan, create_joined_node
 from blixard.core.cluster.start_checks import REQUEST_TIMEOUT, fetch_greeting
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.hiqlite.availability import require_binding
+from blixard.core.storage.hiqlite.member_files import clear_membership
 from blixard.domain.clock import Clock
 from blixard.errors import BlixardError, ConfigError, Conflict
 from blixard.filesystem import check_local, sync_path, write_private
@@ -92,7 +93,7 @@ class Formation:
             )
         if (self._data_dir / CREATING_MARKER).exists():
             shutil.rmtree(self._data_dir / STORE_NAME, ignore_errors=True)
-            (self._data_dir / f"{STORE_NAME}.founded").unlink(missing_ok=True)
+            clear_membership(self._data_dir / STORE_NAME)
         check_no_node(self._data_dir)
         self._remove_marker()
         check_local(self._data_dir)

@@ -69,6 +69,10 @@ class ClusterIdentity(msgspec.Struct, frozen=True, kw_only=True):
         return next(node for node in self.nodes if node.id == self.node_id)
 
     @property
+    def peers(self) -> list[NodeAddresses]:
+        return [node for node in self.nodes if node.id != self.node_id]
+
+    @property
     def scheme(self) -> str:
         return "http" if self.tls is None else "https"
 

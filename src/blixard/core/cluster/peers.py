@@ -14,7 +14,7 @@ from blixard.core.cluster.status import NodeReport
 from blixard.core.storage.database import Database
 from blixard.core.storage.hiqlite.engine_http import call_engine, open_client
 from blixard.core.storage.hiqlite.settings import NodeSettings
-from blixard.core.storage.replication.http_peer import HttpPeer, peer_token
+from blixard.core.storage.replication.http_peer import PREFIX, HttpPeer, peer_token
 from blixard.core.storage.replication.peers import OtherNodes
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.repositories.cluster import ClusterRepository
@@ -23,7 +23,7 @@ from blixard.protocol import routes
 from blixard.protocol.topics import TopicMessage, TopicPage, TopicQuery
 from blixard.protocol.transport.connections import AiohttpTransport, NotTrusted, make_ssl_context
 from blixard.protocol.transport.problems import Problem
-from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, ShortHttpClient
+from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, HttpReply, ShortHttpClient
 
 if TYPE_CHECKING:
     from blixard_hiqlite import Status
@@ -56,6 +56,15 @@ async def query_errors(settings: NodeSettings, urls: Mapping[int, str]) -> dict[
     async with open_client(settings, REQUEST_TIMEOUT) as client:
         errors = await asyncio.gather(*(_query_error(client, url) for url in urls.values()))
     return {member: message for member, message in zip(urls, errors, strict=True) if message}
+
+
+async def call_peer(
+    client: ShortHttpClient, identity: ClusterIdentity, node: routes.NodeAddresses, action: str, body: object = None
+) -> HttpReply:
+    """Call the cluster service of another node. Raises ``TRANSPORT_ERRORS``."""
+    url = f"{identity.get_node_url(node)}{PREFIX}/cluster/{action}"
+    headers = {"Authorization": f"Bearer {peer_token(identity.secrets.api)}"}
+    return await client.request(url, "POST", body=body, headers=headers)
 
 
 async def _query_error(client: ShortHttpClient, url: str) -> str:

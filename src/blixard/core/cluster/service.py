@@ -21,7 +21,7 @@ from blixard.core.cluster.compatibility import check_clocks, check_same_version
 from blixard.core.cluster.identity import STORE_NAME, ClusterIdentity, save_identity, store_settings
 from blixard.core.cluster.join_token import JoinToken, hash_secret, make_secret, parse_token
 from blixard.core.cluster.peers import NodeDatabase, query_errors, query_peers
-from blixard.core.cluster.start_checks import check_start
+from blixard.core.cluster.start_checks import check_start, removal_error
 from blixard.core.cluster.status import (
     ClusterSnapshot,
     NodeReport,
@@ -303,13 +303,16 @@ class NodeClusterService(ClusterService):
                 continue
             if node.key == key:  # a retry
                 return node.addresses
-            if await query_peers(store_settings(self._identity, self._directory), [(node.id, node.addresses.api)]):
-                raise Conflict(f"node {node.id} is still running at {addresses.http}")
+            await self._check_stopped(node)
             await self.remove(node.id, leave_two=True)
         _check_conflicts(await self._registry.all_nodes(), addresses, key)  # before a token is stored for each retry
         secret = parse_token((await self.create_join_token(routes.CreateJoinTokenRequest())).token).secret
         request = msgspec.structs.replace(request, secret=secret)
         return await self._admit(request, addresses, key, await self._check_token(secret))
+
+    async def _check_stopped(self, node: StoredNode) -> None:
+        if await query_peers(store_settings(self._identity, self._directory), [(node.id, node.addresses.api)]):
+            raise Conflict(f"node {node.id} is still running at {node.addresses.http}")
 
     async def _check_token(self, secret: str) -> StoredJoinToken:
         token = await self._registry.find_token(hash_secret(secret))
@@ -388,6 +391,40 @@ class NodeClusterService(ClusterService):
     def _read(self, name: str) -> str:
         path: Path = self._directory / getattr(self._identity.tls, name)
         return _read_text(path)
+
+    # Readmitting nodes
+
+    async def readmit(self, node: NewNode) -> routes.Readmission:
+        async with self._admitting:
+            # This read needs a majority, of which the node is no part: its engine has not started.
+            old = self._find_member(await self._registry.all_nodes(), node)
+            if old.key != node.key:
+                await self._check_stopped(old)
+                await self._vacate(node.api)
+                with contextlib.suppress(ConstraintFailed):  # Another peer has handled a retry.
+                    await self._registry.replace(old.id, node, self._clock.now())
+            known = await self._registry.all_nodes()
+            new = self._find_member(known, node)
+            if new.key != node.key:
+                raise StoreUnavailable(f"another request has replaced node {old.id}")
+            # The first removal is skipped for an uncommitted one, which a new leader may have discarded since.
+            await self._vacate(node.api, keep=new.id)
+        await self.save_nodes()
+        return routes.Readmission(node_id=new.id, nodes=tuple(each.addresses for each in known if not each.is_removed))
+
+    def _find_member(self, known: Sequence[StoredNode], node: NewNode) -> StoredNode:
+        """Return the member at a node's addresses. A directory from a disk snapshot may know only an earlier number."""
+        for member in known:
+            found = member.addresses
+            if not member.is_removed and (found.raft, found.api, found.http) == (node.raft, node.api, node.http):
+                return member
+        raise removal_error(node.id or 0, self._identity.cluster_name)
+
+    async def _vacate(self, address: str, *, keep: int | None = None) -> None:
+        """Remove the Raft members at an API address, whose messages a new member there would answer."""
+        for member, _, api, _ in (await self._database.status())["members"]:
+            if api == address and member != keep:
+                await self._database.remove_member(member)
 
     # Removing nodes
 

@@ -31,10 +31,11 @@ async def check_start(identity: ClusterIdentity, data_dir: Path, version: str, n
     ``StoreUnavailable`` if its data is missing. Clock skew only logs a warning.
     """
     _check_store(identity, data_dir)
-    await _check_not_running(identity, data_dir)
-    others = [node for node in identity.nodes if node.id != identity.node_id]
-    for node, greeting in await _fetch_greetings(identity, data_dir, others):
-        _check_greeting(identity, node, greeting, version)
+    await check_not_running(identity, data_dir)
+    for node, greeting in await fetch_greetings(identity, data_dir):
+        check_peer(identity, node, greeting, version)
+        if identity.node_id in greeting.removed:
+            raise removal_error(identity.node_id, identity.cluster_name)
         _compare_clocks(node, greeting, now)
 
 
@@ -48,7 +49,8 @@ def _check_store(identity: ClusterIdentity, data_dir: Path) -> None:
         )
 
 
-async def _check_not_running(identity: ClusterIdentity, data_dir: Path) -> None:
+async def check_not_running(identity: ClusterIdentity, data_dir: Path) -> None:
+    """Raise ``Conflict`` if an engine responds at this node's address."""
     # Two nodes with the same id could vote twice in an election. This node is not listening yet, so any response comes
     # from a duplicate.
     own = identity.local_node
@@ -60,9 +62,9 @@ async def _check_not_running(identity: ClusterIdentity, data_dir: Path) -> None:
         )
 
 
-async def _fetch_greetings(
-    identity: ClusterIdentity, data_dir: Path, others: list[NodeAddresses]
-) -> list[tuple[NodeAddresses, Greeting]]:
+async def fetch_greetings(identity: ClusterIdentity, data_dir: Path) -> list[tuple[NodeAddresses, Greeting]]:
+    """Return the peers that are serving, each with its greeting."""
+    others = identity.peers
     async with open_greeting_client(identity, data_dir) as client:
         greetings = await asyncio.gather(*(fetch_greeting(client, identity.get_node_url(node)) for node in others))
     return [(node, greeting) for node, greeting in zip(others, greetings, strict=True) if greeting is not None]
@@ -83,18 +85,21 @@ async def fetch_greeting(client: ShortHttpClient, url: str) -> Greeting | None:
         return None  # a peer that is down or starting does not block startup
 
 
-def _check_greeting(identity: ClusterIdentity, node: NodeAddresses, greeting: Greeting, version: str) -> None:
+def check_peer(identity: ClusterIdentity, node: NodeAddresses, greeting: Greeting, version: str) -> None:
+    """Raise ``Conflict`` if a peer belongs to another cluster, or cannot run beside this version."""
     if greeting.cluster_id != identity.cluster_id:
         raise Conflict(
             f"the server at {node.http} is node {greeting.node_id} of another cluster ({greeting.cluster_name!r})",
             hint="this data directory and the other hosts belong to different clusters; use the correct data directory",
         )
-    if identity.node_id in greeting.removed:
-        raise Conflict(
-            f"node {identity.node_id} was removed from the cluster {identity.cluster_name!r}",
-            hint="its data directory can no longer be used; run `blixard cluster join TOKEN` with an empty directory",
-        )
     check_compatible(version, greeting.version, node.id)
+
+
+def removal_error(node_id: int, cluster_name: str) -> Conflict:
+    return Conflict(
+        f"node {node_id} was removed from the cluster {cluster_name!r}",
+        hint="its data directory can no longer be used; run `blixard cluster join TOKEN` with an empty directory",
+    )
 
 
 def _compare_clocks(node: NodeAddresses, greeting: Greeting, now: dt.datetime) -> None:

@@ -6,7 +6,7 @@ import shutil
 import stat
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from blixard import __version__
 from blixard.core.services.guards.clock_skew import ClockComparison
@@ -22,8 +22,12 @@ from blixard.protocol.cluster import (
     Greeting,
     JoinReply,
     JoinRequest,
+    Readmission,
 )
 from blixard.protocol.troubles import Trouble
+
+if TYPE_CHECKING:
+    from blixard.core.storage.repositories.cluster import NewNode
 
 MIN_FREE_BYTES = 1 << 30
 """Free disk space below which a warning is shown, because a full disk rejects new jobs."""
@@ -134,6 +138,14 @@ class ClusterService:
         mismatch, clock skew, a duplicate id or address, or a standalone host. Nothing changes on error.
         """
         del request
+        _raise_standalone()
+
+    async def readmit(self, node: NewNode) -> Readmission:
+        """Replace the member at a node's addresses, which has lost its log. Idempotent for the same key.
+
+        Raises ``StoreUnavailable`` without a majority, or ``Conflict`` if that member was removed or is running.
+        """
+        del node
         _raise_standalone()
 
     async def remove(self, node_id: int, *, leave_two: bool = False) -> ClusterView:

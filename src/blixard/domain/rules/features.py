@@ -36,6 +36,8 @@ class Feature(enum.StrEnum):
     """The retry of a pipeline takes ``spread`` and ``skip_replaced``."""
     TASK_JOBS = "task_jobs"
     """``GET /task-jobs`` exists."""
+    READMISSION = "readmission"
+    """A node gives a new number to a peer that has lost its log."""
 
 
 FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
@@ -53,6 +55,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.CHECKPOINT_METADATA: (0, 7),
     Feature.PIPELINE_OPTIONS: (0, 7),
     Feature.TASK_JOBS: (0, 7),
+    Feature.READMISSION: (0, 8),
 }
 """The major and minor version that introduced each feature."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 from collections.abc import AsyncIterator, Callable
 
@@ -14,8 +15,11 @@ from blixard.config.settings import ClusterSettings, Settings
 from blixard.core.cluster.addresses import check_host
 from blixard.core.cluster.certificates import renew_certificate
 from blixard.core.cluster.formation import EMPTY_PATH, Formation
-from blixard.core.cluster.identity import ClusterIdentity, load_identity
+from blixard.core.cluster.identity import ClusterIdentity, load_identity, store_settings
+from blixard.core.cluster.readmission import WAIT_SECONDS, readmit
 from blixard.core.services.control_plane import ControlPlane
+from blixard.core.storage.hiqlite.availability import require_binding
+from blixard.core.storage.hiqlite.member_files import has_lost_log
 from blixard.domain.clock import Clock
 from blixard.errors import ConfigError, StoreUnavailable
 from blixard.platforms import require_linux
@@ -59,6 +63,16 @@ async def prepare_node(settings: Settings, clock: Clock) -> ClusterIdentity | No
         raise ConfigError("cluster.heartbeat is set, but this server is not a node of a cluster")
     if identity is not None:
         renew_certificate(identity, data_dir, clock, names)
+    return identity
+
+
+async def prepare_store(settings: Settings, identity: ClusterIdentity) -> ClusterIdentity:
+    """Return the identity with which the node's engine may start, which is a new one if the node has lost its log."""
+    data_dir = settings.storage.data_dir
+    store = store_settings(identity, data_dir)
+    if identity.peers and has_lost_log(store):
+        require_binding()  # The cluster must not give up a member for a node that cannot start.
+        return await readmit(identity, data_dir, math.inf if settings.cluster.peers else WAIT_SECONDS)
     return identity
 
 

@@ -8,9 +8,11 @@ from typing import Any
 
 import msgspec
 
+from blixard.core.services.cluster import ClusterService
 from blixard.core.services.replication import LogAppend, LogKey, PeerService
 from blixard.core.services.sandboxes import SandboxService
 from blixard.core.services.topics import TopicHost
+from blixard.core.storage.repositories.cluster import NewNode
 from blixard.domain.rules.limits import MAX_BLOB_BYTES, MAX_REQUEST_BYTES
 from blixard.errors import InvalidRequest, NotFound, Unauthenticated
 from blixard.protocol.routes import BLOB, MSGPACK
@@ -26,13 +28,17 @@ PREFIX = "/peer/v1/"
 Handler = Callable[[list[str], HTTPScope, Receive], Awaitable[Response]]
 _encode = msgspec.msgpack.Encoder().encode
 _PUBLICATION = msgspec.json.Decoder(tuple[str, list[TopicMessage]])
+_NEW_NODE = msgspec.json.Decoder(NewNode)
 _TOPIC_QUERY = msgspec.json.Decoder(tuple[str, TopicQuery])
 
 
 class PeerApi:
     """Handles the paths under ``PREFIX``."""
 
-    def __init__(self, service: PeerService, token: str, sandboxes: SandboxService, topics: TopicHost) -> None:
+    def __init__(
+        self, service: PeerService, token: str, sandboxes: SandboxService, topics: TopicHost, cluster: ClusterService
+    ) -> None:
+        self._cluster = cluster
         self._topics = topics
         self._sandboxes = sandboxes
         self._service = service
@@ -58,6 +64,8 @@ class PeerApi:
             return LinkResponse(scope, self._sandboxes.accept_peer(segments[1]))
         if segments[0] == "topics" and len(segments) == 2:
             return json_response(await self._serve_topics(segments[1], scope, receive))
+        if segments[0] == "cluster" and len(segments) == 2:
+            return await self._serve_cluster(segments[1], await read_body(scope, receive, MAX_REQUEST_BYTES))
         if segments == ["blobs", "list"]:
             after = _decode(await read_body(scope, receive, MAX_REQUEST_BYTES), str)
             return Response(200, _encode(await self._service.list_blobs(after)), content_type=MSGPACK)
@@ -79,6 +87,11 @@ class PeerApi:
                 await service.receive_blob(digest, read_chunks(scope, receive, MAX_BLOB_BYTES))
                 return Response(204)
         raise NotFound(f"not found: {scope['path']}")
+
+    async def _serve_cluster(self, action: str, body: bytes) -> Response:
+        if action == "readmit":
+            return json_response(await self._cluster.readmit(decode(_NEW_NODE, body, what="JSON")))
+        raise NotFound(f"not found: cluster/{action}")
 
     async def _serve_topics(self, action: str, scope: HTTPScope, receive: Receive) -> TopicPage:
         body = await read_body(scope, receive, MAX_REQUEST_BYTES)

@@ -8,6 +8,7 @@ import shutil
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock
 
 import apsw
 import msgspec
@@ -200,6 +201,65 @@ async def test_a_machine_with_a_token_gets_all_that_makes_it_a_node(rig: Rig) ->
     remembered = load_identity(rig.directory)
     assert remembered is not None
     assert [node.id for node in remembered.nodes] == [1, 2]
+
+
+async def lose_third_node(rig):
+    """Return the request of node 3 after the loss of its log."""
+    await rig.join()
+    lost = (await rig.join()).nodes[2]
+    rig.database.members[3] = lost.api
+    rig.database.silent = {3, 4}
+    return NewNode(id=3, raft=lost.raft, api=lost.api, http=lost.http, key="first try", version=VERSION)
+
+
+async def test_readmission_retires_the_number(rig):
+    request = await lose_third_node(rig)
+    reply = await rig.service.readmit(request)
+    assert (reply.node_id, reply.nodes[2].http) == (4, request.http)
+    assert rig.database.voters == set(rig.database.members) == {1, 2}
+    assert (await rig.service.greet()).removed == (3,)
+    assert load_identity(rig.directory).nodes == reply.nodes
+    assert not (await rig.registry.nodes())[2].is_synced
+
+
+async def test_readmission_is_idempotent_per_key(rig):
+    request = await lose_third_node(rig)
+    first = await rig.service.readmit(request)
+    rig.database.members[4] = request.api
+    assert await rig.service.readmit(request) == first
+    assert 4 in rig.database.members
+    assert (await rig.service.readmit(msgspec.structs.replace(request, key="after a rollback"))).node_id == 5
+    assert 4 not in rig.database.members
+
+
+async def test_readmission_repeats_a_discarded_removal(rig):
+    request = await lose_third_node(rig)
+    await rig.registry.replace(3, request, rig.clock.now())
+    assert (await rig.service.readmit(request)).node_id == 4
+    assert 3 not in rig.database.members
+
+
+async def test_no_number_without_a_majority(rig):
+    request = await lose_third_node(rig)
+    rig.database.remove_member = AsyncMock(side_effect=StoreUnavailable("no leader"))
+    with pytest.raises(StoreUnavailable):
+        await rig.service.readmit(request)
+    assert await rig.known() == [1, 2, 3]
+
+
+async def test_running_node_is_not_readmitted(rig):
+    request = await lose_third_node(rig)
+    rig.database.silent = set()
+    with pytest.raises(Conflict, match="still running"):
+        await rig.service.readmit(request)
+    assert rig.database.voters == {1, 2, 3}
+
+
+async def test_removed_node_is_not_readmitted(rig):
+    request = await lose_third_node(rig)
+    await rig.service.remove(3, leave_two=True)
+    with pytest.raises(Conflict, match="node 3 was removed"):
+        await rig.service.readmit(request)
 
 
 async def test_a_token_counts_as_often_as_it_says(rig: Rig) -> None:

@@ -18,14 +18,9 @@ import blixard_hiqlite
 import msgspec
 
 from blixard.core.storage.database import Statement
-from blixard.core.storage.hiqlite.database import (
-    CLOSE_SECONDS,
-    END_SECONDS,
-    MEMBER_MARKER,
-    HiqliteDatabase,
-    to_engine_settings,
-)
+from blixard.core.storage.hiqlite.database import CLOSE_SECONDS, END_SECONDS, HiqliteDatabase, to_engine_settings
 from blixard.core.storage.hiqlite.disk import DATABASE, LOG_BYTES, measure_disk
+from blixard.core.storage.hiqlite.member_files import MEMBER_MARKER
 from blixard.core.storage.hiqlite.settings import NodeSettings
 from blixard.core.storage.recovery.origin import record_origin
 from blixard.core.storage.sqlite.commits import drain_intake, omit_local_sandboxes

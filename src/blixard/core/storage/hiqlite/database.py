@@ -13,7 +13,6 @@ from importlib.resources.abc import Traversable
 from typing import TYPE_CHECKING, Any, cast
 
 import blixard_hiqlite
-import msgspec
 from blixard_hiqlite import Failure, Node, Operation
 
 from blixard.core.storage.database import Params, Row, Statement
@@ -22,7 +21,8 @@ from blixard.core.storage.hiqlite.contact import POLL_SECONDS, LeaderMonitor
 from blixard.core.storage.hiqlite.crash_marker import CrashMarker
 from blixard.core.storage.hiqlite.disk import LOG_BYTES, DiskSpace, NodeFiles, delete_stale_snapshots, measure_disk
 from blixard.core.storage.hiqlite.log import ReplicatedLog
-from blixard.core.storage.hiqlite.membership import find_members, remove_member, set_voters
+from blixard.core.storage.hiqlite.member_files import has_log, record_membership
+from blixard.core.storage.hiqlite.membership import discover_members, remove_member, set_voters
 from blixard.core.storage.hiqlite.operations import (
     Outcome,
     build_statement,
@@ -36,7 +36,8 @@ from blixard.core.storage.sqlite.migrator import load_migrations
 from blixard.core.storage.watch import ChangeWatch
 from blixard.domain.text.quantities import format_sizes
 from blixard.errors import BlixardError, InternalError, StoreFull, StoreUnavailable
-from blixard.filesystem import check_local, make_private_directory, sync_path
+from blixard.filesystem import check_local, make_private_directory
+from blixard.held_files import lost_file_error
 
 if TYPE_CHECKING:
     from blixard_hiqlite import Settings, Status
@@ -49,9 +50,6 @@ CLOSE_SECONDS = 25.0
 END_SECONDS = 5.0
 BINDING_REVISION = 3
 """The revision of ``native/hiqlite``. An earlier binding works, but is slower and needs a fast network."""
-_LOGS = "logs"
-MEMBER_MARKER = "member"
-"""Name of the file that records that the node has joined its cluster with this data directory."""
 _CONNECT_ERROR_PREFIX = "Connect:"
 """Prefix of the engine's error message when it cannot reach any node that could admit it."""
 _PING = Statement("anything", "SELECT 1")
@@ -69,8 +67,6 @@ class HiqliteDatabase:
         self._settings = settings
         self._migrations = files("blixard.core.storage") / "migrations" if migrations is None else migrations
         self._mark = CrashMarker(settings.data_dir)
-        self._bootstrap_marker = settings.data_dir.with_name(f"{settings.data_dir.name}.founded")
-        """Marker file kept outside the data directory, so that it survives the loss of that directory."""
         self._lifecycle_lock = asyncio.Lock()
         self._running: _RunningNode | None = None
         self._watches = WatchRegistry()
@@ -79,6 +75,7 @@ class HiqliteDatabase:
         self._unavailable_reason: StoreUnavailable | None = None
         """Why the node is temporarily not running although the database is open."""
         self._step_down_reason = ""
+        self._has_lost_log = False
 
     async def open(self) -> None:
         """Start the node, wait for the cluster and apply migrations. Idempotent; the database can be reopened.
@@ -174,6 +171,8 @@ class HiqliteDatabase:
         return without_leader + detection if without_leader else detection / self._settings.timeout_factor
 
     def check_files(self) -> None:
+        if self._has_lost_log:
+            raise lost_file_error(self._settings.data_dir / "logs", "deleted or replaced")
         if self._running is not None:
             self._running.files.check()
 
@@ -227,6 +226,8 @@ class HiqliteDatabase:
                 await asyncio.sleep(START_RETRY_SECONDS)
 
     async def _check_health(self) -> None:
+        if self._running is None:  # For example, the log may have been deleted to free up a full disk.
+            self._has_lost_log = not await asyncio.to_thread(has_log, self._settings)
         try:
             self.check_files()
         except StoreUnavailable:  # The server is about to stop. Rejoining would write to another store's directory.
@@ -279,6 +280,7 @@ class HiqliteDatabase:
         check_local(self._settings.data_dir)
         await asyncio.to_thread(self._mark.wait_until_unlocked)
         await asyncio.to_thread(delete_stale_snapshots, self._settings.data_dir)
+        await asyncio.to_thread(_check_not_founding, self._settings)
         disk = await asyncio.to_thread(measure_disk, self._settings.data_dir)
         if disk.is_low:
             raise _disk_full_error(disk, LOG_BYTES)
@@ -289,43 +291,16 @@ class HiqliteDatabase:
             self._watches.follow(running.node)
             await _wait_for_leader(running)
             await migrate(running.read_from_leader, running.write_one, load_migrations(self._migrations))
-            await asyncio.to_thread(self._record_membership)
+            await asyncio.to_thread(record_membership, self._settings)
         except BaseException:
             await self._close(running)
             raise
         return running
 
-    async def _discover_members(self) -> NodeSettings:
-        """Return the settings to start with, discovering the current members if this node has no data.
-
-        The leader, which must admit the node, may have joined after the configured list was written.
-        """
-        if await asyncio.to_thread(self._has_data):
-            return self._settings
-        # Without this check, the engine would let node 1 bootstrap a second cluster.
-        has_lost_its_data = self._settings.node_id == 1 and self._bootstrap_marker.exists()
-        members = await find_members(self._settings, START_SECONDS if has_lost_its_data else 0)
-        if has_lost_its_data and not members:
-            raise StoreUnavailable(
-                f"the data of node {self._settings.node_id} is missing and no other node responds; starting alone "
-                "would create a new, empty cluster",
-                hint="start the other nodes first, or restore a backup",
-            )
-        return msgspec.structs.replace(self._settings, members=members or self._settings.members)
-
-    def _has_data(self) -> bool:
-        return all((self._settings.data_dir / name).exists() for name in (_LOGS, MEMBER_MARKER))
-
-    def _record_membership(self) -> None:
-        for marker in (self._settings.data_dir / MEMBER_MARKER, self._bootstrap_marker):
-            if not marker.exists():
-                marker.touch(mode=0o600)
-                sync_path(marker.parent)
-
     async def _start(self) -> Node:
         deadline = time.monotonic() + START_SECONDS
         while True:
-            settings = await self._discover_members()
+            settings = await discover_members(self._settings, START_SECONDS)
             await asyncio.to_thread(self._mark.set)
             try:
                 return await blixard_hiqlite.start(to_engine_settings(settings))
@@ -417,6 +392,15 @@ class _RunningNode:
 
     async def write_one(self, operation: Operation) -> Outcome:
         return (await self.log.write([operation]))[0]
+
+
+def _check_not_founding(settings: NodeSettings) -> None:
+    """Raise ``StoreUnavailable`` if the engine could create a cluster, unless that is intended."""
+    if settings.node_id == 1 and not settings.may_found and not has_log(settings):
+        raise StoreUnavailable(
+            f"the Raft log of node 1 is missing from {settings.data_dir}; starting would create a new, empty cluster",
+            hint="copy the directory back, or restore a backup",
+        )
 
 
 async def _wait_for_leader(running: _RunningNode) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from blixard.core.storage.hiqlite.engine_http import call_engine, open_client
+from blixard.core.storage.hiqlite.member_files import has_log
 from blixard.core.storage.hiqlite.settings import Member, NodeSettings
 from blixard.errors import ConfigError, StoreUnavailable
 from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, ShortHttpClient
@@ -66,7 +67,24 @@ async def _request_change(settings: NodeSettings, address: str, method: str, bod
     return None if response.is_success else f"{address}: {response.body[:200].decode(errors='replace')}"
 
 
-async def find_members(settings: NodeSettings, seconds: float) -> tuple[Member, ...]:
+async def discover_members(settings: NodeSettings, seconds: float) -> NodeSettings:
+    """Return the settings to start with, which list the current members if this node has no log.
+
+    The leader, which must admit the node, may have joined after the configured list was written. Raises
+    ``StoreUnavailable`` if no node responds within ``seconds``, since the engine would then vote without being admitted.
+    """
+    if await asyncio.to_thread(has_log, settings):
+        return settings
+    members = await _find_members(settings, 0 if settings.may_found else seconds)
+    if not members and not settings.may_found:
+        raise StoreUnavailable(
+            f"node {settings.node_id} could not start: it has no data, and no other node responds",
+            hint="check that the other nodes are running, and that all addresses and secrets are correct",
+        )
+    return msgspec.structs.replace(settings, members=members or settings.members)
+
+
+async def _find_members(settings: NodeSettings, seconds: float) -> tuple[Member, ...]:
     """Return the members that another node reports, plus this node.
 
     Return an empty tuple if no node responds within ``seconds``; 0 means a single attempt.

@@ -57,6 +57,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     tls: TlsFiles | None = None
     is_learner: bool = False
     """Join without a vote, until promoted by ``set_voters``. An existing member keeps its vote."""
+    may_found: bool = False
+    """Whether the node may start with neither a log nor a running peer, which on node 1 creates a cluster."""
 
     @property
     def leader_loss_seconds(self) -> float:

@@ -70,6 +70,15 @@ class ClusterRepository(Repository):
         rows = await self._database.write(self._sql["admit_node"], params)
         return as_int(rows[0][0]) if rows else None
 
+    async def replace(self, node_id: int, node: NewNode, now: int) -> None:
+        """Atomically remove a node and add its successor. Raises ``ConstraintFailed`` if it already has one."""
+        await self._database.transaction(
+            [
+                (self._sql["remove_node"], {"id": node_id, "now": now}),
+                (self._sql["readmit_node"], {**_params(node), "now": now}),
+            ]
+        )
+
     async def nodes(self) -> list[StoredNode]:
         """Return the current members, from the local replica."""
         return [_node_from_row(row) for row in await self._database.read(self._sql["list_nodes"])]

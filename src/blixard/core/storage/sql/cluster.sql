@@ -20,6 +20,11 @@ WHERE hash = :hash AND expires_at > :now AND uses_left > 0
 AND (SELECT count(*) FROM nodes WHERE removed_at IS NULL) < :most
 RETURNING id;
 
+-- name: readmit_node
+-- Give the next id to a host whose previous id is removed in the same transaction.
+INSERT INTO nodes (id, raft, api, http, key, version, joined_at)
+VALUES ((SELECT max(id) + 1 FROM nodes), :raft, :api, :http, :key, :version, :now);
+
 -- name: list_nodes
 -- The members of the cluster.
 -- local

@@ -39,6 +39,7 @@ BlixardError
 │   ├── StoreUnavailable        the database cannot be opened, read or written
 │   │   ├── StoreFull           the disk is full
 │   │   ├── StoreDamaged        the database has damaged pages
+│   │   ├── StoreDiverged       a node's data differs from the majority's
 │   │   └── StoreGone           the data directory was deleted or replaced
 │   ├── ServerFull              the server has as many connections as it may; it has read nothing of the request
 │   ├── VmUnavailable           there is no VM manager
@@ -559,6 +560,12 @@ class StoreDamaged(StoreUnavailable):
     """The database has corrupt pages. Operations that need them fail on every retry."""
 
     code = "store_damaged"
+
+
+class StoreDiverged(StoreUnavailable):
+    """This cluster node has stopped serving, because its data differs from the majority's. Use another node."""
+
+    code = "store_diverged"
 
 
 class StoreGone(StoreUnavailable):

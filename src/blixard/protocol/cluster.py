@@ -36,6 +36,8 @@ class NodeView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 
     ``lag`` is the number of log entries it has yet to apply, if known. ``votes`` is true if it counts toward the
     quorum. ``is_stalled`` is true if it responds, but its log is behind the leader's and does not advance.
+    ``is_diverged`` is true if its data differs from that of the responding node. If it has stopped serving for that
+    reason, its ``state`` is ``unreachable``.
     """
 
     id: int
@@ -47,6 +49,7 @@ class NodeView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     votes: bool
     lag: int | None = None
     is_stalled: bool = False
+    is_diverged: bool = False
 
 
 class ClusterView(msgspec.Struct, JsonView, frozen=True, kw_only=True):

@@ -50,7 +50,8 @@ def _format_row(node: NodeView) -> tuple[str, ...]:
     lag = "-" if node.lag is None else f"{node.lag:,}"
     if node.is_stalled:
         lag += " (stalled)"
-    return (str(node.id), str(node.state), lag, node.version, node.url, node.raft, node.api)
+    state = "diverged" if node.is_diverged else str(node.state)
+    return (str(node.id), state, lag, node.version, node.url, node.raft, node.api)
 
 
 def _summarize(view: ClusterView) -> str:

@@ -13,16 +13,17 @@ from blixard.core.cluster.identity import ClusterIdentity
 from blixard.core.cluster.status import NodeReport
 from blixard.core.storage.database import Database
 from blixard.core.storage.hiqlite.engine_http import call_engine, open_client
+from blixard.core.storage.hiqlite.history import History
 from blixard.core.storage.hiqlite.settings import NodeSettings
 from blixard.core.storage.replication.http_peer import PREFIX, HttpPeer, peer_token
 from blixard.core.storage.replication.peers import OtherNodes
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.repositories.cluster import ClusterRepository
-from blixard.errors import StoreUnavailable
+from blixard.errors import BlixardError, StoreUnavailable
 from blixard.protocol import routes
 from blixard.protocol.topics import TopicMessage, TopicPage, TopicQuery
 from blixard.protocol.transport.connections import AiohttpTransport, NotTrusted, make_ssl_context
-from blixard.protocol.transport.problems import Problem
+from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, HttpReply, ShortHttpClient
 
 if TYPE_CHECKING:
@@ -51,11 +52,11 @@ async def query_peers(settings: NodeSettings, members: Sequence[tuple[int, str]]
     return {member: report for (member, _), report in zip(members, reports, strict=True) if report is not None}
 
 
-async def query_errors(settings: NodeSettings, urls: Mapping[int, str]) -> dict[int, str]:
+async def query_errors(settings: NodeSettings, urls: Mapping[int, str]) -> dict[int, BlixardError]:
     """Ask nodes why they are not participating (a full disk, for example). Unreachable nodes are omitted."""
     async with open_client(settings, REQUEST_TIMEOUT) as client:
         errors = await asyncio.gather(*(_query_error(client, url) for url in urls.values()))
-    return {member: message for member, message in zip(urls, errors, strict=True) if message}
+    return {member: error for member, error in zip(urls, errors, strict=True) if error is not None}
 
 
 async def call_peer(
@@ -67,23 +68,23 @@ async def call_peer(
     return await client.request(url, "POST", body=body, headers=headers)
 
 
-async def _query_error(client: ShortHttpClient, url: str) -> str:
+async def _query_error(client: ShortHttpClient, url: str) -> BlixardError | None:
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT):
             response = await client.request(url + routes.READY.url())
         if response.is_success:
-            return (
+            return StoreUnavailable(
                 f"{url} responds, but its cluster port is unreachable; check that the port is open and that its data "
                 "directory belongs to this cluster"
             )
         problem = msgspec.json.decode(response.body, type=Problem)
     except NotTrusted:
-        return (
+        return StoreUnavailable(
             f"the certificate at {url} was not issued by this cluster; its data directory may belong to another cluster"
         )
     except (*TRANSPORT_ERRORS, TimeoutError, msgspec.DecodeError):
-        return ""  # A node that is down or unreachable gives no reason.
-    return f"{problem.detail}; {problem.hint}" if problem.hint else problem.detail
+        return None  # A node that is down or unreachable gives no reason.
+    return error_from_problem(problem)
 
 
 async def _query_report(client: ShortHttpClient, settings: NodeSettings, address: str) -> NodeReport | None:
@@ -115,6 +116,15 @@ class NodeDatabase(Database, Protocol):
 
     def step_down(self, reason: str) -> None:
         """Make the other nodes elect a leader."""
+
+    async def read_history(self, *, is_current: bool = False) -> History:
+        """Return what the local replica has applied. A current history includes every commit made so far."""
+
+    async def write_mark(self) -> bool:
+        """Try to add a record to the history that no write overwrites, and return whether that succeeded."""
+
+    async def quarantine(self) -> None:
+        """Stop the engine for good and keep its files, because they differ from the majority's."""
 
 
 class LeaderTopics:

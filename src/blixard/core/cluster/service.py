@@ -18,6 +18,7 @@ from blixard.core.cluster.addresses import all_loopback, certificate_hosts, chec
 from blixard.core.cluster.certificates import Authority, derive_secret, fingerprint, key_digest, sign_node
 from blixard.core.cluster.clocks import measure_clocks
 from blixard.core.cluster.compatibility import check_clocks, check_same_version
+from blixard.core.cluster.divergence import HistoryMonitor
 from blixard.core.cluster.identity import STORE_NAME, ClusterIdentity, save_identity, store_settings
 from blixard.core.cluster.join_token import JoinToken, hash_secret, make_secret, parse_token
 from blixard.core.cluster.peers import NodeDatabase, query_errors, query_peers
@@ -37,6 +38,7 @@ from blixard.core.services.health import CHECK_SECONDS
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.database import Statement
 from blixard.core.storage.hiqlite.disk import measure_disk
+from blixard.core.storage.hiqlite.history import History
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.repositories.cluster import ClusterRepository, NewNode, StoredJoinToken, StoredNode
 from blixard.core.storage.sealing import KEY_FILE
@@ -49,6 +51,7 @@ from blixard.errors import (
     InvalidRequest,
     LimitExceeded,
     NotFound,
+    StoreDiverged,
     StoreUnavailable,
     Unauthenticated,
 )
@@ -101,6 +104,7 @@ class NodeClusterService(ClusterService):
         self._saving = asyncio.Lock()
         self._recent_view: routes.ClusterView | None = None
         self._viewed_at = 0.0
+        self._histories = HistoryMonitor(database, data_dir)
 
     def find_store_id(self) -> str:
         return self._identity.cluster_id
@@ -109,6 +113,7 @@ class NodeClusterService(ClusterService):
         await check_start(self._identity, self._directory, self._version, to_datetime(self._clock.now()))
 
     async def open(self) -> None:
+        await self.compare_histories()
         await self._registry.record_version(self._identity.node_id, self._version)
         await self.save_nodes()
         with contextlib.suppress(StoreUnavailable):  # the leader retries later
@@ -145,6 +150,18 @@ class NodeClusterService(ClusterService):
             votes = {member: is_voter for member, _, _, is_voter in status["members"]}
             self.clocks = await measure_clocks(self._identity, self._directory, votes, self._clock)
         return self.clocks
+
+    async def compare_histories(self) -> dict[str, int]:
+        try:
+            await self._histories.compare(self._identity)
+        except StoreDiverged:
+            raise
+        except StoreUnavailable:
+            pass  # The replica is being rebuilt, or the engine is down, which other calls report.
+        return {}
+
+    async def read_history(self, *, is_current: bool = False) -> History:
+        return await self._database.read_history(is_current=is_current)
 
     def step_down(self, reason: str) -> None:
         self._database.step_down(reason)
@@ -219,6 +236,8 @@ class NodeClusterService(ClusterService):
         reports = await self._query_reports(status, members)
         silent = members - set(reports)
         urls = {node.id: self._identity.get_node_url(node.addresses) for node in nodes if node.id in silent}
+        errors = await query_errors(settings, urls) if urls else {}
+        quarantined = {node for node, error in errors.items() if isinstance(error, StoreDiverged)}
         now = to_datetime(self._clock.now())
         for peer in self.clocks.peers:
             if report := reports.get(peer.node):
@@ -232,7 +251,8 @@ class NodeClusterService(ClusterService):
             status=status,
             nodes=nodes,
             reports=reports,
-            errors=await query_errors(settings, urls) if urls else {},
+            errors={node: "; ".join(filter(None, (error.message, error.hint))) for node, error in errors.items()},
+            diverged=self._histories.differing | quarantined,
             disk_warnings=await asyncio.to_thread(disk_warnings, self._directory),
             now=now,
             stalled=await self._find_stalled(reports, status["leader"]),

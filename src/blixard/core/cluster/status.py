@@ -11,7 +11,7 @@ import msgspec
 from blixard.core.services.guards.clock_skew import MAX_CLOCK_DIFFERENCE_SECONDS
 from blixard.core.storage.repositories.cluster import StoredNode
 from blixard.protocol.cluster import ClusterView, NodeState, NodeView
-from blixard.protocol.troubles import NO_MAJORITY, NODE_LAGS, NODE_UNREACHABLE, Trouble
+from blixard.protocol.troubles import NO_MAJORITY, NODE_DIVERGED, NODE_LAGS, NODE_UNREACHABLE, Trouble
 
 if TYPE_CHECKING:
     from blixard_hiqlite import Status
@@ -46,6 +46,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     - ``now``: this node's current time.
     - ``stalled``: the nodes that are behind the leader, and whose log did not advance while it was watched.
     - ``read_error``: why a read from the leader failed, although a majority responded.
+    - ``diverged``: the nodes whose history differs from this node's, or that have stopped for such a difference.
     """
 
     cluster_id: str
@@ -61,6 +62,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     now: dt.datetime
     stalled: frozenset[int] = frozenset()
     read_error: str = ""
+    diverged: frozenset[int] = frozenset()
 
 
 def build_cluster_view(snapshot: ClusterSnapshot) -> ClusterView:
@@ -74,9 +76,10 @@ def build_cluster_view(snapshot: ClusterSnapshot) -> ClusterView:
     leads = spare >= 0 and not snapshot.read_error and any(node.state is NodeState.LEADER for node in nodes)
     leader = status["leader"] if leads else None
     synced = _synced_nodes(snapshot.nodes, alive)
-    tolerates = max(0, min(spare, len(synced) - 1)) if leads else 0
-    has_unreachable = any(node.state is NodeState.UNREACHABLE for node in nodes)
-    is_degraded = leader is None or has_unreachable or len(alive) < len(voters) or status["failure"] is not None
+    is_split = any(node.is_diverged for node in alive)
+    tolerates = max(0, min(spare, len(synced) - 1)) if leads and not is_split else 0
+    has_failed_node = any(node.state is NodeState.UNREACHABLE or node.is_diverged for node in nodes)
+    is_degraded = leader is None or has_failed_node or len(alive) < len(voters) or status["failure"] is not None
     return ClusterView(
         is_cluster=True,
         version=snapshot.version,
@@ -101,7 +104,10 @@ def list_alerts(view: ClusterView) -> list[Trouble]:
         text = f"Node {view.answered_by} has no leader with a majority, so it cannot store or start jobs"
         alerts.append(Trouble(code=NO_MAJORITY, text=text, unblock=unblock))
     for node in view.nodes:
-        if node.state is NodeState.UNREACHABLE:
+        if node.is_diverged:
+            text = f"The data of node {node.id} differs from that of node {view.answered_by}"
+            alerts.append(Trouble(code=NODE_DIVERGED, text=text, unblock=unblock))
+        elif node.state is NodeState.UNREACHABLE:
             alerts.append(Trouble(code=NODE_UNREACHABLE, text=f"Node {node.id} does not respond", unblock=unblock))
         elif node.votes and (node.is_stalled or (node.lag or 0) > LAG_WARNING_THRESHOLD):
             alerts.append(Trouble(code=NODE_LAGS, text=f"Node {node.id} {_describe_lag(node)}", unblock=unblock))
@@ -139,6 +145,7 @@ def _build_node_views(snapshot: ClusterSnapshot) -> list[NodeView]:
                 votes=votes.get(node.id, False),
                 lag=_replication_lag(newest, applied, report),
                 is_stalled=node.id in snapshot.stalled,
+                is_diverged=node.id in snapshot.diverged,
             )
         )
     return views
@@ -167,6 +174,7 @@ def _collect_advice(
     return [
         *_leader_advice(snapshot, voters, down, leader),
         *_failure_advice([node for node in down if node.id not in snapshot.errors], leader, tolerates),
+        *_divergence_advice(snapshot, nodes),
         *_stall_advice(nodes),
         *_error_advice(snapshot, nodes),
         *_size_advice(nodes, down, leader),
@@ -225,6 +233,15 @@ def _leader_advice(
         message += f". If none starts, {_join_names(followed)} still leads, but node {own} cannot connect to it: "
         message += _CHECK_NETWORK
     return [message]
+
+
+def _divergence_advice(snapshot: ClusterSnapshot, nodes: Sequence[NodeView]) -> list[str]:
+    return [
+        f"the data of {_join_names([node])} differs from that of node {snapshot.status['node_id']}: back up both, then "
+        'follow "Repair a diverged node" in the cluster guide'
+        for node in nodes
+        if node.is_diverged and node.id not in snapshot.errors
+    ]
 
 
 def _stall_advice(nodes: Sequence[NodeView]) -> list[str]:

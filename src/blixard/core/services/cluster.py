@@ -27,6 +27,7 @@ from blixard.protocol.cluster import (
 from blixard.protocol.troubles import Trouble
 
 if TYPE_CHECKING:
+    from blixard.core.storage.hiqlite.history import History
     from blixard.core.storage.repositories.cluster import NewNode
 
 MIN_FREE_BYTES = 1 << 30
@@ -76,6 +77,15 @@ class ClusterService:
     async def compare_clocks(self) -> ClockComparison:
         """Measure the other nodes' clocks. Every node calls this periodically."""
         return self.clocks
+
+    async def compare_histories(self) -> dict[str, int]:
+        """Stop the store and raise ``StoreDiverged`` if it differs from the majority's. Nodes call this periodically."""
+        return {}
+
+    async def read_history(self, *, is_current: bool = False) -> History:
+        """Return what this node has applied. A current history includes every commit that was made before the call."""
+        del is_current
+        _raise_standalone()
 
     def step_down(self, reason: str) -> None:
         """Start handing the leadership to another node."""

@@ -100,6 +100,7 @@ TABLE: tuple[ErrorMapping, ...] = (
     ErrorMapping(errors.StoreUnavailable, 503, ("leases",)),
     ErrorMapping(errors.StoreFull, 507, ("leases",)),
     ErrorMapping(errors.StoreDamaged, 503, ("leases",)),
+    ErrorMapping(errors.StoreDiverged, 503, ("leases",)),
     ErrorMapping(errors.StoreGone, 503, ("leases",)),
     ErrorMapping(errors.ServerFull, 503),
     ErrorMapping(errors.VmUnavailable, 503),

@@ -14,14 +14,16 @@ from blixard import __version__
 from blixard.config.settings import ClusterSettings, Settings
 from blixard.core.cluster.addresses import check_host
 from blixard.core.cluster.certificates import renew_certificate
+from blixard.core.cluster.divergence import check_stopped_store
 from blixard.core.cluster.formation import EMPTY_PATH, Formation
 from blixard.core.cluster.identity import ClusterIdentity, load_identity, store_settings
 from blixard.core.cluster.readmission import WAIT_SECONDS, readmit
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.storage.hiqlite.availability import require_binding
+from blixard.core.storage.hiqlite.history import check_not_diverged
 from blixard.core.storage.hiqlite.member_files import has_lost_log
 from blixard.domain.clock import Clock
-from blixard.errors import ConfigError, StoreUnavailable
+from blixard.errors import ConfigError, StoreDiverged, StoreUnavailable
 from blixard.platforms import require_linux
 from blixard.protocol import routes
 from blixard.protocol.system import Health
@@ -67,12 +69,17 @@ async def prepare_node(settings: Settings, clock: Clock) -> ClusterIdentity | No
 
 
 async def prepare_store(settings: Settings, identity: ClusterIdentity) -> ClusterIdentity:
-    """Return the identity with which the node's engine may start, which is a new one if the node has lost its log."""
+    """Return the identity with which the node's engine may start, which is a new one if the node has lost its log.
+
+    Raises ``StoreDiverged`` if the engine must not start at all, and the errors of ``readmit``.
+    """
     data_dir = settings.storage.data_dir
     store = store_settings(identity, data_dir)
+    check_not_diverged(store.data_dir)
     if identity.peers and has_lost_log(store):
         require_binding()  # The cluster must not give up a member for a node that cannot start.
         return await readmit(identity, data_dir, math.inf if settings.cluster.peers else WAIT_SECONDS)
+    await check_stopped_store(identity, data_dir)
     return identity
 
 
@@ -82,6 +89,8 @@ async def open_unattended(plane: ControlPlane) -> None:
     while True:
         try:
             return await plane.open()
+        except StoreDiverged:
+            raise
         except StoreUnavailable as error:
             if throttle.admit(error.message):
                 _log.warning("cannot open the store; retrying", reason=error.message, hint=error.hint)
@@ -92,7 +101,11 @@ async def open_unattended(plane: ControlPlane) -> None:
 async def respond_while_starting(
     tcp: socket.socket, certificate: Certificate | None, confirm_empty: Callable[[str], bytes | None] = lambda _: None
 ) -> AsyncIterator[None]:
-    """Pass liveness probes on a socket, and respond to API requests with 503. The socket stays open afterwards."""
+    """Pass liveness probes on a socket, and respond to API requests with 503. The socket stays open afterwards.
+
+    If the block raises ``StoreDiverged``, respond with that error until cancelled, so that the peers can report it.
+    """
+    error = StoreUnavailable("this node is starting and waits for the other nodes", hint="see its log for details")
 
     async def respond(scope: HTTPScope, receive: Receive) -> Response:
         del receive
@@ -102,7 +115,6 @@ async def respond_while_starting(
             return Response(200, msgspec.json.encode(health), content_type=routes.JSON)
         if path.startswith(EMPTY_PATH) and (proof := confirm_empty(path.removeprefix(EMPTY_PATH))):
             return Response(200, proof, content_type=routes.BLOB)
-        error = StoreUnavailable("this node is starting and waits for the other nodes", hint="see its log for details")
         problem = problem_from_error(error, request_id=get_exchange(scope).request_id)
         return problem_response(problem, [(b"retry-after", b"1")])
 
@@ -110,5 +122,9 @@ async def respond_while_starting(
     try:
         await listener.start()
         yield
+    except StoreDiverged as divergence:
+        error = divergence
+        _log.error(error.message, hint=error.hint)
+        await asyncio.Event().wait()
     finally:
         await listener.stop()

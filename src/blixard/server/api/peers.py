@@ -91,6 +91,8 @@ class PeerApi:
     async def _serve_cluster(self, action: str, body: bytes) -> Response:
         if action == "readmit":
             return json_response(await self._cluster.readmit(decode(_NEW_NODE, body, what="JSON")))
+        if action in {"history", "current-history"}:
+            return json_response(await self._cluster.read_history(is_current=action == "current-history"))
         raise NotFound(f"not found: cluster/{action}")
 
     async def _serve_topics(self, action: str, scope: HTTPScope, receive: Receive) -> TopicPage:

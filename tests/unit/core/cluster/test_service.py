@@ -32,6 +32,7 @@ from blixard.errors import (
     InvalidRequest,
     LimitExceeded,
     NotFound,
+    StoreDiverged,
     StoreUnavailable,
     Unauthenticated,
 )
@@ -175,11 +176,12 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     async def ask(settings: object, others: list[tuple[int, str]]) -> dict[int, NodeReport]:
         return made.database.hear(others)
 
-    async def ask_troubles(settings: object, urls: dict[int, str]) -> dict[int, str]:
-        return dict.fromkeys(urls, "its disk is full") if made.database.is_full else {}
+    async def ask_troubles(settings: object, urls: dict[int, str]) -> dict[int, BlixardError]:
+        return dict.fromkeys(urls, StoreUnavailable("its disk is full")) if made.database.is_full else {}
 
     monkeypatch.setattr(service_module, "query_peers", ask)
     monkeypatch.setattr(service_module, "query_errors", ask_troubles)
+    monkeypatch.setattr(service_module.HistoryMonitor, "compare", AsyncMock())
     await made.open()
     yield made
     await made.database.close()
@@ -260,6 +262,22 @@ async def test_removed_node_is_not_readmitted(rig):
     await rig.service.remove(3, leave_two=True)
     with pytest.raises(Conflict, match="node 3 was removed"):
         await rig.service.readmit(request)
+
+
+@pytest.mark.parametrize("has_stopped", [False, True])
+async def test_status_shows_a_diverged_node(rig, monkeypatch, has_stopped):
+    await rig.join()
+    await rig.join()
+    if has_stopped:
+        rig.database.silent = {3}
+        monkeypatch.setattr(service_module, "query_errors", AsyncMock(return_value={3: StoreDiverged("it differs")}))
+    else:
+        rig.service._histories.differing = frozenset({3})
+    view = await rig.service.view()
+    assert [node.is_diverged for node in view.nodes] == [False, False, True]
+    assert (view.is_degraded, view.tolerates, view.leader) == (True, 0, 1)
+    assert sum("differs" in advice for advice in view.advice) == 1
+    assert [alert.code for alert in await rig.service.find_alerts()] == ["node_diverged"]
 
 
 async def test_a_token_counts_as_often_as_it_says(rig: Rig) -> None:

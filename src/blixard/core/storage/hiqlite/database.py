@@ -20,6 +20,7 @@ from blixard.core.storage.hiqlite.batching import RequestBatcher
 from blixard.core.storage.hiqlite.contact import POLL_SECONDS, LeaderMonitor
 from blixard.core.storage.hiqlite.crash_marker import CrashMarker
 from blixard.core.storage.hiqlite.disk import LOG_BYTES, DiskSpace, NodeFiles, delete_stale_snapshots, measure_disk
+from blixard.core.storage.hiqlite.history import History, divergence_error, mark_diverged
 from blixard.core.storage.hiqlite.log import ReplicatedLog
 from blixard.core.storage.hiqlite.member_files import has_log, record_membership
 from blixard.core.storage.hiqlite.membership import discover_members, remove_member, set_voters
@@ -203,9 +204,34 @@ class HiqliteDatabase:
         """Leave the cluster for the length of an election, since the engine cannot transfer its leadership."""
         self._step_down_reason = reason
 
+    async def read_history(self, *, is_current: bool = False) -> History:
+        """Return what the local replica has applied. Raises ``Unavailable``.
+
+        A current history includes every commit that was made before the call. Only that needs a leader.
+        """
+        log = self._require_running().log
+        if is_current:
+            await self.write(_PING)  # A read would not do: a leader that has just restarted may answer it too early.
+        return await log.read_history(log.acknowledged if is_current else 1)
+
+    async def write_mark(self) -> bool:
+        """Try to add a record to the history that no write overwrites, and return whether that succeeded."""
+        return await self._require_running().log.write_mark()
+
+    async def quarantine(self) -> None:
+        """Stop the engine for good and keep its files, because they differ from the majority's."""
+        await self._stop_monitor()  # It would restart the engine, which rebuilds the database.
+        error = divergence_error()
+        self._unavailable_reason = error
+        _log.error("%s; %s", error.message, error.hint)
+        await asyncio.to_thread(mark_diverged, self._settings.data_dir)
+        async with self._lifecycle_lock:
+            await self._abandon()
+
     def _require_running(self) -> _RunningNode:
         if self._running is None:
-            raise self._unavailable_reason or StoreUnavailable(f"the database {self._settings.data_dir} is not open")
+            error = self._unavailable_reason or StoreUnavailable(f"the database {self._settings.data_dir} is not open")
+            raise error.with_traceback(None)  # Its traceback would otherwise keep the frames of every call.
         return self._running
 
     async def _stop_monitor(self) -> None:

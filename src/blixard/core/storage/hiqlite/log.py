@@ -9,12 +9,15 @@ import asyncio
 import os
 import time
 from collections.abc import Sequence
+from typing import cast
 
 import blixard_hiqlite
 from blixard_hiqlite import Failure, Node, Operation
 
+from blixard.core.storage.database import Row
 from blixard.core.storage.hiqlite.forwarding import ForwardingMonitor
-from blixard.core.storage.hiqlite.operations import Outcome, translate_engine_error
+from blixard.core.storage.hiqlite.history import LIST_WRITERS, MAX_WRITERS, History, build_history
+from blixard.core.storage.hiqlite.operations import Outcome, build_statement, translate_engine_error, translate_failure
 from blixard.core.storage.hiqlite.settings import NodeSettings
 from blixard.errors import BlixardError, InternalError, OutcomeUnknown, StoreUnavailable
 
@@ -107,10 +110,30 @@ class ReplicatedLog:
                 self.forwarding.record_response()
                 if commit == 0:
                     raise InternalError(f"the cluster could not execute a request: {_first_message(outcomes)}")
-                self._acknowledged = max(self._acknowledged, commit)
+                self._adopt(commit)
                 return outcomes
             if self._node.trouble() is not None or not await budget.back_off():
                 raise self._final_error(cause, is_sent=is_sent) from cause
+
+    async def write_mark(self) -> bool:
+        """Try once to commit an empty request under a new origin, and return whether that succeeded.
+
+        No later request overwrites its record. Unlike ``write``, this may be called while a write is in flight.
+        """
+        acknowledged = self._acknowledged
+        base, _ = self._node.progress()
+        try:
+            commit, _ = await self._node.write([], os.urandom(ORIGIN_BYTES), 1, base, ATTEMPT_SECONDS * self._factor)
+        except blixard_hiqlite.HiqliteError:
+            return False
+        if commit and self._acknowledged == acknowledged:  # Otherwise, a write may have got a later commit.
+            self._adopt(commit)
+        return commit > 0
+
+    def _adopt(self, commit: int) -> None:
+        """Make reads wait for this commit. It is lower than the previous one only if that came from a diverged leader."""
+        self._acknowledged = commit
+        self._initial_commit = min(self._initial_commit, commit)
 
     async def read_from_leader(self, operations: Sequence[Operation]) -> Sequence[Outcome]:
         """Read current data from the leader. Raises ``StoreUnavailable`` if there is none."""
@@ -120,6 +143,9 @@ class ReplicatedLog:
             try:
                 commit, outcomes = await self._node.read(operations, True, self._acknowledged, budget.next_timeout())
             except (blixard_hiqlite.NoLeader, blixard_hiqlite.OutcomeUnknown, blixard_hiqlite.Behind) as error:
+                if isinstance(error, blixard_hiqlite.Behind):
+                    # A leader that replays its log will reach the commit, but the successor of a diverged one may not.
+                    await self.write_mark()
                 if not await budget.back_off():
                     raise self._final_error(error, is_sent=False) from error
             except blixard_hiqlite.HiqliteError as error:
@@ -144,6 +170,17 @@ class ReplicatedLog:
         except blixard_hiqlite.HiqliteError as error:
             raise _translate(error, is_sent=False) from error
         return outcomes
+
+    async def read_history(self, min_commit: int) -> History:
+        """Return what the local replica has applied, once it has ``min_commit``. Raises ``StoreUnavailable``."""
+        operation = build_statement(LIST_WRITERS, {"most": MAX_WRITERS})
+        try:
+            commit, (rows,) = await self._node.read([operation], False, min_commit, ATTEMPT_SECONDS * self._factor)
+        except blixard_hiqlite.HiqliteError as error:
+            raise StoreUnavailable(f"this node cannot read its history: {error}") from error
+        if isinstance(rows, Failure):
+            raise translate_failure(rows, LIST_WRITERS.name)
+        return build_history(commit, cast("list[Row]", rows))
 
     async def probe_leader(self) -> bool:
         """Return whether the leader confirms that it has a quorum, waiting at most twice ``PROBE_TIMEOUT``."""

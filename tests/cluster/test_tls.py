@@ -17,7 +17,13 @@ from blixard.core.storage.database import Statement
 from blixard.core.storage.hiqlite.database import HiqliteDatabase, to_engine_settings
 from blixard.core.storage.hiqlite.settings import Member, NodeSettings, TlsFiles
 from blixard.errors import StoreUnavailable
-from tests.cluster.addresses import make_member, make_settings
+from blixard.protocol.transport.connections import NotTrusted, make_ssl_context
+from blixard.protocol.transport.node_transport import NODE_NAME
+from blixard.protocol.transport.short_http import ShortHttpClient
+from blixard.server.api.http.certificate import Certificate
+from blixard.server.api.http.listeners import bind_tcp
+from blixard.server.api.node_startup import respond_while_starting
+from tests.cluster.addresses import make_member, make_settings, write_certificate
 from tests.waiting import PATIENCE
 
 ADD = Statement(
@@ -112,3 +118,22 @@ async def test_a_node_with_a_certificate_of_another_authority_is_not_let_in(tmp_
     node = await leading
     assert [member[0] for member in (await node.status())["members"] if member[3]] == [1]
     await asyncio.to_thread(node.end, 5.0)
+
+
+async def test_nodes_get_the_certificate_of_the_cluster(tmp_path):
+    files = {}
+    for name, host in {"public": "127.0.0.1", "cluster": NODE_NAME, "other": NODE_NAME}.items():
+        (tmp_path / name).mkdir()
+        files[name] = write_certificate(tmp_path / name, make_authority(name, name, NOW), 1, host)
+    for_nodes = Certificate(files["cluster"].certificate, files["cluster"].key)
+    certificate = Certificate(files["public"].certificate, files["public"].key, for_nodes=for_nodes)
+
+    async def request(trusted):
+        async with ShortHttpClient(PATIENCE, make_ssl_context(files[trusted].authority)) as client:
+            return [(await client.request(f"https://127.0.0.1:{tcp.getsockname()[1]}")).status for _ in range(2)]
+
+    with bind_tcp("127.0.0.1", 0) as tcp:
+        async with respond_while_starting(tcp, certificate):
+            assert await request("public") == await request("cluster") == [503, 503]
+            with pytest.raises(NotTrusted):
+                await request("other")

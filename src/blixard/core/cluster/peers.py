@@ -22,7 +22,8 @@ from blixard.core.storage.repositories.cluster import ClusterRepository
 from blixard.errors import BlixardError, StoreUnavailable
 from blixard.protocol import routes
 from blixard.protocol.topics import TopicMessage, TopicPage, TopicQuery
-from blixard.protocol.transport.connections import AiohttpTransport, NotTrusted, make_ssl_context
+from blixard.protocol.transport.connections import NotTrusted, make_ssl_context
+from blixard.protocol.transport.node_transport import NodeTransport
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, HttpReply, ShortHttpClient
 
@@ -179,7 +180,7 @@ class NodePeers:
             raise StoreUnavailable("the cluster has no leader", hint="retry when a majority of nodes are running")
         url = urls[leader]
         if url not in self._topic_peers:
-            transport = AiohttpTransport(verify=self._verify, max_connections=MAX_FORWARDED)
+            transport = NodeTransport(verify=self._verify, max_connections=MAX_FORWARDED)
             self._topic_peers[url] = HttpPeer(url, self.token, transport, MAX_FORWARDED)
         return LeaderTopics(self._topic_peers[url])
 
@@ -190,7 +191,7 @@ class NodePeers:
     def _get_peer(self, url: str) -> HttpPeer:
         peer = self._peers.get(url)
         if peer is None:
-            peer = self._peers[url] = HttpPeer(url, self.token, AiohttpTransport(verify=self._verify))
+            peer = self._peers[url] = HttpPeer(url, self.token, NodeTransport(verify=self._verify))
         return peer
 
     async def close(self) -> None:

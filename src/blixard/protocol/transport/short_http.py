@@ -9,7 +9,8 @@ from typing import Self
 
 import msgspec
 
-from blixard.protocol.transport.connections import AiohttpTransport, ConnectionBroken, HttpRequest, NotConnected
+from blixard.protocol.transport.connections import ConnectionBroken, HttpRequest, NotConnected
+from blixard.protocol.transport.node_transport import NodeTransport
 
 TRANSPORT_ERRORS = (NotConnected, ConnectionBroken)
 """The exceptions that ``ShortHttpClient.request`` raises."""
@@ -31,7 +32,7 @@ class ShortHttpClient:
     def __init__(self, seconds: float, verify: ssl.SSLContext | bool = True) -> None:
         """``seconds`` is the timeout for connecting and for each read."""
         self._seconds = seconds
-        self._transport = AiohttpTransport(verify=verify)
+        self._transport = NodeTransport(verify=verify)
 
     async def __aenter__(self) -> Self:
         return self

@@ -27,6 +27,7 @@ from blixard.errors import ConfigError, StoreDiverged, StoreUnavailable
 from blixard.platforms import require_linux
 from blixard.protocol import routes
 from blixard.protocol.system import Health
+from blixard.protocol.transport.node_transport import NODE_NAME
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.certificate import Certificate
@@ -64,6 +65,8 @@ async def prepare_node(settings: Settings, clock: Clock) -> ClusterIdentity | No
     if identity is None and settings.cluster.heartbeat != ClusterSettings().heartbeat:
         raise ConfigError("cluster.heartbeat is set, but this server is not a node of a cluster")
     if identity is not None:
+        if settings.server.tls_certificate is not None:
+            names = (*names, NODE_NAME)
         renew_certificate(identity, data_dir, clock, names)
     return identity
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from blixard.errors import ConfigError
+from blixard.protocol.transport.node_transport import NODE_NAME
 from blixard.telemetry import Logger
 
 _log = Logger("server")
@@ -22,19 +23,24 @@ class Validity(NamedTuple):
 class Certificate:
     """The certificate for new connections. If a reload fails, the previous certificate stays in use."""
 
-    def __init__(self, certificate: Path, key: Path) -> None:
-        """Load the files, or raise ``ConfigError``."""
+    def __init__(self, certificate: Path, key: Path, *, for_nodes: Certificate | None = None) -> None:
+        """Load the files, or raise ``ConfigError``. ``for_nodes`` is presented to cluster nodes that request it."""
+        self._named_contexts = {} if for_nodes is None else {NODE_NAME: for_nodes.context}
         self.files = certificate, key
         self._seen = self._stat_files()
         self._context = self._read()
         self.validity = _read_validity(certificate)
 
+    @property
+    def context(self) -> ssl.SSLContext:
+        return self._context
+
     def install_on(self, context: ssl.SSLContext) -> None:
         """Make a listening context present the most recently loaded certificate on each new connection."""
 
         def sni_callback(connection: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
-            del name, context
-            connection.context = self._context
+            del context
+            connection.context = self._named_contexts.get(name or "", self._context)
 
         context.sni_callback = sni_callback
 

@@ -563,7 +563,7 @@ class StoreDamaged(StoreUnavailable):
 
 
 class StoreDiverged(StoreUnavailable):
-    """This cluster node has stopped serving, because its data differs from the majority's. Use another node."""
+    """A cluster node has stopped serving, because its data differs from the majority's. Use another node."""
 
     code = "store_diverged"
 

@@ -60,7 +60,7 @@ class Dev:
         assert self.process.stdout is not None
         line = await asyncio.wait_for(self.process.stdout.readline(), SECONDS)
         assert line, await self.words()
-        nodes = json.loads(line)["nodes"]
+        nodes = self.nodes = json.loads(line)["nodes"]
         self.urls = [node["url"] for node in nodes]
         self._pidfds = [os.pidfd_open(node["pid"]) for node in nodes]
 

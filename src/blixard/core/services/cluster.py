@@ -79,7 +79,7 @@ class ClusterService:
         return self.clocks
 
     async def compare_histories(self) -> dict[str, int]:
-        """Stop the store and raise ``StoreDiverged`` if it differs from the majority's. Nodes call this periodically."""
+        """Stop the store and raise ``StoreDiverged`` if it differs from the majority's. Called periodically."""
         return {}
 
     async def read_history(self, *, is_current: bool = False) -> History:

@@ -42,7 +42,7 @@ class Write(NamedTuple):
 
 
 class History(msgspec.Struct, frozen=True, kw_only=True):
-    """What a replica has applied up to ``commit``. ``writers`` includes all that wrote from the commit ``oldest`` on."""
+    """What a replica has applied up to ``commit``. ``writers`` has all that wrote from commit ``oldest`` on."""
 
     oldest: int
     commit: int

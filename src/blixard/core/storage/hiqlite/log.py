@@ -131,7 +131,7 @@ class ReplicatedLog:
         return commit > 0
 
     def _adopt(self, commit: int) -> None:
-        """Make reads wait for this commit. It is lower than the previous one only if that came from a diverged leader."""
+        """Make reads wait for this commit. It is lower than the previous one only after a diverged leader."""
         self._acknowledged = commit
         self._initial_commit = min(self._initial_commit, commit)
 

@@ -71,7 +71,7 @@ async def discover_members(settings: NodeSettings, seconds: float) -> NodeSettin
     """Return the settings to start with, which list the current members if this node has no log.
 
     The leader, which must admit the node, may have joined after the configured list was written. Raises
-    ``StoreUnavailable`` if no node responds within ``seconds``, since the engine would then vote without being admitted.
+    ``StoreUnavailable`` if no node responds within ``seconds``, since the engine would then vote unadmitted.
     """
     if await asyncio.to_thread(has_log, settings):
         return settings

@@ -141,7 +141,7 @@ TIERS = {
     ),
     "alone": Tier(
         "tests that need idle cores: a cluster under full load, CPU shares and latencies",
-        ("cluster/jobs/test_job_faults.py",),
+        ("cluster/jobs/test_job_faults.py", "cluster/jobs/test_lost_disks.py"),
         marked_in=(
             "conformance/backends/test_nice.py",
             "faults/test_long_runs.py",
@@ -149,7 +149,7 @@ TIERS = {
             "unit/cli/test_care.py",
         ),
         packages=("iproute2", "nftables"),
-        prepare=(_WASM, _BINDING),
+        prepare=(_WASM, _BINDING, _PREVIOUS),
         needs_cargo=True,
         needs_root=True,
     ),

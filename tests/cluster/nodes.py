@@ -30,27 +30,21 @@ class NodeGone(Exception):
     """The process ended before it answered."""
 
 
-class NodeProcess(Daemon):
-    """One node. Made by ``Cluster``."""
+class PipedProcess(Daemon):
+    """A program that takes requests as JSON lines."""
 
-    def __init__(self, settings: NodeSettings, directory: Path, migrations: Path) -> None:
-        node_id = settings.node_id
-        super().__init__(directory / f"node-{node_id}.log")
-        self.node_id = node_id
-        self.settings = settings
-        self._settings_file = directory / f"node-{node_id}.json"
-        self.meet(settings.members)
-        self._migrations = migrations
+    def __init__(self, name: str, log: Path) -> None:
+        super().__init__(log)
+        self.name = name
         self._numbers = itertools.count()
         # Any: what a node answers is the test's affair.
         self._waiting: dict[int, asyncio.Future[Any]] = {}
         self._ready: asyncio.Future[None] | None = None
         self._reading: asyncio.Task[None] | None = None
 
-    def meet(self, members: tuple[Member, ...]) -> None:
-        """Let it know these nodes from its next start on."""
-        self.settings = msgspec.structs.replace(self.settings, members=members)
-        self._settings_file.write_bytes(msgspec.json.encode(self.settings, enc_hook=str))
+    @property
+    def is_ready(self) -> bool:
+        return self.is_running and self._ready.done()
 
     async def start(self) -> None:
         """Start the process and wait until it is a member that answers."""
@@ -65,7 +59,7 @@ class NodeProcess(Daemon):
         self._reading = asyncio.create_task(self._read(self.process, self._ready))
 
     def _command(self) -> list[str]:
-        return [sys.executable, "-m", "tests.cluster.node_program", str(self._settings_file), str(self._migrations)]
+        raise NotImplementedError
 
     async def _read(self, process: asyncio.subprocess.Process, ready: asyncio.Future[None]) -> None:
         assert process.stdout is not None
@@ -80,7 +74,7 @@ class NodeProcess(Daemon):
                     future.set_exception(RemoteError(message["error"], message["message"]))
                 else:
                     future.set_result(message["value"])
-        gone = NodeGone(f"node {self.node_id} has ended: {self.log[-2000:]}")
+        gone = NodeGone(f"{self.name} has ended: {self.log[-2000:]}")
         for future in [*self._waiting.values(), ready]:
             if not future.done():
                 future.set_exception(gone)
@@ -91,7 +85,7 @@ class NodeProcess(Daemon):
         assert self.process is not None
         assert self.process.stdin is not None
         if self._reading is None or self._reading.done():
-            raise NodeGone(f"node {self.node_id} does not run")
+            raise NodeGone(f"{self.name} does not run")
         number = next(self._numbers)
         future = self._waiting[number] = asyncio.get_running_loop().create_future()
         self.process.stdin.write(json.dumps({"id": number, "operation": operation, **arguments}).encode() + b"\n")
@@ -118,6 +112,27 @@ class NodeProcess(Daemon):
         for future in [*self._waiting.values(), *([self._ready] if self._ready else [])]:
             if future.done() and not future.cancelled():
                 future.exception()  # nobody may have waited for it
+
+
+class NodeProcess(PipedProcess):
+    """One node. Made by ``Cluster``."""
+
+    def __init__(self, settings: NodeSettings, directory: Path, migrations: Path) -> None:
+        node_id = settings.node_id
+        super().__init__(f"node {node_id}", directory / f"node-{node_id}.log")
+        self.node_id = node_id
+        self.settings = settings
+        self._settings_file = directory / f"node-{node_id}.json"
+        self.meet(settings.members)
+        self._migrations = migrations
+
+    def meet(self, members: tuple[Member, ...]) -> None:
+        """Let it know these nodes from its next start on."""
+        self.settings = msgspec.structs.replace(self.settings, members=members)
+        self._settings_file.write_bytes(msgspec.json.encode(self.settings, enc_hook=str))
+
+    def _command(self) -> list[str]:
+        return [sys.executable, "-m", "tests.cluster.node_program", str(self._settings_file), str(self._migrations)]
 
 
 class Cluster:

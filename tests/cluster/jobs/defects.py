@@ -1,4 +1,4 @@
-"""Stores that break one promise each, to see that the checker notices."""
+"""Stores and servers that break one promise each, to see that the checker notices."""
 
 from __future__ import annotations
 
@@ -48,27 +48,6 @@ class DefectiveDatabase:
 
     def watch(self) -> AsyncIterator[None]:
         return self._inner.watch()
-
-
-class EarlyAnswer(DefectiveDatabase):
-    """Acknowledges submissions before they are written; a kill in between loses them."""
-
-    def __init__(self, inner: Database) -> None:
-        super().__init__(inner)
-        self._later: set[asyncio.Task[list[int]]] = set()
-
-    async def transaction(self, statements: Sequence[tuple[Statement, Params]]) -> list[int]:
-        if [statement.name for statement, _ in statements] != ["add_jobs"]:
-            return await self._inner.transaction(statements)
-        task = asyncio.create_task(self._store_later(statements))
-        self._later.add(task)
-        task.add_done_callback(self._later.discard)
-        plain: dict[str, object] = msgspec.json.decode(str(statements[0][1]["plain"]))
-        return [len(plain)]
-
-    async def _store_later(self, statements: Sequence[tuple[Statement, Params]]) -> list[int]:
-        await asyncio.sleep(1.0)  # sleep: the defect itself
-        return await self._inner.transaction(statements)
 
 
 class LostWrite(DefectiveDatabase):
@@ -144,7 +123,6 @@ _COMPLETION_GUARD = (
 
 DEFECTS: dict[str, Callable[[Database], Database]] = {
     "": lambda inner: inner,
-    "early answer": EarlyAnswer,
     "lost write": LostWrite,
     "stale read": StaleRead,
     "no completion guard": lambda inner: OtherSql(inner, {"complete_attempts": _cut(*_COMPLETION_GUARD)}),
@@ -155,3 +133,47 @@ DEFECTS: dict[str, Callable[[Database], Database]] = {
 def plant(database: Database, defect: str) -> Database:
     """Return the store with the defect of this name; '' is none."""
     return DEFECTS[defect](database)
+
+
+def _answer_early(is_active: Callable[[], bool]) -> None:
+    """Acknowledge submissions before they are written; a kill in between loses them."""
+    from blixard.core.storage.hiqlite.database import HiqliteDatabase
+
+    transaction = HiqliteDatabase.transaction
+    tasks = []
+
+    async def store_later(database, statements):
+        await asyncio.sleep(1.0)  # sleep: the defect itself
+        await transaction(database, statements)
+
+    async def answer(database, statements):
+        if [statement.name for statement, _ in statements] != ["add_jobs"] or not is_active():
+            return await transaction(database, statements)
+        tasks.append(asyncio.create_task(store_later(database, statements)))
+        return [len(msgspec.json.decode(str(statements[0][1]["plain"])))]
+
+    HiqliteDatabase.transaction = answer
+
+
+def _keep_number(is_active: Callable[[], bool]) -> None:
+    """Start the engine under its old number after the loss of its log."""
+    from blixard.server.api import node_startup
+
+    has_lost_log = node_startup.has_lost_log
+    node_startup.has_lost_log = lambda settings: not is_active() and has_lost_log(settings)
+
+
+def _never_compare(is_active: Callable[[], bool]) -> None:
+    """Ignore the histories of the other nodes."""
+    from blixard.core.cluster import divergence
+
+    query_histories = divergence.query_histories
+
+    async def query(*arguments, **keywords):
+        return {} if is_active() else await query_histories(*arguments, **keywords)
+
+    divergence.query_histories = query
+
+
+SERVER_DEFECTS = {"early answer": _answer_early, "keeps its number": _keep_number, "never compares": _never_compare}
+"""Each changes the code in a node's process, for as long as its argument returns true."""

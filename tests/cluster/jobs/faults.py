@@ -10,10 +10,14 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+import msgspec
+
+from blixard.core.storage.hiqlite.history import MEMORY_COMMITS, History, differ
 from tests.cluster.jobs.door import Gone, Refused
 from tests.cluster.jobs.load import Load
-from tests.cluster.jobs.plant import DOOR_SECONDS, Machine, Plant
-from tests.waiting import PATIENCE
+from tests.cluster.jobs.machine import DOOR_SECONDS, Machine
+from tests.cluster.jobs.plant import Plant
+from tests.waiting import PATIENCE, until_async
 
 CALM = 150
 """Operations between two faults, so that each meets a cluster that works."""
@@ -51,6 +55,7 @@ class Mischief:
             "grow and shrink": self.grow_and_shrink,
             "disk full": self.fill_disk,
             "data lost": self.lose_data,
+            "old rows dropped": self.drop_old_rows,
         }
         return faults[name]
 
@@ -119,14 +124,14 @@ class Mischief:
     async def _part(self, ones: list[Machine]) -> list[Machine]:
         """Cut these off from the rest; return the rest."""
         rest = [node for node in self._site.nodes if node not in ones]
-        await self._site.network.cut([node.node_id for node in ones], [node.node_id for node in rest])
+        await self._site.network.cut([node.host for node in ones], [node.host for node in rest])
         return rest
 
     async def deafen_one(self) -> None:
         """A leader that is heard and hears nobody, or a follower that hears nobody and wants an election."""
         node = await self._site.find_leader() if self._chance.random() < 0.5 else self._pick()
-        others = [other.node_id for other in self._site.nodes if other is not node]
-        await self._site.network.deafen(node.node_id, others)
+        others = [other.host for other in self._site.nodes if other is not node]
+        await self._site.network.deafen(node.host, others)
         await self._away(LONGEST_PAUSE)
         await self._site.network.heal()
 
@@ -165,7 +170,7 @@ class Mischief:
         await self._add()
         gone = await self._site.find_leader()
         if gone.has_small_disk:
-            gone = await self._make_leader(self._removable()[0])
+            gone = await self._site.make_leader(self._removable()[0])
         await self._remove(gone)
         await self._load.wait_for(CALM)
         await gone.kill()
@@ -196,8 +201,8 @@ class Mischief:
         """Fill the disk of the node that has a small one while it leads; the others go on. Then make room; it returns
         by itself.
         """
-        node = await self._make_leader(next(node for node in self._site.nodes if node.has_small_disk))
-        ballast = node.settings.data_dir / BALLAST
+        node = await self._site.make_leader(next(node for node in self._site.nodes if node.has_small_disk))
+        ballast = node.data_dir / BALLAST
         await asyncio.to_thread(fill, ballast)
         try:
             await self._site.find_leader([other for other in self._site.nodes if other is not node])
@@ -206,19 +211,6 @@ class Mischief:
         finally:
             ballast.unlink()
         await self._wait_for(node, "")
-
-    async def _make_leader(self, node: Machine) -> Machine:
-        """Let whoever else leads stand still until another one does, which is chance; restarts would take too long for
-        many tries.
-        """
-        async with asyncio.timeout(PATIENCE):
-            while (leader := await self._site.find_leader()) is not node:
-                leader.pause()
-                try:
-                    await self._site.find_leader([other for other in self._site.nodes if other is not leader])
-                finally:
-                    leader.resume()
-        return node
 
     @staticmethod
     async def _wait_for(node: Machine, code: str) -> None:
@@ -240,8 +232,25 @@ class Mischief:
     async def lose_data(self) -> None:
         node = self._pick()
         await node.kill()
-        self._site.lose_data(node)
+        node.forbid(f"engine starts as {node.node_id}.")
+        node.erase("store")
         await node.start()
+        await self._site.wait_until_whole()
+
+    async def drop_old_rows(self) -> None:
+        """Skip commit numbers while a node is down, until the engine drops the writers that the node knows."""
+        absent, other, *_ = self._chance.sample(self._site.nodes, 2)
+        before = msgspec.convert(await absent.call("history"), History)
+        await absent.kill()
+        # The engine drops rows at every 10,000th commit. One large step would make the requests in flight stale.
+        skip = f"UPDATE _blixard_commits SET commit_number = commit_number / 10000 * 10000 + {MEMORY_COMMITS // 2} - 1"
+        for _ in range(3):
+            await until_async(lambda: other.try_call("write", sql=skip, times=1))
+            await self._load.wait_for(CALM)
+        after = msgspec.convert(await other.call("history"), History)
+        assert before.writers.keys() - after.writers.keys(), "the engine has dropped no row"
+        assert not differ(before, after)
+        await absent.start()
 
 
 def fill(ballast: Path) -> None:

@@ -25,6 +25,7 @@ from tests.cluster.jobs.model import MAX_LOST
 Lease = tuple[str, int]
 AGAIN = frozenset({"outcome_unknown", "store_unavailable", "store_full", "unavailable", "request_timeout"})
 """Codes that say: not now. Anything else that is unexpected fails the test."""
+LEASE_SECONDS = 3.0
 RETRIES = 2
 MOST_SUBMITTED = 40
 MOST_CLAIMED = 40
@@ -48,7 +49,9 @@ SPEC = JobSpec(
 class Load:
     """All that the clients share. ``stop`` ends submissions; workers go on until ``end``."""
 
-    def __init__(self, doors: Sequence[Door], seed: int) -> None:
+    def __init__(self, doors: Sequence[Door], seed: int, *, rest: float = 0.0) -> None:
+        """Each client waits about ``rest`` seconds before a call, which leaves CPU time for starting nodes."""
+        self.rest = rest
         self.doors = list(doors)
         self.history = History()
         self.chance = random.Random(seed)
@@ -83,6 +86,11 @@ class Load:
         self.ending.set()
         if self._task is not None:
             await self._task
+
+    async def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
 
     def note(self, job: str, act: Act) -> None:
         self.history.add(job, act)
@@ -121,6 +129,8 @@ class Client:
 
     async def ask(self, operation: str, **arguments: object) -> object:
         """Ask once. Raises ``Refused`` or ``Gone``, and turns to another door then."""
+        if self.load.rest:
+            await self.load.pause(self.load.rest)
         try:
             return await self.load.doors[self._door % len(self.load.doors)].call(operation, **arguments)
         except (Refused, Gone):

@@ -7,161 +7,141 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
-import hashlib
-import shutil
-import signal
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from blixard.core.cluster.certificates import make_authority
-from blixard.core.storage.hiqlite.settings import Member, NodeSettings
-from tests.cluster.addresses import API_PORT, RAFT_PORT, make_settings, write_certificate
-from tests.cluster.jobs.checker import Stored, StoredAttempt
+from blixard.filesystem import write_private
+from tests.cluster.jobs.checker import Stored, StoredAttempt, find_differences, find_faults
 from tests.cluster.jobs.door import Door, Gone, Refused
 from tests.cluster.jobs.history import Seen
-from tests.cluster.jobs.load import AGAIN
+from tests.cluster.jobs.load import AGAIN, LEASE_SECONDS, Load
+from tests.cluster.jobs.machine import Machine, digest_tables
 from tests.cluster.network import Network
-from tests.cluster.nodes import NodeGone, NodeProcess, RemoteError, wait_applied
+from tests.cluster.nodes import NodeGone, RemoteError, wait_applied
+from tests.support import previous_release
 from tests.waiting import PATIENCE, until_async
 
-DOOR_SECONDS = 5.0
-"""How long a client waits for an answer before it asks at another node."""
-COMPARE_SECONDS = 600.0
-"""For all tables of all nodes: the long form leaves hundreds of thousands of rows, on a machine that others use."""
 DAY = 86_400.0
 SMALL_DISK_MIB = 512
-LOCAL = "count_jobs"
-"""A statement of this name is read at the node that was asked."""
-
-
-class Machine(NodeProcess):
-    """One node on its own machine. Also the door to its services."""
-
-    def __init__(
-        self, settings: NodeSettings, directory: Path, network: Network, clock_offset: float, defect: str
-    ) -> None:
-        super().__init__(settings, directory, directory)
-        self.name = f"node {settings.node_id}"
-        self._network = network
-        self._clock_offset = clock_offset
-        self._defect = defect
-        self.is_paused = False
-        self.has_small_disk = False
-
-    def _command(self) -> list[str]:
-        program = [sys.executable, "-m", "tests.cluster.jobs.node_program", str(self._settings_file)]
-        return [*self._network.command(self.node_id), *program, str(self._clock_offset), self._defect]
-
-    async def call(self, operation: str, **arguments: object) -> Any:  # Any: see Door
-        seconds = PATIENCE if operation == "read" else DOOR_SECONDS  # it may be of all jobs
-        try:
-            return await self.ask(operation, seconds=seconds, **arguments)
-        except RemoteError as error:
-            raise Refused(error.code, str(error)) from None
-        except (NodeGone, TimeoutError, ConnectionError):
-            raise Gone(operation) from None
-
-    def pause(self) -> None:
-        self.send(signal.SIGSTOP)
-        self.is_paused = True
-
-    def resume(self) -> None:
-        self.send(signal.SIGCONT)
-        self.is_paused = False
-
-    async def read_here(self, sql: str) -> list[list[Any]]:
-        """Return rows as this node has them. Any: the query knows."""
-        async with asyncio.timeout(COMPARE_SECONDS):
-            while True:
-                try:
-                    return await self.ask("read", seconds=COMPARE_SECONDS, name=LOCAL, sql=sql)
-                except RemoteError as error:  # A slow local read goes to the leader, which may be unavailable.
-                    if error.code not in AGAIN:
-                        raise
-
-    async def digest_tables(self) -> dict[str, str]:
-        """Return a digest of every table, the store's own too; the engine's private one is not the same
-        on all nodes.
-        """
-        names = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT IN ('_metadata') ORDER BY name"
-        return {name: await self._digest(name) for (name,) in await self.read_here(names)}
-
-    async def _digest(self, table: str) -> str:
-        columns = [row[0] for row in await self.read_here(f"SELECT name FROM pragma_table_info('{table}')")]
-        values = ", ".join(f"quote({column})" for column in columns)
-        rows = await self.read_here(f"SELECT {values} FROM {table} ORDER BY {values}")
-        return hashlib.sha256(msgspec.json.encode(rows)).hexdigest()
+PANICS = ("panicked", "Traceback", "never retrieved", "was never awaited")
+DIVERGENCE = "data differs"
+"""Part of what a node logs whenever it finds a divergence."""
 
 
 class Plant:
-    """The machines and what connects them. ``doors`` follows who is a member."""
+    """The machines and what connects them. ``nodes`` are the members. Their servers start with ``cluster.peers``."""
 
-    def __init__(self, directory: Path, *, defect: str = "") -> None:
-        self._directory = directory
-        self._defect = defect
-        self._members: tuple[Member, ...] = ()
+    def __init__(self, directory: Path, *, defect: str = "", entries_until_snapshot: int = 5_000) -> None:
+        self.directory = directory
+        self.switches = directory / "switches"
+        self.switches.mkdir()
+        if defect:
+            (self.switches / defect).touch()
+        self._entries_until_snapshot = entries_until_snapshot
         self._mounts: list[Path] = []
-        self._authority = make_authority("test", "test", dt.datetime.now(dt.UTC))
+        authority = make_authority("test", "test", dt.datetime.now(dt.UTC))
+        write_private(directory / "ca.crt", authority.certificate.encode())
+        write_private(directory / "ca.key", authority.key.encode())
         self.network = Network()
         self.nodes: list[Machine] = []
         self.all_nodes: list[Machine] = []
 
-    async def start(self, clock_offsets: Sequence[float] = (0.0, DAY, -DAY)) -> None:
+    async def start(self, count: int = 3, *, age: int = 0, is_previous_release: bool = False) -> None:
+        """Form a cluster, whose first node writes ``age`` entries as the only voter."""
         await self.network.open()
-        numbers = range(1, len(clock_offsets) + 1)
-        self._members = tuple(self._make_member(number) for number in numbers)
-        for number, offset in zip(numbers, clock_offsets, strict=True):
-            await self._make(number, self._members, offset)
+        for offset in (0.0, DAY, -DAY, 0.0, 0.0)[:count]:
+            await self._make(offset)
         await asyncio.to_thread(self._mount_small, self.nodes[1])
-        await asyncio.gather(*(node.start() for node in self.nodes))
+        if is_previous_release:  # Its own environment lacks the cluster store.
+            package = next(previous_release.venv().glob("lib/*/site-packages/blixard"))
+            (self.directory / "blixard").symlink_to(package)
+            for node in self.nodes:
+                node.previous_release = self.directory
+        first, *others = self.nodes
+        first.options["founds"] = True
+        await first.start()
+        first.options["founds"] = False
+        await first.call("write", sql="SELECT 1", times=age)
+        await asyncio.gather(*(node.start() for node in others))
+        await self.wait_until_whole()
+        first.forbid("engine leads alone")
 
-    def _make_member(self, number: int) -> Member:
-        host = self.network.address(number)
-        return Member(id=number, raft=f"{host}:{RAFT_PORT}", api=f"{host}:{API_PORT}")
-
-    async def _make(self, number: int, members: tuple[Member, ...], clock_offset: float) -> Machine:
-        await self.network.add(number)
-        settings = make_settings(number, members, self._directory / f"node-{number}")
-        tls = write_certificate(self._directory, self._authority, number, self.network.address(number))
-        settings = msgspec.structs.replace(settings, tls=tls)
-        node = Machine(settings, self._directory, self.network, clock_offset, self._defect)
+    async def _make(self, clock_offset: float) -> Machine:
+        host = len(self.all_nodes) + 1
+        await self.network.add(host)
+        settings = {
+            "storage.data_dir": str(self.directory / f"host-{host}"),
+            "storage.reserve": "32MiB",
+            "cluster.address": self.network.address(host),
+            "cluster.ca_certificate": str(self.directory / "ca.crt"),
+            "cluster.ca_key": str(self.directory / "ca.key"),
+            "leases.duration": f"{LEASE_SECONDS}s",
+            "maintenance.interval": "500ms",
+            "maintenance.time_guard": False,
+        }
+        options = {
+            "settings": settings,
+            "switches": str(self.switches),
+            "clock_offset": clock_offset,
+            "entries_until_snapshot": self._entries_until_snapshot,
+        }
+        node = Machine(host, self.directory, self.network, options)
+        node.data_dir.mkdir(mode=0o700)
+        for text in (*PANICS, DIVERGENCE):
+            node.forbid(text)
         self.nodes.append(node)
         self.all_nodes.append(node)
+        for each in self.nodes:
+            each.options["settings"]["cluster.peers"] = [self.network.address(peer.host) for peer in self.nodes]
         return node
 
-    async def add(self, clock_offset: float = 0.0) -> Machine:
-        """Start one more node that knows those who are members now."""
-        number = max(node.node_id for node in self.all_nodes) + 1
-        self._announce((*self._members, self._make_member(number)))
-        node = await self._make(number, self._members, clock_offset)
+    async def add(self) -> Machine:
+        """Start one more node that knows those who are members now, and wait until it votes."""
+        node = await self._make(0.0)
         await node.start()
+
+        async def votes() -> bool:
+            return (await node.status())["state"] != "learner"
+
+        await until_async(votes, f"{node.name} votes")
         return node
 
     async def remove(self, gone: Machine) -> None:
         """Remove a node from the cluster, whether or not it is running."""
         self.nodes.remove(gone)
         other = next(node for node in self.nodes if node.is_running)
-        async with asyncio.timeout(PATIENCE):
-            while gone.node_id in [member for member, *_ in (await other.status())["members"]]:
-                with contextlib.suppress(RemoteError):  # the leader may be changing just now
-                    await other.ask("remove", node_id=gone.node_id)
-        self._announce(tuple(member for member in self._members if member.id != gone.node_id))
 
-    def _announce(self, members: tuple[Member, ...]) -> None:
-        """Set the members that every node starts with from now on, as a server does in ``cluster.json``."""
-        self._members = members
-        for node in self.nodes:
-            node.meet(members)
+        async def is_removed() -> bool:
+            await other.try_call("remove", node_id=gone.node_id)  # the leader may be changing just now
+            return [gone.node_id] not in await read(other, "SELECT id FROM nodes WHERE removed_at IS NULL")
+
+        await until_async(is_removed, f"{gone.name} is removed")
+
+    async def wait_until_whole(self) -> None:
+        """Wait until every node serves, votes and has all files, and Raft has no other member."""
+
+        async def is_whole() -> bool:
+            assert not self.find_forbidden(), self.find_forbidden()
+            for node in self.nodes:
+                assert node.is_running, f"{node.name} has exited: {node.log[-3000:]}"
+            if not all(node.is_ready for node in self.nodes):
+                return False
+            expected = {node.node_id: True for node in self.nodes}
+            for node in self.nodes:
+                status = await node.try_call("status")
+                if status is None or {member: votes for member, *_, votes in status["members"]} != expected:
+                    return False
+            view = await self.nodes[0].try_call("view")
+            return bool(view) and not view["is_degraded"] and view["tolerates"] == (len(self.nodes) - 1) // 2
+
+        await until_async(is_whole, "the cluster is whole")
 
     def _mount_small(self, node: Machine) -> None:
         """Give a node a small disk of its own; before it is started for the first time."""
-        place = node.settings.data_dir
-        place.mkdir(mode=0o700)
+        place = node.data_dir
         options = f"size={SMALL_DISK_MIB}m,mode=0700"
         subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(place)], check=True)
         self._mounts.append(place)
@@ -183,53 +163,64 @@ class Plant:
 
         return await until_async(agreed, "a majority agrees on a leader")
 
+    async def make_leader(self, node: Machine) -> Machine:
+        """Let whoever else leads stand still until another one does, which is chance; restarts would take too long for
+        many tries.
+        """
+        async with asyncio.timeout(PATIENCE):
+            while (leader := await self.find_leader()) is not node:
+                leader.pause()
+                try:
+                    await self.find_leader([other for other in self.nodes if other is not leader])
+                finally:
+                    leader.resume()
+        return node
+
     @staticmethod
     def _agreed(leaders: Sequence[int | None], nodes: Sequence[Machine]) -> Machine | None:
         for node, own in zip(nodes, leaders, strict=True):
-            if own == node.node_id and leaders.count(own) > len(nodes) // 2:
+            if own is not None and own == node.node_id and leaders.count(own) > len(nodes) // 2:
                 return node
         return None
 
     @staticmethod
     async def _ask_leader(node: Machine) -> int | None:
+        if not node.is_ready:
+            return None
         try:
             return (await node.ask("status", seconds=1.0))["leader"]  # type: ignore[no-any-return]  # a status is plain values
         except (NodeGone, RemoteError, TimeoutError, ConnectionError):
             return None
 
-    async def settle(self) -> None:
-        """Wait until all nodes have applied all that the leader's log holds."""
-        leader = await self.find_leader()
-        last = (await leader.status())["last_log"]
-        for node in self.nodes:
-            await wait_applied(node, last)
-
     async def digests(self) -> dict[str, dict[str, str]]:
-        """Return the digests of all tables by node, taken at one and the same commit of all of them."""
-        async with asyncio.timeout(COMPARE_SECONDS):
-            while True:
-                await self.settle()
-                before = await self._commits()
-                digests = {node.name: await node.digest_tables() for node in self.nodes}
-                if len({*before, *await self._commits()}) == 1:
-                    return digests
+        """Return the digests of all tables on each serving node, taken at one and the same position of the log."""
+        nodes = [node for node in self.nodes if not node.is_quarantined]
 
-    async def _commits(self) -> list[int]:
-        return [(await node.read_here("SELECT commit_number FROM _blixard_commits"))[0][0] for node in self.nodes]
+        async def take() -> dict[str, dict[str, str]] | None:
+            leader = await self.find_leader()
+            last = (await leader.status())["last_log"]
+            for node in nodes:
+                await wait_applied(node, last)
+            with contextlib.ExitStack() as stack:
+                replicas = {node.name: stack.enter_context(contextlib.closing(node.open_replica())) for node in nodes}
+                if {(await node.status())["last_log"] for node in nodes} != {last}:
+                    return None
+                return {name: digest_tables(replica) for name, replica in replicas.items()}
 
-    def find_panics(self) -> list[str]:
-        """Return what should be in no node's log."""
-        words = ("panicked", "Traceback", "never retrieved", "was never awaited")
-        return [
-            f"{node.name}: {line}"
-            for node in self.all_nodes
-            for line in node.log.splitlines()
-            if any(word in line for word in words)
-        ]
+        return await until_async(take, "all nodes are at one position")
 
-    def lose_data(self, node: Machine) -> None:
-        for place in node.settings.data_dir.iterdir():
-            shutil.rmtree(place) if place.is_dir() else place.unlink()
+    def find_forbidden(self) -> list[str]:
+        """Return what should be in no node's log: panics, false alarms, and engines that must not run or lead."""
+        return [line for node in self.all_nodes for line in node.find_forbidden()]
+
+
+async def finish(site: Plant, load: Load) -> list[str]:
+    """Let everything come to its end; return every broken promise."""
+    load.stop()
+    await wait_until_ended(site.nodes[0])
+    await load.end()
+    faults = find_faults(load.history, await read_stored(site.nodes[0]))
+    return faults + find_differences(await site.digests()) + site.find_forbidden()
 
 
 async def wait_until_ended(door: Door) -> None:

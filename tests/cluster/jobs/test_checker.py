@@ -14,23 +14,24 @@ import msgspec
 import pytest
 
 from blixard.core.services.clock import SystemClock
-from blixard.core.services.control_plane import ControlPlane
+from blixard.core.services.control_plane import ControlPlane, ControlPlaneConfig, build_control_plane
+from blixard.core.services.maintenance.config import MaintenanceConfig
+from blixard.core.storage.files.blobs import LocalBlobStore
+from blixard.core.storage.files.logs import LocalLogStore
 from blixard.core.storage.sqlite.database import MEMORY, SqliteDatabase
 from blixard.errors import BlixardError
 from tests.cluster.jobs.checker import find_differences, find_faults, summarise
 from tests.cluster.jobs.defects import DEFECTS, plant
 from tests.cluster.jobs.door import Refused, carry_out
 from tests.cluster.jobs.history import NEVER, Act, Kind, Told
-from tests.cluster.jobs.load import Load
+from tests.cluster.jobs.load import LEASE_SECONDS, Load
 from tests.cluster.jobs.model import is_explained
-from tests.cluster.jobs.node_program import build
 from tests.cluster.jobs.plant import read_stored, wait_until_ended
 from tests.release import cells
 
 SEED = 5
 OPERATIONS = 12_000
-CAUGHT_ALONE = sorted(set(DEFECTS) - {"", "early answer"})
-"""An answer that comes too early does harm only when a process dies: see ``test_job_faults.py``."""
+CAUGHT_ALONE = sorted(set(DEFECTS) - {""})
 
 
 class PlaneDoor:
@@ -50,7 +51,9 @@ class PlaneDoor:
 
 @asynccontextmanager
 async def running(directory: Path, defect: str) -> AsyncIterator[PlaneDoor]:
-    plane = build(plant(SqliteDatabase(MEMORY), defect), directory, SystemClock())
+    config = ControlPlaneConfig(lease_seconds=LEASE_SECONDS, maintenance=MaintenanceConfig(interval=0.5))
+    blobs, logs = LocalBlobStore(directory / "blobs"), LocalLogStore(directory / "logs")
+    plane = build_control_plane(plant(SqliteDatabase(MEMORY), defect), blobs, logs, config, SystemClock())
     await plane.open()
     stop = asyncio.Event()
     maintenance = asyncio.create_task(plane.maintenance.run(stop))

@@ -18,11 +18,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.jobs.checker import find_differences, find_faults, summarise
+from tests.cluster.jobs.checker import summarise
 from tests.cluster.jobs.faults import CALM, Mischief
 from tests.cluster.jobs.history import Kind, Told
 from tests.cluster.jobs.load import Load
-from tests.cluster.jobs.plant import Plant, read_stored, wait_until_ended
+from tests.cluster.jobs.plant import Plant, finish
 from tests.release import cells
 from tests.seeds import choose_seed
 
@@ -43,6 +43,7 @@ SHORT = {
     "replaced under cut": 1,
     "disk full": 1,
     "data lost": 1,
+    "old rows dropped": 1,
 }
 LONG = {
     "kill": 20,
@@ -55,6 +56,7 @@ LONG = {
     "one-way": 2,
     "flapping": 1,
     "disk full": 1,
+    "old rows dropped": 1,
     **MEMBERSHIP,
 }
 FAULTS = LONG if IS_LONG else Counter(CHOSEN.split(",")) if CHOSEN else SHORT
@@ -73,15 +75,6 @@ async def running(directory: Path, seed: int, *, defect: str = "") -> AsyncItera
         yield site, load
     finally:
         await site.stop()
-
-
-async def finish(site: Plant, load: Load) -> list[str]:
-    """Let everything come to its end; return every broken promise."""
-    load.stop()
-    await wait_until_ended(site.nodes[0])
-    await load.end()
-    faults = find_faults(load.history, await read_stored(site.nodes[0]))
-    return faults + find_differences(await site.digests()) + site.find_panics()
 
 
 def tell(load: Load, mischief: Mischief, seconds: float) -> None:

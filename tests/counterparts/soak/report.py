@@ -119,8 +119,8 @@ class Report:
             yield f"{kind}: {text} ({count} times)"
         for log in sorted(self._records.logs.iterdir()):
             is_own = log.name.startswith(("node", "worker-jobs"))  # Applications log the outages that they see.
-            if is_own and re.search("Traceback|panicked", log.read_text(errors="replace")):
-                yield f"{log} has a traceback or panic"
+            if is_own and re.search("Traceback|panicked|data differs", log.read_text(errors="replace")):
+                yield f"{log} has a traceback, a panic or a false report of divergence"
 
 
 if __name__ == "__main__":

@@ -1,13 +1,16 @@
 """The manual's procedures for clusters, with the commands that it prints."""
 
 import asyncio
+import datetime as dt
 import json
 import shutil
 
 import pytest
 
 from blixard import __version__
+from blixard.core.cluster.certificates import make_authority
 from blixard.core.cluster.identity import load_identity
+from tests.cluster.addresses import write_certificate
 from tests.support import previous_release
 from tests.support.environments import output
 from tests.support.manual import Section
@@ -53,6 +56,13 @@ async def replace(site, node, through):
     return new
 
 
+async def reset(node, *, new_number, heading="Reset a node's store"):
+    (commands,) = section(heading).blocks
+    await node.kill()
+    await node.follow(commands)
+    node.node_id = new_number
+
+
 def saved_members(host):
     return [node.id for node in load_identity(host.data_dir).nodes]
 
@@ -77,10 +87,7 @@ async def test_replace_each_node(site, nodes):
 
     # Node 3 has handled none of these changes, and both nodes that it started with are gone.
     await until_async(lambda: saved_members(three) == [3, 4, 5])
-    await three.kill()
-    shutil.rmtree(three.data_dir / section("Replace a failed node").inline("store"))
-    await three.start()
-    three.node_id = 6
+    await reset(three, new_number=6)
     await site.wait_until_healthy()
 
     await replace(site, three, through=five)
@@ -88,6 +95,48 @@ async def test_replace_each_node(site, nodes):
         await three.start()
     await three.kill()
     await site.restart_and_check()
+
+
+@pytest.mark.release
+async def test_reset_with_own_certificates(site, nodes):
+    authority = make_authority("public", "public", dt.datetime.now(dt.UTC))
+    for node in nodes:
+        files = write_certificate(node.home, authority, 0, node.address)
+        node.unit["BLIXARD_SERVER__TLS_CERTIFICATE"] = str(files.certificate)
+        node.unit["BLIXARD_SERVER__TLS_KEY"] = str(files.key)
+    await asyncio.gather(*(node.restart() for node in nodes))
+    await reset(nodes[0], new_number=4)
+    await site.wait_until_healthy()
+    await site.restart_and_check()
+
+
+@pytest.mark.release
+async def test_repair_a_diverged_node(site, nodes):
+    one, two, three = nodes
+    await two.kill()
+    await two.run("cp -a /var/lib/blixard /srv/snapshot")
+    await two.start()
+    await three.kill()
+    await one.blixard("submit --id forgotten --delay 1d -- true")
+    await one.kill()
+    await two.kill()
+    await two.run("rm -r /var/lib/blixard && mv /srv/snapshot /var/lib/blixard")
+    await asyncio.gather(two.start(), three.start())
+
+    async def is_reported():
+        code, out, _ = await two.attempt("blixard --data-dir /var/lib/blixard cluster status")
+        return code == 1 and " diverged " in out and "blixard backup" in " ".join(out.split())
+
+    for _ in range(2):
+        await one.kill()
+        await one.start(f"blixard --data-dir {one.data_dir} serve")
+        await until_async(is_reported, "the status shows the diverged node")
+    assert "stopped serving" in (await one.attempt("blixard --data-dir /var/lib/blixard cluster status"))[2]
+    await reset(one, new_number=4, heading="Repair a diverged node")
+    await one.run("blixard --data-dir /srv/review restore --paused /srv/diverged")
+    assert "forgotten" in await one.run("blixard --data-dir /srv/review jobs --json")
+    await site.wait_until_healthy()
+    await site.restart_and_check(has_diverged=True)
 
 
 @pytest.mark.release

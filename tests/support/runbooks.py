@@ -193,7 +193,7 @@ class Site:
         (commands,) = Section("cluster.md", "Connect clients and workers").blocks
         await client.follow(commands, {"blx_…": self.access_token})
 
-    async def restart_and_check(self, *, has_output: bool = True) -> None:
+    async def restart_and_check(self, *, has_output: bool = True, has_diverged: bool = False) -> None:
         """End a procedure: stop all servers, start them, read the old job on each, and run a new one."""
         hosts = self.running
         await asyncio.gather(*(host.shut_down() for host in hosts))
@@ -208,6 +208,7 @@ class Site:
         assert await hosts[-1].blixard("run --secret API_KEY job.py") == "key: stressed\n"
         for host in self.hosts:
             assert not re.search("Traceback|panicked", host.log)
+            assert has_diverged or "data differs" not in host.log
 
 
 async def _join(host: Host, commands: list[str], token: str) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from tests.cluster.jobs.checker import summarise
 from tests.cluster.jobs.disk_faults import DiskFaults
-from tests.cluster.jobs.disk_plan import Fork, Loss, Plan, draw_plan
+from tests.cluster.jobs.disk_plan import STEPS, Fork, Loss, Plan, draw_plan
 from tests.cluster.jobs.load import Load
 from tests.cluster.jobs.plant import Plant, finish
 from tests.seeds import seeded
@@ -82,6 +82,13 @@ async def test_lost_store_and_rollback(tmp_path):
 async def test_drawn_plan(tmp_path, seed):
     chance = seeded(seed)
     await run(tmp_path, draw_plan(chance), chance)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("target", ["victim", "leader"])
+async def test_kill_after_each_step(tmp_path, target):
+    losses = tuple(Loss("log", "node 1", "healthy", interruption=(step, target)) for step in STEPS)
+    await run(tmp_path, Plan(losses=losses, rollback=Fork("longer", "leads")), seeded())
 
 
 @pytest.mark.release

@@ -1,6 +1,7 @@
 """Servers and workers that are started with the rendered chart's commands and settings."""
 
 import json
+import shutil
 import sys
 
 import pytest
@@ -96,9 +97,11 @@ def test_three_servers_survive_restarts_and_a_lost_volume(host, image):
     (submitted := host.directory / "submitted").touch()
     load = host.start(sys.executable, "load.py", env=release.client)
 
-    def replace(pod, **options):
+    def replace(pod, *, lose_store=False, **options):
         address, count = host.address(pod), submitted.stat().st_size
         release.delete(pod, **options)
+        if lose_store:
+            shutil.rmtree(host.directory / pod / "data/data/store")
         release.start(pod)
         release.wait_until_ready(pod)
         assert host.address(pod) != address
@@ -111,6 +114,7 @@ def test_three_servers_survive_restarts_and_a_lost_volume(host, image):
     job = json.loads(release.blixard("job", long_job, "--json"))
     assert (job["state"], job["attempt"]) == ("in_progress", 1)
     assert replace(release.servers[0], lose_volume=True) == (cluster, [2, 3, 4])
+    assert replace(release.servers[0], lose_store=True, kill=True) == (cluster, [2, 3, 5])
     (host.directory / "stop").touch()
     assert load.wait(2 * PATIENCE) == 0
 
@@ -120,6 +124,6 @@ def test_three_servers_survive_restarts_and_a_lost_volume(host, image):
         release.start(pod)
         release.wait_for_probe(pod, "livenessProbe")
     release.wait_until_ready(*release.servers)
-    assert wait_for_cluster(release) == (cluster, [2, 3, 4])
+    assert wait_for_cluster(release) == (cluster, [2, 3, 5])
     assert release.blixard(*SANDBOXED) == "/work"
     assert json.loads(release.blixard("job", long_job, "--json"))["id"] == long_job

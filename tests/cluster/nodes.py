@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import itertools
 import json
@@ -30,7 +31,7 @@ class NodeGone(Exception):
     """The process ended before it answered."""
 
 
-class PipedProcess(Daemon):
+class PipedProcess(Daemon, abc.ABC):
     """A program that takes requests as JSON lines."""
 
     def __init__(self, name: str, log: Path) -> None:
@@ -58,8 +59,8 @@ class PipedProcess(Daemon):
         await self.spawn(self._command(), stdin=asyncio.subprocess.PIPE, limit=1 << 26)
         self._reading = asyncio.create_task(self._read(self.process, self._ready))
 
-    def _command(self) -> list[str]:
-        raise NotImplementedError
+    @abc.abstractmethod
+    def _command(self) -> list[str]: ...
 
     async def _read(self, process: asyncio.subprocess.Process, ready: asyncio.Future[None]) -> None:
         assert process.stdout is not None

@@ -14,7 +14,7 @@ import blixard
 from blixard import __version__
 from blixard.core.services.maintenance.config import DAY
 from blixard.core.storage.repositories.all import STATEMENTS
-from blixard.core.storage.repositories.cluster import ClusterRepository, NewNode, StoredJoinToken
+from blixard.core.storage.repositories.cluster import ClusterRepository, StoredJoinToken
 from blixard.domain.artifact import Artifact
 from blixard.domain.audit import AuditRecord
 from blixard.domain.delivery import DeliverySource
@@ -34,6 +34,7 @@ from blixard.domain.trigger import Trigger
 from blixard.domain.unique import Unique, UniqueScope
 from blixard.protocol import routes
 from blixard.protocol.boxes import CreateSandboxRequest
+from blixard.protocol.cluster import NewNode
 from blixard.protocol.jobs import OpenBatchRequest, SignalRequest, SubmitRequest
 from blixard.protocol.jobs.functions import DeployRequest, FunctionCall, FunctionDefinition
 from blixard.protocol.workers import JobCallRequest, LogBatch

@@ -117,6 +117,17 @@ class NodeAddresses(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     http: str
 
 
+class NewNode(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that asks to join. If ``id`` is None, the next free id is assigned."""
+
+    id: int | None
+    raft: str
+    api: str
+    http: str
+    key: str
+    version: str
+
+
 class Readmission(msgspec.Struct, frozen=True, kw_only=True):
     """The new number of a node that has lost its log, and the current members. Only nodes exchange it."""
 

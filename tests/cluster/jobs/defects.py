@@ -157,10 +157,10 @@ def _answer_early(is_active: Callable[[], bool]) -> None:
 
 def _keep_number(is_active: Callable[[], bool]) -> None:
     """Start the engine under its old number after the loss of its log."""
-    from blixard.server.api import node_startup
+    from blixard.core.cluster import store_preparation
 
-    has_lost_log = node_startup.has_lost_log
-    node_startup.has_lost_log = lambda settings: not is_active() and has_lost_log(settings)
+    has_lost_log = store_preparation.has_lost_log
+    store_preparation.has_lost_log = lambda settings: not is_active() and has_lost_log(settings)
 
 
 def _never_compare(is_active: Callable[[], bool]) -> None:

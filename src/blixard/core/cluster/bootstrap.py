@@ -43,14 +43,14 @@ from blixard.core.services.teams.tokens import TokenService
 from blixard.core.storage.hiqlite.availability import require_binding
 from blixard.core.storage.hiqlite.settings import NodeSettings
 from blixard.core.storage.repositories.all import STATEMENTS
-from blixard.core.storage.repositories.cluster import ClusterRepository, NewNode
+from blixard.core.storage.repositories.cluster import ClusterRepository
 from blixard.core.storage.repositories.teams.tokens import TokenRepository
 from blixard.core.storage.sealing import KEY_FILE, create_key_file
 from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE, new_id
 from blixard.errors import ConfigError, InvalidRequest
 from blixard.filesystem import check_local, make_private_directory, write_private
-from blixard.protocol.cluster import CreateJoinTokenReply, CreateJoinTokenRequest, NodeAddresses
+from blixard.protocol.cluster import CreateJoinTokenReply, CreateJoinTokenRequest, NewNode, NodeAddresses
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
 

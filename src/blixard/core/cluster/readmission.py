@@ -20,10 +20,9 @@ from blixard.core.cluster.start_checks import check_not_running, check_peer, fet
 from blixard.core.storage.hiqlite.engine_http import open_client
 from blixard.core.storage.hiqlite.member_files import clear_membership, move_remains
 from blixard.core.storage.hiqlite.membership import CHANGE_TIMEOUT
-from blixard.core.storage.repositories.cluster import NewNode
 from blixard.domain.rules.features import Feature, has_feature
 from blixard.errors import BlixardError, Conflict, StoreUnavailable
-from blixard.protocol.cluster import NodeAddresses, Readmission
+from blixard.protocol.cluster import NewNode, NodeAddresses, Readmission
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.protocol.transport.short_http import TRANSPORT_ERRORS
 from blixard.telemetry import Logger, LogThrottle

@@ -40,7 +40,7 @@ from blixard.core.storage.database import Statement
 from blixard.core.storage.hiqlite.disk import measure_disk
 from blixard.core.storage.hiqlite.history import History
 from blixard.core.storage.repositories.all import STATEMENTS
-from blixard.core.storage.repositories.cluster import ClusterRepository, NewNode, StoredJoinToken, StoredNode
+from blixard.core.storage.repositories.cluster import ClusterRepository, StoredJoinToken, StoredNode
 from blixard.core.storage.sealing import KEY_FILE
 from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import new_id
@@ -359,7 +359,7 @@ class NodeClusterService(ClusterService):
         _check_conflicts(known, addresses, key)
         if token.uses_left == 0:
             raise Unauthenticated("the join token has already been used", hint=_TOKEN_HINT)
-        node = NewNode(
+        node = routes.NewNode(
             id=request.node_id,
             raft=request.raft,
             api=request.api,
@@ -414,7 +414,7 @@ class NodeClusterService(ClusterService):
 
     # Readmitting nodes
 
-    async def readmit(self, node: NewNode) -> routes.Readmission:
+    async def readmit(self, node: routes.NewNode) -> routes.Readmission:
         async with self._admitting:
             # This read needs a majority, of which the node is no part: its engine has not started.
             old = self._find_member(await self._registry.all_nodes(), node)
@@ -432,7 +432,7 @@ class NodeClusterService(ClusterService):
         await self.save_nodes()
         return routes.Readmission(node_id=new.id, nodes=tuple(each.addresses for each in known if not each.is_removed))
 
-    def _find_member(self, known: Sequence[StoredNode], node: NewNode) -> StoredNode:
+    def _find_member(self, known: Sequence[StoredNode], node: routes.NewNode) -> StoredNode:
         """Return the member at a node's addresses. A directory from a disk snapshot may know only an earlier number."""
         for member in known:
             found = member.addresses

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import NoReturn
 
-from blixard.core.cluster.identity import load_identity
+from blixard.core.cluster.identity import STORE_NAME, ClusterIdentity, load_identity
 from blixard.core.services.guards.store_id import DATABASE, find_standalone_id
-from blixard.errors import ConfigError
+from blixard.errors import ConfigError, StoreUnavailable
 
 
 def find_store_id(data_dir: Path) -> str | None:
@@ -17,6 +18,18 @@ def find_store_id(data_dir: Path) -> str | None:
 
 def has_store(data_dir: Path) -> bool:
     return (data_dir / DATABASE).exists() or load_identity(data_dir) is not None
+
+
+def refuse_stopped_node(identity: ClusterIdentity, data_dir: Path) -> NoReturn:
+    """Raise ``StoreUnavailable`` with the reason why a node, whose store only its server may open, does not serve."""
+    from blixard.core.storage.hiqlite.history import check_not_diverged
+
+    check_not_diverged(data_dir / STORE_NAME)
+    raise StoreUnavailable(
+        f"{data_dir} belongs to node {identity.node_id} of the cluster {identity.cluster_name!r}, whose server is not "
+        "running, or still waits for the other nodes",
+        hint="start it with `blixard serve`, or connect to another node with --server URL",
+    )
 
 
 def check_store_id(data_dir: Path, expected: str) -> None:

@@ -22,13 +22,13 @@ from blixard.protocol.cluster import (
     Greeting,
     JoinReply,
     JoinRequest,
+    NewNode,
     Readmission,
 )
 from blixard.protocol.troubles import Trouble
 
 if TYPE_CHECKING:
     from blixard.core.storage.hiqlite.history import History
-    from blixard.core.storage.repositories.cluster import NewNode
 
 MIN_FREE_BYTES = 1 << 30
 """Free disk space below which a warning is shown, because a full disk rejects new jobs."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import socket
 from collections.abc import AsyncIterator, Callable
 
@@ -14,14 +13,9 @@ from blixard import __version__
 from blixard.config.settings import ClusterSettings, Settings
 from blixard.core.cluster.addresses import check_host
 from blixard.core.cluster.certificates import renew_certificate
-from blixard.core.cluster.divergence import check_stopped_store
 from blixard.core.cluster.formation import EMPTY_PATH, Formation
-from blixard.core.cluster.identity import ClusterIdentity, load_identity, store_settings
-from blixard.core.cluster.readmission import WAIT_SECONDS, readmit
+from blixard.core.cluster.identity import ClusterIdentity, load_identity
 from blixard.core.services.control_plane import ControlPlane
-from blixard.core.storage.hiqlite.availability import require_binding
-from blixard.core.storage.hiqlite.history import check_not_diverged
-from blixard.core.storage.hiqlite.member_files import has_lost_log
 from blixard.domain.clock import Clock
 from blixard.errors import ConfigError, StoreDiverged, StoreUnavailable
 from blixard.platforms import require_linux
@@ -68,21 +62,6 @@ async def prepare_node(settings: Settings, clock: Clock) -> ClusterIdentity | No
         if settings.server.tls_certificate is not None:
             names = (*names, NODE_NAME)
         renew_certificate(identity, data_dir, clock, names)
-    return identity
-
-
-async def prepare_store(settings: Settings, identity: ClusterIdentity) -> ClusterIdentity:
-    """Return the identity with which the node's engine may start, which is a new one if the node has lost its log.
-
-    Raises ``StoreDiverged`` if the engine must not start at all, and the errors of ``readmit``.
-    """
-    data_dir = settings.storage.data_dir
-    store = store_settings(identity, data_dir)
-    check_not_diverged(store.data_dir)
-    if identity.peers and has_lost_log(store):
-        require_binding()  # The cluster must not give up a member for a node that cannot start.
-        return await readmit(identity, data_dir, math.inf if settings.cluster.peers else WAIT_SECONDS)
-    await check_stopped_store(identity, data_dir)
     return identity
 
 

@@ -12,9 +12,9 @@ from blixard.core.services.cluster import ClusterService
 from blixard.core.services.replication import LogAppend, LogKey, PeerService
 from blixard.core.services.sandboxes import SandboxService
 from blixard.core.services.topics import TopicHost
-from blixard.core.storage.repositories.cluster import NewNode
 from blixard.domain.rules.limits import MAX_BLOB_BYTES, MAX_REQUEST_BYTES
 from blixard.errors import InvalidRequest, NotFound, Unauthenticated
+from blixard.protocol.cluster import NewNode
 from blixard.protocol.routes import BLOB, MSGPACK
 from blixard.protocol.topics import TopicMessage, TopicPage, TopicQuery
 from blixard.server.api.http.asgi import HTTPScope, Receive

@@ -23,7 +23,7 @@ from blixard.core.cluster.service import NodeClusterService
 from blixard.core.cluster.status import NodeReport
 from blixard.core.services.cluster import ClusterService
 from blixard.core.storage.database import Statement
-from blixard.core.storage.repositories.cluster import ClusterRepository, NewNode
+from blixard.core.storage.repositories.cluster import ClusterRepository
 from blixard.core.storage.sqlite.database import MEMORY, SqliteDatabase
 from blixard.domain.rules.limits import MAX_CLUSTER_NODES, MAX_JOIN_TOKENS, MIB
 from blixard.errors import (
@@ -36,7 +36,7 @@ from blixard.errors import (
     StoreUnavailable,
     Unauthenticated,
 )
-from blixard.protocol.cluster import CreateJoinTokenRequest, JoinReply, JoinRequest, NodeState
+from blixard.protocol.cluster import CreateJoinTokenRequest, JoinReply, JoinRequest, NewNode, NodeState
 from blixard.testing.clock import FakeClock
 from tests.unit.core.cluster.identities import make_identity
 from tests.waiting import PATIENCE

@@ -8,7 +8,7 @@ from blixard.core.storage.database import Params, Row
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_optional_text, as_text
 from blixard.core.storage.statements import Repository
 from blixard.domain.rules.limits import MAX_CLUSTER_NODES, MAX_JOIN_TOKENS
-from blixard.protocol.cluster import NodeAddresses
+from blixard.protocol.cluster import NewNode, NodeAddresses
 
 
 class StoredNode(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,17 +35,6 @@ class StoredJoinToken(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     expires_at: int
     uses_left: int
-
-
-class NewNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A node that asks to join. If ``id`` is None, the next free id is assigned."""
-
-    id: int | None
-    raft: str
-    api: str
-    http: str
-    key: str
-    version: str
 
 
 class ClusterRepository(Repository):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.processes import ProcessTree
 from tests.waiting import PATIENCE, until
 
 PROGRAM = """
@@ -109,3 +111,38 @@ def waits_for_signal(environment: dict[str, str], job_id: str) -> bool:
     blixard = [sys.executable, "-m", "blixard", "why", job_id, "--json"]
     done = subprocess.run(blixard, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=True)
     return any(reason["code"] == "waits_for_signal" for reason in json.loads(done.stdout)["reasons"])
+
+
+LOOP = """
+import sys, time
+import blixard
+
+def batch(path):
+    with open(path, "a", buffering=1) as file:
+        print("begin", file=file)
+        time.sleep(0.4)
+        print("end", file=file)
+
+@blixard.App("steps").job(isolation="minimal")
+def backfill(path):
+    for _ in range(1000):
+        blixard.current_job().step("batch", batch, path)
+
+if __name__ == "__main__":
+    print(backfill.options(workflow=sys.argv[2] == "workflow").submit(sys.argv[1]).id)
+"""
+
+
+@pytest.mark.parametrize("kind", ["job", pytest.param("workflow", marks=pytest.mark.release)])
+def test_a_shutdown_stops_a_loop_between_steps(environment, tmp_path, kind):
+    (tmp_path / "orders.py").write_text(LOOP)
+    job_id = run(environment, environment["NOTES"], kind)
+    command = [sys.executable, "-m", "blixard"]
+    with contextlib.closing(ProcessTree()) as processes:
+        worker = processes.start([*command, "worker"], env=environment | {"BLIXARD_SERVER__SHUTDOWN_GRACE": "3s"})
+        until(lambda: notes(environment))
+        worker.terminate()
+        worker.wait(PATIENCE)
+    job = json.loads(subprocess.check_output([*command, "job", job_id, "--json"], env=environment))
+    assert job["state"] == "pending"
+    assert notes(environment) == ["begin", "end"] * len(job["steps"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Coroutine
 from typing import Any, Protocol, TypeVar, cast  # Payloads are arbitrary JSON.
 
@@ -43,6 +44,8 @@ class JobCallSender:
         self._channel = channel
         self.is_blocking = False
         """Whether ``ask_async`` blocks too, so that the timing of replies cannot reorder a workflow's tasks."""
+        self.shutdown: tuple[float, float] | None = None
+        """Once the worker is stopping, the monotonic time at which it kills the job, and its grace period."""
 
     def tell(self, kind: str, payload: object) -> None:
         """Send a one-way message."""
@@ -50,7 +53,7 @@ class JobCallSender:
 
     def ask(self, kind: str, payload: object) -> Any:
         """Send a request and return its result, or raise the error that the worker replies with."""
-        return _decode_reply(self._channel.ask(kind, encode_call_payload(payload)))
+        return self._decode_reply(self._channel.ask(kind, encode_call_payload(payload)))
 
     def ask_json(self, kind: str, payload: bytes) -> bytes:
         """Like ``ask``, but with an encoded payload and result."""
@@ -60,7 +63,12 @@ class JobCallSender:
         """Asynchronous version of ``ask``."""
         if self.is_blocking:
             return self.ask(kind, payload)
-        return _decode_reply(await self._channel.ask_async(kind, encode_call_payload(payload)))
+        return self._decode_reply(await self._channel.ask_async(kind, encode_call_payload(payload)))
+
+    def _decode_reply(self, reply: JobReply) -> Any:
+        if reply.shutdown is not None:
+            self.shutdown = time.monotonic() + reply.shutdown.seconds_left, reply.shutdown.grace
+        return msgspec.json.decode(_read_reply(reply))
 
 
 def run_blocking(work: Coroutine[None, None, R]) -> R:
@@ -88,10 +96,6 @@ def encode_call_payload(payload: object) -> bytes:
             hint="write the data to a file or external storage and pass a reference",
         )
     return data
-
-
-def _decode_reply(reply: JobReply) -> Any:
-    return msgspec.json.decode(_read_reply(reply))
 
 
 def _read_reply(reply: JobReply) -> bytes:

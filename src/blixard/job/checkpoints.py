@@ -12,11 +12,10 @@ from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.step import StepRecord
 from blixard.errors import BlixardError, InvalidRequest, NotSupportedHere, StepChanged
 from blixard.job.children import numbered_key
-from blixard.job.long_runs import HistoryReporter
+from blixard.job.step_files import Entries, StepFiles
 from blixard.job.steps import Steps
 
-MAX_WATCHED_STEPS = 50
-"""Only the first steps after a checkpoint are checked for changing ``out/``, since each check lists the directory."""
+_CHOOSE_FORM = "use either steps or checkpoints in one job, and a workflow to combine them"
 
 
 class CheckpointStore(Protocol):
@@ -31,8 +30,8 @@ class CheckpointStore(Protocol):
     def save_checkpoint(self, position: HistoryPosition) -> str:
         """Durably store a checkpoint. Return a warning about what it lacks, or an empty string."""
 
-    def take_snapshot(self) -> int:
-        """Return a number that changes when the directory's files do."""
+    def iter_entries(self) -> Entries:
+        """Yield the path and status of everything in the directory."""
 
 
 class RefusingStore:
@@ -51,8 +50,8 @@ class RefusingStore:
         del position
         self.check_available("job.checkpoint()")
 
-    def take_snapshot(self) -> int:
-        return 0
+    def iter_entries(self) -> Entries:
+        return ()
 
 
 class CallbackStore:
@@ -71,8 +70,8 @@ class CallbackStore:
         self._callback()
         return ""
 
-    def take_snapshot(self) -> int:
-        return 0
+    def iter_entries(self) -> Entries:
+        return ()
 
 
 IN_WORKFLOW = RefusingStore("in a workflow", "call it in a child job")
@@ -82,36 +81,6 @@ IN_INSTALLED_APP = RefusingStore(
 )
 
 
-class StepFiles:
-    """Warns about a step that ends with unsaved changes in ``out/``, because a replay would not make them again."""
-
-    def __init__(self, take_snapshot: Callable[[], int], reporter: HistoryReporter) -> None:
-        self._take_snapshot = take_snapshot
-        self._reporter = reporter
-        self._watched = 0
-        self._watch_limit = MAX_WATCHED_STEPS
-        self._saved: int | None = None
-
-    def mark_saved(self) -> None:
-        if self._watched:
-            self._watch_limit = self._watched + MAX_WATCHED_STEPS
-            self._saved = self._take_snapshot()
-
-    def watch(self, name: str) -> Callable[[], None]:
-        """Return the check to call if the step succeeds. A retry runs a failed step again."""
-        self._watched += 1
-        before = self._take_snapshot() if self._watched <= self._watch_limit else None
-        return lambda: self._check(name, before)
-
-    def _check(self, name: str, before: int | None) -> None:
-        if before is not None and self._take_snapshot() not in {before, self._saved}:
-            text = (
-                f"out/ changed during step {name!r}; if the attempt ends before its next checkpoint, the step is "
-                "skipped and those changes are lost, so write the files outside steps"
-            )
-            self._reporter.warn(WarningTopic.CHECKPOINT_ORDER, text, key="files of a step")
-
-
 class Checkpoints:
     """Tracks one attempt's place in the history, stores it with each checkpoint, and skips to it. Thread-safe."""
 
@@ -119,13 +88,14 @@ class Checkpoints:
         self._store = store
         self._steps = steps
         self._lock = threading.Lock()
-        self._step_files = StepFiles(store.take_snapshot, steps.reporter)
+        self._step_files = StepFiles(store.iter_entries, steps.reporter)
         self._stream_length = 0
         self._earlier_stream_length = 0
         self._iterations = 0
         self._saved_position: HistoryPosition | None = None
         self._has_resumed = False
         self._has_warned_of_replay = False
+        steps.watch_step = self._step_files.watch
         steps.on_match = self._check_record
         steps.on_mismatch = lambda: self._check_replay("its steps", lambda saved: saved.records.end > 0)
 
@@ -152,7 +122,10 @@ class Checkpoints:
         if warning := self._store.save_checkpoint(position):
             self._steps.reporter.warn(WarningTopic.CHECKPOINT_FILES, warning)
         self._saved_position = position
+        if self._has_resumed:
+            self._step_files.force_checks()
         self._step_files.mark_saved()
+        self._check_form(position)
         if self._has_resumed and restored is not None:
             self._warn_of_unused("stored a checkpoint")
 
@@ -161,6 +134,18 @@ class Checkpoints:
         if self._has_resumed and self._restored_position is not None:
             with contextlib.suppress(BlixardError, OSError):  # A lost warning must not cost the job its result.
                 self._warn_of_unused("returned")
+
+    def _check_form(self, position: HistoryPosition) -> None:
+        """Warn if the job both replays and resumes. A later call of ``resume`` withdraws the warning."""
+        has_records = position.records.end > len(position.records.gaps)
+        has_history = has_records or position.children or position.stream_length
+        if has_history and not (position.follows_resume or self._has_warned_of_replay):
+            self._has_warned_of_replay = True
+            text = (
+                "job.checkpoint() follows a step, sleep, wait, child or yield, so a resumed loop may get the results "
+                f"of earlier iterations; {_CHOOSE_FORM}"
+            )
+            self._steps.reporter.warn(WarningTopic.CHECKPOINT_REPLAY, text)
 
     def _check_enclosing_step(self) -> None:
         """Refuse a loop whose checkpoints are inside equal steps: a resumed one would get its predecessor's result."""
@@ -192,7 +177,7 @@ class Checkpoints:
                 self._steps.child_numbers.skip(range(position.children + 1))
                 self._stream_length = max(self._stream_length, position.stream_length)
             self._has_resumed = True
-        self._steps.watch_step = self._step_files.watch
+        self._step_files.force_checks()
         if self._has_warned_of_replay:  # Those calls were meant to replay.
             self._has_warned_of_replay = False
             self._steps.reporter.store_warning(WarningTopic.CHECKPOINT_REPLAY, "")
@@ -254,7 +239,7 @@ class Checkpoints:
         if position is None:
             advice = "the checkpoint is from Blixard 0.6, and job.resume() cannot skip to it"
         elif not (position.follows_resume or self._has_resumed) and precedes(position):
-            advice = "call job.resume() just before the loop"
+            advice = _CHOOSE_FORM
         else:
             return
         self._has_warned_of_replay = True

@@ -126,9 +126,10 @@ class JobContext:
     def checkpoint(self) -> None:
         """Durably store the files in ``out/``, so that the job's next attempt starts with them, on any worker.
 
-        Close or flush the files first. The call blocks until they are stored, and replaces the previous checkpoint.
+        Files from ``open`` are flushed, but close those with buffers of their own first, such as compressed ones.
+        The call blocks until the files are stored, and replaces the previous checkpoint.
         The checkpoint is deleted when the job completes or is removed, so a retry of a failed job also finds it.
-        It also stores the job's place in its history for ``resume``, so make it the last call of an iteration.
+        Use it in a job without steps, sleeps, waits, children or ``yield``, and combine such jobs in a workflow.
 
         Raises ``LimitExceeded`` beyond the limits of ``out/``, ``QuotaExceeded`` or ``StoreFull`` if there is no room,
         and ``NotSupportedHere`` in a workflow or an installed app. The previous checkpoint then remains.
@@ -140,6 +141,7 @@ class JobContext:
 
         Call it just before the loop that calls ``checkpoint``. Steps, sleeps, waits, children and yielded values
         before this call replay from the top. Those after it continue where the checkpoint was stored.
+        A job that has either steps or checkpoints, but not both, does not need it, and is easier to get right.
 
         Raises ``InvalidRequest`` inside a step or on a second call, and ``NotSupportedHere`` where ``checkpoint`` does.
         """

@@ -87,9 +87,12 @@ class _Summary(msgspec.Struct, omit_defaults=True):
 
 
 class NestedCalls:
-    """The calls that the step at ``position`` makes directly."""
+    """The calls that the step at ``position`` makes directly. ``path`` has the steps around them, outermost first."""
 
-    def __init__(self, records: StepRecords, numbers: ChildNumbers, position: int) -> None:
+    def __init__(
+        self, records: StepRecords, numbers: ChildNumbers, position: int, path: tuple[StepRecord, ...] = ()
+    ) -> None:
+        self.path = path
         self._records = records
         self._numbers = numbers
         self._name = f"calls in step {position + 1}"

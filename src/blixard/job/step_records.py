@@ -117,7 +117,14 @@ class StepRecords:
         return self._records[positions[0]] if positions else None
 
     def match(
-        self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = (), function: object = None
+        self,
+        kind: StepKind,
+        name: str,
+        arguments: object = None,
+        names: tuple[str, ...] = (),
+        function: object = None,
+        *,
+        enclosing: tuple[StepRecord, ...] = (),
     ) -> StepRecord:
         """Return the record of a call, which may be new. Raises ``StepChanged`` or ``InvalidRequest``."""
         digest, object_digest = self._digest(arguments)
@@ -127,6 +134,8 @@ class StepRecords:
             call = StepRecord(
                 self._next, kind, name, digest, object_digest=object_digest, names=names, owner_digest=owner_digest
             )
+            if enclosing and digest is not None:
+                call = self._distinguish(call, enclosing)
             if object_digest is not None:
                 self._record_caller(call)
                 if _call_key(call) in self._concurrent:
@@ -141,6 +150,20 @@ class StepRecords:
             if not self._is_journaled:
                 self._unfinished[record.position] = record
             return record
+
+    def _distinguish(self, call: StepRecord, enclosing: tuple[StepRecord, ...]) -> StepRecord:
+        """Give a call another digest if it equals a step around it.
+
+        An unfinished step has no record, so in a replay it would get that of the equal call inside it.
+        """
+        stored = self._records.get(call.position)
+        if stored is not None and _call_key(stored) == _call_key(call):  # Releases before 0.8 kept the digest.
+            return call
+        unrecorded = enclosing[1:] if self._is_journaled else enclosing
+        taken = set(map(_call_key, unrecorded))
+        while _call_key(call) in taken:
+            call = msgspec.structs.replace(call, digest=Fingerprint(call.digest).digest)
+        return call
 
     def _advance(self) -> None:
         while self._next in self._used or self._is_summary(self._next):

@@ -32,6 +32,7 @@ from blixard.errors import InvalidRequest, StepChanged, WaitTimedOut
 from blixard.job.calls import JobCallSender, run_blocking
 from blixard.job.long_runs import OLD_MAX_STEP_BYTES, OLD_MAX_STEPS, HistoryReporter
 from blixard.job.nested_calls import ChildNumbers, NestedCalls, StepThreads
+from blixard.job.step_gate import StepGate
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
@@ -70,9 +71,10 @@ class Steps:
         self._lock = threading.Lock()
         self._loaded: StepRecords | None = None
         self._threads = StepThreads()
+        self._gate = StepGate(calls)
         self._failed_positions: set[int] = set()
         self.child_numbers = ChildNumbers()
-        self.watch_step: Callable[[str], Callable[[], None]] | None = None
+        self.watch_step: Callable[[str], Callable[[], None] | None] | None = None
         """Called with the name of a step that starts. Its result is called if the step succeeds."""
         self.on_match: Callable[[StepRecord], None] = lambda _: None
         self.on_mismatch: Callable[[], None] = lambda: None
@@ -140,6 +142,7 @@ class Steps:
 
     def step(self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         async def body() -> bytes | Exception:
+            self._gate.enter(_NESTED.get().path)
             try:
                 with self._threads.watch(name, _NESTED.get()):
                     return self._encode(name, function(*args, **kwargs))
@@ -152,6 +155,7 @@ class Steps:
         self, name: str, function: Callable[..., Awaitable[Any]], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         async def body() -> bytes | Exception:
+            await self._gate.enter_async(_NESTED.get().path)
             try:
                 return self._encode(name, await function(*args, **kwargs))
             except Exception as error:  # noqa: BLE001 -- stored, then raised
@@ -175,8 +179,9 @@ class Steps:
         self, kind: StepKind, name: str, arguments: object = None, names: tuple[str, ...] = (), function: object = None
     ) -> StepRecord:
         enclosing = self._find_enclosing()
+        path = enclosing.path if enclosing else ()
         try:
-            record = self._records.match(kind, name, arguments, names, function)
+            record = self._records.match(kind, name, arguments, names, function, enclosing=path)
         except StepChanged:
             self.on_mismatch()
             raise
@@ -233,7 +238,9 @@ class Steps:
 
     async def _execute(self, record: StepRecord, body: StepBody, ask: Ask) -> bytes | Exception:
         started_at = read_clock()
-        nested = NestedCalls(self._records, self.child_numbers, record.position)
+        enclosing = self._find_enclosing()
+        path = (*enclosing.path, record) if enclosing else (record,)
+        nested = NestedCalls(self._records, self.child_numbers, record.position, path)
         on_success = self.watch_step(record.name) if self.watch_step else None
         nested_token = _NESTED.set(nested)
         enclosing_token = _ENCLOSING.set((*self.enclosing_positions, record.position))
@@ -244,6 +251,7 @@ class Steps:
             _RUNNING.reset(token)
             _ENCLOSING.reset(enclosing_token)
             _NESTED.reset(nested_token)
+        self._gate.record_duration(record.name, (read_clock() - started_at) / 1e6)
         if not nested.is_empty:
             self.reporter.require_skips()
         await nested.store(started_at, ask, has_failed=isinstance(outcome, Exception))

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.internal.conjecture.engine import ConjectureRunner
 
 from tests.integration.interruptions.interpreter import (
+    FILE_OPERATIONS,
     OPERATIONS,
     OWN_EVENT_LOOP,
     Interpreter,
@@ -27,10 +28,12 @@ OPTIONS = [
     *[{"isolation": "minimal"}, {"warm": True}] * 3,
     {},
     {"warm": "fork"},
-    {"workflow": True},
-    {"workflow": True, "isolation": "minimal"},
 ]
 """Most cases reuse processes, which is much cheaper."""
+WORKFLOW_OPTIONS = [{"workflow": True}, {"workflow": True, "isolation": "minimal"}]
+FORMS = ["steps", "files", "workflow", "resume"]
+"""The three forms of a long job, and a job that follows the rules of ``resume``."""
+SIGNALLED = {"wait", "wait_for_any", "wait_async", "nested_steps"}
 
 
 class Case(msgspec.Struct):
@@ -39,6 +42,8 @@ class Case(msgspec.Struct):
     options: dict[str, object] = {}
     signals_late: bool = False
     """Whether each signal is sent only after the job has started to wait for it."""
+    stages: list[Program] = []
+    """The programs of a workflow's children."""
 
 
 class Expected(msgspec.Struct):
@@ -63,29 +68,36 @@ def run_plain(program, job):
 
 
 @st.composite
-def cases(draw):
-    options = draw(st.sampled_from(OPTIONS))
-    is_workflow = "workflow" in options  # It has neither a stream nor checkpoints.
-    names = st.sampled_from([*OPERATIONS, *([] if is_workflow else ["yield"] * 3)])
+def programs(draw, form, *, is_stage=False):
+    """Draw a program of a form. The test neither signals nor retries a workflow's stage."""
+    is_workflow = form == "workflow"
+    if form == "files":
+        operations = FILE_OPERATIONS
+    elif is_stage:
+        operations = [name for name in OPERATIONS if name not in SIGNALLED]
+    else:
+        operations = [*OPERATIONS, *([] if is_workflow else ["yield"] * 3)]
+    names = st.sampled_from(operations)
     program = Program(
         before=draw(st.lists(names, max_size=1)),
         loop=draw(st.lists(names, min_size=1, max_size=3)),
         after=draw(st.lists(names, max_size=1)),
         epochs=draw(st.sampled_from([3, 2])),
-        interval=None if is_workflow else draw(st.sampled_from([1, 1, 1, 2, None])),
+        interval=draw(st.sampled_from([1, 1, 1, 2])) if form in {"files", "resume"} else None,
+        calls_resume=form != "files",
         layout=draw(st.sampled_from(["time", "link", "name"])),
     )
     if draw(st.booleans()):  # Equal calls before and in the loop are the hardest to tell apart.
         program.before.append(program.loop[0])
-    if program.interval == 1 and not {"yield", "now"} & set(program.loop):  # Inside a step, now() is not stored.
+    fits_in_step = not {"yield", "now"} & set(program.loop)  # Inside a step, now() is not stored.
+    if form == "resume" and program.interval == 1 and fits_in_step:
         program.loop_in_step = draw(st.sampled_from([False, False, True]))
-    used = {*program.before, *program.loop, *program.after}
-    generators = ["generator"] if used & OWN_EVENT_LOOP else ["generator", "async_generator"]
-    function = draw(st.sampled_from(generators)) if "yield" in used else "function"
     points = [label for event, label, _ in run_plain(program, PlainJob()).ledger if event == "reached"]
+    excluded = {"suspend": form == "files", "fail": is_stage}
+    hows = [how for how in HOWS if not excluded.get(how)]
     interruptions = st.builds(
         Interruption,
-        how=st.sampled_from(HOWS),
+        how=st.sampled_from(hows),
         point=st.sampled_from(points[::-1]),  # Hypothesis favors the first, before which nothing has happened.
         visit=st.sampled_from([1, 1, 1, 2]),
         delay=st.sampled_from([0.0003, 0.001, 0.003, 0.01, 0.03]),
@@ -95,10 +107,23 @@ def cases(draw):
     for each in program.interruptions:
         if is_workflow and each.how in {"raise", "fail"}:
             each.visit = 1  # A workflow that ends in the middle of its replay fails with StepChanged, by design.
-    return Case(program, function, options, signals_late=draw(st.booleans()))
+    return program
 
 
-def draw_cases(number, count):
+@st.composite
+def cases(draw, form):
+    program = draw(programs(form))
+    signals_late = draw(st.booleans())
+    if form == "workflow":
+        stages = [draw(programs(each, is_stage=True)) for each in draw(st.permutations(["steps", "files"]))]
+        return Case(program, "pipeline", draw(st.sampled_from(WORKFLOW_OPTIONS)), signals_late, stages)
+    used = {*program.before, *program.loop, *program.after}
+    generators = ["generator"] if used & OWN_EVENT_LOOP else ["generator", "async_generator"]
+    function = draw(st.sampled_from(generators)) if "yield" in used else "function"
+    return Case(program, function, draw(st.sampled_from(OPTIONS)), signals_late)
+
+
+def draw_cases(form, number, count):
     """Return the cases of a seed, so that they can run concurrently. They are small enough without shrinking."""
     drawn = []
 
@@ -106,7 +131,7 @@ def draw_cases(number, count):
     @settings(
         max_examples=count + SIMPLEST, phases=[Phase.generate], database=None, suppress_health_check=list(HealthCheck)
     )
-    @given(cases())
+    @given(cases(form))
     def collect(case):
         drawn.append(case)
 

@@ -5,6 +5,8 @@ sandbox, in which all attempts record what they do.
 """
 
 import asyncio
+import contextlib
+import functools
 import json
 import os
 import signal
@@ -21,6 +23,7 @@ FIRST_FILE = 9
 """The number in the name of the first epoch's file, so that the order of the names is not that of the epochs."""
 OPERATIONS = {}
 OWN_EVENT_LOOP = {"concurrent_steps", "wait_async", "async_child"}
+FILE_OPERATIONS = ["append", "append_to_open_file", "script", "delete_old_files"]
 
 
 class Interruption(msgspec.Struct):
@@ -43,6 +46,8 @@ class Program(msgspec.Struct, kw_only=True):
     layout: Literal["name", "time", "link"] = "name"
     """How the program finds the newest of its files."""
     loop_in_step: bool = False
+    calls_resume: bool = True
+    """Whether a program with checkpoints calls ``resume``. Otherwise, it may have only ``FILE_OPERATIONS``."""
     interruptions: list[Interruption] = []
 
 
@@ -67,14 +72,24 @@ class Interpreter:
         self.ledger = ledger
         self.out = out
         self.result = None
+        self.open_files = contextlib.ExitStack()
+
+    @functools.cached_property
+    def rows(self):
+        return self.open_files.enter_context((self.out / "rows").open("a"))
 
     def run(self):
         """Yield the program's stream, and set ``result`` to everything that it has seen."""
+        with self.open_files:
+            yield from self.run_blocks()
+
+    def run_blocks(self):
         program = self.program
         before = yield from self.run_block("before", program.before)
-        is_resumed = program.interval is not None and self.job.resume()
         epochs = self.load()
-        assert is_resumed == bool(epochs), f"resume() returned {is_resumed}, but the files have {len(epochs)} epochs"
+        if program.calls_resume:
+            is_resumed = program.interval is not None and self.job.resume()
+            assert is_resumed == bool(epochs), f"resume() returned {is_resumed} with {len(epochs)} epochs"
         if program.loop_in_step:
             epochs = self.call_step("loop", "train", lambda: finish(self.run_loop(epochs)))
         else:
@@ -182,6 +197,18 @@ class Interpreter:
         return self.call_step(label, "outer", lambda: [self.step(f"{label}a"), self.wait(label), self.work(label)])
 
     @operation
+    def equal_nested_steps(self, label):
+        return self.call_step(label, "poll", lambda: [self.step_without_arguments(f"{label}a"), self.work(label)])
+
+    @operation
+    def inner_loop(self, label):
+        """Run steps until the result of one ends the loop."""
+        values = []
+        while not values or not values[-1].endswith("/1"):
+            values.append(self.step_without_arguments(f"{label}/{len(values)}"))
+        return values
+
+    @operation
     def concurrent_steps(self, label):
         async def work(item):
             await asyncio.sleep(0)
@@ -247,6 +274,11 @@ class Interpreter:
             file.write(label)
 
     @operation
+    def append_to_open_file(self, label):
+        if not label.startswith("before"):
+            self.rows.write(label)
+
+    @operation
     def script(self, label):
         (self.out / label / "empty").mkdir(parents=True, exist_ok=True)
         (self.out / label / "run.sh").write_text(label)
@@ -292,6 +324,22 @@ async def async_generator(program, ledger):
 
 def function(program, ledger):
     return finish(generator(program, ledger))
+
+
+def read_inputs():
+    return {str(path): path.read_text() for path in Path().rglob("*") if path.is_file()}
+
+
+def pipeline(program, ledger, stages):
+    """Run each stage in a child, pass its files to another child, and then run the workflow's own program."""
+    app = blixard.App("drawn")
+    results = []
+    for stage, stage_ledger in stages:
+        retry = blixard.RetryPolicy(retries=len(stage["interruptions"]), delay=0)
+        child = app.job(retry=retry, allow_write=[Path(ledger).parent])(function).submit(stage, stage_ledger)
+        files = app.job(input=[child])(read_inputs).submit()
+        results.append([child.id, files.result()])
+    return [function(program, ledger), results]
 
 
 def finish(values):

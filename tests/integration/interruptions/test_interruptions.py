@@ -16,7 +16,7 @@ import blixard
 from blixard.errors import InvalidTransition
 from blixard.job.context import JobContext
 from tests.integration.interruptions import interpreter
-from tests.integration.interruptions.cases import Case, draw_cases, run_plain
+from tests.integration.interruptions.cases import FORMS, Case, draw_cases, run_plain
 from tests.integration.interruptions.interpreter import OPERATIONS, Interruption, Program, read_ledger
 from tests.integration.interruptions.plain_job import PlainJob
 from tests.integration.serve_rig import running
@@ -42,6 +42,8 @@ FIXED = [
     *(Case(Program(before=[name], loop=[name], interruptions=KILLED)) for name in ("wait", "step", "sleep")),
     Case(Program(loop=["named_step", "child", "yield"], layout="time", interruptions=KILLED)),
     Case(Program(loop=["script", "now"], layout="link", interruptions=KILLED)),
+    Case(Program(loop=["append_to_open_file"], calls_resume=False, interruptions=KILLED)),
+    Case(Program(loop=["equal_nested_steps"], interval=None, interruptions=[Interruption("kill", "epoch 1.0 inside")])),
     Case(Program(loop=["nested_steps", "wait"], interval=None, interruptions=KILLED)),
     Case(
         Program(
@@ -67,7 +69,9 @@ def run_job(app, case, signals, ledger, directory):
     function = getattr(interpreter, case.function)
     retry = blixard.RetryPolicy(retries=len(program.interruptions), delay=0)
     declared = app.job(retry=retry, allow_write=[directory], **case.options)(function)
-    handle = declared.submit(msgspec.to_builtins(program), ledger)
+    stages = [(stage, f"{ledger}.{index}") for index, stage in enumerate(case.stages)]
+    arguments = [program, ledger, stages] if stages else [program, ledger]
+    handle = declared.submit(*msgspec.to_builtins(arguments))
     sent = 0
     polls = itertools.count(1)
 
@@ -106,7 +110,24 @@ def check_case(app, case, directory):
     with tempfile.NamedTemporaryFile(dir=directory) as ledger:
         handle = run_job(app, case, plain.signals, ledger.name, directory)
         entries = read_ledger(ledger.name)
-    assert handle.result() == (None if case.function == "async_generator" else expected.result), "the result differs"
+    result, children = handle.result() if case.stages else (handle.result(), [])
+    assert result == (None if case.function == "async_generator" else expected.result), "the result differs"
+    for index, (stage, (child, inputs)) in enumerate(zip(case.stages, children, strict=True)):
+        check_stage(app, stage, app.handle(child), inputs, read_ledger(f"{ledger.name}.{index}"))
+    return check_effects(app, handle, entries, plain, expected)
+
+
+def check_stage(app, program, handle, inputs, entries):
+    """Compare a workflow's child, and the files that another child has received from it, with the plain run."""
+    plain = PlainJob()
+    expected = run_plain(program, plain)
+    assert handle.result() == expected.result, "the result of a stage differs"
+    assert inputs == {name: data.decode() for name, data in expected.files.items()}, "the inputs differ"
+    check_effects(app, handle, entries, plain, expected)
+
+
+def check_effects(app, handle, entries, plain, expected):
+    """Compare everything but a job's result, and return how often it was interrupted."""
     assert list(handle.stream()) == expected.stream, "the stream differs"
     assert {each.name: each.read() for each in handle.artifacts()} == expected.files, "the files differ"
     for index, (event, label, _) in enumerate(entries):
@@ -140,13 +161,13 @@ def check_cases(app, cases, directory):
 @pytest.mark.parametrize(
     ("number", "count"),
     [
-        pytest.param(0, 12, marks=pytest.mark.default),
-        *(pytest.param(n, 50, marks=pytest.mark.release) for n in range(1, 41)),
+        pytest.param(0, 3, marks=pytest.mark.default),
+        *(pytest.param(n, 12, marks=pytest.mark.release) for n in range(1, 41)),
     ],
 )
 def test_drawn_programs(app, tmp_path, number, count):
-    cases = draw_cases(number, count)
-    assert len(cases) == count
+    cases = [case for form in FORMS for case in draw_cases(form, number, count)]
+    assert len(cases) == count * len(FORMS)
     check_cases(app, cases, tmp_path)
 
 

@@ -114,7 +114,7 @@ def forgetful(body):
 @pytest.mark.parametrize("body", ["stream", "child", "closure", "named", "sleep"])
 def test_replay_without_resume_warns(body):
     (warning,) = list_warnings(forgetful.submit(body))
-    assert "call job.resume()" in warning
+    assert "either steps or checkpoints" in warning
 
 
 def test_later_records_need_no_resume():
@@ -342,7 +342,8 @@ def export_model():
 
 
 def test_a_checkpoint_renews_the_watch_of_steps(monkeypatch):
-    monkeypatch.setattr("blixard.job.checkpoints.MAX_WATCHED_STEPS", 1)
+    monkeypatch.setattr("blixard.job.step_files.MAX_WATCHED_STEPS", 1)
+    monkeypatch.setattr("blixard.job.step_files.BUDGET_SECONDS", 0)
     assert "step 'export'" in list_warnings(export_model.submit())[0]
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from blixard.domain.clock import Clock
-from blixard.domain.job_io.job_call import ONE_WAY, CallKind, JobCall, JobReply, ProgressReport
+from blixard.domain.job_io.job_call import ONE_WAY, CallKind, JobCall, JobReply, ProgressReport, ShutdownNotice
 from blixard.domain.job_io.workflow_call import ChildPoll, WorkflowCall
 from blixard.domain.lease import AttemptProgress, AttemptRef
 from blixard.domain.rules.limits import (
@@ -54,8 +54,14 @@ class JobCallHandler:
         self._clock = clock
         self.progress: dict[AttemptRef, AttemptProgress] = {}
         """Progress that has not been reported yet."""
-        self.is_stopping = False
+        self._grace = 0.0
+        self._kill_at: float | None = None
         self._wake = wake
+
+    def announce_shutdown(self, grace: float) -> None:
+        """From now on, tell jobs in each reply when they will be killed, so that they can stop between steps."""
+        self._grace = grace
+        self._kill_at = asyncio.get_running_loop().time() + grace
 
     def handle(self, held: HeldAttempt, call: JobCall, tasks: asyncio.TaskGroup) -> None:
         """Start handling a call in a task of ``tasks``. Heartbeats are ignored, because the backend handles them."""
@@ -110,7 +116,8 @@ class JobCallHandler:
         try:
             call = _mask_step_error(held, call)
             _check_payload(held, call)
-            reply = JobReply(call.number, _validate_payload(await self._answer(held, call)))
+            payload = _validate_payload(await self._answer(held, call))
+            reply = JobReply(call.number, payload, shutdown=self._make_notice(held))
         except BlixardError as error:
             reply = JobReply(call.number, problem=encode_problem(error))
         except Exception as error:  # A bug in one handler must not affect other jobs.
@@ -124,9 +131,15 @@ class JobCallHandler:
         if call.kind == CallKind.CHECKPOINT:
             path = get_checkpoint_path(held.output_path)
             return msgspec.json.encode(await self._artifacts.ship_checkpoint(held.ref, path, call.payload))
-        if call.kind == WorkflowCall.POLL and self.is_stopping:
+        if call.kind == WorkflowCall.POLL and self._kill_at is not None:
             call = _remove_wait(call)
         return await self._call_control_plane(held, call)
+
+    def _make_notice(self, held: HeldAttempt) -> ShutdownNotice | None:
+        spec = held.resolved.spec
+        if self._kill_at is None or spec.at_most_once or spec.heartbeat_timeout:  # A pause would fail such a job.
+            return None
+        return ShutdownNotice(self._kill_at - asyncio.get_running_loop().time(), self._grace)
 
     def _reply(self, held: HeldAttempt, reply: JobReply) -> None:
         if reply.number == ONE_WAY:

@@ -187,7 +187,7 @@ class Session:
         if self._stopping:
             return
         self._stopping = True
-        self._calls.is_stopping = True
+        self._calls.announce_shutdown(self._options.grace_seconds)
         self._ending = self._ending or SessionEnd.CLOSED
         self._attempts.drain()
         self._call_later(self._options.grace_seconds, self.kill)

@@ -9,10 +9,10 @@ import msgspec
 from blixard.domain.job_io.workflow_call import ChildEnds, FailedChild, JournalPage, WorkflowState
 from blixard.execution.backends.installed.caller import find_version
 from blixard.job.naming import undecorate
+from blixard.job.open_files import ignore_open_files
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.app import App
 from blixard.sdk.replay.journal import JournalCommand, Observation
-from blixard.sdk.replay.open_files import ignore_open_files
 from blixard.sdk.submitting.differences import describe_unsafe_clocks
 
 _MODULES = ("blixard.sdk.replay.run", "blixard.domain.values.typed_calls")

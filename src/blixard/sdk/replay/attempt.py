@@ -32,9 +32,9 @@ from blixard.job.context import JobContext, get_calls
 from blixard.job.current import exit_job
 from blixard.job.hooks import finish_middleware
 from blixard.job.long_runs import HistoryReporter
+from blixard.job.open_files import OpenFiles
 from blixard.job.steps import JobSuspended
 from blixard.protocol.jobs import JobDetail, JobResult
-from blixard.sdk.replay.open_files import OpenFiles
 
 T = TypeVar("T")
 

@@ -591,6 +591,19 @@ async def test_no_workflow_waits_in_place_on_a_stopping_worker(tmp_path: Path) -
     assert [bytes(call.payload) for call in gateway.calls] == [poll, b'{"ids":["child"],"seconds":0.0}', b"7"]
 
 
+@pytest.mark.parametrize("options", [{}, {"at_most_once": True}, {"heartbeat_timeout": 60}], ids=str)
+async def test_replies_announce_a_shutdown(tmp_path, options):
+    gateway = FakeGateway()
+    async with running(tmp_path, gateway, FakeBackend(held=True), grace=PATIENCE) as rig:
+        gateway.submit("a", spec=msgspec.structs.replace(command_spec(), **options))
+        observer = await observer_of(rig)
+        rig.worker.stop()
+        observer.called(JobCall(1, "store"))
+        reply = (await until_replied(rig, 1))[1]
+        rig.backend.finish("a")
+    assert (reply.shutdown is None) == bool(options)
+
+
 async def test_only_so_many_calls_of_a_job_are_open(tmp_path: Path) -> None:
     gateway = FakeGateway()
     async with running(tmp_path, gateway, FakeBackend(held=True)) as rig:

@@ -46,13 +46,16 @@ def list_entries(directory: str, max_bytes: int) -> tuple[tuple[DirectoryEntry, 
     return tuple(entries), dropped
 
 
-def hash_file_times(directory: str) -> int:
-    """Return a hash of the names, sizes and modification times of a directory's files, or 0 if it is unreadable."""
-    try:
-        files = [(name, status) for name, status in _walk(directory, "") if not stat.S_ISDIR(status.st_mode)]
-    except OSError:
-        return 0
-    return hash(tuple((name, status.st_size, status.st_mtime_ns) for name, status in files))
+def iter_entries(directory: str) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the path and status of each readable entry below a directory, without first listing all of them."""
+    pending = [directory]
+    while pending:
+        with contextlib.suppress(OSError), os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                with contextlib.suppress(FileNotFoundError):
+                    yield entry.path, entry.stat(follow_symlinks=False)
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
 
 
 def _walk(root: str, prefix: str) -> Iterator[tuple[str, os.stat_result]]:

@@ -1,4 +1,4 @@
-"""Flushes open files before a workflow exits without unwinding, since its steps may have written to them."""
+"""Flushes open files before a checkpoint, and before a workflow exits without unwinding."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import gc
 import io
 import os
 import stat
+from collections.abc import Container, Iterator
 
 _BUFFERED_FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)))
 """The classes that ``open`` returns, by identity, because hashing an arbitrary class may fail."""
@@ -34,10 +35,27 @@ class OpenFiles:
             return
         if self._owns_process:
             gc.unfreeze()  # A warm process has frozen the files that its modules opened.
-        for file in [each for each in gc.get_objects() if id(type(each)) in _BUFFERED_FILES]:
-            with contextlib.suppress(Exception):  # It may be closed, or wrap a stream of any class.
-                if file.writable() and stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-                    file.flush()
+        for file, _ in _iter_writers():
+            with contextlib.suppress(Exception):  # It may wrap a stream of any class.
+                file.flush()
+
+
+def flush_files(inodes: Container[tuple[int, int]]) -> None:
+    """Flush the open files that have one of these pairs of device and inode. Raises ``OSError``."""
+    for file, status in _iter_writers():
+        if (status.st_dev, status.st_ino) in inodes:
+            # Another thread may have closed the file, or a signal handler may have interrupted a write to it.
+            with contextlib.suppress(ValueError, RuntimeError):
+                file.flush()
+
+
+def _iter_writers() -> Iterator[tuple[io.IOBase, os.stat_result]]:
+    """Yield the buffered objects that write to regular files, by searching all objects that are not frozen."""
+    for file in [each for each in gc.get_objects() if id(type(each)) in _BUFFERED_FILES]:
+        with contextlib.suppress(Exception):  # It may be closed, or wrap a stream of any class.
+            status = os.fstat(file.fileno())
+            if file.writable() and stat.S_ISREG(status.st_mode):
+                yield file, status
 
 
 def _list_files() -> set[tuple[int, int]] | None:

@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import contextvars
 import datetime as dt
+import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar  # Return types vary.
 
 import sqlalchemy as sa
@@ -15,6 +17,8 @@ from sqlalchemy import orm
 from sqlalchemy.dialects.mysql import LONGTEXT
 
 from blixard.errors import InvalidRequest
+from blixard.job.current import TEST_CONTEXT
+from blixard.job.step_writes import is_write_of_step, record_write
 from blixard.sdk.app import App
 from blixard.sdk.installed import outbox
 from blixard.sdk.installed.outbox_handle import CommittedRow, register_outbox
@@ -64,6 +68,7 @@ class Outbox:
         self._engine = engine if isinstance(engine, sa.Engine) else engine.sync_engine
         app.installation.services.append(self._relay)
         register_outbox(app, self._rows.find)
+        _watch_steps(self._engine)
 
     def add(self, session: _Session, call: PlannedCall[Any]) -> str:
         """Add ``function.call(...)`` to a ``Session`` or ``AsyncSession`` without any I/O, and return the job's id.
@@ -106,6 +111,40 @@ class Outbox:
 
     async def _relay(self) -> None:
         await outbox.relay(self._app, self._rows)
+
+
+def _watch_steps(engine: sa.Engine) -> None:
+    """Report the writes of steps, so that a job gets a warning if a step returns before they are committed."""
+    begun_inline: weakref.WeakSet[sa.Connection] = weakref.WeakSet()
+
+    def on_begin(connection: sa.Connection) -> None:
+        if TEST_CONTEXT.get() is not None:
+            begun_inline.add(connection)
+
+    def on_execute(connection: sa.Connection, _cursor: object, statement: str, *_: object) -> None:
+        if not is_write_of_step(statement) or (transaction := connection.get_transaction()) is None:
+            return
+        belongs_to_test = TEST_CONTEXT.get() is not None and connection not in begun_inline
+        if not belongs_to_test:
+            record_write(id(connection), partial(_is_uncommitted, weakref.ref(transaction)))
+
+    sa.event.listen(engine, "begin", on_begin)
+    sa.event.listen(engine, "after_cursor_execute", on_execute)
+    if not sa.event.contains(orm.Session, "transient_to_pending", _report_added):
+        sa.event.listen(orm.Session, "transient_to_pending", _report_added)
+
+
+def _is_uncommitted(reference: weakref.ref[sa.RootTransaction]) -> bool:
+    transaction = reference()
+    if transaction is None or not transaction.is_active:
+        return False
+    return not transaction.connection._is_autocommit_isolation()  # noqa: SLF001 -- nothing public has the engine's level
+
+
+def _report_added(session: orm.Session, instance: object) -> None:
+    """Report a new object, which causes no statement until its session is flushed."""
+    state = orm.attributes.instance_state(instance)
+    record_write(id(session), lambda: state.pending)
 
 
 class _Rows:

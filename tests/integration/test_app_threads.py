@@ -3,12 +3,14 @@
 import asyncio
 import shutil
 
+import msgspec
 import psutil
 import pytest
 
 import blixard
 from blixard.errors import ConfigError
 from blixard.execution.backends.contract import StopReason
+from tests.conformance.backends.harness import Recorder
 from tests.support import threads_app
 from tests.support.app_backend import call, results, started, stop_job
 from tests.waiting import PATIENCE, until_async
@@ -95,6 +97,31 @@ async def test_the_stack_of_a_blocking_coroutine(tmp_path):
     async with started(tmp_path) as backend:
         outcome, _ = await stop_job(backend, "blocks_loop", kill=True)
     assert "in blocks_loop" in outcome.error.traceback
+
+
+async def test_a_timeout_names_the_job_that_blocks_the_loop(tmp_path, monkeypatch):
+    monkeypatch.setenv("THREADS", "1")
+    blocker = call("blocks_loop")
+    short = call("awaits")
+    short = msgspec.structs.replace(short, spec=msgspec.structs.replace(short.spec, timeout=0.1, grace=PATIENCE))
+    observer = Recorder()
+    async with started(tmp_path, concurrency=2) as backend:
+        blocking = asyncio.create_task(backend.execute(blocker, observer))
+        await observer.wait(lambda: observer.stdout)
+        waiting = asyncio.create_task(backend.execute(short, Recorder()))
+        await until_async(lambda: short.ref in backend._attempts)
+        attempt = backend._attempts[short.ref]
+        await until_async(lambda: attempt.timeout_report.blocker)
+        attempt.runner.kill()
+        outcomes = await asyncio.gather(waiting, blocking)
+    assert all(f"blocked by {blocker.ref.job_id} at {tmp_path}/shop.py:" in each.error.message for each in outcomes)
+    assert "in blocks_loop" in outcomes[0].error.traceback
+
+
+async def test_a_timeout_mentions_the_awaited_subprocess(tmp_path):
+    async with started(tmp_path) as backend:
+        outcome, _ = await stop_job(backend, "converts")
+    assert "keeps running" in outcome.error.hint
 
 
 async def test_invalid_uses_are_refused(tmp_path):

@@ -58,3 +58,32 @@ def test_equal_nested_steps(site, first, second):  # noqa: F811 -- the fixture
             else:
                 run.signal("go")
             assert run.result(timeout=PATIENCE) == ["outer of inner 1", "later"]
+
+
+UNREAD = """
+import asyncio
+import blixard
+
+app = blixard.App("unread")
+
+@app.job
+def fail():
+    raise ValueError
+
+@app.job(workflow=True)
+async def flow():
+    await asyncio.wait([asyncio.create_task(fail.submit().result_async())])
+    return "done"
+
+if __name__ == "__main__":
+    print(flow.submit().result(), flow.submit().result())
+"""
+
+
+def test_a_new_warning_on_an_old_server(site, capfd):  # noqa: F811 -- the fixture
+    site.old_version = "0.7.0"
+    (site.home / "unread.py").write_text(UNREAD)
+    site.serve("old")
+    site.work("new")
+    assert site.run("old", "python", "-W", "error", "unread.py") == "done done"
+    assert capfd.readouterr().err.count("never read the asyncio task") == 1

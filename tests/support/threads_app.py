@@ -125,6 +125,13 @@ async def blocks_loop():
 
 
 @app.job
+async def converts():
+    child = await asyncio.create_subprocess_exec("sleep", "600")
+    print("started")
+    await child.communicate()
+
+
+@app.job
 def retries():
     raise blixard.RetryAfter(0)
 

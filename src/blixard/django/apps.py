@@ -2,8 +2,10 @@
 
 from django.apps import AppConfig
 from django.core import checks
+from django.db.backends.signals import connection_created
 
 from blixard.django.checks import check_settings, check_sqlite, check_tests
+from blixard.django.step_writes import watch_connection
 from blixard.django.testing import apply_setting
 
 
@@ -15,4 +17,5 @@ class BlixardConfig(AppConfig):
         checks.register(check_settings, "blixard")
         checks.register(check_sqlite, checks.Tags.compatibility)
         checks.register(check_tests, "blixard")
+        connection_created.connect(watch_connection)
         apply_setting()

@@ -23,6 +23,7 @@ from blixard.django.attempts import wrap_task
 from blixard.django.database import Outbox, find_row, healthy_connections
 from blixard.django.framework import Task, is_task
 from blixard.django.options import load_options
+from blixard.django.step_writes import watch_job
 from blixard.django.testing import SETTING, apply_setting, is_inline
 from blixard.errors import InvalidRequest
 from blixard.job.context import JobContext
@@ -120,6 +121,7 @@ def _resolve(name: str) -> JobFunction[..., Any] | None:
 
 
 def _reset_state(_: JobContext) -> Iterator[None]:
+    watch_job()
     if get_app().connection.is_in_process:  # The job shares the connection and transaction of a test.
         yield
         return

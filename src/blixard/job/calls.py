@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
 from collections.abc import Coroutine
@@ -83,7 +84,8 @@ def run_blocking(work: Coroutine[None, None, R]) -> R:
 
 def warn(message: str) -> None:
     """Write a warning to the job's log."""
-    sys.stderr.write(f"{MESSAGE_PREFIX}{message}\n")
+    with contextlib.suppress(Exception):  # The job may have closed the stream, or installed any object.
+        sys.stderr.write(f"{MESSAGE_PREFIX}{message}\n")
 
 
 def encode_call_payload(payload: object) -> bytes:

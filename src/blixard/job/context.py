@@ -16,6 +16,7 @@ from blixard.job.calls import JobCallSender, WorkerChannel, run_blocking
 from blixard.job.checkpoints import IN_INSTALLED_APP, CallbackStore, Checkpoints, CheckpointStore
 from blixard.job.children import ChildRequests, assume_ignored
 from blixard.job.keywords import accept_keywords
+from blixard.job.long_runs import HistoryReporter
 from blixard.job.steps import Steps, read_clock
 
 if TYPE_CHECKING:
@@ -309,6 +310,10 @@ def replace_steps(job: JobContext, steps: Steps) -> None:
 
 def get_calls(job: JobContext) -> JobCallSender:
     return job._calls  # noqa: SLF001 -- as above
+
+
+def get_reporter(job: JobContext) -> HistoryReporter:
+    return job._steps.reporter  # noqa: SLF001 -- as above
 
 
 def get_checkpoints(job: JobContext) -> Checkpoints:

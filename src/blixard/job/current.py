@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from contextvars import ContextVar
 from typing import NoReturn, Protocol
 
@@ -54,18 +55,29 @@ def exit_job(error: BaseException) -> NoReturn:
     _PROCESS.host.exit(error)
 
 
+def find_current_job() -> JobContext | None:
+    context = TEST_CONTEXT.get()
+    if context is None and _PROCESS.host is not None and _PROCESS.pid == os.getpid():
+        return _PROCESS.host.current()
+    return context
+
+
 def current_job() -> JobContext:
     """Return the context of the running job, from any of its threads or coroutines.
+
+    In an installed app and under ``blixard.testing``, jobs share a process, so a thread needs the job's context
+    variables. Use ``asyncio.to_thread`` or ``contextvars.copy_context().run``, or pass the thread the job's context.
 
     It is available in functions and scripts at every isolation level, but not in commands, Wasm modules or a job's
     subprocesses. Raises ``InvalidRequest`` outside a job.
     """
-    context = TEST_CONTEXT.get()
-    if context is None and _PROCESS.host is not None and _PROCESS.pid == os.getpid():
-        context = _PROCESS.host.current()
-    if context is None:
-        raise InvalidRequest(
-            "current_job() was called outside a job",
-            hint="in tests, use `with blixard.testing.fake_job():`; a job's subprocesses have no job context",
+    if (context := find_current_job()) is not None:
+        return context
+    hint = "in tests, use `with blixard.testing.fake_job():`; a job's subprocesses have no job context"
+    thread = threading.current_thread()
+    if thread is not threading.main_thread():
+        hint = (
+            f"the thread {thread.name!r} has no job's context; if a job of an installed app or a test uses it, call "
+            f"pool.submit(contextvars.copy_context().run, function); {hint}"
         )
-    return context
+    raise InvalidRequest("current_job() was called outside a job", hint=hint)

@@ -7,7 +7,7 @@ import contextlib
 from blixard.domain.job_io.job_warning import MAX_WARNING_LENGTH, WARN_CALL, JobWarning, WarningTopic
 from blixard.domain.rules.limits import KIB
 from blixard.domain.step import CONTINUE_HINT, LONG_RUN_CALL, NEAR_LIMIT, SKIPS_CALL
-from blixard.errors import InvalidRequest
+from blixard.errors import BlixardError, InvalidRequest
 from blixard.job.calls import JobCallSender, warn
 
 # What a worker of release 0.4 can replay.
@@ -35,7 +35,8 @@ class HistoryReporter:
 
     def store_warning(self, topic: WarningTopic, text: str) -> None:
         """Replace the job's stored warning on a topic. An empty text withdraws it."""
-        with contextlib.suppress(InvalidRequest):  # The server is older, or the text contains a secret.
+        # A warning must not fail its job, even if the server is older or full, or the text contains a secret.
+        with contextlib.suppress(BlixardError, OSError, UnicodeError):
             self._calls.ask(WARN_CALL, JobWarning(topic, text[:MAX_WARNING_LENGTH]))
 
     def warn_near_limit(self, used: int, limit: int, unit: str) -> None:

@@ -237,8 +237,8 @@ class StepRecords:
             return any(position >= start for position in self._queues.get(_call_key(step), ()))
 
     def has_borrowed(self, name: str) -> bool:
-        """Return whether a step with this name in an ordinary job has got the outcome for other arguments."""
-        return name in self._borrowed and not self._is_journaled
+        """Return whether a step with this name has got the outcome for other arguments."""
+        return name in self._borrowed
 
     def find_unused(self) -> StepRecord | None:
         """Return the first record that an earlier attempt has stored and this one has neither used nor skipped."""
@@ -319,11 +319,6 @@ class StepRecords:
                 raise StepChanged(
                     f"this attempt has skipped calls of step {call.name!r}, and a new call would get their results",
                     hint=ORDER_HINT,
-                )
-            if call.name not in self._borrowed and self._is_journaled:  # An ordinary job gets a stored warning.
-                warn(
-                    f"step {call.name!r} has other arguments than in an earlier attempt, whose result it returns; "
-                    "compute changing values inside the step"
                 )
             self._borrowed.setdefault(call.name, set()).add(record.digest)
         return msgspec.structs.replace(record, digest=call.digest)

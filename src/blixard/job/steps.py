@@ -33,6 +33,7 @@ from blixard.job.calls import JobCallSender, run_blocking
 from blixard.job.long_runs import OLD_MAX_STEP_BYTES, OLD_MAX_STEPS, HistoryReporter
 from blixard.job.nested_calls import ChildNumbers, NestedCalls, StepThreads
 from blixard.job.step_gate import StepGate
+from blixard.job.step_writes import STEP_WRITES, Writes, has_uncommitted
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
@@ -242,6 +243,8 @@ class Steps:
         path = (*enclosing.path, record) if enclosing else (record,)
         nested = NestedCalls(self._records, self.child_numbers, record.position, path)
         on_success = self.watch_step(record.name) if self.watch_step else None
+        writes: Writes = {}
+        writes_token = STEP_WRITES.set(writes)
         nested_token = _NESTED.set(nested)
         enclosing_token = _ENCLOSING.set((*self.enclosing_positions, record.position))
         token = _RUNNING.set(self)
@@ -251,6 +254,7 @@ class Steps:
             _RUNNING.reset(token)
             _ENCLOSING.reset(enclosing_token)
             _NESTED.reset(nested_token)
+            STEP_WRITES.reset(writes_token)
         self._gate.record_duration(record.name, (read_clock() - started_at) / 1e6)
         if not nested.is_empty:
             self.reporter.require_skips()
@@ -260,6 +264,12 @@ class Steps:
             return outcome
         if on_success is not None:
             on_success()
+        if writes and has_uncommitted(writes):
+            text = (
+                f"step {record.name!r} returns before its database changes are committed; a wait or a crash rolls them "
+                "back, and the replay skips the step, so open the transaction inside the step"
+            )
+            self.reporter.warn(WarningTopic.OPEN_TRANSACTION, text, key=WarningTopic.OPEN_TRANSACTION)
         if len(outcome) > OLD_MAX_STEP_BYTES:
             self.reporter.exclude_old_workers()
         total = await self._records.store_result(record, started_at, outcome, ask)

@@ -91,6 +91,9 @@ class ActiveWorkflow(Protocol):
     def refuse(self, feature: str) -> NoReturn:
         """Raise ``InvalidRequest`` for a feature that a workflow cannot use."""
 
+    def check_enqueue(self, name: str) -> None:
+        """Warn if the code adds a job to an outbox outside a step."""
+
     def receive_error(self, result: JobResult, error: BlixardError) -> BlixardError:
         """Record that the workflow's code receives a child's failure, and return the error with its first cause."""
 

@@ -21,6 +21,7 @@ import msgspec
 from blixard.domain.artifact import OUTPUT, OUTPUT_VARIABLE
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_call import FILE_CALLS, JobCall, JobReply
+from blixard.domain.job_io.job_warning import WARN_CALL
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import FunctionPayload
 from blixard.errors import BlixardError
@@ -31,6 +32,7 @@ from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.output_directory import OutputDirectory
 from blixard.execution.backends.files.exchange import FileExchange
 from blixard.execution.worker.job_calls import encode_problem
+from blixard.execution.worker.warning_log import WarningLog
 from blixard.job.checkpoints import IN_INSTALLED_APP, IN_WORKFLOW, CheckpointStore
 from blixard.job.context import JobContext, JobInfo, continue_attempt, get_checkpoints
 from blixard.job.naming import undecorate
@@ -120,6 +122,8 @@ class InlineJob(FakeJob):
         self._forward = ask
         self._clock = clock
         self._files = files
+        # Tests may share one queue, and each should show the warnings of its own jobs.
+        self._log_warning = partial(WarningLog().record, call.ref, call.spec.name)
         self.context = JobContext(facts, self, store=self._open_store(call, directory))
 
     def _open_store(self, call: InlineCall, directory: Path) -> CheckpointStore:
@@ -142,6 +146,8 @@ class InlineJob(FakeJob):
             return JobReply(1, problem=encode_problem(error))
 
     def answer_further(self, kind: str, payload: bytes) -> object:
+        if kind == WARN_CALL:
+            self._log_warning(payload)
         return msgspec.Raw(self._forward(kind, payload))
 
     def continue_as(self, later: InlineJob) -> None:

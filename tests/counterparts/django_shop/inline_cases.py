@@ -27,6 +27,22 @@ def enqueue_in_step():
     blixard.current_job().step("enqueue", lambda: enqueue(create_order.call("step")))
 
 
+@app.job
+def step_in_transaction(writes):
+    with transaction.atomic():
+        blixard.current_job().step("order", lambda: create_order("outside") if writes else Order.objects.count())
+
+
+@app.job
+def transaction_in_step():
+    blixard.current_job().step("order", transaction.atomic(lambda: create_order("inside")))
+
+
+@app.job(workflow=True)
+def enqueue_outside_step():
+    tasks.echo.enqueue()
+
+
 @sandboxed.job
 def parse():
     return "parsed"
@@ -48,6 +64,19 @@ class Cases:
             Order.objects.create(key="late")
         result.refresh()
         assert result.return_value is True
+
+    def test_uncommitted_step_warns(self):
+        for workflow in (False, True):
+            with self.assertLogs("blixard", "WARNING") as logs:
+                step_in_transaction.options(workflow=workflow).submit(writes=True).result()
+            assert "open the transaction inside" in logs.output[0]
+            Order.objects.all().delete()
+
+    def test_correct_steps_do_not_warn(self):
+        with self.assertNoLogs("blixard", "WARNING"), transaction.atomic():
+            step_in_transaction.submit(writes=False).result()
+            transaction_in_step.submit().result()
+            enqueue_in_step.submit().result()
 
     def test_retry_and_context(self):
         result = tasks.fail_once.enqueue()
@@ -76,4 +105,5 @@ class InTransaction(Cases, TestCase):
 
 
 class WithCommits(Cases, TransactionTestCase):
-    pass
+    def test_enqueue_outside_a_step_warns(self):
+        assert "each replay" in enqueue_outside_step.submit().detail().warnings[0]

@@ -28,7 +28,7 @@ from blixard.core.storage.repositories.all import Repositories
 from blixard.core.storage.repositories.listings import Selection
 from blixard.core.storage.repositories.webhooks import StoredWebhook
 from blixard.domain.clock import Clock
-from blixard.domain.job_io.job_warning import WarningTopic
+from blixard.domain.job_io.job_warning import MISTAKE_TOPICS, WarningTopic
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import StoreUnavailable
@@ -250,10 +250,10 @@ class AlertService:
         return [Trouble(code="jobs_fail", text=text, unblock=_SEE_PROBLEMS)]
 
     async def _find_job_warnings(self, namespace: str) -> list[Trouble]:
-        """Return an alert for each of the latest jobs that may repeat work or are near a limit."""
+        """Return an alert for each of the latest jobs that may repeat or lose work, or are near a limit."""
         since = self._clock.now() - WARNING_SECONDS * 1_000_000
         found = []
-        for topic in (WarningTopic.NEW_CODE, WarningTopic.LIMIT):
+        for topic in (WarningTopic.NEW_CODE, WarningTopic.LIMIT, *MISTAKE_TOPICS):
             warnings = await self._repositories.steps.list_recent_warnings(namespace, topic, since, MAX_NAMES_SHOWN)
             found += [
                 Trouble(

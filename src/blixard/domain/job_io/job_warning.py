@@ -34,6 +34,30 @@ class WarningTopic(enum.StrEnum):
     QUOTA_WAIT = "quota_wait"
     """The quota that has suspended a workflow's latest attempt. Only ``why`` shows it."""
     AMBIGUOUS_STEPS = "ambiguous_steps"
+    OPEN_TRANSACTION = "open_transaction"
+    REPEATED_ENQUEUE = "repeated_enqueue"
+    UNREAD_FAILURE = "unread_failure"
+    ERROR_CLASS = "error_class"
+
+
+MISTAKE_TOPICS = (WarningTopic.OPEN_TRANSACTION, WarningTopic.REPEATED_ENQUEUE)
+"""The warnings that no correct program gets, which raise an alert."""
+RESULT_TOPICS = frozenset(
+    {
+        *MISTAKE_TOPICS,
+        WarningTopic.NEW_CODE,
+        WarningTopic.THREADS,
+        WarningTopic.UNUSED,
+        WarningTopic.CHECKPOINT_FILES,
+        WarningTopic.CHECKPOINT_ORDER,
+        WarningTopic.CHECKPOINT_REPLAY,
+        WarningTopic.UNIQUE_KEY,
+        WarningTopic.AMBIGUOUS_STEPS,
+        WarningTopic.UNREAD_FAILURE,
+        WarningTopic.ERROR_CLASS,
+    }
+)
+"""The warnings about a possibly wrong result, which the worker logs."""
 
 
 class JobWarning(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -22,6 +22,7 @@ from blixard.execution.backends.readiness import wait_for_first
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.home import WorkerHome
 from blixard.execution.worker.options import WorkerOptions
+from blixard.execution.worker.warning_log import WarningLog
 from blixard.execution.worker.worker import Worker
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ class AppWorker(Worker):
                     offer=offer,
                     can_claim=self._backend.can_claim,
                     on_error=self._backend.log.record_outcome,
+                    warning_log=WarningLog(self._backend.log.mask),
                 )
                 logger.info("the app %s is ready; slots: %d", self._backend.name, offer.slots)
                 await super().run()

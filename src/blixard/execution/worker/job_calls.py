@@ -12,6 +12,7 @@ import msgspec
 
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_call import ONE_WAY, CallKind, JobCall, JobReply, ProgressReport, ShutdownNotice
+from blixard.domain.job_io.job_warning import WARN_CALL
 from blixard.domain.job_io.workflow_call import ChildPoll, WorkflowCall
 from blixard.domain.lease import AttemptProgress, AttemptRef
 from blixard.domain.rules.limits import (
@@ -31,6 +32,7 @@ from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.execution.worker.held import AttemptPhase, HeldAttempt
+from blixard.execution.worker.warning_log import WarningLog
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.protocol.workers import JobCallRequest
 from blixard.telemetry import LogThrottle
@@ -46,8 +48,15 @@ class JobCallHandler:
     """
 
     def __init__(
-        self, gateway: WorkerGateway, session: str, clock: Clock, wake: Callable[[], None], artifacts: ArtifactShipper
+        self,
+        gateway: WorkerGateway,
+        session: str,
+        clock: Clock,
+        wake: Callable[[], None],
+        artifacts: ArtifactShipper,
+        warning_log: WarningLog,
     ) -> None:
+        self._warning_log = warning_log
         self._artifacts = artifacts
         self._gateway = gateway
         self._session = session
@@ -131,6 +140,8 @@ class JobCallHandler:
         if call.kind == CallKind.CHECKPOINT:
             path = get_checkpoint_path(held.output_path)
             return msgspec.json.encode(await self._artifacts.ship_checkpoint(held.ref, path, call.payload))
+        if call.kind == WARN_CALL:
+            self._warning_log.record(held.ref, held.resolved.spec.name, call.payload)
         if call.kind == WorkflowCall.POLL and self._kill_at is not None:
             call = _remove_wait(call)
         return await self._call_control_plane(held, call)

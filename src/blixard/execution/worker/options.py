@@ -14,6 +14,7 @@ from blixard.domain.rules.limits import MIB
 from blixard.domain.spec import JobSpec
 from blixard.domain.worker import WorkerOffer
 from blixard.errors import NotSupportedHere
+from blixard.execution.worker.warning_log import WarningLog
 
 if TYPE_CHECKING:
     from blixard.execution.images.contract import ImageProvider
@@ -50,5 +51,6 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Returns False while the worker cannot start jobs."""
     on_error: Callable[[AttemptRef, JobSpec, Outcome], None] = lambda *_: None
     """Called with the final outcome of each attempt that has an error."""
+    warning_log: WarningLog = msgspec.field(default_factory=WarningLog)
     create_images: Callable[[], ImageProvider] = _reject_images
     """Called for the first job with an image."""

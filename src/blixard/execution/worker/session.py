@@ -108,7 +108,7 @@ class Session:
         self._clock = clock
         self._logs = LogShipper(gateway, session, clock, self)
         artifacts = ArtifactShipper(gateway, session, files.directory, clock)
-        self._calls = JobCallHandler(gateway, session, clock, self._schedule_progress, artifacts)
+        self._calls = JobCallHandler(gateway, session, clock, self._schedule_progress, artifacts, options.warning_log)
         self._tasks = asyncio.TaskGroup()
         self._attempts = AttemptTable(
             backends=backends,

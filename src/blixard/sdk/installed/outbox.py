@@ -26,6 +26,7 @@ from blixard.protocol.jobs import GraphRequest, SubmitRequest
 from blixard.protocol.jobs.apps import MAX_ERROR_LENGTH
 from blixard.protocol.route import NAMESPACE_HEADER
 from blixard.sdk.app import App
+from blixard.sdk.connection import current_workflow
 from blixard.sdk.installed.relay_monitoring import WORKER_LOG, Backlog, Reporter, untraced
 from blixard.sdk.options import JobOptions
 from blixard.sdk.submitting.arguments import BoundCall
@@ -85,8 +86,10 @@ def check_options(options: JobOptions) -> None:
 
 
 def make_row(template: JobTemplate, call: BoundCall) -> Row:
-    """Return the row for a new job, without any I/O. Raises ``InvalidRequest``."""
+    """Return the row for a new job, without using the database or submitting it. Raises ``InvalidRequest``."""
     check_options(template.options)
+    if (workflow := current_workflow()) is not None:
+        workflow.check_enqueue(template.name)
     job_id, model = new_job_id(), call.apply_dependencies(template.options.model())
     job = msgspec.structs.replace(model, id=job_id, arguments=msgspec.Raw(call.arguments))
     return job_id, msgspec.json.encode(SubmitRequest(spec=template.installed_spec(), jobs=[job])).decode()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -220,7 +221,7 @@ class Attempt:
         if self.host is None or self.host.replays:
             self._flush_files()
         if self.host is None:
-            exit_job(finish_middleware(self.job, JobSuspended()))
+            self._exit_process(JobSuspended())
         if not self.host.pause(in_step=in_step):
             self._halt()
         page = self.call(WorkflowCall.JOURNAL, journal_length, JournalPage)
@@ -238,9 +239,16 @@ class Attempt:
                 raise error
             self._flush_files()
             if self.host is None:
-                exit_job(finish_middleware(self.job, error))
+                self._exit_process(error)
             self.host.abandon(error)
             self._halt()
+
+    def _exit_process(self, error: BaseException) -> NoReturn:
+        outcome = finish_middleware(self.job, error)
+        if (sentry := sys.modules.get("sentry_sdk")) is not None:  # It relies on ``atexit``, which the exit skips.
+            with contextlib.suppress(Exception):  # A lost report must not change the outcome.
+                sentry.flush()
+        exit_job(outcome)
 
     def _flush_files(self) -> None:
         if self.has_run_steps and self.is_in_code:

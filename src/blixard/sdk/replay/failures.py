@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from blixard.client.results import describe_outcome
@@ -33,15 +34,18 @@ class Failures:
             return self.find_source(error.exceptions[0])
         return next((job_id for job_id, received in self.received if received is error), None)
 
-    def find_unhandled(self, failed: Sequence[FailedChild], uncaught: BaseException | None) -> FailedChild | None:
+    def find_unhandled(
+        self, failed: Sequence[FailedChild], uncaught: BaseException | None, unread: Sequence[str] = ()
+    ) -> FailedChild | None:
         """Return the first child that failed of its own accord and that the code has not handled.
 
-        If the error ``uncaught`` ended the code, only the failures behind that error are considered.
+        If the error ``uncaught`` ended the code, only the failures behind that error are considered. ``unread``
+        names a child once for each of its errors that does not count as caught.
         """
         if (source := self.find_source(uncaught)) is not None:
             return self.find_first_cause(failed, source)
         causes = self._list_causes(failed)
-        caught = {job_id for job_id, _ in self.received}
+        caught = set(Counter(job_id for job_id, _ in self.received) - Counter(unread))
         # A map or a gather raises only its first error, so catching that one handles the others too.
         caught |= {job_id for ids in self.awaited_together if not caught.isdisjoint(ids) for job_id in ids}
         handled = (

@@ -11,7 +11,7 @@ import sys
 import threading
 from asyncio import _enter_task, _leave_task
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextvars import Context, ContextVar, copy_context
 from typing import Any  # asyncio passes arbitrary callbacks, arguments and results.
 
@@ -78,6 +78,7 @@ class WorkflowLoop(asyncio.SelectorEventLoop):
         self._task_numbers = itertools.count()
         self.cancelled: dict[_OrderedTask, object] = {}
         """The tasks that were cancelled while the loop was stopped, with their messages."""
+        self.unread_errors = scheduler.unread_errors
         scheduler.has_tasks = True
 
     def _has_io(self) -> bool:
@@ -209,12 +210,39 @@ class _IdleSelector(selectors.DefaultSelector):
 
 
 class _OrderedTask(asyncio.Task[Any]):
-    """Hashes by creation order, so that the sets from ``asyncio.wait`` have the same order in every attempt."""
+    """Hashes by creation order, so that the sets from ``asyncio.wait`` have the same order in every attempt.
+
+    It also keeps its error in ``unread_errors`` until the code reads it.
+    """
 
     def __init__(self, coro: Any, loop: WorkflowLoop, number: int, options: dict[str, Any]) -> None:
         self._number = number
         self._owner = loop
+        self._key = object()  # The task itself must be freed, or asyncio would not log its error.
+        self._is_read = False
         super().__init__(coro, loop=loop, **options)
+        self.add_done_callback(_OrderedTask._record_error)
+
+    def _record_error(self) -> None:
+        if not self._is_read and self._exception is not None:  # ``exception()`` would suppress asyncio's log too.
+            self._owner.unread_errors[self._key] = self._exception
+
+    def _mark_read(self) -> None:
+        if self.done():
+            self._is_read = True
+            self._owner.unread_errors.pop(self._key, None)
+
+    def result(self) -> Any:
+        self._mark_read()
+        return super().result()
+
+    def exception(self) -> BaseException | None:
+        self._mark_read()
+        return super().exception()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self._mark_read()  # If the task has yet to end, asyncio calls ``result`` then.
+        return super().__await__()
 
     def __hash__(self) -> int:
         return self._number

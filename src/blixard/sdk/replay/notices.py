@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 from blixard.domain.artifact import OUTPUT_VARIABLE
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.workflow_call import EntryKind
 from blixard.domain.rules.batch import is_batch_id, parent_batch_id
 from blixard.errors import StepChanged
@@ -72,16 +73,16 @@ def warn_discarded(journal: Journal) -> None:
         names = {bytes(file.relative_to(output)) for file in itertools.islice(files, MAX_NAMES)} - journal.discarded
         if names:
             journal.append(EntryKind.DISCARDED, value=names)
-            _warn_files(names)
+            warn(_describe_discarded(names))
 
 
-def warn_missing(journal: Journal) -> None:
-    """Repeat that warning in the last attempt's log, for the files that the code has not written again."""
+def warn_missing(attempt: Attempt, journal: Journal) -> None:
+    """Store that warning in the last attempt, for the files that the code has not written again."""
     output = os.environ.get(OUTPUT_VARIABLE, "")
     if names := {name for name in journal.discarded if not Path(output, os.fsdecode(name)).exists()}:
-        _warn_files(names)
+        attempt.reporter.warn(WarningTopic.CHECKPOINT_ORDER, _describe_discarded(names))
 
 
-def _warn_files(names: set[bytes]) -> None:
+def _describe_discarded(names: set[bytes]) -> str:
     files = ", ".join(repr(f"out/{os.fsdecode(name)}") for name in sorted(names)[:MAX_NAMES])
-    warn(f"a wait of the workflow discarded {files}; write output files in a child, or after the last wait")
+    return f"a wait of the workflow discarded {files}; write output files in a child, or after the last wait"

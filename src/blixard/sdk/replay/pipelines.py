@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.job.long_runs import HistoryReporter
 from blixard.sdk.awaiting.lazy_map import LazyMap
 from blixard.sdk.workflow import Pipeline
-
-logger = logging.getLogger(__name__)
 
 
 def submit_returned(value: object) -> object:
@@ -44,7 +41,5 @@ def warn_unused(unused: dict[object, str], reporter: HistoryReporter) -> None:
         else f"{name} was never submitted; call .submit() on it, or return it"
         for item, name in unused.items()
     )
-    for warning in warnings:
-        logger.warning("%s", warning)
     if warnings:
-        reporter.store_warning(WarningTopic.UNUSED, "; ".join(warnings))
+        reporter.warn(WarningTopic.UNUSED, "; ".join(warnings))

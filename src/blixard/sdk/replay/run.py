@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
 import msgspec
 
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.workflow_call import (
     FAILED_PER_PAGE,
     Continuation,
@@ -27,8 +29,8 @@ from blixard.protocol.jobs import JobResult
 from blixard.sdk.batch import Batch
 from blixard.sdk.connection import CallTemplate, activate_workflow
 from blixard.sdk.handle import JobHandle
-from blixard.sdk.replay.attempt import Attempt
-from blixard.sdk.replay.child_errors import add_cause
+from blixard.sdk.replay.attempt import IN_STEP, Attempt
+from blixard.sdk.replay.child_errors import add_cause, describe_missed_class
 from blixard.sdk.replay.children import Children, identify_arguments
 from blixard.sdk.replay.client import BlockingWorkflowClient, WorkflowClient
 from blixard.sdk.replay.continuation import ContinuedAsNew
@@ -67,6 +69,8 @@ class WorkflowRun:
         self._causes: dict[str, JobResult] = {}
         """The first cause of each child or map that was cancelled because of a dependency."""
         self._failed: list[FailedChild] = []
+        self._errors: list[tuple[BlixardError, JobResult]] = []
+        """Each error that the code has received, with its first cause."""
         self.attempt = Attempt(current_job())
         self._journal = Journal(self.attempt, version)
         self.scheduler = WorkflowScheduler(self.attempt, self._journal)
@@ -74,7 +78,7 @@ class WorkflowRun:
         self._calls = WorkflowClient(self.scheduler, self._failures)
         self.client = BlockingWorkflowClient(self._calls)
         self._children = Children(self.scheduler, self._failures, root)
-        self.scheduler.on_gate, self.scheduler.on_suspend = self._children.reopen, self._children.check_upgraded
+        self.scheduler.on_gate, self.scheduler.on_suspend = self._children.reopen, self._before_suspension
         self._steps = WorkflowSteps(self.scheduler, self._children, encoding)
         replace_steps(self.attempt.job, self._steps)
 
@@ -103,6 +107,15 @@ class WorkflowRun:
     def refuse(self, feature: str) -> NoReturn:
         raise unsupported_feature_error(feature)
 
+    def check_enqueue(self, name: str) -> None:
+        may_be_step_thread = self.scheduler.running_steps and threading.current_thread() is not self.attempt.thread
+        if not (IN_STEP.get() or may_be_step_thread):
+            text = (
+                f"the workflow enqueues {name} outside a step, so each replay enqueues it again; "
+                "move the call into current_job().step(...)"
+            )
+            self.attempt.reporter.warn(WarningTopic.REPEATED_ENQUEUE, text, key=WarningTopic.REPEATED_ENQUEUE)
+
     def receive_error(self, result: JobResult, error: BlixardError) -> BlixardError:
         cause = result
         if isinstance(error, JobCancelled) and result.error is not None and result.error.type == PARENT_ENDED:
@@ -110,6 +123,7 @@ class WorkflowRun:
             if cause.error is not None and cause.error.type != PARENT_ENDED:
                 error.error_type, error.traceback = cause.error.type, cause.error.traceback
         error = add_cause(error, cause)
+        self._errors.append((error, cause))
         self._failures.received.append((result.id, error))
         self.scheduler.sources[id(error)] = error, result.id
         return error
@@ -139,7 +153,7 @@ class WorkflowRun:
                 suggest_reopening(self.attempt, journal, error)
             raise
         # Users see the log of the last attempt.
-        warn_missing(journal)
+        warn_missing(self.attempt, journal)
         if not has_warned:
             warn_waived(journal)
         if self._steps.next_arguments is not None:
@@ -184,6 +198,24 @@ class WorkflowRun:
         warn_unused(self.unused, self.attempt.reporter)
         return self._resolve(value)
 
+    def _before_suspension(self) -> None:
+        """Check the attempt before it waits, which it also does after its code has ended."""
+        self._children.check_upgraded()
+        for error, cause in self._errors:
+            if text := describe_missed_class(error, cause):
+                self.attempt.reporter.warn(WarningTopic.ERROR_CLASS, text)
+                break
+
+    def _warn_unread(self, failed: Sequence[FailedChild]) -> None:
+        errors = self.scheduler.unread_errors.values()
+        unread = [subject for error in errors for subject in self._iter_sources(error, set())]
+        if unread and (child := self._failures.find_unhandled(failed, None, unread)) is not None:
+            text = (
+                f"the child {child.name} ({child.id}) failed, but the workflow never read the asyncio task that got "
+                "its error; await the task, or call its result() or exception()"
+            )
+            self.attempt.reporter.warn(WarningTopic.UNREAD_FAILURE, text)
+
     def _wait_for_children(self, action: str) -> None:
         self.attempt.is_in_code = False
         block(self.scheduler.pass_gate(action))
@@ -224,6 +256,7 @@ class WorkflowRun:
             for subject in dict.fromkeys([cause.id, *self._iter_sources(uncaught, set())]):
                 self._journal.append(EntryKind.END, subject)
             raise child_failed_error(cause, self.attempt.read([cause.id])[0]) from None
+        self._warn_unread(failed)
 
     def _resolve(self, value: object) -> object:
         """Replace the handles and batches in a returned value with their results."""

@@ -68,6 +68,8 @@ class WorkflowScheduler:
         self.on_suspend: Callable[[], None] = lambda: None
         self.sources: dict[int, tuple[BaseException, str]] = {}
         """By ``id``, each error that the code has received, and the subject of its observation."""
+        self.unread_errors: dict[object, BaseException] = {}
+        """The errors of the asyncio tasks whose outcomes the code has not read."""
         self.last_timer = ""
         self.running_steps: dict[str, threading.Thread] = {}
         self.step_tasks: dict[asyncio.Task[bytes | Exception], Wait] = {}

@@ -96,6 +96,9 @@ class AppLog:
         """Return a stream for output that belongs to no job, such as that of a lifespan or a subprocess."""
         return LineBuffer(partial(self._add_lines, Logger(_PROCESS_LOGGER).output))
 
+    def mask(self, text: str) -> str:
+        return self._masker.mask(text)
+
     def record_outcome(self, ref: AttemptRef, spec: JobSpec, outcome: Outcome) -> None:
         """Log an attempt if it failed, timed out or was lost."""
         error = outcome.error

@@ -42,5 +42,11 @@ class AppAttempt(TaskAttempt):
             if actual.kind is OutcomeKind.COMPLETED:
                 message += "; the function ran to its end, but its result was discarded"
         traceback = (actual.error.traceback if actual.error else None) or self.timeout_report.stack
+        if blocker := self.timeout_report.blocker:
+            message += f"; its event loop was blocked by {blocker}"
+            hint = "move the blocking call into asyncio.to_thread, or into a job that is not a coroutine"
+            traceback = self.timeout_report.stack
+        elif "/asyncio/subprocess.py" in (traceback or ""):
+            hint = f"{hint}; the subprocess that it waited for keeps running, unless a `finally` block kills it"
         error = msgspec.structs.replace(stopped.error, message=message, hint=hint, traceback=traceback)
         return msgspec.structs.replace(stopped, error=error)

@@ -38,6 +38,8 @@ from blixard.job.context import JobContext
 from blixard.job.current import set_job_host
 
 MAX_CALLERS = 1024
+BLOCKED_SECONDS = 0.25
+"""How long one task must keep the event loop after another job's timeout to be named as its cause."""
 
 
 _Caller = DeclaredCaller | CallOutcome
@@ -112,6 +114,17 @@ class AppExecutor:
                 must_stop = job is not None and job.deliver(packet[1 + NUMBER_BYTES :])
                 if job is not None and must_stop and self._main_thread is not None:
                     self._main_thread.interrupt(job)
+                if job is not None and must_stop:
+                    self._watch_loop(job)
+
+    def _watch_loop(self, job: AppJob) -> None:
+        """If a coroutine has timed out while a task is running, report that task unless it yields soon."""
+        task = asyncio.current_task(self._loop)
+        has_timed_out = job.interruption is not None and job.interruption.timed_out
+        if task is not None and has_timed_out and job.thread in {None, self._loop_thread}:
+            timer = threading.Timer(BLOCKED_SECONDS, job.report_blocker, (task, self._loop_thread))
+            timer.start()
+            self._loop.call_soon_threadsafe(timer.cancel)
 
     def _accept(self, batch: CallBatch) -> None:
         task, caller = self._callers.get(batch.task) or self._load(batch.task)

@@ -115,12 +115,15 @@ class AppJob:
         task = self._main
         if self.thread is None or (task is not None and asyncio.current_task(task.get_loop()) is not task):
             return None
-        frames = traceback.extract_stack(sys._current_frames()[self.thread])  # noqa: SLF001 -- a documented function
-        start = next(
-            (index for index, frame in enumerate(frames) if frame.filename == inspect.getfile(FunctionCaller)), -1
-        )
-        text = "".join(traceback.format_list(frames[start + 1 :]))[-MAX_STACK_CHARACTERS:]
-        return f"Stack at the timeout (most recent call last):\n{text}".encode(errors="replace").decode()
+        return _format_frames(_list_frames(self.thread), "Stack at the timeout")
+
+    def report_blocker(self, task: asyncio.Task[Any], thread: int) -> None:
+        """Tell the worker that a task has kept the event loop in ``thread`` from stopping this job."""
+        if task is self._main or self.is_over or not (frames := _list_frames(thread)):
+            return
+        blocker = f"{task.get_name()} at {frames[-1].filename}:{frames[-1].lineno}".encode(errors="replace").decode()
+        report = TimeoutReport(_format_frames(frames, "Stack of the blocked event loop"), blocker=blocker)
+        self.send_tagged(TIMEOUT_TAG, encode(report))
 
     def finish(self) -> None:
         for stream in (sys.stdout, sys.stderr):
@@ -142,6 +145,18 @@ class AppJob:
             return await work
         finally:
             self._main = None
+
+
+def _list_frames(thread: int) -> list[traceback.FrameSummary]:
+    """Return a thread's frames, from the job's function on."""
+    frames = traceback.extract_stack(sys._current_frames()[thread])  # noqa: SLF001 -- a documented function
+    start = next((index for index, frame in enumerate(frames) if frame.filename == inspect.getfile(FunctionCaller)), -1)
+    return frames[start + 1 :]
+
+
+def _format_frames(frames: list[traceback.FrameSummary], title: str) -> str:
+    text = "".join(traceback.format_list(frames))[-MAX_STACK_CHARACTERS:]
+    return f"{title} (most recent call last):\n{text}".encode(errors="replace").decode()
 
 
 class _PushedCalls(JobCallClient):

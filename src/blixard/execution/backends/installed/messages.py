@@ -31,3 +31,5 @@ class TimeoutReport(msgspec.Struct, frozen=True):
 
     stack: str | None = None
     continues: bool = False
+    blocker: str = ""
+    """What else keeps the job's event loop from running, and where. ``stack`` is then that of the loop's thread."""

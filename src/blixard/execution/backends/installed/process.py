@@ -312,6 +312,7 @@ class _JobRunner(TaskRunner):
     def __init__(self, attempt: AppAttempt, process: AppProcess) -> None:
         super().__init__(attempt)
         self._process = process
+        self._app_attempt = attempt
 
     def reply(self, attempt: Attempt, reply: JobReply) -> None:
         self._process.send(messages.REPLY_TAG + attempt.number.to_bytes(NUMBER_BYTES, "little") + encode(reply))
@@ -333,5 +334,7 @@ class _JobRunner(TaskRunner):
             return
         if all(other.ending is OutcomeKind.LOST for other in process.attempts.values()):
             process.stop(FORCED_EXIT_SECONDS)  # No job needs the lifespan's resources any longer, as at shutdown.
+        elif blocker := self._app_attempt.timeout_report.blocker:
+            process.kill(f"was killed because its event loop was blocked by {blocker}")
         else:
             process.kill(f"was killed because job {self.attempt.execution.ref.job_id} did not stop in time")

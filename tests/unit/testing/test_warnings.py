@@ -1,0 +1,229 @@
+"""A program whose result may be wrong still completes, and gets a warning that is seen."""
+
+import asyncio
+import contextlib
+import io
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+import blixard
+from blixard.core.services.jobs.steps import StepService
+from blixard.errors import InvalidRequest, StoreFull
+from blixard.sqlalchemy import Outbox
+from blixard.testing import inline
+
+pytestmark = pytest.mark.filterwarnings("error")
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+app = blixard.App("shop", installed=True)
+sandboxed = blixard.App("reports")
+engine = sa.create_engine("sqlite://", poolclass=sa.StaticPool, connect_args={"check_same_thread": False})
+outbox = Outbox(app, Base, engine)
+Session = orm.sessionmaker(engine)
+
+
+@pytest.fixture(autouse=True)
+def jobs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Base.metadata.create_all(engine)
+    with inline(replay=True):
+        yield
+    engine.dispose()
+
+
+@pytest.fixture
+def check(caplog):
+    """Return a function that checks that a run completes with a warning that contains ``text``, or with none."""
+
+    def check_run(run, text=None, *, alerts=False):
+        run.result()
+        warnings = run.detail().warnings
+        assert [text in each for each in warnings] == [True] if text else warnings == []
+        assert all(each in caplog.text for each in warnings)
+        assert ("job_warns" in [each.code for each in app.client.troubles()]) == alerts
+
+    return check_run
+
+
+class PaymentError(Exception):
+    pass
+
+
+class CardDeclined(PaymentError):
+    pass
+
+
+@app.job
+def charge():
+    raise CardDeclined
+
+
+@app.job
+def mail():
+    pass
+
+
+ACTIONS = {
+    "add": lambda session: outbox.add(session, mail.call()),
+    "flush": orm.Session.flush,
+    "commit": orm.Session.commit,
+    "read": lambda session: session.execute(outbox.table.select()).all(),
+    "delete": lambda session: session.execute(outbox.table.delete()),
+    "autocommit": lambda session: session.connection(execution_options={"isolation_level": "AUTOCOMMIT"}),
+}
+
+
+@app.job
+def use_session(actions):
+    def work():
+        for action in actions.split():
+            ACTIONS[action](session)
+
+    with Session() as session:
+        blixard.current_job().step("order", work)
+        session.commit()
+
+
+@pytest.mark.parametrize("workflow", [False, True])
+@pytest.mark.parametrize("actions", ["add", "add flush", "delete", "add commit delete"])
+def test_uncommitted_step(check, actions, workflow):
+    check(use_session.options(workflow=workflow).submit(actions), "open the transaction inside", alerts=True)
+
+
+@pytest.mark.parametrize("actions", ["read", "add commit", "delete commit read", "autocommit delete"])
+def test_step_with_nothing_to_commit(check, actions):
+    check(use_session.options(workflow=True).submit(actions))
+
+
+def test_the_transaction_of_a_test_is_ignored(check, monkeypatch):
+    with engine.connect() as connection, connection.begin():
+        monkeypatch.setitem(Session.kw, "bind", connection)
+        check(use_session.submit("add commit"))
+
+
+@app.job(workflow=True)
+def enqueue():
+    with Session.begin() as session:
+        outbox.add(session, mail.call())
+
+
+def test_enqueue_outside_a_step(check):
+    check(enqueue.submit(), "each replay enqueues it again", alerts=True)
+
+
+@pytest.mark.parametrize("error", [InvalidRequest, StoreFull])
+def test_a_lost_warning_fails_no_job(monkeypatch, caplog, error):
+    async def refuse(*_):
+        raise error("refused")
+
+    monkeypatch.setattr(StepService, "warn", refuse)
+    assert enqueue.submit().result() is None
+    assert "each replay" in caplog.text
+
+
+@app.job(workflow=True)
+def enqueue_without_stderr():
+    with contextlib.redirect_stderr(io.StringIO()) as stream:
+        stream.close()
+        enqueue()
+
+
+def test_a_warning_needs_no_stderr(check):
+    check(enqueue_without_stderr.submit(), "each replay", alerts=True)
+
+
+@app.job(workflow=True)
+async def watch(way):
+    child = charge.submit()
+    task = asyncio.create_task(child.result_async())
+    if way == "nested":
+        task = asyncio.create_task(asyncio.wait_for(task, None))
+    if way not in {"await early", "gather"}:
+        await asyncio.wait([task])
+    with contextlib.suppress(blixard.JobFailed):
+        match way:
+            case "await" | "await early":
+                await task
+            case "gather":
+                await asyncio.gather(task, return_exceptions=True)
+            case "result" | "exception":
+                getattr(task, way)()
+            case "handle":
+                await child.result_async()
+
+
+@pytest.mark.parametrize("way", ["unread", "nested"])
+def test_unread_failure(check, way):
+    check(watch.submit(way), "never read the asyncio task")
+
+
+@pytest.mark.parametrize("way", ["await", "await early", "gather", "result", "exception", "handle"])
+def test_read_failure(check, way):
+    check(watch.submit(way))
+
+
+@app.job(workflow=True)
+def catch_class():
+    with contextlib.suppress(Exception), contextlib.suppress(CardDeclined):
+        charge.submit().result()
+
+
+@app.job(workflow=True)
+async def catch_base():
+    with contextlib.suppress(Exception), contextlib.suppress(PaymentError):
+        await asyncio.gather(charge.submit().result_async())
+
+
+@app.job(workflow=True)
+def compare_type():
+    try:
+        return charge.submit().result()
+    except blixard.JobFailed as error:
+        return error.error_type == CardDeclined.__name__
+
+
+def test_class_that_cannot_match(check):
+    check(catch_class.submit(), "error_type is 'CardDeclined'")
+    check(catch_base.submit(), "`except PaymentError`")
+    check(compare_type.submit())
+
+
+@app.job(unique_key="feed")
+def poll(scope):
+    if scope:
+        poll.options(unique_scope=scope).submit(None)
+
+
+def test_unique_job_submits_itself(check):
+    check(poll.submit("active"), 'unique_scope="pending"')
+    check(poll.options(unique_scope="pending").submit("pending"))
+
+
+@sandboxed.job(workflow=True)
+def render(mistake):
+    job = blixard.current_job()
+    if mistake == "discarded":
+        job.step("render", Path("out/report").touch)
+    else:
+        job.step("render", int, job.attempt)
+    job.sleep(60)
+
+
+@pytest.mark.parametrize("mistake", ["discarded", "other arguments"])
+def test_mistakes_in_the_steps_of_a_workflow(check, mistake):
+    check(render.submit(mistake), mistake)
+
+
+def test_a_thread_without_context_is_named():
+    with ThreadPoolExecutor(1, "pages") as pool:
+        hint = pool.submit(blixard.current_job).exception().hint
+    assert "'pages_0'" in hint
+    assert "copy_context" in hint

@@ -127,6 +127,31 @@ def test_subprocesses_end_with_their_task(shared, end):
     assert shared.get(task) == ("TimeLimitExceeded" if end == "limit" else "TaskRevokedError")
 
 
+@pytest.mark.parametrize(("trap", "code"), [("exit 7", 7), pytest.param("", -9, marks=pytest.mark.release)])
+def test_a_sigterm_handler_runs_first(shared, trap, code):
+    script = f"trap '{trap}' TERM; touch trap{code}; while :; do sleep 0.1; done"
+    task = shared.evaluate(f"forward_sigterm.delay({script!r})")
+    until((shared.home / f"trap{code}").exists)
+    shared.evaluate(f"app.control.revoke({task!r}, terminate=True)")
+    until(lambda: f"{script} ended with {code}" in shared.events)
+
+
+@pytest.mark.release
+def test_another_store_does_not_shorten_a_lease(shared, tmp_path_factory):
+    with open_native_project(tmp_path_factory, "&lease=25", packages=shared.packages) as project:
+        project.start_worker("-c2", *QUICK)
+        short = project.evaluate("block_late.delay('short')")
+        _, pids = start_subprocesses(project, "long")
+        until(lambda: "short" in project.events)
+        project.stop_server()
+        project.environment["BLIXARD_STORAGE__DATA_DIR"] = str(tmp_path_factory.mktemp("empty"))
+        project.start_server()
+        until(project.client.workers)
+        (project.home / "short").touch()
+        assert project.get(short) == 1
+        until(lambda: not any(map(is_running, pids)))
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("end", ["outage", "quit"])
 def test_earlier_daemon_survives_a_kill(shared, tmp_path_factory, end):

@@ -70,6 +70,17 @@ def test_cancel_and_undo(project):
     assert [project.get(running), project.get(waiting)] == [2, 1]
 
 
+def test_purge_and_undo_of_a_delayed_task(project):
+    delayed = project.evaluate("add.apply_async((1, 2), countdown=600, queue='purged')")
+    project.evaluate("add.apply_async((1, 2), queue='purged')")
+    log = project.run_celery("purge", "-f", "-Qpurged").stderr
+    assert "(delayed: 1)" in log
+    undo = [sys.executable, "-m", *re.search("run: (.*)", log)[1].split(), "--yes"]
+    assert "REVOKED" in subprocess.check_output(undo, env=project.environment, text=True, stderr=subprocess.STDOUT)
+    assert "REVOKED" in project.client.job(delayed).warnings[0]
+    assert project.apply("cancel", queue="purged").changed == 2
+
+
 def test_retry_skips_revoked_tasks(project):
     failed = project.evaluate("fail_once.delay('mixed failed')")
     running = project.evaluate("block.delay('mixed running')")

@@ -18,10 +18,8 @@ from blixard.celery import revocations, sending
 from blixard.celery.broker import SCHEME, Broker, get_client, parse_url
 from blixard.celery.control import Control
 from blixard.celery.messages import Envelope, make_new_job, make_spec
-from blixard.domain.state_machine import JobState
+from blixard.celery.purge import purge_queue
 from blixard.errors import InvalidRequest, NotSupportedHere, Unavailable
-from blixard.protocol.bulk import BulkAction, BulkRequest
-from blixard.protocol.jobs import JobFilter
 
 CONTROL_SUFFIX = ".pidbox"
 _replies: dict[str, deque[Envelope]] = {}
@@ -152,8 +150,7 @@ class Channel(virtual.Channel):
         return _Declaration(self.broker, declared.queue)
 
     def _purge(self, queue: str) -> int:
-        where = JobFilter(tag=self.broker.app, queue=queue, states=(JobState.PENDING,))
-        return get_client().bulk(BulkRequest(action=BulkAction.CANCEL, where=where)).changed
+        return purge_queue(self.broker, queue)
 
 
 class Transport(virtual.Transport):

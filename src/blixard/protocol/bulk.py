@@ -22,6 +22,10 @@ _NEWER_FILTERS = ("schedule", "ended_since", "error", "problem", "parent", "work
 _ANY = JobFilter()
 MAX_WARNINGS = 10
 REVOKED_ERROR = "TaskRevokedError"
+STALE_RESULT_WARNING = (
+    "the AsyncResult of a delayed Celery task keeps its earlier state, such as REVOKED, until the task has run; "
+    "its forget() resets it to PENDING"
+)
 CHORD_WARNING = (
     "retrying a task of a Celery chord does not run the chord's body if Celery has already failed the chord; "
     "send the chord again"

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -185,6 +186,14 @@ def send_from_thread(event, gate):
 @app.task(acks_late=True)
 def run_shell(script):
     subprocess.run(["sh", "-c", script], check=True)
+
+
+@app.task
+def forward_sigterm(script):
+    previous = signal.signal(signal.SIGTERM, lambda *_: child.terminate())
+    child = subprocess.Popen(["sh", "-c", script])
+    record(f"{script} ended with {child.wait()}")
+    signal.signal(signal.SIGTERM, previous)
 
 
 @app.task(acks_late=True, reject_on_worker_lost=True)

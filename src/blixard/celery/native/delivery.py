@@ -75,6 +75,8 @@ class Delivery:
         self.outcome: Outcome | None = None
         self.interrupt: Callable[[Outcome], None] | None = None
         """Stops the task and gives its job this outcome. It is None until Celery has made a request."""
+        self.stop_reason = "its lease is ending"
+        """What the log says if the task is stopped without a cancellation."""
         self._dispatch_lock = threading.Lock()
 
     @property

@@ -19,12 +19,16 @@ from pathlib import Path
 from celery.concurrency.base import BasePool
 from celery.worker import state
 
+from blixard.celery.native.registry import is_cold_shutdown
 from blixard.platforms import IS_LINUX, IS_WINDOWS
 
 MARKER_VARIABLE = "_BLIXARD_POOL_PROCESS"
 """Identifies the descendants whose parents have exited. A subreaper would collect their zombies instead."""
 KILL_DELAY_SECONDS = 0.2
 """Billiard gives a process half as long between SIGTERM and SIGKILL."""
+HANDLER_SECONDS = 10.0
+"""How long a terminated task's own signal handler has to stop its subprocesses."""
+POLL_SECONDS = 0.05
 MAX_SEARCHES = 10
 """Another user's process cannot be stopped, and may keep forking."""
 _START_TIME_FIELD = 19
@@ -56,14 +60,40 @@ def _terminate_job(original: Callable[..., object], pid: int, sig: int | None = 
     if (sig or signal.SIGTERM) not in {signal.SIGTERM, signal.SIGKILL, signal.SIGQUIT}:  # The task may handle it.
         original(pid, sig)
         return
+    started_at = _list_running().get(pid)
+    is_graceful = sig != signal.SIGKILL and not is_cold_shutdown()
     stopped: set[int] = set()
     _send([pid], signal.SIGSTOP)
     try:
-        stopped = _stop_descendants(pid, _list_running().get(pid))
+        stopped = _stop_descendants(pid, started_at)
         original(pid, sig)
     finally:
-        _send(stopped, signal.SIGKILL)
+        _send(stopped, signal.SIGCONT if is_graceful else signal.SIGKILL)
         _send([pid], signal.SIGCONT)
+    if is_graceful and stopped:
+        threading.Thread(target=_kill_after_handler, args=(pid, started_at, stopped), daemon=False).start()
+
+
+def _kill_after_handler(pid: int, started_at: float | None, descendants: set[int]) -> None:
+    """Kill a terminated task's subprocesses once its process has exited, or its handler has had enough time."""
+    deadline = time.monotonic() + HANDLER_SECONDS
+    while _exists(pid) and time.monotonic() < deadline and not is_cold_shutdown():
+        time.sleep(POLL_SECONDS)
+        descendants = set(filter(_exists, descendants))  # The others' PIDs may be reused.
+    _send(descendants, signal.SIGSTOP)
+    for each in list(descendants):
+        descendants |= _stop_descendants(each, None)
+    if not _exists(pid):  # Otherwise, newer processes may belong to its next task.
+        descendants |= _stop_descendants(pid, started_at)
+    _send(descendants, signal.SIGKILL)
+
+
+def _exists(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
 
 
 def _terminate_pool(original: Callable[[], object]) -> None:

@@ -6,6 +6,8 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
+from celery.worker import state
+
 if TYPE_CHECKING:
     from celery.worker import WorkController
     from celery.worker.request import Request
@@ -58,3 +60,7 @@ WORKERS: list[Worker] = []
 
 def find_local_worker(broker: Broker) -> Worker | None:
     return next((each for each in WORKERS if each.pid == os.getpid() and each.broker.name == broker.name), None)
+
+
+def is_cold_shutdown() -> bool:
+    return state.should_terminate is not None and state.should_terminate is not False

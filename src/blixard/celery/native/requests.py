@@ -33,7 +33,7 @@ from blixard.celery.native.delivery import (
 from blixard.celery.native.guard import guard_message
 from blixard.celery.native.inbox import Inbox
 from blixard.celery.native.pool_process import HISTORY_PROPERTY, describe_history
-from blixard.celery.native.registry import Worker
+from blixard.celery.native.registry import Worker, is_cold_shutdown
 from blixard.client.async_client import AsyncClient
 from blixard.domain.outcome import Outcome
 from blixard.domain.rules.limits import MAX_RETRIES
@@ -282,7 +282,7 @@ class Observer:
             return
         self._interruption = outcome
         request = self._request
-        reason = "its job was cancelled" if outcome is CANCELLED else "its lease is ending"
+        reason = "its job was cancelled" if outcome is CANCELLED else self._delivery.stop_reason
         if not self._worker.can_stop_tasks:
             worker_logger.warning("This pool cannot stop task %s[%s], although %s", request.name, request.id, reason)
             return
@@ -293,10 +293,6 @@ class Observer:
         if self._request.worker_pid and self._delivery.outcome is None and self._worker.can_stop_tasks:
             with contextlib.suppress(ProcessLookupError):
                 self._pool.terminate_job(self._request.worker_pid, signal.SIGKILL)
-
-
-def is_cold_shutdown() -> bool:
-    return state.should_terminate is not None and state.should_terminate is not False
 
 
 def _is_wrapper(error: object) -> bool:

@@ -33,7 +33,7 @@ from blixard.domain.lease import AttemptRef, ClaimedJob, FinishedAttempt, Starte
 from blixard.domain.outcome import Outcome
 from blixard.domain.rules.limits import DEFAULT_OUTPUT_BYTES, MAX_CLAIM
 from blixard.domain.step import FindStep, StepAnswer, StepDone
-from blixard.errors import BlixardError, JobNotFound, LeaseLost, SessionExpired
+from blixard.errors import BlixardError, Forbidden, JobNotFound, LeaseLost, SessionExpired, Unauthenticated
 from blixard.execution.backends.contract import OutputStream
 from blixard.execution.backends.masking import mask_outcome
 from blixard.execution.worker.gateways.backoff import Backoff
@@ -94,6 +94,7 @@ class Session:
         self._client = client
         self._gateway = gateway
         self._id = registered.session
+        self._store = gateway.latest_store
         self._is_retired = is_retired
         self._held: dict[AttemptRef, Delivery] = {}
         self._wanted_lease = choose_lease(worker.broker.lease, registered)
@@ -253,6 +254,9 @@ class Session:
         self._over.set()
 
     def on_refused(self, error: BlixardError) -> None:
+        if isinstance(error, Forbidden | Unauthenticated):
+            for delivery in self._held.values():
+                delivery.stop_reason = "the server has refused the worker's token"
         self._worker.on_refused(error)
         self._over.set()
 
@@ -384,7 +388,14 @@ class Session:
             del orphans[next(iter(orphans))]
         if delivery.phase is Phase.STORING:
             delivery.release()
-        elif delivery.needs_lease:
+        elif delivery.needs_lease and self._store in {None, self._gateway.latest_store}:
+            delivery.stop(INTERRUPTED)
+        elif delivery.needs_lease:  # Another store has answered, which cannot end a lease that it did not grant.
+            seconds = self._lease.seconds_left - self._stop_margin
+            asyncio.get_running_loop().call_later(seconds, self._stop_orphan, delivery)
+
+    def _stop_orphan(self, delivery: Delivery) -> None:
+        if delivery.session is self:  # Otherwise, it has a new lease.
             delivery.stop(INTERRUPTED)
 
     def _adopt(self, delivery: Delivery) -> bool:

@@ -42,8 +42,8 @@ from blixard.celery.native.errbacks import ErrbackSender
 from blixard.celery.native.guard import guard_deferred_calls, guard_message, report_pool_errors
 from blixard.celery.native.inbox import Inbox
 from blixard.celery.native.pool_process import LogPipe
-from blixard.celery.native.registry import WORKERS
-from blixard.celery.native.requests import Observer, is_cold_shutdown, protect
+from blixard.celery.native.registry import WORKERS, is_cold_shutdown
+from blixard.celery.native.requests import Observer, protect
 from blixard.celery.native.session import CHECK_SECONDS, Session, persist
 from blixard.celery.native.topics import Publisher
 from blixard.client.async_client import AsyncClient

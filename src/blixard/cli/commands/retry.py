@@ -23,7 +23,15 @@ from blixard.domain.state_machine import JobState, StateWord
 from blixard.domain.text.quantities import plural
 from blixard.domain.unique import RELEASED_KEY_WARNING, REPLACED_ERROR
 from blixard.errors import BlixardError, InvalidRequest, NotFound
-from blixard.protocol.bulk import CHORD_WARNING, BulkAction, NewCodeReply, NewCodeRequest, PipelineJobView, SkipReason
+from blixard.protocol.bulk import (
+    CHORD_WARNING,
+    STALE_RESULT_WARNING,
+    BulkAction,
+    NewCodeReply,
+    NewCodeRequest,
+    PipelineJobView,
+    SkipReason,
+)
 from blixard.protocol.jobs import JobFilter
 
 if TYPE_CHECKING:
@@ -250,7 +258,7 @@ async def _print_job_warnings(client: AsyncClient, job_id: str) -> None:
     """Print the warnings that a retry has added to a job. Errors are ignored: the job runs anyway."""
     with contextlib.suppress(BlixardError):
         for warning in (await client.job(job_id)).warnings:
-            if warning in {RELEASED_KEY_WARNING, CHORD_WARNING}:
+            if warning in {RELEASED_KEY_WARNING, CHORD_WARNING, STALE_RESULT_WARNING}:
                 note(f"{job_id}: {warning}")
 
 

@@ -30,6 +30,10 @@ class StoreTracker:
         self._alternated_at = -math.inf
         self._logged_at = -math.inf
 
+    @property
+    def latest(self) -> str | None:
+        return self._seen[-1] if self._seen else None
+
     def list_alternating(self) -> list[str]:
         """Return the last two stores if they have recently answered in turn."""
         is_recent = time.monotonic() - self._alternated_at < ALTERNATION_SECONDS

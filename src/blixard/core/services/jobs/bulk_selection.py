@@ -11,7 +11,15 @@ from blixard.core.services.core import Core
 from blixard.core.services.jobs.celery_tasks import REVOKE, CeleryTasks
 from blixard.domain.state_machine import JobState
 from blixard.domain.unique import REPLACED_ERROR
-from blixard.protocol.bulk import CHORD_WARNING, MAX_WARNINGS, REVOKED_ERROR, BulkAction, BulkRequest, SkipReason
+from blixard.protocol.bulk import (
+    CHORD_WARNING,
+    MAX_WARNINGS,
+    REVOKED_ERROR,
+    STALE_RESULT_WARNING,
+    BulkAction,
+    BulkRequest,
+    SkipReason,
+)
 
 
 class Selection(msgspec.Struct, frozen=True):
@@ -74,6 +82,8 @@ class BulkSelector:
         """Describe what a retry of these jobs does not achieve."""
         ids = list(selection.jobs)
         warnings = [CHORD_WARNING] if await self._celery.has_chord(namespace, ids) else []
+        if await self._celery.has_delayed(namespace, ids):
+            warnings.append(STALE_RESULT_WARNING)
         if request.spread is not None:
             warnings += [
                 f"{subject} {name!r} is paused, but the period starts now, so the jobs that are due when it resumes "

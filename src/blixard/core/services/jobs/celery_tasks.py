@@ -59,6 +59,7 @@ class _Canvas(msgspec.Struct):
 
 class CeleryTasks:
     def __init__(self, core: Core) -> None:
+        self._clock = core.clock
         self._bulk = core.repositories.bulk
         self._jobs = core.repositories.jobs
         self._listings = core.repositories.listings
@@ -79,12 +80,21 @@ class CeleryTasks:
 
     async def has_chord(self, namespace: str, ids: Sequence[str], *, if_reopened: bool = False) -> bool:
         """Return whether one of the jobs is a chord's task. With ``if_reopened``, only retried jobs count."""
-        tasks = await self._bulk.find_callers(namespace, ids, RUN_TASK)
-        wanted = [task.id for task in tasks if task.reopened_at is not None or not if_reopened]
+        wanted = await self._find_tasks(namespace, ids, if_reopened=if_reopened)
         with contextlib.suppress(StoreUnavailable):  # A warning must not depend on the blob store.
             messages = self._decode(namespace, wanted, _Message, MAX_CHORD_BLOBS)
             return any([_is_in_chord(message) async for _, message in messages])
         return False
+
+    async def has_delayed(self, namespace: str, ids: Sequence[str], *, if_reopened: bool = False) -> bool:
+        """Return whether one of the jobs is a task that is not due. With ``if_reopened``, only retried jobs count."""
+        wanted = await self._find_tasks(namespace, ids, if_reopened=if_reopened)
+        jobs = await self._jobs.find_many(namespace, wanted) if wanted else []
+        return any(job.metadata.run_at > self._clock.now() for job in jobs)
+
+    async def _find_tasks(self, namespace: str, ids: Sequence[str], *, if_reopened: bool) -> list[str]:
+        tasks = await self._bulk.find_callers(namespace, ids, RUN_TASK)
+        return [task.id for task in tasks if task.reopened_at is not None or not if_reopened]
 
     async def _match_revocations(self, namespace: str, tag: str, starts: Mapping[str, int]) -> set[str]:
         """Return the jobs that a revocation names. ``starts`` has the time from which revocations apply to each."""

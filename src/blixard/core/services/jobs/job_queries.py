@@ -38,7 +38,7 @@ from blixard.domain.rules.placement import NO_SANDBOX
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import BatchNotFound, InvalidRequest, JobNotFound, LimitExceeded
-from blixard.protocol.bulk import CHORD_WARNING, Recipe
+from blixard.protocol.bulk import CHORD_WARNING, STALE_RESULT_WARNING, Recipe
 from blixard.protocol.jobs import (
     BatchResults,
     BatchView,
@@ -143,8 +143,11 @@ class JobQueryService:
         if job.spec.requirements.app:
             from blixard.core.services.jobs.celery_tasks import CeleryTasks  # Imported lazily: few commands need it.
 
-            if await CeleryTasks(self._core).has_chord(job.namespace, [job.id], if_reopened=True):
+            tasks = CeleryTasks(self._core)
+            if await tasks.has_chord(job.namespace, [job.id], if_reopened=True):
                 warnings.append(CHORD_WARNING)
+            if job.state is JobState.PENDING and await tasks.has_delayed(job.namespace, [job.id], if_reopened=True):
+                warnings.append(STALE_RESULT_WARNING)
         return warnings
 
     async def _find_checkpoint(self, job: Job) -> CheckpointView | None:

@@ -232,6 +232,25 @@ def test_the_next_attempt_sees_a_changed_file_in_memory(project):
         assert run(project)["inputs"][1] == "new"
 
 
+def test_a_suspension_flushes_sentry(project):
+    (project.home / "sentry_sdk.py").write_text("def flush(): open('flushed', 'w').close()")
+    project.deploy(f"{FORKED}\nimport sentry_sdk\n")
+    (project.home / "secret").touch()
+    project.work()
+    project.submit_named("shop:awaits_a_child", workflow=True)
+    until((project.home / "flushed").exists)
+
+
+def test_a_changed_file_reloads_all_processes(project):
+    project.deploy(FORKED)
+    (project.home / "secret").write_text("old")
+    project.work("--reload")
+    run(project)
+    (project.home / "secret").write_text("new")
+    assert run(project)["inputs"][1] == "new"
+    assert project.submit_named("shop:inspects").result(PATIENCE)["inputs"][1] == "new"
+
+
 def test_the_next_attempt_sees_a_new_plugin(served):
     assert run(served)["plugins"] == []
     (served.home / "plugins/new.py").touch()
@@ -347,6 +366,7 @@ HAZARDS = {
     "generator = random.Random(os.getpid()); import gc; gc.freeze()": "random number generator",
     "import copy; generator = copy.deepcopy(random.Random(7))": "random number generator",
     "owner = uuid.uuid4()": "random ID or key (shop.py:1)",
+    "import os; scratch = str(os.getpid())": "read its process ID (shop.py:1)",
     "key = secrets.token_hex()": "random ID or key",
     "scratch = tempfile.TemporaryDirectory(dir='.')": "temporary",
     "os.mkdir(f'scratch-{os.getpid()}')": "temporary",

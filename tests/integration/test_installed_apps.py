@@ -98,6 +98,7 @@ def test_only_declared_functions_run(served):
     with served.healthy_jobs():
         job = served.submit_named("os:abort")
         until(lambda: "does not declare os:abort" in job.why().summary)
+        until(lambda: any("import os from" in (reason.unblock or "") for reason in job.why().reasons))
         job.cancel()
         with pytest.raises(blixard.JobFailed, match="does not declare encoding='pickle'"):
             served.shop.double.options(encoding="pickle").submit(1).result()

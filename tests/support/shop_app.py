@@ -6,6 +6,7 @@ import contextlib
 import functools
 import logging
 import os
+import posix
 import time
 from pathlib import Path
 
@@ -17,7 +18,7 @@ state = {}
 
 def record(event):
     with Path("events").open("a") as file:
-        file.write(f"{event} {os.getpid()}\n")
+        file.write(f"{event} {posix.getpid()}\n")  # During an import, os.getpid() would prevent forking.
 
 
 def exists(name):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import contextvars
 from collections.abc import Callable
@@ -34,11 +35,17 @@ def apply_setting() -> None:
         _active[0].enter_context(inline())
 
 
+@atexit.register
+def _deactivate() -> None:
+    """Close the inline queue. Left to the garbage collector, that would happen after its modules are cleared."""
+    if _active:
+        _active.pop().close()
+
+
 @receiver(setting_changed)
 def _reapply_setting(setting: str, **_: object) -> None:
     if setting == SETTING:
-        if _active:
-            _active.pop().close()
+        _deactivate()
         apply_setting()
 
 

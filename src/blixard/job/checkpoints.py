@@ -100,6 +100,10 @@ class Checkpoints:
         steps.on_mismatch = lambda: self._check_replay("its steps", lambda saved: saved.records.end > 0)
 
     @property
+    def is_restored(self) -> bool:
+        return self._store.restored is not None
+
+    @property
     def _restored_position(self) -> HistoryPosition | None:
         restored = self._store.restored
         return None if restored is None else restored.position

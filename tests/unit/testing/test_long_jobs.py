@@ -125,3 +125,15 @@ def test_the_check_of_files_has_a_budget(monkeypatch, files):
             check()
     assert milliseconds in {50, 51}
     reporter.warn.assert_not_called()
+
+
+@app.job(retries=1)
+def make_directory():
+    Path("out/final").mkdir()
+    blixard.current_job().checkpoint()
+    raise ConnectionError
+
+
+def test_a_restored_directory_is_explained():
+    with pytest.raises(blixard.JobFailed, match="exist_ok=True"):
+        make_directory.submit().result()

@@ -55,7 +55,8 @@ QueueFilter = Annotated[str | None, option(metavar="NAME", help="Filter by queue
 
 
 @app.command(
-    help="List jobs, newest first, up to 1,000 per page. Use --cursor for the next page, or --all for every job.",
+    help="List jobs, newest first, up to 1,000 per page. Use --cursor for the next page, or --all for every job. "
+    "Options and later releases may append columns, so use --json in scripts.",
     epilog=examples(
         "jobs --state failed --ended-since 1h",
         "jobs --error PermissionError",

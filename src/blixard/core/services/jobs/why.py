@@ -416,12 +416,15 @@ def _delay_reason(job: Job, wait: float) -> Reason:
         return Reason(code=DOWNLOAD_STUCK, text=job.error.message, unblock=DOWNLOAD_REMEDY)
     failures = job.metadata.failures
     why = f"it is waiting to retry after {plural(failures, 'failure')}" if failures else "it is not due yet"
+    unblock = f"run `blixard retry {job.id}` to start it now"
     if job.outcome is OutcomeKind.RELEASED and job.error is not None:
         why = f"it was postponed ({job.error.message})"
+        if job.error.hint:
+            unblock = f"{job.error.hint}; then {unblock}"
     return Reason(
         code="not_due",
         text=f"{why}: {format_duration(wait)} to go",
-        unblock=f"run `blixard retry {job.id}` to start it now",
+        unblock=unblock,
     )
 
 

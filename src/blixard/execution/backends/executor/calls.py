@@ -32,7 +32,8 @@ from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
 from blixard.job import steps
 from blixard.job.advice import RetryAfter, get_attached_hint, is_retryable
-from blixard.job.current import current_job
+from blixard.job.context import get_checkpoints
+from blixard.job.current import current_job, find_current_job
 from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
 from blixard.job.steps import JobSuspended
@@ -447,6 +448,11 @@ def _get_error_hint(error: BaseException, root: str | None) -> str | None:
         return "a script cannot use relative imports; run it as a module: blixard run --here -- python -m PACKAGE"
     if isinstance(error, NameError) and _is_set_elsewhere(error):
         return f"a job imports its module without running the main block; pass {error.name} as an argument"
+    if isinstance(error, FileExistsError) and (job := find_current_job()) and get_checkpoints(job).is_restored:
+        return (
+            "this attempt started from a checkpoint, which restores the directories and links in out/ too; "
+            "create directories with exist_ok=True, and remove a link before creating it again"
+        )
     if isinstance(error, EOFError) and str(error) == "EOF when reading a line":
         return "jobs have no terminal to prompt on; pipe the input into `blixard run`, or pass it as arguments"
     if isinstance(error, FileNotFoundError) and str(error.strerror).startswith("No translation file"):

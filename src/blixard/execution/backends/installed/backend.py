@@ -42,6 +42,7 @@ from blixard.execution.backends.requests import encode_python_task
 from blixard.execution.backends.zygote.messages import Launch
 from blixard.launch import module_command
 from blixard.system.processes import IS_FORK_SAFE
+from blixard.telemetry import LogThrottle
 
 ENTRY = "blixard.sdk.installed.program"
 """Part of the SDK, which is above this package."""
@@ -100,6 +101,7 @@ class AppBackend(AttemptBackend[AppAttempt]):
         self._with_services: AppProcess | None = None
         self._is_dispatch_due = False
         self._backoff = self._retry_at = 0.0
+        self._throttle = LogThrottle()
 
     def info(self) -> BackendInfo:
         return BackendInfo(name="app", runtimes=frozenset({Runtime.PYTHON}), isolations=frozenset({Isolation.MINIMAL}))
@@ -284,6 +286,8 @@ class AppBackend(AttemptBackend[AppAttempt]):
             attempt.pace.record(result.duration)
             self._finish(attempt, outcome_from_result(result))
         elif claims < MAX_UNKNOWN_CLAIMS:
+            if self._throttle.admit(UNKNOWN_FUNCTION):
+                logger.warning("a job was postponed, because %s; %s", result.error.message, result.error.hint)
             self._finish(attempt, _postponed_outcome(result.error, claims + 1))
         else:
             self._finish(attempt, Outcome(kind=OutcomeKind.FAILED, error=result.error))
@@ -377,6 +381,8 @@ class AppBackend(AttemptBackend[AppAttempt]):
                 self._fail_start(pool, process.start_error or AttemptError(type="", message=message))
             elif lost or pool is not self._workflows:
                 logger.warning("%s; jobs interrupted: %d", message, len(lost))
+            if process.was_declined and self._options.reload:  # The other processes have read the changed file too.
+                self.reload()
         self.on_slot_free()
 
     def _fail_start(self, pool: _Pool, error: AttemptError) -> None:

@@ -139,10 +139,12 @@ class AppExecutor:
         except BaseException as error:  # noqa: BLE001 -- any import-time exception fails the job
             return task, drop_upload_hint(error, outcome_from_exception(error, None))
         if function is None:
+            module = str(task.function).partition(":")[0]
             unknown = AttemptError(
                 type="FunctionNotFound",
                 message=f"the worker's app does not declare {task.function}",
-                hint="restart the worker with the current code, and import the function's module from the app's module",
+                hint=f"restart the worker with the current code, and import {module} from the app's module; in Django, "
+                "from the tasks.py of an app in INSTALLED_APPS",
                 retryable=False,
             )
             return task, CallOutcome(UNKNOWN_FUNCTION, error=unknown)

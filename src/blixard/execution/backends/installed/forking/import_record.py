@@ -18,7 +18,13 @@ import blixard
 _LIBRARIES = (os.path.dirname(os.__file__) + os.sep, os.path.dirname(blixard.__file__) + os.sep)
 _PACKAGE_DIRECTORIES = ("site-packages", "dist-packages")
 _NOT_FILES = re.compile(r"/proc/|/sys/|/dev/(?!shm/)|<")
-_RANDOM_SOURCES = ((os, "urandom"), (random.SystemRandom, "randbytes"), (random.SystemRandom, "getrandbits"))
+_DRAW = "generated a random ID or key"
+_UNIQUE_SOURCES = (
+    (os, "urandom", _DRAW),
+    (random.SystemRandom, "randbytes", _DRAW),
+    (random.SystemRandom, "getrandbits", _DRAW),
+    (os, "getpid", "read its process ID"),
+)
 _RANDOM_MODULES = frozenset({"random", "secrets", "uuid"})
 _LISTING_MODULES = frozenset({"os", "glob", "pathlib", "pkgutil"})
 
@@ -30,7 +36,7 @@ class ImportRecord:
         self._written: dict[str, int | None] = {}
         self._listed: dict[str, set[str]] = {}
         self._temporary: list[str] = []
-        self._drawn_at = ""
+        self._first_draw = ""
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
@@ -42,9 +48,9 @@ class ImportRecord:
         self._read = {path: _read_version(path) for path in sys.path if path.endswith(_PACKAGE_DIRECTORIES)}
         sys.addaudithook(audit)
         with contextlib.ExitStack() as undo:
-            for owner, name in _RANDOM_SOURCES:
+            for owner, name, action in _UNIQUE_SOURCES:
                 original = getattr(owner, name)
-                setattr(owner, name, self._watch_draws(original))
+                setattr(owner, name, self._watch_draws(original, action))
                 undo.callback(setattr, owner, name, original)
             self._is_recording = True
             try:
@@ -62,7 +68,7 @@ class ImportRecord:
         ]
         for path in filter(os.path.exists, [*self._temporary, *named_by_pid]):
             return f"created a temporary file or directory ({path})"
-        return f"generated a random ID or key ({self._drawn_at})" if self._drawn_at else None
+        return self._first_draw or None
 
     def find_changed_file(self) -> str | None:
         """Return a file that the import read and that has changed, or that it wrote and that was rotated or deleted."""
@@ -103,11 +109,12 @@ class ImportRecord:
             if _is_project_file(path + os.sep):
                 self._listed[path] = set()
 
-    def _watch_draws(self, source: Callable[..., object]) -> Callable[..., object]:
+    def _watch_draws(self, source: Callable[..., object], action: str) -> Callable[..., object]:
         @functools.wraps(source)
         def draw(*args: object, **kwargs: object) -> object:
-            if self._is_recording and not self._drawn_at:
-                self._drawn_at = _find_project_caller(_RANDOM_MODULES)  # A library must expect to be forked.
+            # A library must expect to be forked.
+            if self._is_recording and not self._first_draw and (line := _find_project_caller(_RANDOM_MODULES)):
+                self._first_draw = f"{action} ({line})"
             return source(*args, **kwargs)
 
         # Unlike a function, a built-in does not become a method if a class stores it.

@@ -421,11 +421,7 @@ def _delay_reason(job: Job, wait: float) -> Reason:
         why = f"it was postponed ({job.error.message})"
         if job.error.hint:
             unblock = f"{job.error.hint}; then {unblock}"
-    return Reason(
-        code="not_due",
-        text=f"{why}: {format_duration(wait)} to go",
-        unblock=unblock,
-    )
+    return Reason(code="not_due", text=f"{why}: {format_duration(wait)} to go", unblock=unblock)
 
 
 def _no_app_worker_reason(job: Job) -> Reason:

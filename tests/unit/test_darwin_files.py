@@ -42,7 +42,7 @@ async def test_colliding_artifacts_are_reported(twins, tmp_path, monkeypatch):
 
 
 async def test_colliding_sandbox_files_are_reported(twins, tmp_path, monkeypatch):
-    monkeypatch.setattr(AsyncFiles, "_is_directory", AsyncMock(return_value=True))
+    monkeypatch.setattr("blixard.sdk.async_sandbox.is_sandbox_directory", AsyncMock(return_value=True))
     files = AsyncFiles(Mock(files=AsyncMock(side_effect=[twins, []])), "box")
     with pytest.raises(InvalidRequest, match="only one of them was kept"):
         await files.download("results", tmp_path)

@@ -104,6 +104,10 @@ def test_rate_limit_reservations(shared):
     assert [take(500, reserved) for reserved in (140, 150)] == [[0, True], [10, False]], "no burst after an outage"
 
 
+def test_revocations_outlive_their_file(shared):
+    assert shared.evaluate("find_revoked_without_file()") == ["unwanted"]
+
+
 def test_large_fleet_polls_less_often(shared):
     assert shared.evaluate("count_polls(own_pid=0)") == [1, 11, 2]
     assert shared.evaluate("count_polls(own_pid=1)") == [1, 0, 2], "only the oldest worker follows cancellations"

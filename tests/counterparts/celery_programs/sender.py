@@ -39,6 +39,20 @@ def take_turn(*arguments):
     return turn.seconds, turn.is_granted
 
 
+def find_revoked_without_file():
+    """Return the tasks that count as revoked after the file of revocations is deleted."""
+    from blixard.celery.worker import shared
+
+    with shared.create_directory() as directory:
+        file = shared.RevocationFile(directory)
+        file.write(shared.Revocation(ids=["unwanted"]))
+        file.apply("first")
+        (directory / "revoked").unlink()
+        file.apply("unwanted")
+        file.apply("wanted")
+    return list(shared.state.revoked)
+
+
 def count_polls(own_pid):
     """Return the listings of workers and of jobs in ten polls by one of 200 workers, and its revocation interval."""
     from blixard.celery import monitor

@@ -79,12 +79,13 @@ class RevocationFile:
 
     def apply(self, task_id: str) -> None:
         """Update the state from which Celery decides whether this task is revoked."""
-        modified = self._path.stat().st_mtime_ns
-        if modified != self._modified:
-            revocation = msgspec.json.decode(self._path.read_bytes(), type=Revocation)
-            self._ids = set(revocation.ids)
-            state.revoked_stamps.update(revocation.stamps)
-            self._modified = modified
+        with contextlib.suppress(FileNotFoundError):  # macOS deletes temporary files after three days without access.
+            modified = self._path.stat().st_mtime_ns
+            if modified != self._modified:
+                revocation = msgspec.json.decode(self._path.read_bytes(), type=Revocation)
+                self._ids = set(revocation.ids)
+                state.revoked_stamps.update(revocation.stamps)
+                self._modified = modified
         if str(task_id) in self._ids:
             state.revoked.add(task_id)
 

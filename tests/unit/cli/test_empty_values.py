@@ -77,6 +77,11 @@ def test_an_empty_destination_is_named(shell):
     assert "DIR is empty, so the current directory is used" in shell.run("--data-dir", "data", "backup", "").err
 
 
+def test_an_empty_directory_for_a_development_cluster_is_named(shell):
+    said = shell.run("cluster", "dev", "--data-dir", "", "--nodes", "2")  # Two nodes are refused, so none starts.
+    assert "--data-dir is empty, so the current directory is used" in said.err
+
+
 @pytest.mark.parametrize("options", [{"allow_read": [""]}, {"allow_write": [""]}, {"input": {"model": ""}}])
 def test_python_warns_once(monkeypatch, options):
     monkeypatch.setattr(empty_paths, "logger", Mock())

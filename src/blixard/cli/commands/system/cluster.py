@@ -299,7 +299,11 @@ def dev(
     nodes: Annotated[int, option(metavar="N", min=1, max=MAX_CLUSTER_NODES, help="Number of nodes.")] = 3,
     data_dir: Annotated[
         Path | None,
-        option(metavar="DIR", help="Directory for node data. Default: cluster-dev in the data directory."),
+        option(
+            metavar="DIR",
+            help="Directory for node data. Default: cluster-dev in the data directory.",
+            is_destination=True,
+        ),
     ] = None,
     port: Annotated[
         int,

@@ -83,6 +83,7 @@ def describe_cancellation(error: AttemptError | None) -> str:
 
 NEXT_TO_CODE = " beside the code"
 """Suffix that marks a stray file written next to the job's code."""
+KEEP_FILES_HINT = "write files to out/ and download them with `blixard artifacts`"
 
 
 class NotKept(msgspec.Struct, JsonView, frozen=True):
@@ -98,8 +99,8 @@ class NotKept(msgspec.Struct, JsonView, frozen=True):
         if any(name.endswith(NEXT_TO_CODE) for name in self.files):
             by_path = ", using its absolute path, because each job gets a clean copy of the code"
         return (
-            f"not kept: {', '.join(self.files[: MAX_STRAY_FILES - 1])}{more} (write files to out/ and download them "
-            f"with `blixard artifacts`, or write to a directory granted with --allow-write{by_path})"
+            f"not kept: {', '.join(self.files[: MAX_STRAY_FILES - 1])}{more} ({KEEP_FILES_HINT}, "
+            f"or write to a directory granted with --allow-write{by_path})"
         )
 
 

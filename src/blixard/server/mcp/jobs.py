@@ -21,6 +21,7 @@ from blixard.client.results import describe_outcome
 from blixard.domain.dependency import Dependency
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import NewJob
+from blixard.domain.outcome import KEEP_FILES_HINT
 from blixard.domain.payload import CommandPayload, ScriptPayload
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.spec import JobSpec
@@ -252,7 +253,8 @@ class JobTools:
             offset = page.offset
             lru_put(self._positions, job_id, (attempt, offset))
             if not page.entries:
-                return output
+                # The worker's advice names a command that an agent cannot run.
+                return output.replace(KEEP_FILES_HINT.encode(), b"write files to out/ and get them with `wait`")
 
     def _get_own_job(self, job_id: str) -> JobView:
         job_view = self._client.job(job_id)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from blixard.domain.outcome import NotKept
 from blixard.domain.state_machine import JobState
 from blixard.errors import JobNotFound
 from blixard.server.mcp import job_files, jobs
@@ -95,3 +96,10 @@ def test_artifacts_over_the_limit_are_named(tmp_path, monkeypatch):
     _, omitted = job_files.deliver_artifacts(SimpleNamespace(get_blob=str.encode), files, artifacts, "job_1")
     assert read_tree(files.root) == {"job_1/a/b": "a/b"}
     assert omitted.endswith(": large")
+
+
+def test_advice_on_stray_files_names_a_tool():
+    client = ClientOfOneJob()
+    client.written = NotKept("job_1", ("pi.json",)).describe().encode()
+    output, _ = JobTools(client, None, None, "project").wait("job_1", 0.0, ToolCall(lambda _: None, 0.0))
+    assert "pi.json (write files to out/ and get them with `wait`, or" in output

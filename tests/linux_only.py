@@ -100,6 +100,7 @@ SKIPPED = {
         "unit/protocol/test_tcp_options.py::test_unsent_data_is_limited_without",
         "unit/server/api/test_caller.py::test_the_user_at_the_other_end",
     ),
+    "running as another user": ("unit/server/mcp/test_copying.py::test_read_only_directories",),
     "placeholders that jobs can lock, and that no race leaves behind": (
         "unit/execution/backends/test_placeholders.py::test_jobs_lock_files",
         "unit/execution/backends/test_placeholders.py::test_jobs_that_come_and_go",

@@ -1,16 +1,20 @@
 """What copy_in keeps, and what copy_out writes, leaves and refuses."""
 
+import errno
 import os
 import shutil
+import tempfile
 from types import SimpleNamespace
 
 import pytest
 
 from blixard.errors import Conflict, Forbidden, InvalidRequest, LimitExceeded
+from blixard.platforms import IS_LINUX
 from blixard.server.mcp import sandbox_files
-from blixard.server.mcp.copying import record
+from blixard.server.mcp.copying import copy_out, host_files, record
 from blixard.server.mcp.copying.exclusion import is_excluded
 from blixard.server.mcp.copying.record_store import RecordStore
+from tests.support.host import run_as_ordinary_user
 from tests.unit.server.mcp.local_sandbox import Project, put, read_tree
 
 
@@ -79,7 +83,7 @@ def test_without_a_record_files_are_overwritten(project):
     project.files.id = "box_2"
     put(project.host / "a", "user")
     (project.host / "a").chmod(0o750)
-    project.copy_out()
+    assert project.copy_out().endswith("no earlier copy is recorded: a")
     assert (read_tree(project.host)["a"], mode(project.host / "a")) == ("old", 0o750)
 
 
@@ -108,7 +112,7 @@ def test_results_replace_each_other(project, monkeypatch):
         put(project.box / name, name)
         project.copy_out(f"app/{name}", "plot")
         assert (project.host / "plot").read_text() == name
-    with RecordStore(project.data_dir).edit(project.files) as stored:
+    with RecordStore(project.data_dir).edit(project.files, []) as stored:
         assert [len(entry.copies) for entry in stored.entries.values()] == [2]
 
 
@@ -241,3 +245,60 @@ def test_a_damaged_record_is_not_ignored(project):
     put(project.data_dir / "agent-copies/box_1.json", "{")
     with pytest.raises(Conflict, match="damaged"):
         project.copy_out()
+
+
+def test_copies_work_without_data_and_temporary_directories(project, monkeypatch):
+    project.data_dir.touch()
+    monkeypatch.setattr(tempfile, "tempdir", str(project.data_dir))
+    assert "not recorded" in project.copy_in()
+    put(project.box / "a", "agent")
+    assert "not recorded" in project.copy_out()
+    assert read_tree(project.host) == {"a": "agent", "b": "old"}
+
+
+def test_read_only_directories(project, request):
+    if os.geteuid() == 0:
+        run_as_ordinary_user(request.node.nodeid)
+        return
+    project.copy_in()
+    put(project.box / "a", "agent")
+    put(project.host / "b", "user")
+    for directory in (project.host, project.data_dir / "agent-copies"):
+        directory.chmod(0o500)
+    assert "not recorded" in project.copy_out()
+    assert read_tree(project.host) == {"a": "agent", "b": "user"}
+
+
+@pytest.mark.parametrize("text", ["", "x", "longer"])
+def test_hard_links_are_kept(project, text):
+    (project.root / "link").hardlink_to(project.host / "a")
+    put(project.box / "a", text)
+    project.copy_out()
+    assert (project.root / "link").read_text() == text
+
+
+@pytest.mark.parametrize("name", ["a", "new"])
+def test_a_full_disk_leaves_no_partial_file(project, monkeypatch, name):
+    def write_one_byte(file, data):
+        file.write(data[:1])
+        raise OSError(errno.ENOSPC, "full")
+
+    put(project.box / name, "agent")
+    monkeypatch.setattr(host_files, "write_all", write_one_byte)
+    with pytest.raises(Conflict, match="full"):
+        project.copy_out()
+    assert read_tree(project.host) == {"a": "old", "b": "old"}
+
+
+@pytest.mark.parametrize("name", ["app/a", "app"] if IS_LINUX else ["app/a"])
+def test_a_link_that_appears_after_the_check_is_not_followed(project, monkeypatch, name):
+    def link_and_write(*arguments, **options):
+        (project.root / name).rename(project.root / "outside")
+        (project.root / name).symlink_to(project.root / "outside")
+        return host_files.write_file(*arguments, **options)
+
+    put(project.box / "a", "agent")
+    monkeypatch.setattr(copy_out, "write_file", link_and_write)
+    with pytest.raises(Conflict, match="stopped"):
+        project.copy_out()
+    assert (project.host / "a").read_text() == "old"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import posixpath
 import shlex
@@ -38,16 +39,19 @@ def copy_in(files: SandboxFiles, records: RecordStore, source: Path, target: str
         if target.endswith("/") or not files.run_script(f"test -d {quote_path(target)}"):
             target = posixpath.join(target, source.name)
         upload.add_file(source, target)
-    with records.edit(files) as record:
+    warnings: list[str] = []
+    with records.edit(files, warnings) as record:
         check_entry_count(record.count_with([*upload.directories.values(), *upload.files.values()]))
         for path, host in upload.directories.items():
             record.remember(host, path, found=DIRECTORY, left=DIRECTORY, copy=DIRECTORY)
         # If this process is killed midway, the directories' entries still protect the files in them.
-        records.save(files.id, record)
+        with contextlib.suppress(OSError):  # `edit` saves again, and warns.
+            records.save(files.id, record)
         problem = upload.send(record, target)
     count = f" ({plural(len(upload.files), 'file')})" if upload.directories else ""
-    problems = [f"Some modes, links or empty directories are missing: {problem}"] if problem else []
-    return "\n".join([f"Copied {source} to {target}{count}.", *describe_groups(upload.skipped), *problems])
+    if problem:
+        warnings.append(f"Some modes, links or empty directories are missing: {problem}")
+    return "\n".join([f"Copied {source} to {target}{count}.", *describe_groups(upload.skipped), *warnings])
 
 
 class _Upload:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
+import io
 import posixpath
 import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from blixard.errors import Conflict, Forbidden, InvalidRequest
 from blixard.platforms import check_download_name
@@ -17,9 +18,10 @@ from blixard.server.mcp.copying.host_files import (
     is_existing_git,
     is_git_name,
     is_writable,
+    make_directory,
     read_version,
-    replace_file,
     resolve,
+    write_file,
 )
 from blixard.server.mcp.copying.record import ABSENT, DIRECTORY, OBSTACLE, CopyRecord, Verdict, Version
 from blixard.server.mcp.copying.record_store import RecordStore
@@ -35,8 +37,9 @@ MERGE_HINT = (
 
 def copy_out(files: SandboxFiles, records: RecordStore, source: str, target: Path, exclude: Sequence[str] = ()) -> str:
     """Copy the changes in ``source`` to the resolved path ``target``, and return a report."""
-    with records.edit(files) as record, tempfile.TemporaryDirectory(prefix="blixard-copy-") as staging:
-        download = _Download(files, record, target, Path(staging), records.directory)
+    warnings: list[str] = []
+    with records.edit(files, warnings) as record, _open_staging() as staging:
+        download = _Download(files, record, target, staging, records.directory)
         if files.is_directory(source):
             download.add_tree(source, exclude)
         elif is_excluded(posixpath.basename(source), exclude):
@@ -46,7 +49,14 @@ def copy_out(files: SandboxFiles, records: RecordStore, source: str, target: Pat
         download.check()
         written = download.write()
     summary = f"Copied {source} to {target}." if written else f"No file in {target} needed to be written."
-    return "\n".join([summary, *describe_groups({"Wrote": written, **download.left})])
+    return "\n".join([summary, *describe_groups({"Wrote": written, **download.left}), *warnings])
+
+
+def _open_staging() -> IO[bytes]:
+    try:
+        return tempfile.TemporaryFile()
+    except OSError:  # In a read-only container, only the target may be writable.
+        return io.BytesIO()
 
 
 class _Item(NamedTuple):
@@ -63,13 +73,17 @@ class _Item(NamedTuple):
 class _Download:
     """The plan of one copy. New contents wait in ``staging``, and nothing is written into ``private``."""
 
-    def __init__(self, files: SandboxFiles, record: CopyRecord, target: Path, staging: Path, private: Path) -> None:
+    def __init__(
+        self, files: SandboxFiles, record: CopyRecord, target: Path, staging: IO[bytes], private: Path
+    ) -> None:
         self.left: dict[str, list[str]] = defaultdict(list)
         self._refused: dict[str, list[str]] = defaultdict(list)
         self._files = files
         self._record = record
         self._target = target
         self._staging = staging
+        self._staged: dict[Path, tuple[int, int]] = {}
+        """The offset and size of each file's content in ``staging``."""
         self._private = private
         self._writes: dict[Path, _Item] = {}
         self._equal: list[_Item] = []
@@ -157,7 +171,10 @@ class _Download:
         elif self._writes.setdefault(host, item).wanted != item.wanted:
             self._refused["Different in the sandbox, but one file for the user"] += [self._writes[host].name, name]
         elif data is not None:
-            (self._staging / item.wanted.content).write_bytes(data)
+            self._staged[host] = (self._staging.tell(), len(data))
+            self._staging.write(data)
+            if item.found != ABSENT and not self._record.covers(host):
+                self.left["Overwritten unchecked, because no earlier copy is recorded"].append(name)
 
     def _compare(self, name: str, host: Path, sandbox: str, data: bytes | None) -> _Item:
         found = read_version(host)
@@ -206,13 +223,17 @@ class _Download:
         return written
 
     def _write_item(self, item: _Item) -> None:
-        if read_version(item.host) not in (item.found, item.wanted):
+        current = read_version(item.host)
+        if current not in (item.found, item.wanted):
             raise Conflict("it has just changed, or this volume treats two of the copied names as one")
         if item.wanted == DIRECTORY:
-            item.host.mkdir(parents=True, exist_ok=True)
+            make_directory(item.host)
             left = DIRECTORY
         else:
-            content = self._staging / item.wanted.content
-            is_executable = replace_file(item.host, content, is_executable=item.wanted.is_executable)
+            offset, size = self._staged[item.host]
+            self._staging.seek(offset)
+            data = self._staging.read(size)
+            is_new = current == ABSENT
+            is_executable = write_file(item.host, data, is_new=is_new, is_executable=item.wanted.is_executable)
             left = Version(item.wanted.content, is_executable)
         self._record.remember(item.host, item.sandbox, found=item.found, left=left, copy=item.offered)

@@ -1,15 +1,17 @@
-"""Inspects and replaces the host's files for ``copy_out``."""
+"""Inspects and writes the host's files for ``copy_out``."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import secrets
-import shutil
 import stat
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import IO
 
+from blixard.filesystem import write_all
+from blixard.platforms import IS_LINUX
 from blixard.protocol.transport.file_bodies import hash_file
 from blixard.server.mcp.copying.record import ABSENT, DIRECTORY, OBSTACLE, Version
 
@@ -50,31 +52,82 @@ def is_existing_git(path: Path) -> bool:
 
 
 def is_writable(path: Path) -> bool:
-    """Return whether the permissions allow creating or replacing a path."""
+    """Return whether the permissions allow writing to a file, or creating a path."""
+    if path.exists():
+        return os.access(path, os.W_OK)
     directory = next(parent for parent in path.parents if parent.exists())
-    return os.access(directory, os.W_OK | os.X_OK) and (os.access(path, os.W_OK) or not path.exists())
+    return os.access(directory, os.W_OK | os.X_OK)
 
 
-def replace_file(path: Path, content: Path, *, is_executable: bool) -> bool:
-    """Atomically write a file, and return whether the volume shows it as executable.
+def make_directory(path: Path) -> None:
+    with _open_parent(path) as (parent, name), contextlib.suppress(FileExistsError):
+        os.mkdir(name, dir_fd=parent)
 
-    An existing file keeps its owner and its other permissions.
+
+def write_file(path: Path, data: bytes, *, is_new: bool, is_executable: bool) -> bool:
+    """Write a file, and return whether the volume shows it as executable.
+
+    An existing file is written in place, so it keeps its hard links, owner, attributes and other permissions.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
-    fresh = path.with_name(f".{secrets.token_hex(8)}.part")
-    try:
-        with fresh.open("xb") as file, content.open("rb") as source:
-            status = path.stat() if path.exists() else fresh.stat()
-            mode = status.st_mode & 0o777
-            if is_executable != bool(mode & stat.S_IXUSR):
-                mode = mode | (mode & 0o444) >> 2 if is_executable else mode & 0o666
-            if sys.platform != "win32":
-                with contextlib.suppress(OSError):  # Some volumes have no modes, and only root can give a file away.
-                    os.fchmod(file.fileno(), mode)
-                    os.fchown(file.fileno(), -1, status.st_gid)
-                    os.fchown(file.fileno(), status.st_uid, -1)
-            shutil.copyfileobj(source, file)
-        fresh.replace(path)
-    finally:
-        fresh.unlink(missing_ok=True)
+    with _open_parent(path) as (parent, name):
+
+        def open_in_parent(name: str, flags: int) -> int:
+            return os.open(name, flags | getattr(os, "O_NOFOLLOW", 0), 0o666, dir_fd=parent)
+
+        file = open(name, "xb" if is_new else "r+b", buffering=0, opener=open_in_parent)  # noqa: SIM115 - closed below
+        try:
+            with file:
+                _overwrite(file, data)
+                _set_executable(file.fileno(), is_executable=is_executable)
+        except OSError:
+            if is_new:  # The next copy would take it for a file of the user's.
+                os.unlink(name, dir_fd=parent)
+            raise
     return bool(path.stat().st_mode & stat.S_IXUSR)
+
+
+@contextlib.contextmanager
+def _open_parent(path: Path) -> Iterator[tuple[int | None, str]]:
+    """Create the parents of a resolved path, and yield the ``dir_fd`` and the name with which to open it.
+
+    On Linux, this fails at a link, which a sandbox with a write grant may have created since the path was checked.
+    """
+    if IS_LINUX:
+        flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW
+        with contextlib.ExitStack() as opened:
+            parent = None
+            for name in path.parent.parts:
+                try:
+                    parent = os.open(name, flags, dir_fd=parent)
+                except FileNotFoundError:
+                    with contextlib.suppress(FileExistsError):
+                        os.mkdir(name, dir_fd=parent)
+                    parent = os.open(name, flags, dir_fd=parent)
+                opened.callback(os.close, parent)
+            yield parent, path.name
+    else:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        yield None, str(path)
+
+
+def _overwrite(file: IO[bytes], data: bytes) -> None:
+    """Replace a file's content. It grows first, so that a lack of space shows before the old content is touched."""
+    size = file.seek(0, os.SEEK_END)
+    try:
+        write_all(file, data[size:])
+    except OSError:
+        file.truncate(size)
+        raise
+    file.seek(0)
+    write_all(file, data[:size])
+    file.truncate(len(data))
+
+
+def _set_executable(descriptor: int, *, is_executable: bool) -> None:
+    """Set or clear the executable bits, and clear setuid and setgid, which a write by root would keep."""
+    mode = os.fstat(descriptor).st_mode & 0o777
+    if is_executable != bool(mode & stat.S_IXUSR):
+        mode = mode | (mode & 0o444) >> 2 if is_executable else mode & 0o666
+    if sys.platform != "win32":
+        with contextlib.suppress(OSError):  # Some volumes have no modes, and only a file's owner can change them.
+            os.fchmod(descriptor, mode)

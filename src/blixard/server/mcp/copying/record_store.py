@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from blixard.domain.identifiers.ids import check_id
-from blixard.errors import BlixardError, Conflict, InvalidRequest, NotFound
+from blixard.errors import BlixardError, ConfigError, Conflict, InvalidRequest, NotFound, StoreUnavailable
 from blixard.filesystem import make_private_directory, write_private
 from blixard.locks import FileLock
 from blixard.platforms import IS_WINDOWS
@@ -33,10 +33,15 @@ class RecordStore:
         self._thread_lock = threading.Lock()
 
     @contextlib.contextmanager
-    def edit(self, files: SandboxFiles) -> Iterator[CopyRecord]:
-        """Lock and load a sandbox's record, and save it afterward, even if only a part was copied."""
-        make_private_directory(self.directory)
-        with self._lock(files):
+    def edit(self, files: SandboxFiles, warnings: list[str]) -> Iterator[CopyRecord]:
+        """Lock and load a sandbox's record, and save it afterward, even if only a part was copied.
+
+        A failure to save it only adds to ``warnings``, because a remote server's client needs no data directory.
+        """
+        with contextlib.ExitStack() as locked:
+            with contextlib.suppress(ConfigError, StoreUnavailable, OSError):
+                make_private_directory(self.directory)
+                locked.enter_context(self._lock(files))
             record = self._load(files.id)
             if record.serial and _read_serial(files) < record.serial:
                 record.note_rollback()
@@ -49,8 +54,15 @@ class RecordStore:
                     # Files must be able to leave a full sandbox. The next call then assumes a rollback, which is safe.
                     with contextlib.suppress(BlixardError):
                         files.write_despite_cancel(SERIAL_FILE, str(record.serial).encode())
-                    self.save(files.id, record)
-        self._prune()
+                    try:
+                        self.save(files.id, record)
+                    except OSError:
+                        warnings.append(
+                            f"This copy was not recorded, because {self.directory} cannot be written. Without a "
+                            "record, copy_out overwrites the user's edits, so copy out only the files that you changed."
+                        )
+        with contextlib.suppress(OSError):
+            self._prune()
 
     def save(self, sandbox_id: str, record: CopyRecord) -> None:
         write_private(self._get_path(sandbox_id), msgspec.json.encode(record))
@@ -70,10 +82,10 @@ class RecordStore:
 
     def _load(self, sandbox_id: str) -> CopyRecord:
         path = self._get_path(sandbox_id)
+        if not os.path.exists(path):  # noqa: PTH110 - Path.exists() raises for an inaccessible directory
+            return CopyRecord()
         try:
             return msgspec.json.decode(path.read_bytes(), type=CopyRecord)
-        except FileNotFoundError:
-            return CopyRecord()
         except msgspec.DecodeError as error:
             raise Conflict(
                 f"the record of this sandbox's copies is damaged: {error}",

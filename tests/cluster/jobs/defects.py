@@ -167,12 +167,12 @@ def _never_compare(is_active: Callable[[], bool]) -> None:
     """Ignore the histories of the other nodes."""
     from blixard.core.cluster import divergence
 
-    query_histories = divergence.query_histories
+    query_history = divergence.query_history
 
     async def query(*arguments, **keywords):
-        return {} if is_active() else await query_histories(*arguments, **keywords)
+        return None if is_active() else await query_history(*arguments, **keywords)
 
-    divergence.query_histories = query
+    divergence.query_history = query
 
 
 SERVER_DEFECTS = {"early answer": _answer_early, "keeps its number": _keep_number, "never compares": _never_compare}

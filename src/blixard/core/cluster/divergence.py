@@ -20,9 +20,11 @@ from blixard.core.storage.hiqlite.history import (
     read_stopped_history,
 )
 from blixard.protocol.cluster import NodeAddresses
-from blixard.protocol.transport.short_http import TRANSPORT_ERRORS
+from blixard.protocol.transport.short_http import TRANSPORT_ERRORS, ShortHttpClient
 from blixard.telemetry import Logger
 
+START_TIMEOUT = 20.0
+"""How long a starting node waits for a busy peer. Unlike a running one, it cannot compare again later."""
 _log = Logger("blixard.cluster")
 
 
@@ -46,7 +48,7 @@ class HistoryMonitor:
         is_new_term = status["leader"] is not None and status["term"] != self._marked_term
         if is_new_term and await self._database.write_mark():
             self._marked_term = status["term"]
-        others = await query_histories(identity, self._data_dir)
+        others = await _query_histories(identity, self._data_dir)
         own = await self._database.read_history()
         differing = {node for node, history in others.items() if differ(own, history)}
         if differing - self.differing:
@@ -71,24 +73,43 @@ async def check_stopped_store(identity: ClusterIdentity, data_dir: Path) -> None
     own = await asyncio.to_thread(read_stopped_history, store)
     if own is None:
         return
-    others = await query_histories(identity, data_dir, is_current=True)
-    differing = [history for history in others.values() if own.commit > history.commit or differ(own, history)]
-    if count_agreeing(differing) >= needed:
+    async with open_client(store_settings(identity, data_dir), START_TIMEOUT) as client, asyncio.TaskGroup() as group:
+        pending = {group.create_task(_find_lacking_history(client, identity, node, own)) for node in identity.peers}
+        lacking: list[History] = []
+        while pending and len(lacking) + len(pending) >= needed:  # Wait only while a response could matter.
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            lacking += filter(None, (task.result() for task in done))
+        for task in pending:
+            task.cancel()
+    if count_agreeing(lacking) >= needed:
         await asyncio.to_thread(mark_diverged, store)
         raise divergence_error()
 
 
-async def query_histories(identity: ClusterIdentity, data_dir: Path, *, is_current: bool = False) -> dict[int, History]:
-    """Return the histories of the peers that report one. A current history includes every commit made so far."""
+async def _find_lacking_history(
+    client: ShortHttpClient, identity: ClusterIdentity, node: NodeAddresses, own: History
+) -> History | None:
+    """Return a peer's history if it lacks writes of ``own``, even after it has caught up with its leader."""
+    for action in ("history", "current-history"):
+        history = await query_history(client, identity, node, action)
+        if history is None or (own.commit <= history.commit and not differ(own, history)):
+            return None
+    return history
 
-    async def query(node: NodeAddresses) -> History | None:
-        try:
-            async with asyncio.timeout(REQUEST_TIMEOUT):
-                reply = await call_peer(client, identity, node, "current-history" if is_current else "history")
-            return msgspec.json.decode(reply.body, type=History)
-        except (*TRANSPORT_ERRORS, TimeoutError, msgspec.DecodeError):
-            return None  # A silent or older peer is no evidence.
 
+async def _query_histories(identity: ClusterIdentity, data_dir: Path) -> dict[int, History]:
     async with open_client(store_settings(identity, data_dir), REQUEST_TIMEOUT) as client:
-        histories = await asyncio.gather(*map(query, identity.peers))
+        histories = await asyncio.gather(*(query_history(client, identity, node, "history") for node in identity.peers))
     return {node.id: history for node, history in zip(identity.peers, histories, strict=True) if history is not None}
+
+
+async def query_history(
+    client: ShortHttpClient, identity: ClusterIdentity, node: NodeAddresses, action: str
+) -> History | None:
+    """Return a peer's history, or None if the peer is silent or too old, which is no evidence."""
+    try:
+        async with asyncio.timeout(client.timeout):
+            reply = await call_peer(client, identity, node, action)
+        return msgspec.json.decode(reply.body, type=History)
+    except (*TRANSPORT_ERRORS, TimeoutError, msgspec.DecodeError):
+        return None

@@ -31,7 +31,7 @@ class ShortHttpClient:
 
     def __init__(self, seconds: float, verify: ssl.SSLContext | bool = True) -> None:
         """``seconds`` is the timeout for connecting and for each read."""
-        self._seconds = seconds
+        self.timeout = seconds
         self._transport = NodeTransport(verify=verify)
 
     async def __aenter__(self) -> Self:
@@ -51,8 +51,8 @@ class ShortHttpClient:
             url=url,
             headers={"Content-Type": "application/json", **(headers or {})} if body is not None else headers or {},
             body=None if body is None else msgspec.json.encode(body),
-            connect_seconds=self._seconds,
-            read_seconds=self._seconds,
+            connect_seconds=self.timeout,
+            read_seconds=self.timeout,
         )
         response = await self._transport.send(request)
         return HttpReply(response.status, response.headers, await response.read())

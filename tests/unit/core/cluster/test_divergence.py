@@ -1,11 +1,13 @@
 """Histories are compared at different positions, and only an agreeing majority stops a node."""
 
+import asyncio
 import contextlib
 import itertools
 from collections import Counter
 from unittest.mock import AsyncMock
 
 import apsw
+import msgspec
 import pytest
 
 from blixard.core.cluster import divergence
@@ -15,8 +17,10 @@ from blixard.core.storage.hiqlite import history
 from blixard.core.storage.hiqlite.disk import DATABASE
 from blixard.core.storage.hiqlite.history import build_history, check_not_diverged, differ, read_stopped_history
 from blixard.errors import StoreDiverged
+from blixard.protocol.transport.short_http import HttpReply
 from tests.seeds import seeded
 from tests.unit.core.cluster.identities import make_identity
+from tests.waiting import PATIENCE
 
 IDENTITY = make_identity(nodes=3)
 
@@ -51,8 +55,8 @@ def store(directory, writes):
 def peers(monkeypatch):
     """The writes of the peers that respond, by node."""
     writes = {}
-    query = AsyncMock(side_effect=lambda *_, **__: {node: after(each) for node, each in writes.items()})
-    monkeypatch.setattr(divergence, "query_histories", query)
+    query = AsyncMock(side_effect=lambda _client, _own, node, _action: writes.get(node.id) and after(writes[node.id]))
+    monkeypatch.setattr(divergence, "query_history", query)
     return writes
 
 
@@ -141,6 +145,30 @@ async def test_stopped_store_is_marked(peers, tmp_path, majority):
     with pytest.raises(StoreDiverged):
         check_not_diverged(tmp_path / "store")
     assert path.read_bytes() == content
+
+
+async def test_start_waits_for_busy_peers(monkeypatch, tmp_path):
+    async def call_peer(*_):
+        await asyncio.sleep(0.02)  # sleep: the peer's latency
+        return HttpReply(200, {}, msgspec.json.encode(after("abM")))
+
+    monkeypatch.setattr(divergence, "REQUEST_TIMEOUT", 0.001)
+    monkeypatch.setattr(divergence, "call_peer", call_peer)
+    store(tmp_path, after("abaa").writers)
+    with pytest.raises(StoreDiverged):
+        await check_stopped_store(IDENTITY, tmp_path)
+
+
+async def test_one_agreeing_peer_ends_the_wait(monkeypatch, tmp_path):
+    async def query(_client, _own, node, action):
+        if node.id == 3:
+            await asyncio.Event().wait()
+        return after("abaa" if action == "current-history" else "ab")
+
+    monkeypatch.setattr(divergence, "query_history", query)
+    store(tmp_path, after("abaa").writers)
+    await asyncio.wait_for(check_stopped_store(IDENTITY, tmp_path), PATIENCE)
+    assert not (tmp_path / "store/diverged").exists()
 
 
 async def test_power_loss_is_no_divergence(peers, tmp_path):

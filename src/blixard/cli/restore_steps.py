@@ -27,7 +27,8 @@ def describe_steps(settings: Settings, data_dir: Path, *, is_paused: bool, lacks
         command = f"BLIXARD_SERVER= {command}"
 
     if not is_paused:
-        yield f"to review first, or if the original still runs, pause it:\n{command} restore --paused {directory}"
+        pause = f"{command} restore --paused {directory}"
+        yield f"to review first, or if the original still runs, pause it, which prints new steps:\n{pause}"
     if lacks_key:
         yield f"copy the original's secret.key into {directory}, or set secrets.key_file"
     known_settings = list(_describe_retention(facts))

@@ -209,7 +209,8 @@ def _leader_advice(
             f"no leader: {reachable} of {len(voters)} nodes are reachable and {needed} are needed, so writes are "
             "unavailable (no data is lost)"
         )
-        return [f"{message}; restart {_join_names(down)} with `blixard serve`"]
+        recovery = 'if their stores are lost, follow "Recover from losing the majority" in the cluster guide'
+        return [f"{message}; restart {_join_names(down)} with `blixard serve`; {recovery}"]
     if reachable - sum(node.is_stalled for node in voters) < needed:
         return [f"the leader's log reaches fewer than {needed} of {len(voters)} nodes, so writes are unavailable"]
     if snapshot.read_error:

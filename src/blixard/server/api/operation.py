@@ -24,9 +24,11 @@ from blixard.errors import (
     BlixardError,
     Forbidden,
     InternalError,
+    InvalidRequest,
     LimitExceeded,
     NotSupportedHere,
     QuotaExceeded,
+    StoreDiverged,
     Unauthenticated,
     Unavailable,
 )
@@ -330,7 +332,7 @@ def error_response(error: Exception, request_id: str) -> Response:
     problem = problem_from_error(explain_error(error), request_id=request_id, status=status)
     if _is_bug(error):
         _log.error("request failed with an internal error", request_id=request_id, exc_info=error)
-    elif isinstance(error, Unavailable):
+    elif isinstance(error, Unavailable) and not isinstance(error, StoreDiverged):  # That lasts, and is logged once.
         _log.warning("request failed", request_id=request_id, code=error.code, reason=error.message)
     headers: list[Header] = []
     if isinstance(error, Unavailable):
@@ -392,8 +394,11 @@ def _make_body_reader(route: Route[Q, R]) -> Reader[Q]:
     async def read_prune(scope: HTTPScope, receive: Receive, limit: int) -> Q:
         # Earlier releases ignored this route's body, so callers send any media type, and any content or none.
         body = await read_body(scope, receive, limit)
-        if b"dry_run" not in body:
+        spellings = set(re.findall(rb"(?i)dry.?run", body))
+        if not spellings:
             return route.request()
+        if b"dry_run" not in spellings:
+            raise InvalidRequest("nothing was deleted, because dry_run is misspelled", field="dry_run")
         request = decode(decoders[JSON], body)
         check_unique_fields(body)
         return request

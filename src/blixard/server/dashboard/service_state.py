@@ -95,4 +95,4 @@ def _cluster_alerts(cluster: ClusterView) -> list[Alert]:
     if not cluster.is_degraded:
         return []
     remedy = Remedy(label="See the cluster", place="cluster")
-    return [Alert(text=" ".join(cluster.advice) or "The cluster is degraded.", unblock="", remedy=remedy)]
+    return [Alert(text="; ".join(cluster.advice) or "The cluster is degraded.", unblock="", remedy=remedy)]

@@ -292,6 +292,7 @@ async def test_the_server_tells_of_itself(api: Api) -> None:
         ('{"dry_run": true}', 200, True),
         ('{"dry_run": "yes"}', 400, True),
         ('{"dry_run": true, "dry_run": false}', 400, True),
+        ('{"dryRun": true}', 400, True),
         ("dry_run=true", 400, True),
         ('{"dry_run": false, "other": 1}', 200, False),
         ("null", 200, False),

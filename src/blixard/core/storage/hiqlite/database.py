@@ -25,6 +25,7 @@ from blixard.core.storage.hiqlite.log import ReplicatedLog
 from blixard.core.storage.hiqlite.member_files import has_log, record_membership
 from blixard.core.storage.hiqlite.membership import discover_members, remove_member, set_voters
 from blixard.core.storage.hiqlite.operations import (
+    RESET_HINT,
     Outcome,
     build_statement,
     build_transaction,
@@ -335,7 +336,7 @@ class HiqliteDatabase:
                     raise StoreUnavailable(
                         f"node {self._settings.node_id} could not start: {error}",
                         hint="check that the other nodes are running, that all addresses and secrets are correct, "
-                        "and that this node's ports are free",
+                        f"and that this node's ports are free. {RESET_HINT}",
                     ) from error
             await asyncio.sleep(START_RETRY_SECONDS)  # The other nodes may be starting or electing a leader.
 

@@ -116,7 +116,7 @@ def check_not_diverged(store: Path) -> None:
 
 def divergence_error() -> StoreDiverged:
     return StoreDiverged(
-        "this node has stopped serving, because its data differs from that of the majority",
+        "the node has stopped serving, because its data differs from that of the majority",
         hint="it may have the only copy of some jobs: stop it, run `blixard backup DIR` on it, delete its store/ "
         "directory, and start it again",
     )

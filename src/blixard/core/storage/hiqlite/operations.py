@@ -10,6 +10,7 @@ from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.hiqlite.settings import MAX_OPERATION_BYTES
 from blixard.errors import BlixardError, ConstraintFailed, InternalError, StoreFull, StoreUnavailable
 
+RESET_HINT = """If files in its store/ are missing or corrupt, follow "Reset a node's store" in the cluster guide"""
 Outcome = list[tuple[str | int | float | bytes | None, ...]] | list[int] | Failure
 
 _PRIMARY_CODE = 0xFF
@@ -61,4 +62,5 @@ def translate_engine_error(message: str) -> StoreUnavailable:
         return StoreFull(
             f"this node's disk is full: {message}", hint="free up disk space; no acknowledged write is lost"
         )
-    return StoreUnavailable(f"disk failure on this node: {message}", hint="check the disk, then restart the node")
+    hint = f"check the disk, then restart the node. {RESET_HINT}"
+    return StoreUnavailable(f"disk failure on this node: {message}", hint=hint)

@@ -109,7 +109,7 @@ async def test_majority_stops_even_the_leader(peers, database, tmp_path):
 async def test_minority_is_only_reported(peers, database, tmp_path, others):
     peers.update({2: "aby", **others})
     monitor = HistoryMonitor(database, tmp_path)
-    await monitor.compare(IDENTITY)
+    await monitor.compare(make_identity(nodes=4))
     assert monitor.differing == {node for node, writes in peers.items() if not "abx".startswith(writes)}
     database.quarantine.assert_not_awaited()
 

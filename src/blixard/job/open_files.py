@@ -8,6 +8,8 @@ import io
 import os
 import stat
 from collections.abc import Container, Iterator
+from itertools import chain, compress, starmap
+from typing import Any  # The collector returns objects of every class.
 
 _BUFFERED_FILES = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)))
 """The classes that ``open`` returns, by identity, because hashing an arbitrary class may fail."""
@@ -51,11 +53,23 @@ def flush_files(inodes: Container[tuple[int, int]]) -> None:
 
 def _iter_writers() -> Iterator[tuple[io.IOBase, os.stat_result]]:
     """Yield the buffered objects that write to regular files, by searching all objects that are not frozen."""
-    for file in [each for each in gc.get_objects() if id(type(each)) in _BUFFERED_FILES]:
+    for file in _find_buffered_files():
         with contextlib.suppress(Exception):  # It may be closed, or wrap a stream of any class.
             status = os.fstat(file.fileno())
             if file.writable() and stat.S_ISREG(status.st_mode):
                 yield file, status
+
+
+def _find_buffered_files() -> list[Any]:
+    """List, filter and release all objects in one native call, during which no other thread runs.
+
+    A thread raises ``SystemError`` if it continues to build a tuple to which the list of all objects refers.
+    """
+    objects: list[object] = []
+    fill = map(objects.extend, starmap(gc.get_objects, [()]))
+    select = compress(objects, map(_BUFFERED_FILES.__contains__, map(id, map(type, objects))))
+    release = starmap(objects.clear, [()])
+    return list(filter(None, chain(fill, select, release)))
 
 
 def _list_files() -> set[tuple[int, int]] | None:

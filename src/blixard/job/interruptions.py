@@ -28,6 +28,9 @@ class JobInterrupted(BaseException):
 class InterruptibleJob(Protocol):
     interruption: JobInterrupted | None
     logged_error: BaseException | None
+    thread: int | None
+
+    def is_in_main_task(self) -> bool: ...
 
 
 RUNNING: ContextVar[InterruptibleJob | None] = ContextVar("blixard job of an installed app", default=None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 import threading
 import time
@@ -42,7 +43,22 @@ class StepGate:
             return False
         kill_at, grace = shutdown
         needed = 2 * self._longest[path[0].name] + MARGIN_SECONDS
-        return kill_at - time.monotonic() < min(needed, grace / 2)
+        return kill_at - time.monotonic() < min(needed, grace / 2) and _can_pause()
+
+
+def _can_pause() -> bool:
+    """Return False if an alarm or another thread or task could mistake the pause for a step that has timed out."""
+    import asyncio  # Imported lazily, like the next module: synchronous jobs need it only at a shutdown.
+
+    from blixard.job.interruptions import RUNNING
+
+    job = RUNNING.get()
+    own_thread = threading.main_thread().ident if job is None else job.thread
+    if threading.get_ident() != own_thread or signal.getitimer(signal.ITIMER_REAL)[0]:
+        return False
+    if not _is_loop_running():
+        return True
+    return len(asyncio.all_tasks()) == 1 if job is None else job.is_in_main_task()
 
 
 async def _wait_for_kill() -> None:

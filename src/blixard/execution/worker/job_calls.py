@@ -38,6 +38,8 @@ from blixard.protocol.workers import JobCallRequest
 from blixard.telemetry import LogThrottle
 
 logger = logging.getLogger(__name__)
+TIMEOUT_MARGIN_SECONDS = 2.0
+"""Allows for the delays with which a backend reports an attempt's start and kills it."""
 
 
 class JobCallHandler:
@@ -147,10 +149,14 @@ class JobCallHandler:
         return await self._call_control_plane(held, call)
 
     def _make_notice(self, held: HeldAttempt) -> ShutdownNotice | None:
+        """Return the notice of a shutdown, unless pausing until the job is requeued could make it fail."""
         spec = held.resolved.spec
-        if self._kill_at is None or spec.at_most_once or spec.heartbeat_timeout:  # A pause would fail such a job.
+        if self._kill_at is None or spec.at_most_once or spec.heartbeat_timeout or spec.total_timeout:
             return None
-        return ShutdownNotice(self._kill_at - asyncio.get_running_loop().time(), self._grace)
+        now = asyncio.get_running_loop().time()
+        if spec.timeout and (held.started_at or now) + spec.timeout < self._kill_at + TIMEOUT_MARGIN_SECONDS:
+            return None
+        return ShutdownNotice(self._kill_at - now, self._grace)
 
     def _reply(self, held: HeldAttempt, reply: JobReply) -> None:
         if reply.number == ONE_WAY:

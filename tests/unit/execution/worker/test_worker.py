@@ -591,8 +591,19 @@ async def test_no_workflow_waits_in_place_on_a_stopping_worker(tmp_path: Path) -
     assert [bytes(call.payload) for call in gateway.calls] == [poll, b'{"ids":["child"],"seconds":0.0}', b"7"]
 
 
-@pytest.mark.parametrize("options", [{}, {"at_most_once": True}, {"heartbeat_timeout": 60}], ids=str)
-async def test_replies_announce_a_shutdown(tmp_path, options):
+@pytest.mark.parametrize(
+    ("options", "can_pause"),
+    [
+        ({}, True),
+        ({"timeout": PATIENCE * 3}, True),
+        ({"timeout": PATIENCE / 2}, False),
+        ({"total_timeout": 3600}, False),
+        ({"at_most_once": True}, False),
+        ({"heartbeat_timeout": 60}, False),
+    ],
+    ids=str,
+)
+async def test_replies_announce_a_shutdown(tmp_path, options, can_pause):
     gateway = FakeGateway()
     async with running(tmp_path, gateway, FakeBackend(held=True), grace=PATIENCE) as rig:
         gateway.submit("a", spec=msgspec.structs.replace(command_spec(), **options))
@@ -601,7 +612,7 @@ async def test_replies_announce_a_shutdown(tmp_path, options):
         observer.called(JobCall(1, "store"))
         reply = (await until_replied(rig, 1))[1]
         rig.backend.finish("a")
-    assert (reply.shutdown is None) == bool(options)
+    assert (reply.shutdown is not None) == can_pause
 
 
 async def test_only_so_many_calls_of_a_job_are_open(tmp_path: Path) -> None:

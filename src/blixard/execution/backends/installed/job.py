@@ -136,6 +136,9 @@ class AppJob:
         if "_calls" in vars(self):  # A thread that the job left may still be waiting for a reply.
             self._calls.deliver(None)
 
+    def is_in_main_task(self) -> bool:
+        return asyncio.current_task() is self._main
+
     async def make_cancellable(self, work: Coroutine[Any, Any, Any]) -> Any:
         self._main = asyncio.current_task()
         self.thread = threading.get_ident()

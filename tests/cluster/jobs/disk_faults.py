@@ -19,7 +19,7 @@ from tests.cluster.jobs.disk_plan import DAMAGES, Fork, Loss
 from tests.cluster.jobs.load import SPEC
 from tests.cluster.jobs.machine import Machine
 from tests.cluster.jobs.plant import DIVERGENCE, Plant, read
-from tests.waiting import until_async
+from tests.waiting import PATIENCE, until_async
 
 BRANCH_COMMITS = 150
 
@@ -157,7 +157,7 @@ class DiskFaults:
         """Apply the fault, and return what is wrong afterwards. If nothing is, repair the cluster by the manual."""
         for node in self._site.nodes:
             del node.forbidden[DIVERGENCE]
-            del node.forbidden["panicked"]  # The engine asserts what a rollback breaks, and is then restarted.
+            del node.forbidden["panicked"]  # The engine asserts what a rollback breaks.
             if node.previous_release:
                 await self.upgrade(node)
         if isinstance(rollback, Fork):
@@ -184,9 +184,9 @@ class DiskFaults:
 
     async def _fork(self, fork: Fork) -> None:
         site = self._site
-        minority, *majority = self._chance.sample(site.nodes, len(site.nodes))
+        minority = await site.find_leader()  # A rolled-back leader would continue its term, which is another fault.
+        majority = [node for node in self._chance.sample(site.nodes, len(site.nodes)) if node is not minority]
         witnesses = majority[: len(site.nodes) // 2]
-        await site.make_leader(minority)  # A rolled-back leader would continue its term, which is another fault.
         copies = {node: await self._copy_disk(node) for node in witnesses}
         await asyncio.gather(*(node.kill() for node in majority if node not in witnesses))
         only_copy = await self.submit(minority)
@@ -207,7 +207,10 @@ class DiskFaults:
             await self._launch(minority, rebuilds=fork.rebuilds and fork.minority == "returns")
             await until_async(lambda: minority.is_ready or minority.is_quarantined, "the minority is back")
             if fork.minority == "leads":
-                await site.make_leader(minority)
+                # An engine that has applied more entries than the leader has can panic. It must stop all the same.
+                elections = group.create_task(site.make_leader(minority))
+                await until_async(lambda: elections.done() or "panicked" in minority.log, patience=5 * PATIENCE)
+                elections.cancel()
                 await asyncio.gather(*map(self.submit, majority))
             if not is_defective:
                 blindfold.unlink(missing_ok=True)

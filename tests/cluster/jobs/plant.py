@@ -26,6 +26,7 @@ from tests.waiting import PATIENCE, until_async
 
 DAY = 86_400.0
 SMALL_DISK_MIB = 512
+MAX_ELECTIONS = 60
 PANICS = ("panicked", "Traceback", "never retrieved", "was never awaited")
 DIVERGENCE = "data differs"
 """Part of what a node logs whenever it finds a divergence."""
@@ -167,14 +168,15 @@ class Plant:
         """Let whoever else leads stand still until another one does, which is chance; restarts would take too long for
         many tries.
         """
-        async with asyncio.timeout(PATIENCE):
-            while (leader := await self.find_leader()) is not node:
-                leader.pause()
-                try:
-                    await self.find_leader([other for other in self.nodes if other is not leader])
-                finally:
-                    leader.resume()
-        return node
+        for _ in range(MAX_ELECTIONS):
+            if (leader := await self.find_leader()) is node:
+                return node
+            leader.pause()
+            try:
+                await self.find_leader([other for other in self.nodes if other is not leader])
+            finally:
+                leader.resume()
+        raise AssertionError(f"{node.name} has won none of {MAX_ELECTIONS} elections")
 
     @staticmethod
     def _agreed(leaders: Sequence[int | None], nodes: Sequence[Machine]) -> Machine | None:

@@ -125,7 +125,7 @@ async def test_repair_a_diverged_node(site, nodes):
 
     async def is_reported():
         code, out, _ = await two.attempt("blixard --data-dir /var/lib/blixard cluster status")
-        return code == 1 and " diverged " in out and "blixard backup" in " ".join(out.split())
+        return code == 1 and "diverged" in out.split() and "blixard backup" in " ".join(out.split())
 
     for _ in range(2):
         await one.kill()

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import tarfile
+from importlib.resources import files
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +18,7 @@ from blixard.core.storage.recovery.backup import make_backup, pause_copy, read_r
 from blixard.core.storage.sealing import KeySource
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.core.storage.sqlite.existing import read_table
+from blixard.core.storage.sqlite.migrator import load_migrations
 from blixard.domain.rules.event_range import choose_gap_end
 from blixard.domain.schedule import MissedPolicy, Schedule, Timing
 from blixard.errors import Conflict, EventsGone, SessionExpired
@@ -239,7 +241,8 @@ async def test_backups_of_earlier_releases(stores, tmp_path, archive, is_paused)
         packed.extractall(tmp_path)
     manifest = await restore_backup(tmp_path / "backup", tmp_path / "data", is_paused=is_paused)
     path = tmp_path / "data/blixard.db"
-    assert (read_table(path, "schema_migrations")[-1]["number"] > manifest.schema) == is_paused
+    latest = load_migrations(files("blixard.core.storage") / "migrations")[-1].number
+    assert read_table(path, "schema_migrations")[-1]["number"] == (latest if is_paused else manifest.schema)
     assert read_repeats(path).unfinished_jobs > 0
     plane = await stores.open(path)
     assert await plane.hold.is_held() == is_paused

@@ -165,9 +165,7 @@ class Plant:
         return await until_async(agreed, "a majority agrees on a leader")
 
     async def make_leader(self, node: Machine) -> Machine:
-        """Let whoever else leads stand still until another one does, which is chance; restarts would take too long for
-        many tries.
-        """
+        """Pause each other leader until this node wins an election. Restarts would be too slow."""
         for _ in range(MAX_ELECTIONS):
             if (leader := await self.find_leader()) is node:
                 return node

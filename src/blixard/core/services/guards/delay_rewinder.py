@@ -85,6 +85,6 @@ class DelayRewinder:
         """Move the delays if that is due. Only the leader may, since its time decides which jobs start."""
         now = self._clock.monotonic()
         if self._rewind is not None and self._runs and self._runs[0] <= now:
-            with contextlib.suppress(StoreFull):  # Maintenance must go on, so that pruning can free the disk.
+            with contextlib.suppress(StoreFull):  # Maintenance must continue, so that pruning can free the disk.
                 await self._repository.rewind_delays(self._rewind, self._clock)
                 self._runs = [due for due in self._runs if due > now]

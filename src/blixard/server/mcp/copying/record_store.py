@@ -20,7 +20,7 @@ from blixard.server.mcp.copying.record import CopyRecord
 from blixard.server.mcp.sandbox_files import SandboxFiles
 
 SERIAL_FILE = "~/.blixard-copies"
-"""Holds the record's serial number in the sandbox. A lower number reveals a rollback, whoever requested it."""
+"""Holds the record's serial number in the sandbox. A lower number reveals a rollback by any client."""
 KEEP_SECONDS = 90 * 24 * 3600.0
 """How long a record outlives the last use of its sandbox, which itself expires after a week."""
 

@@ -11,7 +11,7 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
-from blixard.domain.rules.limits import MAX_ARTIFACT_BYTES, MAX_ARTIFACT_NAME_BYTES, MAX_ARTIFACTS
+from blixard.domain.rules.limits import MAX_ARTIFACT_BYTES, MAX_ARTIFACT_NAME_BYTES, MAX_ARTIFACTS_PER_REQUEST
 from blixard.errors import BlobNotFound, InvalidRequest, JobNotFound, LeaseLost, LimitExceeded, SessionExpired
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
@@ -102,17 +102,24 @@ async def test_limits_and_missing_blobs_are_refused_and_change_nothing(
     (job_id,) = await submit(plane)
     ref = await worker.claim_one()
     file = await put(plane, "a")
-    with pytest.raises(LimitExceeded, match="MAX_ARTIFACTS"):
-        await add(plane, worker, ref, *(msgspec.structs.replace(file, name=str(n)) for n in range(MAX_ARTIFACTS + 1)))
+    with pytest.raises(LimitExceeded, match="MAX_ARTIFACTS_PER_REQUEST"):
+        await add(
+            plane,
+            worker,
+            ref,
+            *(msgspec.structs.replace(file, name=str(n)) for n in range(MAX_ARTIFACTS_PER_REQUEST + 1)),
+        )
     with pytest.raises(LimitExceeded, match="bytes"):
         await add(plane, worker, ref, msgspec.structs.replace(file, size=MAX_ARTIFACT_BYTES + 1))
     with pytest.raises(InvalidRequest, match="duplicate"):
         await add(plane, worker, ref, file, file)
     with pytest.raises(BlobNotFound):
         await add(plane, worker, ref, file, msgspec.structs.replace(file, name="b", digest="0" * 64))
-    await add(plane, worker, ref, *(msgspec.structs.replace(file, name=f"{n:04}") for n in range(MAX_ARTIFACTS)))
+    await add(
+        plane, worker, ref, *(msgspec.structs.replace(file, name=f"{n:04}") for n in range(MAX_ARTIFACTS_PER_REQUEST))
+    )
     await worker.finish(ref)
-    assert len(await names(plane, job_id)) == MAX_ARTIFACTS
+    assert len(await names(plane, job_id)) == MAX_ARTIFACTS_PER_REQUEST
 
 
 async def test_artifacts_are_kept_as_long_as_their_job(

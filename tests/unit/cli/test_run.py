@@ -683,7 +683,7 @@ def test_an_input_that_is_too_large_is_named_with_its_size(shell: Shell, here: P
     os.truncate(os.open(here / "disk.img", os.O_CREAT | os.O_WRONLY), MAX_BLOB_BYTES + MIB)
     said = shell.run(command, "--input", "disk.img", "hello.py")
     assert said.code == 2
-    assert "--input: disk.img is 1,025 MiB; the limit is 1,024 MiB" in said.err
+    assert "--input: disk.img is 32,769 MiB; the limit is 32,768 MiB" in said.err
     assert "--allow-read disk.img" in said.err
 
 

@@ -38,6 +38,8 @@ class Feature(enum.StrEnum):
     """``GET /task-jobs`` exists."""
     READMISSION = "readmission"
     """A node gives a new number to a peer that has lost its log."""
+    LARGE_FILES = "large_files"
+    """Files can exceed ``LARGE_BLOB_BYTES`` and ``LARGE_ARTIFACT_BYTES``. An older node would reject them."""
 
 
 FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
@@ -56,6 +58,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.PIPELINE_OPTIONS: (0, 7),
     Feature.TASK_JOBS: (0, 7),
     Feature.READMISSION: (0, 8),
+    Feature.LARGE_FILES: (0, 8),
 }
 """The major and minor version that introduced each feature."""
 

@@ -65,7 +65,14 @@ MAX_EDGES = 20_000
 """Dependencies per request."""
 MAX_LIST_JOBS = 1_000
 MAX_BUNDLE_BYTES = 10 * MIB
-MAX_BLOB_BYTES = 1024 * MIB
+MAX_BLOB_BYTES = 32 * 1024 * MIB
+"""It fits into the 10,000 parts of 5 MiB that an upload to S3 can have."""
+MAX_LOADED_BYTES = 1024 * MIB
+"""Size of a blob or file that is read into memory, such as a Wasm module, and of an E2B upload."""
+LARGE_BLOB_BYTES = 1024 * MIB
+"""A larger blob needs ``Feature.LARGE_FILES``, as does a larger total of artifacts or of a checkpoint."""
+LARGE_ARTIFACT_BYTES = 256 * MIB
+"""A larger artifact or file of a checkpoint needs ``Feature.LARGE_FILES``."""
 MAX_SPEC_BYTES = 256 * KIB
 """Size of a job's spec as JSON, including its payload, environment, grants and labels."""
 MAX_TAGS = 32
@@ -82,6 +89,8 @@ MAX_ERROR_BYTES = 64 * KIB
 """Size of an error message and traceback. Longer ones are truncated in the middle."""
 MAX_ARTIFACTS = 1_000
 """Files in the output directory of one attempt."""
+MAX_ARTIFACTS_PER_REQUEST = 1_000
+"""Files in one report of a worker, and therefore in a checkpoint."""
 MAX_ARTIFACT_BYTES = 256 * MIB
 """Size of one artifact."""
 MAX_ARTIFACTS_BYTES = 1024 * MIB

@@ -13,7 +13,7 @@ import msgspec
 
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.error_reasons import ErrorReason, has_reason
-from blixard.domain.rules.limits import MAX_BLOB_BYTES, MIB
+from blixard.domain.rules.limits import MAX_LOADED_BYTES, MIB
 from blixard.errors import (
     BlixardError,
     Conflict,
@@ -417,7 +417,7 @@ async def _decompress_body(request: E2bRequest) -> AsyncIterator[bytes]:
     if encoding not in {"", "identity", "gzip"}:
         raise InvalidRequest(f"unsupported encoding {encoding[:40]!r}", field="Content-Encoding")
     size, decompressor = 0, zlib.decompressobj(31)
-    async for chunk in read_chunks(request.scope, request.receive, MAX_BLOB_BYTES, hint=UPLOAD_HINT):
+    async for chunk in read_chunks(request.scope, request.receive, MAX_LOADED_BYTES, hint=UPLOAD_HINT):
         if encoding != "gzip":
             yield chunk
             continue
@@ -427,8 +427,8 @@ async def _decompress_body(request: E2bRequest) -> AsyncIterator[bytes]:
             except zlib.error as error:
                 raise InvalidRequest(f"invalid gzip body: {error}", field="body") from None
             size, chunk = size + len(data), decompressor.unconsumed_tail  # noqa: PLW2901 -- the unconsumed input
-            if size > MAX_BLOB_BYTES:
-                raise LimitExceeded(f"the file is larger than {MAX_BLOB_BYTES} bytes", field="body", hint=UPLOAD_HINT)
+            if size > MAX_LOADED_BYTES:
+                raise LimitExceeded(f"the file is larger than {MAX_LOADED_BYTES} bytes", field="body", hint=UPLOAD_HINT)
             yield data
     if encoding == "gzip" and not decompressor.eof:
         raise InvalidRequest("the compressed body is truncated", field="body", hint="retry the upload")

@@ -11,7 +11,7 @@ from typing import Annotated, Self, TypeVar
 
 import msgspec
 
-from blixard.domain.rules.limits import MAX_BLOB_BYTES, MAX_TIMEOUT_SECONDS
+from blixard.domain.rules.limits import MAX_LOADED_BYTES, MAX_TIMEOUT_SECONDS
 from blixard.errors import BlixardError, Conflict, InvalidRequest, NotFound, SandboxEnded, SandboxNotFound
 from blixard.protocol.boxes import (
     Cells,
@@ -275,7 +275,7 @@ async def close_input(request: E2bRequest) -> Response:
 async def stream_input(request: E2bRequest) -> Response:
     """Forward input to a program as it arrives."""
     reader, process = EnvelopeReader(), None
-    async for chunk in read_chunks(request.scope, request.receive, MAX_BLOB_BYTES, hint=BODY_HINT):
+    async for chunk in read_chunks(request.scope, request.receive, MAX_LOADED_BYTES, hint=BODY_HINT):
         for message in reader.feed(chunk):
             params = decode(msgspec.json.Decoder(InputMessage), message)
             process = process if params.start is None else params.start.process

@@ -13,7 +13,12 @@ from blixard.domain.artifact import Artifact, check_artifact_name
 from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.lease import AttemptRef
 from blixard.domain.rules.features import Feature
-from blixard.domain.rules.limits import MAX_ARTIFACT_BYTES, MAX_ARTIFACTS, MAX_ARTIFACTS_BYTES, MAX_NAME_LENGTH
+from blixard.domain.rules.limits import (
+    MAX_ARTIFACT_BYTES,
+    MAX_ARTIFACTS_BYTES,
+    MAX_ARTIFACTS_PER_REQUEST,
+    MAX_NAME_LENGTH,
+)
 from blixard.errors import InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol.jobs import ArtifactList
 from blixard.protocol.transport.transfers import transfer_all
@@ -88,9 +93,10 @@ def _lease_lost_error(ref: AttemptRef) -> LeaseLost:
 
 
 def _check_artifacts(files: Sequence[Artifact]) -> None:
-    if not 1 <= len(files) <= MAX_ARTIFACTS:
+    if not 1 <= len(files) <= MAX_ARTIFACTS_PER_REQUEST:
         raise LimitExceeded(
-            f"expected 1 to {MAX_ARTIFACTS} artifacts, got {len(files)} (MAX_ARTIFACTS)", field="artifacts"
+            f"expected 1 to {MAX_ARTIFACTS_PER_REQUEST} artifacts, got {len(files)} (MAX_ARTIFACTS_PER_REQUEST)",
+            field="artifacts",
         )
     if len({file.name for file in files}) < len(files):
         raise InvalidRequest("the request contains a duplicate artifact name", field="artifacts")

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import io
+import logging
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -136,8 +137,12 @@ def enqueue_without_stderr():
         enqueue()
 
 
-def test_a_warning_needs_no_stderr(check):
-    check(enqueue_without_stderr.submit(), "each replay", alerts=True)
+def test_a_warning_needs_no_stderr(check, caplog, monkeypatch):
+    closed = io.StringIO()
+    closed.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [caplog.handler, logging.StreamHandler(closed)])
+        check(enqueue_without_stderr.submit(), "each replay", alerts=True)
 
 
 @app.job(workflow=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable
 
@@ -34,4 +35,5 @@ class WarningLog:
             del self._logged[next(iter(self._logged))]
         self._logged[key] = None
         logger = logging.getLogger(__name__)  # Created late, because a test's ``dictConfig`` disables existing loggers.
-        logger.warning("job %s (%s): %s", ref.job_id, function, to_single_line(self._mask(warning.text)))
+        with contextlib.suppress(ValueError):  # Under ``inline()``, the job may have closed the log's stream.
+            logger.warning("job %s (%s): %s", ref.job_id, function, to_single_line(self._mask(warning.text)))

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import io
 import logging
 from concurrent.futures import ThreadPoolExecutor
@@ -32,12 +33,15 @@ Session = orm.sessionmaker(engine)
 
 
 @pytest.fixture(autouse=True)
-def jobs(tmp_path, monkeypatch):
+def jobs(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Base.metadata.create_all(engine)
     with inline(replay=True):
         yield
     engine.dispose()
+    if "way" in request.fixturenames:
+        # Collecting a failed task logs a traceback, which on Python 3.11.2 breaks an ast.parse() that it interrupts.
+        gc.collect()
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from blixard.core.services.guards.alerts import GuardAlerts
 from blixard.core.services.guards.hold import StoreHold
 from blixard.core.services.guards.linked import LinkedDirectories
 from blixard.core.services.jobs.dependency_resolver import DependencyResolver
+from blixard.core.services.jobs.waiters import Waiters
 from blixard.core.services.maintenance.config import (
     DAY,
     MaintenanceConfig,
@@ -92,6 +93,7 @@ class Core(msgspec.Struct, frozen=True):
     hold: StoreHold
     guard_alerts: GuardAlerts
     linked_directories: LinkedDirectories
+    waiters: Waiters
 
     # These two services are imported lazily, because short CLI commands do not need them.
 
@@ -155,4 +157,5 @@ def make_core(
         dependency_resolver=DependencyResolver(repositories.dependencies, clock),
         guard_alerts=guard_alerts,
         linked_directories=linked,
+        waiters=Waiters(),
     )

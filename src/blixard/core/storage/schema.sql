@@ -1907,6 +1907,21 @@ CREATE TABLE removed_limits (
     UNIQUE (namespace, name)
 ) STRICT;
 
+-- From 0088_reservations.sql
+-- The large job, if any, for which a worker holds back a namespace's smaller ones. reserved_at is NULL after a lapse, and
+-- outlasting lists the ids of the jobs that kept running throughout the reservation that lapsed.
+CREATE TABLE reservations (
+    session     TEXT NOT NULL,
+    namespace   TEXT NOT NULL,
+    job         INTEGER,
+    reserved_at INTEGER,
+    outlasting  TEXT NOT NULL,
+    PRIMARY KEY (session, namespace)
+) STRICT, WITHOUT ROWID;
+
+-- From 0088_reservations.sql
+CREATE INDEX reservations_by_job ON reservations (job) WHERE job IS NOT NULL;
+
 -- From 0061_sandboxes.sql
 -- For each directory of working copies: the latest session of its worker, and the URL of the node that has the link.
 CREATE TABLE sandbox_workers (
@@ -2048,6 +2063,11 @@ CREATE INDEX sessions_live ON sessions (namespace, id) WHERE state IN ('online',
 -- From 0069_worker_faults.sql
 CREATE TRIGGER session_failures_removed AFTER DELETE ON sessions BEGIN
     DELETE FROM worker_failures WHERE session = OLD.id;
+END;
+
+-- From 0088_reservations.sql
+CREATE TRIGGER session_reservations_removed AFTER DELETE ON sessions BEGIN
+    DELETE FROM reservations WHERE session = OLD.id;
 END;
 
 -- From 0061_sandboxes.sql

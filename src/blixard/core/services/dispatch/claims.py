@@ -11,6 +11,7 @@ import msgspec
 
 from blixard.core.services.core import Core
 from blixard.core.services.dispatch.avoidance import AvoidanceService
+from blixard.core.services.dispatch.reservations import RECHECK_INTERVAL, ReservationService
 from blixard.core.storage.repositories.leases import MAX_QUICK_CLAIM, Pick
 from blixard.core.storage.repositories.placement import Lane, LaneHead
 from blixard.domain.lease import ClaimedJob, SyncRequest
@@ -47,6 +48,7 @@ class ClaimPlanner:
         self._placement = core.placement
         self._repositories = core.repositories
         self._avoidance = AvoidanceService(core)
+        self._reservations = ReservationService(core)
         self._hold = core.hold
         self._clock = core.clock
         self._unsized_mb = core.config.unsized_mb
@@ -88,6 +90,10 @@ class ClaimPlanner:
         # The sort is stable, so among namespaces that were never served, the older job goes first.
         for name in sorted(by_namespace, key=lambda name: self._served_at.get(name, 0)):
             lanes = await self._filter_by_quota(name, by_namespace[name])
+            held = await self._hold_back(lanes, due, ranks, offer, request)
+            if held:
+                lanes = [lane for lane in lanes if lane.id not in held or held[lane.id] is not None]
+                times.append(self._clock.now() + RECHECK_INTERVAL)
             lanes.sort(key=lambda lane: not lane.has_keys)
             if all(lane.is_plain for lane in lanes):
                 plan = _plan_unchecked(lanes[: max(request.want, LANES_PER_PAGE)], offer, request)
@@ -98,7 +104,7 @@ class ClaimPlanner:
             if plan.picks:
                 if namespace is None:
                     self._mark_served(name)
-                plan = await self._cap_to_due(plan, request)
+                plan = await self._cap_to_due(_restrict_picks(plan, held), request)
                 if ROTATION_LABEL in offer.labels:
                     queues = {lane.id: (lane.needs.queue, head) for lane, head in due}
                     return msgspec.structs.replace(plan, queues=queues)
@@ -106,6 +112,26 @@ class ClaimPlanner:
             if plan.next_at is not None:
                 times.append(plan.next_at)
         return ClaimPlan(next_at=min(times, default=None))
+
+    async def _hold_back(
+        self,
+        fitting: Sequence[Lane],
+        due: Sequence[tuple[Lane, LaneHead]],
+        ranks: Mapping[int, int],
+        offer: WorkerOffer,
+        request: SyncRequest,
+    ) -> dict[int, int | None]:
+        """Return the lanes of one namespace that must yield to a large job, each with its exempt job, if any."""
+        if not any(lane.needs.is_sized for lane in fitting):
+            return {}
+        namespace = fitting[0].needs.namespace
+        when_idle = FreeCapacity(cpus=offer.cpus, memory_mb=offer.memory_mb, resources=request.free_resources)
+        ids = self._placement.match_lanes(namespace, offer, when_idle) - self.match_lanes(namespace, offer, request)
+        too_large = [lane for lane, _ in due if lane.id in ids]
+        if not too_large:
+            return {}
+        within_quota = await self._filter_by_quota(namespace, too_large)
+        return await self._reservations.hold_back(request, fitting, within_quota, ranks)
 
     async def _cap_to_due(self, plan: ClaimPlan, request: SyncRequest) -> ClaimPlan:
         """Keep the claim of a worker that prefetches from a short queue off the writer thread."""
@@ -213,6 +239,14 @@ class ClaimPlanner:
         return ClaimPlan(
             picks=picks, is_plain=is_plain, is_complete=len(picks) == len(lanes), next_at=min(times, default=None)
         )
+
+
+def _restrict_picks(plan: ClaimPlan, held: Mapping[int, int | None]) -> ClaimPlan:
+    """Take only the exempt job from each lane that is held back."""
+    if not held:
+        return plan
+    picks = [msgspec.structs.replace(pick, job=held.get(pick.lane)) for pick in plan.picks]
+    return msgspec.structs.replace(plan, picks=picks)
 
 
 def _order_queues(heads: Mapping[str, LaneHead], last: str) -> list[str]:

@@ -14,7 +14,6 @@ from blixard.core.services.core import Core
 from blixard.core.services.jobs.listings import MAX_SCANNED, JobLister
 from blixard.core.services.jobs.pacing import Pacer
 from blixard.core.services.jobs.tree import build_tree
-from blixard.core.services.jobs.waiters import Waiters
 from blixard.core.services.jobs.why import WhyService
 from blixard.core.services.views import (
     batch_view,
@@ -101,7 +100,7 @@ class BacklogView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobQueryService:
-    def __init__(self, core: Core, why: WhyService, waiters: Waiters) -> None:
+    def __init__(self, core: Core, why: WhyService) -> None:
         self._repositories = core.repositories
         self._jobs = core.repositories.jobs
         self._batches = core.repositories.batches
@@ -111,7 +110,7 @@ class JobQueryService:
         self._listings = core.repositories.listings
         self.lister = JobLister(core.repositories, self.find_by_id)
         self._why = why
-        self._waiters = waiters
+        self._waiters = core.waiters
         self._core = core
         self._pacer = Pacer(core)
         self._changes = core.changes

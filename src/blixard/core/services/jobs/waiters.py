@@ -30,3 +30,9 @@ class Waiters:
         return {
             waiter: ids[0] for job_namespace, waiter, ids in self._waits.values() if job_namespace == namespace and ids
         }
+
+    def list_awaited(self, namespace: str) -> list[str]:
+        """Return the ids of the jobs that running jobs wait for."""
+        return [
+            job_id for job_namespace, _, ids in self._waits.values() if job_namespace == namespace for job_id in ids
+        ]

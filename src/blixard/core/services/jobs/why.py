@@ -8,7 +8,12 @@ from collections.abc import Callable
 from blixard.core.services.core import Core
 from blixard.core.services.guards.clock_guard import END_DOUBT, describe_step, find_doubted_step
 from blixard.core.services.guards.hold import PAUSED, RESUME
-from blixard.core.services.jobs.waiters import Waiters
+from blixard.core.services.jobs.why_order import (
+    MAX_COUNTED_AHEAD,
+    backlog_reason,
+    explain_other_queue,
+    explain_reservations,
+)
 from blixard.core.services.transfer_status import DOWNLOAD_REMEDY, TransferStatus
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.repositories.dependencies import ParentJob
@@ -42,11 +47,10 @@ from blixard.domain.state_machine import LEASED, JobState
 from blixard.domain.step import StepKind
 from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.worker import APP_LABEL, SessionState, WorkerSession
-from blixard.protocol.jobs import BacklogReason, Reason, WhyView
+from blixard.protocol.jobs import Reason, WhyView
 from blixard.protocol.troubles import CLOCK_JUMPED, DOWNLOAD_STUCK, FUNCTION_PAUSED, KEY_MISSING, STORE_PAUSED
 from blixard.upgrade_guard import OUTDATED
 
-MAX_COUNTED_AHEAD = 10_000
 MAX_WORKERS_SHOWN = 10
 MAX_PARENTS_SHOWN = 10
 MAX_HOLDERS_SHOWN = 5
@@ -63,7 +67,7 @@ REPAIR_WORKER = (
 
 
 class WhyService:
-    def __init__(self, core: Core, waiters: Waiters, is_worker_starting: Callable[[], bool]) -> None:
+    def __init__(self, core: Core, is_worker_starting: Callable[[], bool]) -> None:
         self._core = core
         self._jobs = core.repositories.jobs
         self._listings = core.repositories.listings
@@ -75,7 +79,7 @@ class WhyService:
         self._limits = core.repositories.limits
         self._pauses = core.repositories.function_pauses
         self._hold = core.hold
-        self._waiters = waiters
+        self._waiters = core.waiters
         self._transfers = TransferStatus(core)
         self._is_worker_starting = is_worker_starting
         self._quotas = core.repositories.quotas
@@ -282,6 +286,8 @@ class WhyService:
             *_avoidance_reasons(job, placement_class, available),
             *await self._affinity_reasons(placement_class, available),
             *await self._backlog_reasons(job, placement_class, available),
+            *await explain_reservations(self._core, job, placement_class, available),
+            *await explain_other_queue(self._core, job, available),
         ]
 
     async def _affinity_reasons(self, placement_class: PlacementClass, available: list[WorkerSession]) -> list[Reason]:
@@ -307,7 +313,7 @@ class WhyService:
             return []
         deadlock = await self._find_deadlock(job, available)
         if ahead:
-            return [*deadlock, _backlog_reason(ahead, available)]
+            return [*deadlock, backlog_reason(ahead, available)]
         return deadlock or [
             _busy_workers_reason(available, await self._list_running_jobs(job.namespace, available), self._clock.now())
         ]
@@ -684,14 +690,3 @@ def _busy_workers_reason(workers: list[WorkerSession], running: list[Job], now: 
 def _format_rough_duration(seconds: float) -> str:
     """Format a duration in whole minutes, so that live dashboard pages do not change constantly."""
     return format_duration(seconds // 60 * 60) if seconds >= 60 else "under a minute"
-
-
-def _backlog_reason(ahead: int, online: list[WorkerSession]) -> Reason:
-    slots = sum(w.offer.slots for w in online)
-    many = f"{ahead:,}{' or more' if ahead >= MAX_COUNTED_AHEAD else ''} jobs with the same requirements are"
-    first = "1 job with the same requirements is" if ahead == 1 else many
-    return BacklogReason(
-        code="queue",
-        text=f"{first} ahead of it, for {plural(len(online), 'worker')} with {plural(slots, 'slot')}",
-        unblock="wait, add workers or slots, or raise the job's priority",
-    )

@@ -27,6 +27,7 @@ from blixard.core.storage.repositories.maintenance import MaintenanceRepository
 from blixard.core.storage.repositories.maintenance.clock import ClockRepository
 from blixard.core.storage.repositories.maintenance.store_facts import StoreFactRepository
 from blixard.core.storage.repositories.placement import PlacementRepository
+from blixard.core.storage.repositories.reservations import ReservationRepository
 from blixard.core.storage.repositories.sandboxes import SandboxRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository
 from blixard.core.storage.repositories.sessions import SessionRepository
@@ -84,6 +85,7 @@ class Repositories:
         self.sandboxes = SandboxRepository(database, STATEMENTS)
         self.schedules = ScheduleRepository(database, STATEMENTS)
         self.secrets = SecretRepository(database, STATEMENTS)
+        self.reservations = ReservationRepository(database, STATEMENTS)
         self.sessions = SessionRepository(database, STATEMENTS)
         self.sign_ins = SignInRepository(database, STATEMENTS)
         self.steps = StepRepository(database, STATEMENTS)

@@ -53,6 +53,8 @@ class Pick(msgspec.Struct, frozen=True, array_like=True):
     """Whether the worker lacks a label that the jobs prefer."""
     may_sleep: bool = False
     """Whether classes of the lane may have left the claim order to wait for a token."""
+    job: int | None = None
+    """The sequence number of the only job to claim, in place of the lane's next one."""
 
 
 class LaneState(msgspec.Struct, frozen=True):

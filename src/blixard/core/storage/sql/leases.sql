@@ -68,13 +68,15 @@ WHERE jobs.seq = picked_seq
 RETURNING {claimed};
 
 -- list: lanes
--- The lanes in :picks, which is [[lane, most jobs, is sized, prefers other workers], …], with the state of their limits without keys.
+-- The lanes in :picks, which is [[lane, most jobs, is sized, prefers other workers, may sleep, only job], …], with the state of
+-- their limits without keys.
 SELECT p.lane AS w_lane, pick.value ->> 1 AS w_most, pick.value ->> 2 AS w_is_sized, pick.value ->> 3 AS w_prefers_others,
     p.sticky <> '' AS w_is_sticky, p.lane_key IS NOT NULL AND p.limits <> '[]' AS w_has_limit_keys, q.served AS w_served,
     EXISTS (SELECT 1 FROM workflow_classes WHERE id = p.id) AS w_is_workflow,
     (SELECT coalesce(min(places), :want) FROM class_keys WHERE class_id = p.id AND key = '') AS w_places,
     EXISTS (SELECT 1 FROM class_keys WHERE class_id = p.id AND key = '' AND places <= held) AS w_is_held,
-    (SELECT coalesce(max(token_at), 0) FROM class_keys WHERE class_id = p.id AND key = '') AS w_token_at, p.id AS w_class
+    (SELECT coalesce(max(token_at), 0) FROM class_keys WHERE class_id = p.id AND key = '') AS w_token_at, p.id AS w_class,
+    pick.value ->> 5 AS w_job
 FROM json_each(:picks) AS pick
 CROSS JOIN placement_classes AS p ON p.id = (SELECT class_id FROM due_classes WHERE lane = pick.value ->> 0 ORDER BY wake_at LIMIT 1)
 CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
@@ -197,8 +199,9 @@ CROSS JOIN due_classes AS d ON d.lane = pick.value ->> 0 AND d.wake_at BETWEEN 1
 -- A class that has no room for new jobs still offers those of its continuing_jobs that already have what is lacking.
 -- SQLite compiles a copy of a CTE for each reference, even if it is materialized, so references multiply the time of the first claim.
 WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
-    SELECT d.class_id AS a_class, w_most AS a_most, iif({is_reserved}, :now - :reserved, NULL) AS a_latest
-    FROM lane CROSS JOIN json_each(({page})) AS paged CROSS JOIN due_classes AS d ON d.class_id = paged.value
+    SELECT d.class_id AS a_class, w_most AS a_most, iif({is_reserved}, :now - :reserved, NULL) AS a_latest, w_job AS a_job
+    FROM lane CROSS JOIN json_each(({page})) AS paged
+    CROSS JOIN due_classes AS d ON d.class_id = coalesce((SELECT class_id FROM jobs WHERE seq = w_job), paged.value) AND +d.lane = w_lane
     WHERE w_places > 0 AND (w_token_at <= :now OR w_is_workflow) AND (paged.key = 0 OR NOT w_is_sized)
 ), usage AS MATERIALIZED (
     SELECT k.id AS r_key,
@@ -223,7 +226,7 @@ WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
         coalesce((u_amounts ->> 'running') - (u_used ->> 2), 1e18) AS l_running
     FROM quota
 ), open AS MATERIALIZED (
-    SELECT a_class AS o_class, p.lane AS o_lane, a_latest AS o_latest,
+    SELECT a_class AS o_class, p.lane AS o_lane, a_latest AS o_latest, a_job AS o_job,
         total(r_leases <= r_held) > 0 AS o_is_full, total(r_tokens <= 0) > 0 AS o_is_spent,
         min(a_most, coalesce(min(iif(r_free > 0, r_free, r_leases)), :want), coalesce((
             SELECT CAST(min(l_cpus / iif(p.cpus = 0, 1, p.cpus), l_memory_mb / iif(p.memory_mb = 0, :unsized_mb, p.memory_mb), l_running) AS INTEGER)
@@ -242,7 +245,7 @@ WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
     -- The classes of one share are merged by place.
     SELECT o_lane AS f_lane, count(*) AS f_count, json_array(o_class, o_most, o_begin, o_step) AS f_only,
         json_group_array(json_array(o_class, o_most, 0, 0)) AS b_classes
-    FROM open WHERE o_most > 0 AND NOT o_is_full AND NOT o_is_spent GROUP BY o_lane, o_share
+    FROM open WHERE o_most > 0 AND NOT o_is_full AND NOT o_is_spent AND o_job IS NULL GROUP BY o_lane, o_share
 ), offered (b_jobs) AS MATERIALIZED (
     SELECT (
         WITH RECURSIVE budget (jobs) AS (SELECT min(:heads, :candidates / count(*) + 1) FROM flow WHERE f_count > 1), {merge}
@@ -253,14 +256,15 @@ WITH lane AS MATERIALIZED ({lanes} WHERE {may_claim}), asked AS MATERIALIZED (
     SELECT (WITH RECURSIVE budget (jobs) AS (SELECT :heads), {merge} SELECT json_group_array(n_seq) FROM merge)
     FROM (SELECT json_group_array(json(f_only)) AS b_classes FROM flow WHERE f_count = 1 GROUP BY f_lane)
     UNION ALL
-    SELECT (
+    SELECT iif(NOT o_is_full AND NOT o_is_spent, (SELECT json_group_array(seq) FROM jobs WHERE seq = o_job AND +is_ready = 1 AND o_most > 0), (
         SELECT json_group_array(value) FROM json_each((
             SELECT json_group_array(seq) FROM (
                 SELECT seq FROM continuing_jobs
-                WHERE class_id = o_class AND (has_place OR NOT o_is_full) AND (has_token OR NOT o_is_spent) ORDER BY place, seq LIMIT :heads
+                WHERE class_id = o_class AND (has_place OR NOT o_is_full) AND (has_token OR NOT o_is_spent) AND (o_job IS NULL OR seq = o_job)
+                ORDER BY place, seq LIMIT :heads
             )
         )) WHERE key < o_most
-    ) FROM open WHERE o_is_full OR o_is_spent
+    )) FROM open WHERE o_is_full OR o_is_spent OR o_job IS NOT NULL
 ), candidate AS MATERIALIZED (
     SELECT j.seq AS c_seq, j.run_at - j.priority * 600000000 AS c_place, o_class AS c_class, o_stream AS c_stream,
         coalesce(o_begin - o_step + sum(o_step) OVER (

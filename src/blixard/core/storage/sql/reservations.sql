@@ -18,7 +18,7 @@ SELECT job, reserved_at, outlasting FROM reservations WHERE session = :session A
 -- name: put_reservation
 -- Store a worker's reservation, unless another worker has reserved for its job.
 INSERT INTO reservations (session, namespace, job, reserved_at, outlasting)
-SELECT :session, :namespace, w_job, :reserved_at, :outlasting FROM (SELECT :job AS w_job) WHERE {may_reserve}
+SELECT :session, :namespace, w_job, :reserved_at, :outlasting FROM (SELECT :job AS w_job) WHERE {may_reserve} ORDER BY w_job
 ON CONFLICT (session, namespace) DO UPDATE SET job = excluded.job, reserved_at = excluded.reserved_at, outlasting = excluded.outlasting
 RETURNING session;
 

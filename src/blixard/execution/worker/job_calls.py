@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import itertools
 import logging
 from collections.abc import Callable
@@ -22,7 +23,7 @@ from blixard.domain.rules.limits import (
     MAX_PROGRESS,
     MAX_TIMEOUT_SECONDS,
 )
-from blixard.domain.step import StepFailed
+from blixard.domain.step import StepDone, StepFailed
 from blixard.domain.values.json_depth import check_depth
 from blixard.errors import BlixardError, InvalidRequest, LimitExceeded
 from blixard.execution.backends.contract import get_checkpoint_path
@@ -231,10 +232,25 @@ def _check_payload(held: HeldAttempt, call: JobCall) -> None:
     check_depth("the payload of a call", call.payload, "payload")
     if call.kind == CallKind.CHECKPOINT:  # Files are not searched either, and a short secret can occur in a time.
         return
-    if held.masker is not None and held.masker.contains_secret(call.payload):
+    if held.masker is not None and held.masker.contains_secret(_select_user_data(call)):
         raise InvalidRequest(
             "the payload contains one of the job's secrets, and secrets are never stored", field="payload"
         )
+
+
+def _select_user_data(call: JobCall) -> bytes:
+    """Return a payload without a step's position, time and digests, which can contain a short secret by chance."""
+    with contextlib.suppress(msgspec.MsgspecError, ValueError):  # An invalid payload is searched as a whole.
+        match call.kind:
+            case "step_done":
+                done = msgspec.json.decode(call.payload, type=StepDone)
+                return msgspec.json.encode([done.name, done.value])
+            case "step_failed":
+                failed = msgspec.json.decode(call.payload, type=StepFailed)
+                return msgspec.json.encode([failed.name, failed.error])
+            case "step_records" | "step_results" | "step_error":
+                return b""
+    return call.payload
 
 
 def _validate_payload(payload: bytes) -> bytes:

@@ -77,13 +77,6 @@ def _write_typed(function: Callable[..., object], args: Sequence[object], kwargs
     return get_call_types(undecorate(function)).write_call(args, kwargs)
 
 
-def assume_ignored(options: Mapping[str, object], error: InvalidRequest) -> list[str]:
-    """Treat all options as ignored if ``error`` shows that the server is too old to compare them; else raise it."""
-    if error.field != "kind":
-        raise error
-    return list(options)
-
-
 def numbered_key(number: int) -> str:
     return f"number {number}"
 

@@ -8,7 +8,7 @@ from blixard.domain.job_io.job_warning import MAX_WARNING_LENGTH, WARN_CALL, Job
 from blixard.domain.rules.limits import KIB
 from blixard.domain.step import CONTINUE_HINT, LONG_RUN_CALL, NEAR_LIMIT, SKIPS_CALL
 from blixard.errors import BlixardError, InvalidRequest
-from blixard.job.calls import JobCallSender, warn
+from blixard.job.calls import IfSupported, JobCallSender, warn
 
 # What a worker of release 0.4 can replay.
 OLD_MAX_STEPS = 1_000
@@ -24,7 +24,7 @@ class HistoryReporter:
         self._warned: set[str] = set()
         self._has_excluded = False
         self._has_required_skips = False
-        self._is_server_old = False
+        self._has_long_runs = False
 
     def warn(self, topic: WarningTopic, text: str, key: str = "") -> None:
         """Log a warning and store it with the job, once per ``key``, which defaults to the text."""
@@ -47,23 +47,22 @@ class HistoryReporter:
     def exclude_old_workers(self) -> None:
         """Keep workers of release 0.4 from the job's later attempts, if the server can."""
         if not self._has_excluded:
-            try:
+            with IfSupported():
                 self._calls.ask(LONG_RUN_CALL, None)
-            except InvalidRequest:
-                self._is_server_old = True
+                self._has_long_runs = True
             self._has_excluded = True
 
     def require_skips(self) -> None:
         """Keep workers of release 0.6, which cannot skip records, from the job's later attempts, if the server can."""
         if not self._has_required_skips:
-            with contextlib.suppress(InvalidRequest):
+            with IfSupported():
                 self._calls.ask(SKIPS_CALL, None)
             self._has_required_skips = True
 
     def require_upgrade(self, feature: str) -> None:
         """Like ``exclude_old_workers``, but raise ``InvalidRequest`` unless all servers support ``feature``."""
         self.exclude_old_workers()
-        if self._is_server_old:
+        if not self._has_long_runs:
             raise InvalidRequest(
                 f"{feature} needs Blixard 0.5 on every server", hint="finish the upgrade, then retry the job"
             )

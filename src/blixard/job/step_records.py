@@ -27,7 +27,7 @@ from blixard.domain.step import (
     split_digests,
 )
 from blixard.errors import InvalidRequest, JobCancelled, StepChanged
-from blixard.job.calls import JobCallSender, warn
+from blixard.job.calls import IfSupported, JobCallSender, warn
 from blixard.job.fingerprints import Fingerprint, ObjectDigests, find_owner
 from blixard.job.step_errors import dump_error, load_error
 
@@ -96,14 +96,14 @@ class StepRecords:
 
     def _read_records(self) -> list[StepRecord]:
         records: list[StepRecord] = []
-        try:
+        with IfSupported():
             while page := self._calls.ask("step_records", records[-1].position + 1 if records else 0):
                 # Servers before 0.6 return the digests as a newer node has stored them.
                 records += map(split_digests, msgspec.convert(page, list[StepRecord]))
                 if len(page) < RECORDS_PER_PAGE:
                     break
-        except InvalidRequest:  # Servers before 0.4 and fake jobs store neither arguments nor errors.
-            self.is_positional = True
+            return records
+        self.is_positional = True  # Servers before 0.4 and fake jobs store neither arguments nor errors.
         return records
 
     def _enqueue(self, key: Hashable, record: StepRecord) -> None:
@@ -341,7 +341,7 @@ class StepRecords:
         first = record.position - record.position % RECORDS_PER_PAGE
         if first not in self._results:
             self._results[first] = {}
-            with contextlib.suppress(InvalidRequest):  # Servers before 0.5 return one result at a time.
+            with IfSupported():  # Servers before 0.5 return one result at a time.
                 page = self._calls.ask_json("step_results", msgspec.json.encode(first))
                 self._results[first] = msgspec.json.decode(page, type=dict[int, StepAnswer])
         return self._results[first].get(record.position)
@@ -366,11 +366,11 @@ class StepRecords:
         Returns the size of the history's results if that is near its limit, and otherwise 0.
         """
         done = StepDone(record.position, record.name, started_at, msgspec.Raw(data), record.digest)
-        try:
+        with IfSupported():  # During a rolling upgrade, the worker may have moved to a server before 0.4.
             total = await _send_report("step_done", done, record, ask)
-        except InvalidRequest:  # During a rolling upgrade, the worker may have moved to an older server.
-            total = await ask("step_done", msgspec.structs.replace(done, digest=None))
-        return total if isinstance(total, int) else 0
+            return total if isinstance(total, int) else 0
+        await ask("step_done", msgspec.structs.replace(done, digest=None))
+        return 0
 
     async def store_error(self, record: StepRecord, failure: Exception, ask: Ask) -> None:
         """Durably store a step's error, or warn that the step will run again."""
@@ -381,17 +381,17 @@ class StepRecords:
                 await _send_report("step_failed", report, record, ask)
             except Exception as error:  # noqa: BLE001 -- pickling runs the job's code
                 warn(f"step {record.name!r} will run again on replay, because its error cannot be stored: {error}")
-                with contextlib.suppress(InvalidRequest):
+                with contextlib.suppress(InvalidRequest):  # No refusal may replace the step's own error.
                     await ask("step_failed", StepFailed(*step, ""))
 
 
 async def _send_report(kind: str, report: StepDone | StepFailed, record: StepRecord, ask: Ask) -> Any:
     if record.owner_digest is not None:
         full = msgspec.structs.replace(report, object_digest=record.object_digest, owner_digest=record.owner_digest)
-        with contextlib.suppress(InvalidRequest):  # Servers before 0.6 reject the owner.
+        with IfSupported():  # Servers before 0.6 reject the owner.
             return await ask(kind, full)
     if record.object_digest is not None:
-        with contextlib.suppress(InvalidRequest):  # Servers before 0.5 reject the field.
+        with IfSupported():  # Servers before 0.5 reject the field.
             return await ask(kind, msgspec.structs.replace(report, object_digest=record.object_digest))
     return await ask(kind, report)
 

@@ -113,7 +113,9 @@ class FakeJob:
                 self.children.append((child.function, msgspec.json.decode(child.arguments)))
                 return f"child_{len(self.children)}"
         raise InvalidRequest(
-            f"the fake job has no handler for the call {kind!r}", hint="pass a handler in fake_job(answers=…)"
+            f"the fake job has no handler for the call {kind!r}",
+            field="kind",
+            hint="pass a handler in fake_job(answers=…)",
         )
 
     def _receive_signal(self, pause: Pause) -> StepAnswer:

@@ -184,8 +184,8 @@ class Attempt:
         self._own_bytes = 0
         """Number of output bytes written by Blixard rather than by the job."""
         self._stderr_tail = b""
-        self._limit_reports: dict[bytes, bytes] = {}
         """The tail of the job's stderr."""
+        self._limit_reports: dict[bytes, bytes] = {}
 
     # -- stopping early -----------------------------------------------------------------------------------------------
 

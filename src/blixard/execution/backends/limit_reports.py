@@ -6,16 +6,29 @@ A program often hangs or fails long after it has reached a limit, when the end o
 from __future__ import annotations
 
 PROCESS_NOTICE = "the job has reached its limit of processes and threads (sandbox.processes)"
-_PHRASES = (
-    PROCESS_NOTICE.encode(),
-    b"Resource temporarily unavailable",
-    b"can't start new thread",
-    b"annot fork",
-    b"native thread",
-    b"Too many open files",
-    b"No space left on device",
-    b"exceeded the memory limit",
-)
+LIMIT_PHRASES = {
+    "processes": (
+        PROCESS_NOTICE,
+        "can't start new thread",
+        "annot fork",
+        "pthread_create failed",
+        "failed to create new OS thread",
+        "native thread",
+        "EAGAIN",
+        "Resource temporarily unavailable",
+    ),
+    "open_files": ("Too many open files", "EMFILE"),
+    "disk": ("No space left on device", "ENOSPC", "File size limit exceeded", "SIGXFSZ"),
+    "memory": ("exceeded the memory limit",),
+}
+"""How Python, shells, C libraries, Node, Go, Java, Ruby and C++ report each limit."""
+REQUIRED_PREFIXES = {
+    "native thread": r"unable to create (?:new )?",
+    "EAGAIN": r"spawn .*",
+    "Resource temporarily unavailable": r"(?:fork|thread|system_error)[^\0]{,300}",
+}
+"""The patterns that must precede ambiguous phrases. They are too slow to apply to all of a job's output."""
+_PHRASES = tuple(phrase.encode() for phrases in LIMIT_PHRASES.values() for phrase in phrases)
 _CONTEXT_BYTES = 100
 
 

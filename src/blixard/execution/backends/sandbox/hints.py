@@ -28,7 +28,7 @@ from blixard.execution.backends.files.host_hints import (
     known_program_hint,
     variable_hint,
 )
-from blixard.execution.backends.limit_reports import PROCESS_NOTICE
+from blixard.execution.backends.limit_reports import LIMIT_PHRASES, REQUIRED_PREFIXES
 from blixard.execution.backends.sandbox.layout import is_subpath
 from blixard.execution.backends.sandbox.path_hints import (
     config_file_hint,
@@ -55,11 +55,6 @@ _LOCAL_REFUSED = re.compile(r"\[Errno 111\]|Connection refused|Couldn't connect 
 _FAILED_CHILD = re.compile(r"returned non-zero exit status \d+")
 _PROCESS_ERRORS = {"RuntimeError", "BlockingIOError"}
 _NO_PROCESS = re.compile(r"can't start new thread|_fork_exec\(|os\.fork\(\)|os\.forkpty\(\)")
-_NO_FORK = re.compile(
-    r"can't start new thread|[Cc]annot fork|pthread_create failed|spawn .*EAGAIN|failed to create new OS thread|"
-    r"unable to create (?:new )?native thread|(?:fork|thread|system_error)[^\0]{,300}Resource temporarily unavailable"
-)
-"""How Python, shells, C libraries, Node, Go, Java, Ruby and C++ report a failure to start a process or thread."""
 _NO_MEMORY = re.compile(
     r"(?:could not|cannot|failed to|unable to) (?:allocate|reserve)|(?<!CUDA )out of memory|insufficient memory|"
     r"memory allocation of \d+ bytes failed|std::bad_alloc",
@@ -84,12 +79,11 @@ _OPEN_FILES = (
     "worker"
 )
 _DISK = "the worker's sandbox.disk setting limits how much a job can write outside granted paths"
-_LIMITS = (
-    (_NO_FORK, _PROCESSES),
-    (re.compile(re.escape(PROCESS_NOTICE)), _PROCESSES),
-    (re.compile("Too many open files|EMFILE"), _OPEN_FILES),
-    (re.compile("No space left on device|ENOSPC|File size limit exceeded|SIGXFSZ"), _DISK),
-    (re.compile("exceeded the memory limit"), _MEMORY),
+_LIMIT_HINTS = {"processes": _PROCESSES, "open_files": _OPEN_FILES, "disk": _DISK, "memory": _MEMORY}
+_LIMITS = tuple(
+    (re.compile(REQUIRED_PREFIXES.get(phrase, "") + re.escape(phrase)), _LIMIT_HINTS[limit])
+    for limit, phrases in LIMIT_PHRASES.items()
+    for phrase in phrases
 )
 _STOPPED = {"TimedOut", "HeartbeatTimedOut", "KilledBySignal", "ProcessExited"}
 """The error types of jobs that could not say what went wrong. Their own hints are guesses."""

@@ -8,7 +8,8 @@ from blixard.domain.grants import Grants
 from blixard.domain.network.offline import PROXY_NOTICE
 from blixard.domain.outcome import AttemptError
 from blixard.domain.requirements import Isolation, JobRequirements
-from blixard.execution.backends.sandbox.hints import explain_failure
+from blixard.execution.backends.limit_reports import find_limit_reports
+from blixard.execution.backends.sandbox.hints import explain_failure, explain_limit
 from tests.conformance.services.worker import make_spec
 
 
@@ -304,3 +305,20 @@ def test_an_ignored_proxy_is_named(kind, message, is_named):
     hint = explain_failure(AttemptError(type=kind, message=message), spec, 1, stderr).hint or ""
     assert ("HTTPS_PROXY" in hint) == is_named
     assert "each other host" not in hint
+
+
+@pytest.mark.parametrize(
+    ("said", "setting"),
+    [
+        (b"Error: EMFILE: too many open files", "sandbox.open_files"),
+        (b"Error: ENOSPC: no space left on device", "sandbox.disk"),
+        (b"runtime: failed to create new OS thread", "sandbox.processes"),
+        (b"Error: spawn sh EAGAIN", "sandbox.processes"),
+        (b"Error: read EAGAIN", None),
+    ],
+)
+def test_an_early_report_names_its_limit(said, setting):
+    reports = find_limit_reports(said + b"\nstill working" * 100)
+    error = AttemptError(type="TimedOut", message="")
+    hint = explain_limit(error, sandboxed(), b"\0".join(reports.values()).decode()).hint
+    assert setting in hint if setting else hint is None

@@ -35,13 +35,13 @@ class SlowStore:
         self.proceeds = asyncio.Event()
         self.error = None
 
-    async def put(self, source):
+    async def put(self, source, expected=None):
         content = b"".join([chunk async for chunk in source])
         self.received += 1
         await self.proceeds.wait()
         if self.error is not None:
             raise self.error
-        return await self._put(content)
+        return await self._put(content, expected)
 
 
 @pytest.fixture

@@ -78,7 +78,9 @@ class AsyncClient(JobCalls, SingleJobCalls, OperatorCalls):
         return missing
 
     async def get_blob(self, digest: str) -> bytes:
-        return b"".join([piece async for piece in self.stream_blob(digest)])
+        from blixard.protocol.transport.file_bodies import load_blob
+
+        return await load_blob(digest, self.stream_blob(digest))
 
     def stream_blob(self, digest: str) -> AsyncIterator[bytes]:
         return self._link.read_blob(digest)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import os
 import secrets
 import unicodedata
@@ -14,9 +13,10 @@ from typing import Literal
 
 from blixard.client.async_client import AsyncClient
 from blixard.domain.artifact import Artifact, check_artifact_name
-from blixard.errors import InvalidRequest, StoreUnavailable
+from blixard.errors import InvalidRequest
 from blixard.platforms import check_download_name
 from blixard.protocol.transport.file_bodies import open_file
+from blixard.protocol.transport.threaded import ThreadedSink
 from blixard.protocol.transport.transfers import transfer_all
 
 
@@ -70,15 +70,9 @@ def _is_device(path: Path) -> bool:
 
 
 async def _write(client: AsyncClient, artifact: Artifact, path: Path, mode: Literal["wb", "xb"]) -> None:
-    found = hashlib.sha256()
     async with open_file(path, mode) as file:
-        async for chunk in client.stream_blob(artifact.digest):
-            found.update(chunk)
-            await asyncio.to_thread(file.write, chunk)
-    if found.hexdigest() != artifact.digest:
-        raise StoreUnavailable(
-            f"the artifact {artifact.name!r} failed checksum verification", hint="download it again, and check the disk"
-        )
+        chunks = client.stream_blob(artifact.digest)  # Every link verifies the digest.
+        await ThreadedSink(file.write).drain(chunks, file.flush)
 
 
 def artifact_path(directory: Path, artifact: Artifact) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
@@ -142,17 +143,27 @@ class DirectoryLink(Link):
         return await self._call_with_failover(lambda link: link.put_blob(content))
 
     async def read_blob(self, digest: str) -> AsyncIterator[bytes]:
-        link, offset = self._current, 0
+        link = self._current
+        offset = 0
+        checksum = 0
         try:
             async for chunk in link.read_blob(digest):
                 yield chunk
                 offset += len(chunk)
+                checksum = zlib.crc32(chunk, checksum)
         except ServerUnreachable:
             if not await self._fail_over(link):
                 raise
+            # The first link stopped before it could verify its part, so compare that with the verified stream.
+            expected = 0
             async for chunk in self._current.read_blob(digest):
+                expected = zlib.crc32(chunk[:offset], expected)
                 yield chunk[offset:]
                 offset = max(offset - len(chunk), 0)
+            if offset or checksum != expected:
+                raise StoreUnavailable(
+                    f"blob {digest} failed checksum verification", hint="download it again, and check the disk"
+                ) from None
 
     async def connect_port(self, client: ClientStream, sandbox: str, port: int) -> None:
         await self._call_with_failover(lambda link: link.connect_port(client, sandbox, port), repeat=False)

@@ -35,6 +35,12 @@ def sync_file(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
+def start_writing(descriptor: int, start: int, length: int) -> None:
+    """Start writing a range of a file to disk without waiting, so that little is left for ``sync_file``."""
+    if sys.platform == "linux":
+        os.posix_fadvise(descriptor, start, length, os.POSIX_FADV_DONTNEED)  # Dirty pages stay cached.
+
+
 def allocate(descriptor: int, size: int) -> None:
     """Make an empty file occupy ``size`` bytes of the disk. Raises ``OSError``."""
     if sys.platform == "linux":

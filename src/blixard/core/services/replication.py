@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Sequence
 
 import msgspec
@@ -41,7 +40,7 @@ class PeerService:
 
     async def receive_blob(self, digest: str, content: Chunks) -> None:
         """Verify and store a blob. Raises ``InvalidRequest`` and stores nothing if the digest does not match."""
-        await self.blobs.put(_verify_stream(digest, content))
+        await self.blobs.put(content, digest)
 
     async def stat_blob(self, digest: str) -> BlobInfo:
         return await self.blobs.stat(digest)
@@ -86,13 +85,3 @@ class Replication(msgspec.Struct, frozen=True):
     logs: ReplicatedLogStore
     find_leader: FindLeader | None = None
     """Finds the node that keeps the topics."""
-
-
-async def _verify_stream(digest: str, content: Chunks) -> Chunks:
-    """Yield the content, then raise if its digest does not match, which aborts the write."""
-    hasher = hashlib.sha256()
-    async for chunk in content:
-        hasher.update(chunk)
-        yield chunk
-    if hasher.hexdigest() != digest:
-        raise InvalidRequest(f"SHA-256 mismatch: got {hasher.hexdigest()}, expected {digest}", field="digest")

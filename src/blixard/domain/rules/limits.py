@@ -6,7 +6,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from blixard.errors import InvalidRequest
+from blixard.errors import InvalidRequest, LimitExceeded
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -293,6 +293,16 @@ class Bounds(NamedTuple):
             raise InvalidRequest(
                 f"{field} must be between {self.least} and {self.most}, got {value}", field=field, hint=self.reason
             )
+
+
+def check_loadable(digest: str, size: int) -> None:
+    """Raise ``LimitExceeded`` if a blob of at least ``size`` bytes may not be read into memory."""
+    if size > MAX_LOADED_BYTES:
+        raise LimitExceeded(
+            f"blob {digest} is too large to read into memory; the limit is {MAX_LOADED_BYTES} bytes (MAX_LOADED_BYTES)",
+            field="blob",
+            hint="download it to a file, or pass it to the job as an input file",
+        )
 
 
 WireInt = Annotated[int, msgspec.Meta(ge=-(1 << 53), le=1 << 53)]

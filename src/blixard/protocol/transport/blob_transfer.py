@@ -16,8 +16,9 @@ from blixard.errors import BlixardError, Forbidden, OutcomeUnknown, StoreFull
 from blixard.protocol.blobs import HEARTBEAT_HEADER, STORED, STORING_HEADER
 from blixard.protocol.routes import BLOB
 from blixard.protocol.transport.connections import HttpResponse
-from blixard.protocol.transport.file_bodies import hash_file, read_chunks
+from blixard.protocol.transport.file_bodies import read_chunks
 from blixard.protocol.transport.problems import Problem, error_from_problem
+from blixard.protocol.transport.threaded import Steps, ThreadedHash, hash_in_steps, run_steps
 from blixard.protocol.transport.transfers import MAX_TRANSFERS, SharedTransfers
 
 SMALL_BLOB_BYTES = 128 * KIB
@@ -75,7 +76,7 @@ class BlobUploader:
 
     async def upload(self, content: bytes | Path) -> str:
         """Store a blob on the server and return its digest."""
-        upload = await asyncio.to_thread(_prepare_upload, content)
+        upload = await run_steps(_prepare_upload(content))
         await self._transfers.run(upload.digest, lambda: self._retry(lambda: self._send_if_missing(upload)))
         return upload.digest
 
@@ -101,12 +102,14 @@ class BlobUploader:
             raise
 
 
-def _prepare_upload(content: bytes | Path) -> Upload:
+def _prepare_upload(content: bytes | Path) -> Steps[Upload]:
     if not isinstance(content, bytes):
         with content.open("rb") as file:
             start = file.read(SMALL_BLOB_BYTES + 1)
-        if len(start) > SMALL_BLOB_BYTES:
-            return Upload(*hash_file(content), functools.partial(read_chunks, content))
+            if len(start) > SMALL_BLOB_BYTES:
+                file.seek(0)
+                digest = yield from hash_in_steps(file)
+                return Upload(digest, file.tell(), functools.partial(read_chunks, content))
         content = start
     return Upload(hashlib.sha256(content).hexdigest(), len(content), content)
 
@@ -144,18 +147,19 @@ async def download_blob(
     After a ``resume_after`` error the download resumes, unless the last request made no progress. Raise
     ``corrupt_error()`` after the last chunk if the content does not match the digest.
     """
-    hasher, offset = hashlib.sha256(), 0
+    hasher = ThreadedHash()
+    offset = 0
     while True:
         start = offset
         try:
             async with open_at(start) as chunks:
                 async for chunk in chunks:
-                    hasher.update(chunk)
+                    await hasher.add(chunk)
                     offset += len(chunk)
                     yield chunk
             break
         except resume_after:
             if offset == start:
                 raise
-    if hasher.hexdigest() != digest:
+    if await hasher.finish() != digest:
         raise corrupt_error()

@@ -9,8 +9,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import BinaryIO, Literal
 
-from blixard.domain.rules.limits import MIB
+from blixard.domain.rules.limits import MIB, check_loadable
 from blixard.protocol.transport.opening import open_in_thread
+from blixard.protocol.transport.threaded import ThreadedSink
 
 CHUNK_BYTES = 1 * MIB
 """Chunks are large because each read costs a thread switch."""
@@ -43,13 +44,36 @@ async def read_chunks(path: Path) -> AsyncIterator[bytes]:
 async def write_chunks(target: Path, chunks: AsyncIterator[bytes]) -> Path:
     """Atomically create a read-only file, and return its path. An error leaves no file behind."""
     partial = target.with_name(f"{target.name}.part")
-    await asyncio.to_thread(target.parent.mkdir, parents=True, exist_ok=True)
-    try:
-        async with open_file(partial, "wb") as file:
-            async for chunk in chunks:
-                await asyncio.to_thread(file.write, chunk)
+    file: BinaryIO | None = None
+
+    def get_file() -> BinaryIO:
+        nonlocal file
+        if file is None:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            file = partial.open("wb")
+        return file
+
+    def publish() -> Path:
+        get_file().close()
         partial.chmod(0o444)
-        return await asyncio.to_thread(partial.replace, target)
+        return partial.replace(target)
+
+    try:
+        return await ThreadedSink(lambda chunk: get_file().write(chunk)).drain(chunks, publish)
     except BaseException:
-        await asyncio.to_thread(partial.unlink, missing_ok=True)
+        if file is not None:
+            with contextlib.suppress(OSError):  # On a full disk, flushing fails again.
+                file.close()
+            await asyncio.to_thread(partial.unlink, missing_ok=True)
         raise
+
+
+async def load_blob(digest: str, chunks: AsyncIterator[bytes]) -> bytes:
+    """Return the whole content of a blob. Raises ``LimitExceeded`` above ``MAX_LOADED_BYTES``."""
+    received = []
+    size = 0
+    async for chunk in chunks:
+        size += len(chunk)
+        check_loadable(digest, size)
+        received.append(chunk)
+    return b"".join(received)

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import re
 from collections.abc import AsyncIterator
 
-from blixard.domain.rules.limits import MAX_BLOB_BYTES, MIB
-from blixard.errors import BlobNotFound, InvalidRequest
+from blixard.domain.rules.limits import MAX_BLOB_BYTES
+from blixard.errors import BlobNotFound
 from blixard.protocol import routes
 from blixard.protocol.blobs import HEARTBEAT_HEADER, INPUT_HEADER, STORED, STORING_HEADER
 from blixard.server.api.http.bodies import find_header, read_chunks
 from blixard.server.api.http.response import Header, Response
 from blixard.server.api.operation import Endpoint, HttpCall, error_response, get_exchange
 
-CHUNK_BYTES = 1 * MIB
-"""Chunk size for writes to the store. It is large because each write costs a thread switch."""
 HEARTBEAT_SECONDS = 1.0
 _HEARTBEAT_HEADERS = [(b"x-accel-buffering", b"no")]  # otherwise nginx withholds the heartbeats
 _RANGE = re.compile(r"bytes=(?P<first>\d{0,18})-(?P<last>\d{0,18})")
@@ -32,7 +29,7 @@ async def put(call: HttpCall[bytes]) -> Response | None:
     received = asyncio.Event()
 
     async def receive() -> AsyncIterator[bytes]:
-        async for chunk in _verify_digest(read_chunks(call.scope, call.receive, MAX_BLOB_BYTES), digest):
+        async for chunk in read_chunks(call.scope, call.receive, MAX_BLOB_BYTES):
             yield chunk
         call.context.storing[key] = storing
         received.set()
@@ -42,7 +39,7 @@ async def put(call: HttpCall[bytes]) -> Response | None:
             del call.context.storing[key]
         received.set()
 
-    storing = asyncio.create_task(call.plane.blob_access.put(call.namespace, receive()), name=f"store {digest}")
+    storing = asyncio.create_task(call.plane.blob_access.put(call.namespace, receive(), digest), name=f"store {digest}")
     storing.add_done_callback(on_done)
     accepts_heartbeats = find_header(call.scope, HEARTBEAT_HEADER.lower().encode())
     try:
@@ -136,23 +133,6 @@ async def head(call: HttpCall[None]) -> Response:
             response.headers.append((STORING_HEADER.lower().encode(), b"1"))
         return response
     return Response(200, content_type=routes.BLOB, headers=_cache_headers(digest), length=size)
-
-
-async def _verify_digest(chunks: AsyncIterator[bytes], digest: str) -> AsyncIterator[bytes]:
-    """Coalesce chunks and verify the digest. A mismatch raises before the last chunk, so nothing is stored."""
-    hasher = hashlib.sha256()
-    buffer = bytearray()
-    async for chunk in chunks:
-        hasher.update(chunk)
-        if len(buffer) >= CHUNK_BYTES:
-            yield bytes(buffer)
-            buffer.clear()
-        buffer += chunk
-    if hasher.hexdigest() != digest:
-        raise InvalidRequest(
-            f"SHA-256 mismatch: expected {digest}, got {hasher.hexdigest()}", field="digest", hint="retry the upload"
-        )
-    yield bytes(buffer)
 
 
 def _cache_headers(digest: str) -> list[Header]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import hashlib
+import io
 import os
 import re
 import tempfile
@@ -147,7 +147,7 @@ async def test_a_full_directory_for_temporary_files_is_told_as_such(monkeypatch:
     async def pieces() -> AsyncIterator[bytes]:
         yield b"a piece"
 
-    monkeypatch.setattr(tempfile, "NamedTemporaryFile", functools.partial(open, "/dev/full", "wb"))
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda **_: io.FileIO("/dev/full", "w"))
     with pytest.raises(StoreFull, match=f"{tempfile.gettempdir()} could not be written"):
         await ObjectBlobStore(MemoryStore()).put(pieces())
 

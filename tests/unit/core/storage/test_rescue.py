@@ -272,7 +272,7 @@ async def test_a_full_disk_ends_a_rescue(tmp_path: Path, monkeypatch: pytest.Mon
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("blixard.core.storage.files.blobs.write_all", refuse)
+    monkeypatch.setattr("blixard.core.storage.files.temp_blob.write_all", refuse)
     with pytest.raises(StoreFull):
         await bring_out(tmp_path / "data", tmp_path / "new")
     assert not (tmp_path / "new.partial").exists()

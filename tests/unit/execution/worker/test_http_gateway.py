@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import os
 import re
 from pathlib import Path
 
@@ -45,7 +44,7 @@ async def test_leases_are_renewed_while_every_connection_carries_files(
             for _ in range(3):
                 await carrying.acquire()
             assert await gateway.sync(SyncRequest(session="s", number=1)) == SyncReply()
-            assert len(await asyncio.to_thread(os.listdir, tmp_path)) == 3, "the other downloads wait"
+            assert carrying.locked(), "the other downloads wait"
     finally:
         for task in fetching:
             task.cancel()

@@ -34,9 +34,9 @@ class BlobAccess:
         self._blobs = blobs
         self._clock = clock
 
-    async def put(self, namespace: str, source: BlobSource) -> str:
+    async def put(self, namespace: str, source: BlobSource, expected: str | None = None) -> str:
         """Store a blob uploaded by a namespace and return its digest. Raises the same errors as ``BlobStore.put``."""
-        digest = await self._blobs.put(source)
+        digest = await self._blobs.put(source, expected)
         await self._record_upload(namespace, digest)
         return digest
 

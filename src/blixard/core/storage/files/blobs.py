@@ -7,21 +7,20 @@ import contextlib
 import hashlib
 import os
 import re
-import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
-from io import BufferedReader
 from pathlib import Path
-from typing import BinaryIO, Protocol, Self, runtime_checkable
+from typing import TYPE_CHECKING, BinaryIO, Protocol, runtime_checkable
 
 import msgspec
 
-from blixard.domain.rules.limits import KIB, MAX_BLOB_BYTES, MAX_QUARANTINE_SECONDS, MIB
-from blixard.errors import DAMAGED_BLOB_HINT, BlobNotFound, InvalidRequest, LimitExceeded, StoreUnavailable
-from blixard.filesystem import make_private_directory, sync_path, translate_os_errors, write_all
-from blixard.system.storage import sync_file
+from blixard.domain.rules.limits import KIB, MAX_BLOB_BYTES, MAX_QUARANTINE_SECONDS, check_loadable
+from blixard.errors import DAMAGED_BLOB_HINT, BlobNotFound, InvalidRequest, StoreUnavailable
+from blixard.filesystem import make_private_directory, translate_os_errors
 
-CHUNK_BYTES = 1 * MIB
+if TYPE_CHECKING:
+    from blixard.protocol.transport.threaded import Steps
+
 READ_BYTES = 256 * KIB
 DIGEST = re.compile(r"[0-9a-f]{64}")
 QUARANTINE = "quarantine"
@@ -47,14 +46,21 @@ class BlobStore(Protocol):
     ``BlobNotFound`` if they need the blob to exist.
     """
 
-    async def put(self, source: BlobSource) -> str:
+    temporary_directory: Path
+    """The directory in which ``put`` receives a stream, and which therefore needs space for it."""
+
+    async def put(self, source: BlobSource, expected: str | None = None) -> str:
         """Store the content durably and return its digest. Identical content is stored only once.
 
         Raises ``LimitExceeded`` above ``MAX_BLOB_BYTES``. A crash or cancellation never leaves a partial blob visible.
+        Raises ``InvalidRequest`` and stores nothing if the digest is not ``expected``.
         """
 
     async def get(self, digest: str) -> bytes:
-        """Return the verified content. A corrupt blob is quarantined and raises ``StoreUnavailable``."""
+        """Return the verified content. A corrupt blob is quarantined and raises ``StoreUnavailable``.
+
+        Raises ``LimitExceeded`` above ``MAX_LOADED_BYTES``.
+        """
 
     def read(self, digest: str, part: range | None = None) -> AsyncIterator[bytes]:
         """Yield the content, or the byte range ``part``, in chunks.
@@ -116,25 +122,23 @@ class LocalBlobStore:
     """
 
     def __init__(self, directory: Path, *, max_bytes: int = MAX_BLOB_BYTES) -> None:
+        self.temporary_directory = directory / _TEMPORARY
         self._directory = directory
         self._max_bytes = max_bytes
 
-    async def put(self, source: BlobSource) -> str:
-        if isinstance(source, bytes):
-            return await asyncio.to_thread(self._put_chunks, iter([source]))
-        if isinstance(source, Path):
-            return await asyncio.to_thread(self._put_file, source)
-        return await self._put_stream(source)
+    async def put(self, source: BlobSource, expected: str | None = None) -> str:
+        from blixard.core.storage.files.temp_blob import DurableBlob  # lazy: most commands store no blobs
+
+        async with DurableBlob(self.temporary_directory, self._max_bytes, self._path) as blob:
+            return await blob.fill(source, expected)
 
     async def get(self, digest: str) -> bytes:
         return await asyncio.to_thread(self._get, check_digest(digest))
 
     async def read(self, digest: str, part: range | None = None) -> AsyncIterator[bytes]:
-        from blixard.protocol.transport.file_bodies import open_file  # lazy: most commands read no blobs
-
-        async with contextlib.AsyncExitStack() as stack:
-            with self._require_blob(digest) as path:
-                file = await stack.enter_async_context(open_file(path, "rb"))
+        with self._require_blob(digest) as path:
+            file = path.open("rb", buffering=0)
+        with file:
             if part is not None:
                 file.seek(part.start)
                 async for chunk in _read_chunks(file, len(part)):
@@ -153,7 +157,9 @@ class LocalBlobStore:
         return self._path(digest)
 
     async def open_verified(self, digest: str) -> Path | None:
-        await asyncio.to_thread(self._check, check_digest(digest))
+        from blixard.protocol.transport.threaded import run_steps  # lazy: most commands read no blobs
+
+        await run_steps(self._check(check_digest(digest)))
         return self._path(digest)
 
     async def stat(self, digest: str) -> BlobInfo:
@@ -185,7 +191,15 @@ class LocalBlobStore:
 
     async def delete(self, digest: str) -> None:
         with translate_os_errors(self._directory, "the blobs"):
-            self._path(digest).unlink(missing_ok=True)
+            try:
+                descriptor = os.open(self._path(digest), os.O_RDONLY)
+            except OSError:
+                descriptor = None
+            try:
+                self._path(digest).unlink(missing_ok=True)  # Nothing may renew the blob between its check and this.
+            finally:
+                if descriptor is not None:  # Closing frees the blocks, which can take seconds for a large file.
+                    await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, os.close, descriptor))
 
     async def list_digests(self) -> AsyncIterator[str]:
         for shard in await asyncio.to_thread(self._list_shards):
@@ -195,10 +209,10 @@ class LocalBlobStore:
     async def remove_leftovers(self, older_than: float) -> int:
         now = time.time()
         await asyncio.to_thread(_remove_older_than, self._directory / QUARANTINE, now - MAX_QUARANTINE_SECONDS)
-        return await asyncio.to_thread(_remove_older_than, self._directory / _TEMPORARY, now - older_than)
+        return await asyncio.to_thread(_remove_older_than, self.temporary_directory, now - older_than)
 
     def _path(self, digest: str) -> Path:
-        return self._directory / check_digest(digest)[:2] / digest
+        return self._directory.joinpath(check_digest(digest)[:2], digest)
 
     @contextlib.contextmanager
     def _require_blob(self, digest: str) -> Iterator[Path]:
@@ -214,49 +228,28 @@ class LocalBlobStore:
             return []
         return [entry for entry in self._directory.iterdir() if len(entry.name) == 2 and entry.is_dir()]
 
-    def _put_file(self, source: Path) -> str:
-        with open_source(source) as file:
-            return self._put_chunks(iter(lambda: file.read(CHUNK_BYTES), b""))
-
-    def _put_chunks(self, chunks: Iterator[bytes]) -> str:
-        with (
-            translate_os_errors(self._directory, "the blobs"),
-            _TempBlob(self._directory, self._max_bytes) as temp_blob,
-        ):
-            for chunk in chunks:
-                temp_blob.add(chunk)
-            return temp_blob.publish(self._path)
-
-    async def _put_stream(self, source: AsyncIterator[bytes]) -> str:
-        # Translate only errors on the store's own files; errors from the source propagate unchanged.
-        with translate_os_errors(self._directory, "the blobs"):
-            temp_blob = _TempBlob(self._directory, self._max_bytes)
-        with temp_blob:
-            async for chunk in source:
-                with translate_os_errors(self._directory, "the blobs"):
-                    await asyncio.to_thread(temp_blob.add, chunk)
-            with translate_os_errors(self._directory, "the blobs"):
-                return await asyncio.to_thread(temp_blob.publish, self._path)
-
     def _get(self, digest: str) -> bytes:
         with (
             translate_os_errors(self._directory, "the blobs"),
             self._require_blob(digest) as path,
             path.open("rb") as file,
         ):
+            check_loadable(digest, os.fstat(file.fileno()).st_size)
             content = file.read()
             if hashlib.sha256(content).hexdigest() != digest:
                 self._quarantine(digest, file)
                 raise corrupt_blob_error(digest)
         return content
 
-    def _check(self, digest: str) -> None:
+    def _check(self, digest: str) -> Steps[None]:
+        from blixard.protocol.transport.threaded import hash_in_steps
+
         with (
             translate_os_errors(self._directory, "the blobs"),
             self._require_blob(digest) as path,
             path.open("rb") as file,
         ):
-            if hashlib.file_digest(file, "sha256").hexdigest() != digest:
+            if (yield from hash_in_steps(file)) != digest:
                 self._quarantine(digest, file)
                 raise corrupt_blob_error(digest)
 
@@ -270,65 +263,22 @@ class LocalBlobStore:
                 path.replace(self._directory / QUARANTINE / digest)
 
 
-class _TempBlob:
-    """A temporary file that is either published as a blob or deleted."""
-
-    def __init__(self, directory: Path, max_bytes: int) -> None:
-        temporary = directory / _TEMPORARY
-        make_private_directory(temporary)
-        self._directory = directory
-        self._max_bytes = max_bytes
-        self._size = 0
-        self._hash = hashlib.sha256()
-        fd, name = tempfile.mkstemp(dir=temporary)
-        self._file = os.fdopen(fd, "wb", buffering=0)
-        self._path = Path(name)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._file.close()
-        self._path.unlink(missing_ok=True)
-
-    def add(self, chunk: bytes) -> None:
-        self._size += len(chunk)
-        check_size(self._size, self._max_bytes)
-        self._hash.update(chunk)
-        write_all(self._file, chunk)
-
-    def publish(self, locate: _PathResolver) -> str:
-        digest = self._hash.hexdigest()
-        target = locate(digest)
-        if not _renew(target, self._size):
-            os.fchmod(self._file.fileno(), 0o444)
-            sync_file(self._file.fileno())
-            if not target.parent.is_dir():
-                make_private_directory(target.parent)
-                sync_path(self._directory)
-            self._path.replace(target)
-        # Sync even if the file already existed: the process that wrote it may not have synced the directory yet.
-        sync_path(target.parent)
-        return digest
-
-
-class _PathResolver(Protocol):
-    def __call__(self, digest: str) -> Path: ...
-
-
 class DigestMismatch(Exception):
     """The content of a blob does not match its digest."""
 
 
 async def verify_chunks(digest: str, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Yield a blob's chunks, withholding the last until the digest is verified. Raises ``DigestMismatch``."""
-    found, last = hashlib.sha256(), b""
+    from blixard.protocol.transport.threaded import ThreadedHash  # lazy: most commands read no blobs
+
+    found = ThreadedHash()
+    last = b""
     async for chunk in chunks:
         if last:
             yield last
-        found.update(chunk)
+        await found.add(chunk)
         last = chunk
-    if found.hexdigest() != digest:
+    if await found.finish() != digest:
         raise DigestMismatch
     if last:
         yield last
@@ -345,29 +295,6 @@ def corrupt_blob_error(digest: str) -> StoreUnavailable:
         f"the content of blob {digest} does not match its digest; it was moved to {QUARANTINE}/",
         hint=DAMAGED_BLOB_HINT,
     )
-
-
-def check_size(size: int, limit: int) -> None:
-    if size > limit:
-        raise LimitExceeded(f"the blob exceeds the limit of {limit} bytes (MAX_BLOB_BYTES)", field="blob")
-
-
-def _renew(path: Path, size: int) -> bool:
-    """Refresh a blob's timestamp to protect it from collection. Return False if it is missing or incomplete."""
-    try:
-        if path.stat().st_size != size:
-            return False
-        os.utime(path)
-    except FileNotFoundError:
-        return False
-    return True
-
-
-def open_source(path: Path) -> BufferedReader:
-    try:
-        return path.open("rb")
-    except OSError as error:
-        raise InvalidRequest(f"the file {path} cannot be read: {error.strerror}", field="blob") from error
 
 
 def has_blobs(directory: Path) -> bool:

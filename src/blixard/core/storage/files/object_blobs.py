@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
-import hashlib
 import os
 import re
 import secrets
@@ -13,7 +12,7 @@ import tempfile
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, BinaryIO, TypeVar, cast
 
 import obstore
 from obstore.exceptions import BaseError, NotFoundError, PermissionDeniedError, UnauthenticatedError
@@ -27,15 +26,15 @@ from blixard.core.storage.files.blobs import (
     DigestMismatch,
     LocalBlobStore,
     check_digest,
-    check_size,
     corrupt_blob_error,
-    open_source,
     verify_chunks,
 )
 from blixard.core.storage.files.silence import SilenceDetector, StoreSilent
+from blixard.core.storage.files.temp_blob import TempBlob, check_expected, check_size, open_source
 from blixard.domain.rules.limits import KIB, MAX_BLOB_BYTES, MAX_QUARANTINE_SECONDS
 from blixard.errors import BlobNotFound, ConfigError, StoreUnavailable
-from blixard.filesystem import translate_os_errors, write_all
+from blixard.protocol.transport.file_bodies import load_blob
+from blixard.protocol.transport.threaded import Steps, hash_in_steps, run_steps
 from blixard.protocol.transport.transfers import SharedTransfers
 
 if TYPE_CHECKING:
@@ -87,18 +86,19 @@ _CLIENT_OPTIONS = (
 T = TypeVar("T")
 
 
-def open_object_store(url: str) -> ObjectBlobStore:
+def open_object_store(url: str, temporary_directory: Path | None = None) -> ObjectBlobStore:
     """Return the store at a URL such as ``s3://bucket/prefix``. Raises ``ConfigError``."""
     try:
         store = from_url(url, retry_config=_retry_config(_RETRY_SECONDS))
         if (prefix := _ENVIRONMENT_PREFIXES.get(type(store))) is None:
-            return ObjectBlobStore(store, shared_url=None if isinstance(store, MemoryStore) else url)
+            shared_url = None if isinstance(store, MemoryStore) else url
+            return ObjectBlobStore(store, shared_url=shared_url, temporary_directory=temporary_directory)
         variables = {name: os.environ.get(f"{prefix}_{name.upper()}") for name in _CLIENT_OPTIONS}
         options = _LARGE_OPTIONS | {name: value for name, value in variables.items() if value is not None}
         for_large = from_url(
             url, client_options=cast("ClientConfig", options), retry_config=_retry_config(_LARGE_RETRY_SECONDS)
         )
-        return ObjectBlobStore(store, for_large=for_large, shared_url=url)
+        return ObjectBlobStore(store, for_large=for_large, shared_url=url, temporary_directory=temporary_directory)
     except (BaseError, ValueError) as error:
         if "No CA certificates" in str(error):
             message = "the client for object stores needs CA certificates, even for plain HTTP, and this host has none"
@@ -126,6 +126,7 @@ class ObjectBlobStore:
         for_large: ObjectStore | None = None,
         max_bytes: int = MAX_BLOB_BYTES,
         shared_url: str | None = None,
+        temporary_directory: Path | None = None,
     ) -> None:
         """``for_large`` is a client of the same store with a longer timeout, for large uploads."""
         self.shared_url = shared_url
@@ -133,6 +134,7 @@ class ObjectBlobStore:
         """Surrounds each upload and each call of ``ensure``."""
         self.unmoved: LocalBlobStore | None = None
         """Serves the blobs that no server has moved here yet, as after a restore."""
+        self.temporary_directory = temporary_directory or Path(tempfile.gettempdir())
         self._store = store
         self._for_large = for_large or store
         self._max_bytes = max_bytes
@@ -182,24 +184,17 @@ class ObjectBlobStore:
         async with contextlib.aclosing(self.list_digests()) as digests:
             return await anext(digests, None) is None
 
-    async def put(self, source: BlobSource) -> str:
-        if isinstance(source, bytes):
-            check_size(len(source), self._max_bytes)
-            return await self._put(hashlib.sha256(source).hexdigest(), len(source), source)
-        if isinstance(source, Path):
-            return await self._put(*await asyncio.to_thread(self._digest_file, source), source)
+    async def put(self, source: BlobSource, expected: str | None = None) -> str:
+        if isinstance(source, bytes | Path):
+            digest, size = await run_steps(self._measure(source))
+            return await self._put(check_expected(digest, expected), size, source)
         # Spool first, since the object key is the content's digest.
-        with tempfile.NamedTemporaryFile(buffering=0) as spool:
-            size = 0
-            async for chunk in source:
-                size += len(chunk)
-                check_size(size, self._max_bytes)
-                with translate_os_errors(Path(tempfile.gettempdir()), "files for the object store"):
-                    await asyncio.to_thread(write_all, spool, chunk)
-            return await self.put(Path(spool.name))
+        async with TempBlob(self.temporary_directory, self._max_bytes) as spool:
+            digest = await spool.fill(source, expected)
+            return await self._put(digest, spool.size, spool.file)
 
     async def get(self, digest: str) -> bytes:
-        return b"".join([chunk async for chunk in self.read(digest)])
+        return await load_blob(digest, self.read(digest))
 
     async def read(self, digest: str, part: range | None = None) -> AsyncIterator[bytes]:
         if self.unmoved is not None and await self._stat_unmoved(digest):
@@ -325,13 +320,14 @@ class ObjectBlobStore:
         old = [entry["path"] for entry in entries if entry["last_modified"].timestamp() < before]
         return [key for key in old if DIGEST.fullmatch(key.removeprefix(f"{QUARANTINE}/"))]
 
-    def _digest_file(self, source: Path) -> tuple[str, int]:
+    def _measure(self, source: bytes | Path) -> Steps[tuple[str, int]]:
         with open_source(source) as file:
-            size = os.fstat(file.fileno()).st_size
+            size = len(source) if isinstance(source, bytes) else os.fstat(file.fileno()).st_size
             check_size(size, self._max_bytes)
-            return hashlib.file_digest(file, "sha256").hexdigest(), size
+            digest = yield from hash_in_steps(file)
+        return digest, size
 
-    async def _put(self, digest: str, size: int, source: bytes | Path) -> str:
+    async def _put(self, digest: str, size: int, source: bytes | Path | BinaryIO) -> str:
         try:
             async with self.track_use():
                 if size > LARGE_BYTES:
@@ -342,7 +338,7 @@ class ObjectBlobStore:
             raise _unreachable_error(error) from error
         return digest
 
-    async def _put_large(self, digest: str, size: int, source: bytes | Path) -> None:
+    async def _put_large(self, digest: str, size: int, source: bytes | Path | BinaryIO) -> None:
         with contextlib.suppress(BlobNotFound):  # A sender that timed out may be repeating an upload that succeeded.
             if (await self._renew(digest)).size == size:
                 return
@@ -380,7 +376,9 @@ async def move_blobs(directory: Path, store: ObjectBlobStore) -> int:
         try:
             await store.stat_object(digest)
         except BlobNotFound:
-            await store.put(await local.get(digest))
+            path = await local.open_verified(digest)
+            assert path is not None  # a local store always returns a path
+            await store.put(path, digest)
         count += 1
     moved = directory.with_name(f"{directory.name}.moved-{secrets.token_hex(4)}")
     with contextlib.suppress(OSError):  # A mount point cannot be renamed, and another store may need its files.

@@ -258,7 +258,7 @@ async def copy_blobs(digests: list[str], source: BlobStore, target: BlobStore) -
         path = None
         try:
             path = await source.open_path(digest)
-            stored = await target.put(await source.get(digest) if path is None else path)
+            stored = await target.put(source.read(digest) if path is None else path)
         except BlobNotFound:
             missing.append(digest)
             continue
@@ -379,7 +379,8 @@ async def check_blob(blobs: BlobStore, digest: str) -> str | None:
     try:
         path = await blobs.open_path(digest)
         if path is None:
-            await blobs.get(digest)
+            async for _ in blobs.read(digest):
+                pass
         elif (await asyncio.to_thread(_size_and_digest, path))[1] != digest:
             return f"the blob {digest} is corrupt: its content does not match its digest"
     except BlobNotFound:

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from blixard.core.storage.files.blobs import BlobInfo, BlobSource, LocalBlobStore
 from blixard.core.storage.replication.peers import OtherNodes, Peer, Replicas
-from blixard.errors import BlobNotFound, StoreUnavailable, Unavailable
+from blixard.errors import BlobNotFound, InvalidRequest, StoreUnavailable, Unavailable
 from blixard.protocol.transport.file_bodies import read_chunks
 from blixard.protocol.transport.transfers import SharedTransfers
 
@@ -27,13 +27,14 @@ class ReplicatedBlobStore:
 
     def __init__(self, local: LocalBlobStore, replicas: Replicas) -> None:
         self.local = local
+        self.temporary_directory = local.temporary_directory
         self._replicas = replicas
         self._fetches = SharedTransfers()
         self._replications = SharedTransfers()
 
-    async def put(self, source: BlobSource) -> str:
+    async def put(self, source: BlobSource, expected: str | None = None) -> str:
         """Store the content durably on a majority of nodes, or raise ``StoreUnavailable`` without undoing copies."""
-        digest = await self.local.put(source)
+        digest = await self.local.put(source, expected)
         await self._replicate(digest)
         return digest
 
@@ -140,10 +141,12 @@ class ReplicatedBlobStore:
         raise _missing_blob_error(digest, unreachable)
 
     async def _fetch_from(self, peer: Peer, digest: str) -> None:
-        found = await self.local.put(peer.read_blob(digest))
-        if found != digest:
-            await self.local.delete(found)
-            raise StoreUnavailable(f"another node's copy of blob {digest} is corrupt")
+        try:
+            await self.local.put(peer.read_blob(digest), digest)
+        except InvalidRequest as error:
+            if error.field != "digest":
+                raise
+            raise StoreUnavailable(f"another node's copy of blob {digest} is corrupt") from None
 
     async def has_local_copy(self, digest: str) -> bool:
         """Return whether this node has a copy."""

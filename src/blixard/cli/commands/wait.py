@@ -89,7 +89,7 @@ async def _wait_for_map(client: AsyncClient, batch: str, deadline: float | None)
             if result.not_kept is not None and (warning := losses.get_new_warning(result.not_kept)) is not None:
                 note(f"{result.id}: {warning}")
         position, done = page.position, page.done
-        if not done and remaining <= 0:
+        if not done and remaining <= 0 and not (await client.batch(batch)).done:
             raise WaitTimedOut(f"{batch} did not finish in time; it was not cancelled")
     counts = (await client.batch(batch)).counts
     print_line(f"{batch}\t{', '.join(f'{count} {state}' for state, count in counts.items())}")

@@ -18,7 +18,7 @@ The description is required. These markers are optional:
 Write ``(a, b) IN (SELECT * FROM (… LIMIT n))``. Without the outer ``SELECT``, SQLite 3.55 scans the whole table.
 
 A column list or other fragment that several statements share is defined once per file, also with a description.
-Statements and other fragments reference it in braces::
+Those of ``sizes.sql`` serve all files. Statements and other fragments reference a fragment in braces::
 
     -- list: job
     -- The columns of a job.
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
 _NAME, _LIST = "-- name:", "-- list:"
 _VALID_NAME = re.compile(r"[a-z][a-z0-9_]*")
+_SHARED_FILE = "sizes.sql"
 _QUICK = "-- quick"
 _LOCAL = "-- local"
 _SILENT = "-- silent"
@@ -109,19 +110,22 @@ def load_statements(package_dir: Traversable) -> Statements:
 def _read_directory(directory: Traversable) -> dict[str, SqlBlock]:
     found: dict[str, SqlBlock] = {}
     entries = [entry for top in directory.iterdir() for entry in (top.iterdir() if top.is_dir() else [top])]
-    for file in sorted(entries, key=lambda entry: entry.name):
+    shared: Mapping[str, SqlBlock] = {}
+    for file in sorted(entries, key=lambda entry: (entry.name != _SHARED_FILE, entry.name)):
         if file.name.endswith(".sql"):
-            for block in _split(file.read_text(encoding="utf-8"), file.name):
+            for block in _split(file.read_text(encoding="utf-8"), file.name, shared):
+                if file.name == _SHARED_FILE:
+                    shared = block.lists
                 if block.name in found:
                     raise InternalError(f"{file.name}: the statement {block.name!r} is defined twice")
                 found[block.name] = block
     return found
 
 
-def _split(text: str, source: str) -> list[SqlBlock]:
+def _split(text: str, source: str, shared: Mapping[str, SqlBlock]) -> list[SqlBlock]:
     """Split a file into its statements, which share its column lists."""
     blocks: list[SqlBlock] = []
-    lists: dict[str, SqlBlock] = {}
+    lists = dict(shared)
     lines: list[str] | None = None
     for number, line in enumerate(text.splitlines(), start=1):
         if line.startswith((_NAME, _LIST)):

@@ -221,6 +221,8 @@ MAX_SEARCHED_NAMES = 5_000
 """Job names among which a pause looks for the other names of its function."""
 MAX_PAUSED_FUNCTIONS = 100
 """Paused functions per namespace."""
+MAX_SLICE_BYTES = 2 * MIB
+"""Arguments and results after which a claim, a page of batch results or a commit of bulk work takes no more jobs."""
 MIN_BULK_COMMIT_JOBS = 10
 MAX_BULK_COMMIT_JOBS = 100
 """Bounds of the unrelated jobs that a bulk operation changes in one commit. Submissions wait for that commit."""

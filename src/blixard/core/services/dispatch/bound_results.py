@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import posixpath
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -11,6 +12,7 @@ import msgspec
 from blixard.core.storage.repositories.artifacts import ArtifactRepository
 from blixard.core.storage.repositories.batches import BatchRepository
 from blixard.core.storage.repositories.jobs import JobRepository
+from blixard.core.storage.slices import map_in_turns, split
 from blixard.domain.dependency import INPUT_FILES
 from blixard.domain.grants import InputFile, check_input_paths
 from blixard.domain.lease import BoundResult, ClaimedJob
@@ -24,6 +26,8 @@ INDEX_PLACEHOLDER = "{index}"
 """In the directory for a batch's files, this stands for the index of the job that wrote each file."""
 RESULTS_PER_READ = 250
 """The results of one read take at most 16 MiB."""
+JOBS_PER_TURN = 50
+REFERENCES_PER_TURN = 2_000
 _SEPARATE = "use distinct file names, or a directory for each job: input={'a': first, 'b': second}"
 
 
@@ -57,7 +61,12 @@ class ResultBinder:
 
     async def bind(self, claimed: Sequence[ClaimedJob]) -> list[ClaimedJob]:
         """Return the jobs with their referenced results filled in, or with ``problem`` set if one is unavailable."""
-        return [await self._bind(job) if job.results else job for job in claimed]
+        bound: list[ClaimedJob] = []
+        for jobs in split(claimed, JOBS_PER_TURN):
+            if bound:
+                await asyncio.sleep(0)  # Quick reads of a few results do not yield.
+            bound += [await self._bind(job) if job.results else job for job in jobs]
+        return bound
 
     async def _bind(self, job: ClaimedJob) -> ClaimedJob:
         items = [expanded for item in job.results for expanded in await self._expand_batch(job.ref.namespace, item)]
@@ -83,13 +92,14 @@ class ResultBinder:
                 job = msgspec.structs.replace(job, inputs=await self._list_inputs(job, sources))
             except InvalidRequest as error:
                 return msgspec.structs.replace(job, results=(), problem=f"{error.message}; {error.hint or _SEPARATE}")
-        results = tuple(_attach_result(item, found) for item in items if item.path[0] != INPUT_FILES)
         if size > MAX_BOUND_BYTES:
             problem = (
                 f"the results passed to this job total {size} bytes; the limit is {MAX_BOUND_BYTES} (MAX_BOUND_BYTES)"
             )
             return msgspec.structs.replace(job, results=(), problem=problem)
-        return msgspec.structs.replace(job, results=results)
+        arguments = [item for item in items if item.path[0] != INPUT_FILES]
+        results = await map_in_turns(lambda item: _attach_result(item, found), arguments, REFERENCES_PER_TURN)
+        return msgspec.structs.replace(job, results=tuple(results))
 
     async def _read_results(
         self, namespace: str, job_ids: Sequence[str], uses: Counter[str]
@@ -128,10 +138,11 @@ class ResultBinder:
         batch = await self._batches.find(namespace, item.job) if is_batch_id(item.job) else None
         if batch is None:
             return [item]
-        return [
-            msgspec.structs.replace(item, job=batch_job_id(batch.id, index), path=(*item.path, index))
-            for index in range(batch.total)
-        ]
+        return await map_in_turns(
+            lambda index: msgspec.structs.replace(item, job=batch_job_id(batch.id, index), path=(*item.path, index)),
+            range(batch.total),
+            REFERENCES_PER_TURN,
+        )
 
 
 def _find_conflicting_batches(artifacts: Sequence[_Artifact]) -> set[str]:

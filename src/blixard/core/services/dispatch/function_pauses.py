@@ -7,9 +7,9 @@ all of them afterwards, in small commits.
 from __future__ import annotations
 
 from blixard.core.services.core import Core
-from blixard.core.services.jobs.pacing import split
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.repositories.apps.function_pauses import StoredPause
+from blixard.core.storage.slices import split
 from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import MAX_PAUSED_FUNCTIONS
 from blixard.domain.spec import check_text

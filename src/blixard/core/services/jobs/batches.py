@@ -110,7 +110,8 @@ class BatchService:
         limit = MAX_BATCH_JOBS // len(inputs)
         after = ""
         while ids := await self._batches.list_ids(batch.namespace, batch.id, states, after=after, limit=limit):
-            await self._batches.replace_inputs(batch.namespace, ids, inputs)
+            for part in await self._jobs.divide(batch.namespace, ids):
+                await self._batches.replace_inputs(batch.namespace, part, inputs)
             after = ids[-1]
 
     async def _reopen_batch(self, batch: BatchKey) -> None:
@@ -120,7 +121,8 @@ class BatchService:
         while ids := await self._batches.list_ids(
             batch.namespace, batch.id, REOPENABLE, after=after, limit=MAX_BATCH_JOBS
         ):
-            await self._jobs.retry_levels(batch.namespace, [ids], self._clock.now())
+            for part in await self._jobs.divide(batch.namespace, ids):
+                await self._jobs.retry_levels(batch.namespace, [part], self._clock.now())
             after = ids[-1]
 
     async def _build_batch_view(self, batch: BatchKey) -> BatchView:

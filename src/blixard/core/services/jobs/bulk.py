@@ -13,12 +13,13 @@ from blixard.core.services.guards.clock_guard import END_DOUBT, describe_step, f
 from blixard.core.services.jobs.bulk_selection import BulkSelector, Selection
 from blixard.core.services.jobs.job_commands import JobCommandService
 from blixard.core.services.jobs.job_queries import MAX_CURSOR_DIGITS, Budget, IdPage, JobQueryService
-from blixard.core.services.jobs.pacing import Pacer, split
+from blixard.core.services.jobs.pacing import Pacer
 from blixard.core.services.jobs.removal import RemovalService
 from blixard.core.services.jobs.retry_order import check_spread, chunk_levels, find_connected, group_by_level
 from blixard.core.services.views import job_view
 from blixard.core.storage.repositories.dependencies import PipelineJob
 from blixard.core.storage.repositories.limits import QUEUE
+from blixard.core.storage.slices import split
 from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_PIPELINE_JOBS
 from blixard.domain.spec import check_queue
@@ -147,7 +148,7 @@ class BulkService:
             cancelled += len(await self._commands.cancel_many(namespace, sorted(together)))
         # Dependents go first, because the end of their dependency may start them.
         others = [job_id for job_id in dict.fromkeys((*blocked, *page)) if job_id not in together]
-        async for part in self._pacer.pace(others):
+        async for part in self._pacer.pace(namespace, others):
             cancelled += len(await self._commands.cancel_many(namespace, part))
         return cancelled
 
@@ -167,7 +168,7 @@ class BulkService:
         samples = await self._find_samples(namespace, ids)
         moved = 0
         if not dry_run:
-            async for part in self._pacer.pace(ids):
+            async for part in self._pacer.pace(namespace, ids):
                 moved += await self._stored.placement.move(namespace, part, queue, self._clock.now())
         matched = Counter(page[job_id] for job_id in ids)
         return BulkReply(matched=dict(matched), changed=moved, samples=samples, cursor=None)
@@ -252,7 +253,7 @@ class BulkService:
             levels += [[job.id] for job in graph if job.id not in ordered]  # A cycle must not stop the operation.
             for chunk in chunk_levels(levels):
                 reopened += await self._stored.jobs.retry_levels(namespace, chunk, now, spread=spread, preceding=edges)
-        async for part in self._pacer.pace([job.id for job in jobs if job.id not in connected]):
+        async for part in self._pacer.pace(namespace, [job.id for job in jobs if job.id not in connected]):
             reopened += await self._stored.jobs.retry_levels(namespace, [part], now, spread=spread)
         return reopened
 

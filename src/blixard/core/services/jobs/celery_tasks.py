@@ -13,9 +13,9 @@ from typing import TypeVar
 import msgspec
 
 from blixard.core.services.core import Core
-from blixard.core.services.jobs.pacing import split
 from blixard.core.storage.repositories.bulk import Caller
 from blixard.core.storage.repositories.listings import Index, Selection
+from blixard.core.storage.slices import split
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.errors import BlobNotFound, StoreUnavailable
 from blixard.protocol.bulk import REVOKED_ERROR

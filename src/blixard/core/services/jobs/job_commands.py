@@ -125,7 +125,8 @@ class JobCommandService:
             raise BatchNotFound(batch)
         cancelled, after = 0, ""
         while ids := await self._batches.list_ids(namespace, batch, UNFINISHED, after=after, limit=MAX_BATCH_JOBS):
-            cancelled += len(await self.cancel_many(namespace, ids))
+            for part in await self._jobs.divide(namespace, ids):
+                cancelled += len(await self.cancel_many(namespace, part))
             after = ids[-1]
         return BatchCancelReply(id=batch, cancelled=cancelled)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import itertools
 from collections import Counter
@@ -27,6 +28,7 @@ from blixard.core.services.views import (
 )
 from blixard.core.storage.repositories.jobs import FAR_FUTURE
 from blixard.core.storage.repositories.listings import START, Cursor
+from blixard.core.storage.slices import split
 from blixard.domain.clock import to_microseconds
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import split_short_id
@@ -58,6 +60,7 @@ from blixard.protocol.tree import JobTree
 
 MAX_WAIT_IDS = 1_000
 STEPS_PER_PAGE = 1_000
+BATCHES_PER_TURN = 100
 MAX_BACKLOGS = 20
 """Maximum number of placement classes that ``backlogs`` returns."""
 MAX_AWAITED_CHECKED = 50
@@ -200,7 +203,12 @@ class JobQueryService:
 
     async def find(self, namespace: str, ids: Sequence[str]) -> list[JobView]:
         """Return the jobs that exist, in the order of ``ids``, with their schedule names."""
-        found = await self._jobs.find_many(namespace, ids) if ids else []
+        views: list[JobView] = []
+        async for jobs in self._jobs.find_in_slices(namespace, ids):
+            views += await self._build_views(namespace, jobs)
+        return views
+
+    async def _build_views(self, namespace: str, found: Sequence[Job]) -> list[JobView]:
         schedules = {job.id.partition(".")[0] for job in found if job.id.startswith("sch_")}
         names = await self._repositories.schedules.get_names_by_id(namespace, schedules) if schedules else {}
         views = [job_view(job) for job in found]
@@ -242,13 +250,15 @@ class JobQueryService:
             remaining -= steps
             is_busy = self._clock.monotonic() - started > BUSY_SECONDS
             steps = min(BUSY_STEPS if is_busy else 1, remaining)
-            ids = [job.id for job in listed]
+            ids: Sequence[str] = [job.id for job in listed]
+            if where.contains is not None and ids:
+                ids = (await self._jobs.divide(namespace, ids, len(ids)))[0]
             verdicts = await self._listings.search(namespace, ids, text=where.contains, actor=where.actor)
             matches = sorted(position for position, verdict in verdicts.items() if verdict == "match")
             matches = matches[: limit - len(found)]
             found += [ids[position] for position in matches]
             is_full = len(found) == limit
-            checked = matches[-1] + 1 if is_full else len(listed)
+            checked = matches[-1] + 1 if is_full else len(ids)
             counts.update(verdict for position, verdict in verdicts.items() if position < checked)
             counts["checked"] += checked
             if checked < len(listed):
@@ -307,7 +317,11 @@ class JobQueryService:
         check_page_limit(limit)
         bound = FAR_FUTURE if before is None else to_microseconds(before, "before")
         ids = await self._batches.list_newest(namespace, limit, before=bound)
-        return [await self.batch(namespace, batch_id) for batch_id in ids]
+        views: list[BatchView] = []
+        for part in split(ids, BATCHES_PER_TURN):
+            views += [await self.batch(namespace, batch_id) for batch_id in part]
+            await asyncio.sleep(0)  # Quick reads do not yield.
+        return views
 
     async def tree(self, namespace: str, job_id: str) -> JobTree:
         """Return a job's children as a graph or, if it has none, its pipeline. Raises ``JobNotFound``."""

@@ -69,19 +69,24 @@ class NewCodeService:
         marks = await self._mark_reopened(namespace, retried, request.reopen)
         if not request.dry_run:
             await self._reopen(namespace, job_id, levels, specs, request, marks, run_now=run_now)
-        current = {job.id: job for job in await self._jobs.find_many(namespace, [job.id for job in pipeline])}
+        attempts = {job.id: job.attempt for job in pipeline}
+        states = {
+            # A worker may have claimed the job since it was requeued.
+            job.id: JobState.PENDING if job.metadata.attempt > attempts[job.id] else job.state
+            async for jobs in self._jobs.find_in_slices(namespace, list(attempts))
+            for job in jobs
+        }
         return NewCodeReply(
             jobs=[
                 PipelineJobView(
                     id=job.id,
                     name=specs[job.spec_id].name,
-                    # A worker may have claimed the job since it was requeued.
-                    state=JobState.PENDING if current[job.id].metadata.attempt > job.attempt else current[job.id].state,
+                    state=states[job.id],
                     function=_function_name(specs[job.spec_id].payload),
                     code=_code_digest(specs[job.spec_id].payload),
                 )
                 for job in pipeline
-                if job.id in current
+                if job.id in states
             ]
         )
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import TypeVar
+from collections.abc import AsyncIterator, Sequence
 
 from blixard.core.services.core import Core
 from blixard.core.storage.database import CheckpointingDatabase
@@ -23,12 +22,6 @@ GROWTH = 1.2
 REST_FACTOR = 2.0
 LONGEST_REST_SECONDS = 0.004
 JOBS_PER_CHECKPOINT = 40
-T = TypeVar("T")
-
-
-def split(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
-    """Return consecutive slices of at most ``size`` items."""
-    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 class Pacer:
@@ -39,14 +32,15 @@ class Pacer:
         self._database = core.database
         self._clock = core.clock
 
-    async def pace(self, jobs: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+    async def pace(self, namespace: str, jobs: Sequence[str]) -> AsyncIterator[Sequence[str]]:
         """Yield the jobs in slices. The caller changes each slice in one commit, whose duration sizes the next."""
         size = float(MIN_BULK_COMMIT_JOBS)
         fastest = math.inf
         done = checkpointed = 0
         while done < len(jobs):
             is_busy = await self._is_busy()
-            part = jobs[done : done + (int(size) if is_busy else MAX_BULK_COMMIT_JOBS)]
+            page = jobs[done : done + (int(size) if is_busy else MAX_BULK_COMMIT_JOBS)]
+            part = (await self._jobs.divide(namespace, page))[0]
             started = self._clock.monotonic()
             yield part
             done += len(part)

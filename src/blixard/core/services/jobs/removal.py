@@ -7,8 +7,9 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from blixard.core.services.core import Core
-from blixard.core.services.jobs.pacing import Pacer, split
+from blixard.core.services.jobs.pacing import Pacer
 from blixard.core.services.maintenance.pruner import delete_logs
+from blixard.core.storage.slices import split
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.rules.limits import MAX_BATCH_JOBS
 from blixard.errors import LimitExceeded
@@ -107,7 +108,7 @@ class RemovalService:
         """
         await self._disk.release_ballast()
         skipped: list[str] = []
-        async for ids in self._pacer.pace(plan.removable):
+        async for ids in self._pacer.pace(namespace, plan.removable):
             parents = [plan.parents[job_id] for job_id in ids if job_id in plan.parents]
             removed = await self._maintenance.delete_named(namespace, ids, parents=parents)
             await delete_logs(self._logs, removed)

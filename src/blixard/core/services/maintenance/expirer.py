@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from blixard.core.services.maintenance.config import PromoterConfig
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
+from blixard.core.storage.slices import take_steps
 from blixard.domain.clock import Clock
 
 
@@ -18,7 +19,7 @@ class Expirer:
     async def run_once(self) -> dict[str, int]:
         """Expire a bounded number of overdue jobs and return their count."""
         expired = 0
-        for _ in range(self._config.max_steps):
+        for _ in take_steps(self._clock, self._config.max_steps):
             due = await self._maintenance.next_expiry()
             if due is None or due > self._clock.now():
                 break

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from blixard.core.services.maintenance.config import PromoterConfig
 from blixard.core.storage.repositories.maintenance import MaintenanceRepository
+from blixard.core.storage.slices import take_steps
 from blixard.domain.clock import Clock
 
 
@@ -16,7 +17,7 @@ class Promoter:
     async def run_once(self) -> dict[str, int]:
         """Make due jobs claimable and return their count."""
         promoted = 0
-        for _ in range(self._config.max_steps):
+        for _ in take_steps(self._clock, self._config.max_steps):
             due = await self._maintenance.next_run_at()
             if due is None or due > self._clock.now():
                 break

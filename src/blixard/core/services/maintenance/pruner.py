@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -160,7 +161,8 @@ class Pruner:
         removed = 0
         waiting = deque(expired)
         while waiting:
-            jobs = [waiting.popleft() for _ in range(min(len(waiting), self._config.step))]
+            fitting = await self._maintenance.count_fitting(list(islice(waiting, self._config.step)))
+            jobs = [waiting.popleft() for _ in range(fitting)]
             step = asyncio.create_task(self._delete_job_step(retention, jobs), name="prune jobs")
             try:
                 count, parents = await asyncio.shield(step)

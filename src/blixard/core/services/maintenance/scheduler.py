@@ -13,6 +13,7 @@ from blixard.core.services.jobs.submissions import SubmissionService
 from blixard.core.services.maintenance.config import SchedulerConfig
 from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository, ScheduleUpdate, StoredSchedule
+from blixard.core.storage.slices import PASS_SECONDS
 from blixard.domain.clock import Clock
 from blixard.domain.rules.error_reasons import ErrorReason, has_reason
 from blixard.domain.schedule import DueTicks, OverlapPolicy, due_ticks, lacks_timezone
@@ -37,13 +38,14 @@ class Scheduler:
         self._log = Logger("scheduler")
 
     async def run_once(self) -> dict[str, int]:
-        """Process due ticks, and return the numbers of ticks fired and skipped.
+        """Process due ticks for up to ``PASS_SECONDS``, and return the numbers of ticks fired and skipped.
 
         A tick stays due if the disk is full, ``MAX_CLASSES`` is reached or its time zone is missing. The error is then
         raised after the other schedules.
         """
         counts = {"ticks_fired": 0, "ticks_skipped": 0}
         refused: dict[str, BlixardError] = {}
+        worked = 0.0  # Refused ticks do not count: they come first in every pass, and would starve the others.
         for _ in range(self._config.max_steps):
             now = self._clock.now()
             next_at = await self.next_at()
@@ -57,6 +59,7 @@ class Scheduler:
                 if lacks_timezone(stored.schedule.timing):
                     refused[stored.id] = await self._report_missing_timezone(stored)
                     continue
+                started = self._clock.monotonic()
                 try:
                     advance = await self._fire(stored, now)
                 except StoreFull as error:
@@ -65,6 +68,9 @@ class Scheduler:
                 if advance is not None:
                     counts["ticks_fired"] += advance.fired
                     counts["ticks_skipped"] += advance.skipped
+                worked += self._clock.monotonic() - started
+                if worked >= PASS_SECONDS:
+                    return counts
         if refused:
             raise next(iter(refused.values()))
         return counts

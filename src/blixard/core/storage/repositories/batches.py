@@ -12,6 +12,7 @@ from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_t
 from blixard.core.storage.statements import Repository
 from blixard.domain.grants import InputFile
 from blixard.domain.rules.batch import BatchKey
+from blixard.domain.rules.limits import MAX_SLICE_BYTES
 from blixard.domain.state_machine import JobState
 from blixard.protocol.jobs import JobResult
 
@@ -125,15 +126,19 @@ class BatchRepository(Repository):
         return first_column(await self._database.read(self._sql["list_batch_ids"], params))
 
     async def list_finished(self, namespace: str, batch_id: str, *, after: int, limit: int) -> FinishedJobsPage:
-        """Return the jobs whose latest finish is among the next ``limit`` finish events after position ``after``."""
+        """Return the jobs whose latest finish is among the next ``limit`` finish events after position ``after``.
+
+        Large results end the page early.
+        """
         params: Params = {"namespace": namespace, "batch": batch_id, "after": after, "limit": limit}
-        rows = await self._database.read(self._sql["list_batch_results"], params)
+        rows = await self._database.read(self._sql["list_batch_results"], {**params, "budget": MAX_SLICE_BYTES})
+        is_full = len(rows) == limit or bool(rows and rows[-1][-1])
         jobs = [result_from_row(row[1:]) for row in rows if row[1] is not None]
         ended = [job for job in jobs if job.state.is_terminal]
         return FinishedJobsPage(
             results=ended,
             position=as_int(rows[-1][0]) if rows else after,
-            is_complete=len(rows) < limit and len(ended) == len(jobs),
+            is_complete=not is_full and len(ended) == len(jobs),
         )
 
     async def count_contiguous(self, batch: BatchKey, count: int) -> int:

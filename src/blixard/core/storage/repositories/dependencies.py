@@ -14,7 +14,7 @@ from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_
 from blixard.core.storage.statements import Repository
 from blixard.domain.dependency import On
 from blixard.domain.job import NewJob
-from blixard.domain.rules.limits import MAX_CHILDREN
+from blixard.domain.rules.limits import MAX_CHILDREN, MAX_SLICE_BYTES
 from blixard.domain.state_machine import JobState
 
 EDGES_PER_STATEMENT = 250
@@ -263,11 +263,12 @@ class DependencyRepository(Repository):
 
     async def resolve(self, now: int) -> tuple[int, bool]:
         """Update dependents of finished jobs in one bounded commit. Return how many, and whether none remain."""
-        params: Params = {"now": now, "limit": EDGES_PER_STATEMENT}
+        params: Params = {"now": now, "limit": EDGES_PER_STATEMENT, "budget": MAX_SLICE_BYTES}
+        settling: Params = {**params, "budget": MAX_SLICE_BYTES // STATEMENTS_PER_TRANSACTION}
         counts = await self._database.transaction(
             [
                 (self._sql["cancel_children"], params),
-                *[(self._sql["settle_dependencies"], params)] * STATEMENTS_PER_TRANSACTION,
+                *[(self._sql["settle_dependencies"], settling)] * STATEMENTS_PER_TRANSACTION,
                 (self._sql["forget_cancelled_parents"], {}),
             ]
         )

@@ -27,7 +27,7 @@ from blixard.domain.job_limits import PREFER_SECONDS
 from blixard.domain.lease import AttemptProgress, AttemptRef, BoundResult, ClaimedJob, FinishedAttempt, StartedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
-from blixard.domain.rules.limits import MAX_ATTEMPTS
+from blixard.domain.rules.limits import MAX_ATTEMPTS, MAX_SLICE_BYTES
 from blixard.domain.state_machine import JobState
 
 MAX_QUICK_CLAIM = 8
@@ -159,6 +159,7 @@ class LeaseRepository(Repository):
             "number": number,
             "classes": encode(list(classes)),
             "want": want,
+            "budget": MAX_SLICE_BYTES,
             "now": now,
         }
         statement = msgspec.structs.replace(self._sql["claim_jobs"], quick=is_small or want <= MAX_QUICK_CLAIM)
@@ -184,6 +185,7 @@ class LeaseRepository(Repository):
             "worker": worker,
             "number": number,
             "candidates": candidates,
+            "budget": MAX_SLICE_BYTES,
             "heads": min(most + spare, candidates // len(picks) + 1),
             "unsized_mb": unsized_mb,
         }

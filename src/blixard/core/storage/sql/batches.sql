@@ -55,15 +55,21 @@ ORDER BY id LIMIT :limit;
 
 -- name: list_batch_results
 -- Ends of jobs of a batch behind a position of the outbox, with the job as it stands now: nothing of one that was removed or has ended again since.
+-- The page ends with the job with which its results and errors reach :budget bytes. The last column says whether they have.
 -- local
-SELECT e.seq, jobs.id, jobs.state, jobs.outcome, jobs.exit_code, jobs.result, jobs.result_blob, jobs.error, jobs.attempt, jobs.batch_index, jobs.lost
+SELECT e.seq, jobs.id, jobs.state, jobs.outcome, jobs.exit_code, jobs.result, jobs.result_blob, jobs.error, jobs.attempt, jobs.batch_index, jobs.lost,
+    e.so_far >= :budget
 FROM (
-    SELECT seq, job FROM events
-    WHERE namespace = :namespace AND batch = :batch AND seq > :after
-    ORDER BY seq LIMIT :limit
+    SELECT *, sum(bytes) OVER (ORDER BY seq ROWS UNBOUNDED PRECEDING) AS so_far FROM (
+        SELECT v.seq, v.job, ifnull(octet_length(z.result), 0) + ifnull(octet_length(z.error), 0) AS bytes
+        FROM events AS v LEFT JOIN jobs AS z ON z.seq = v.job
+        WHERE v.namespace = :namespace AND v.batch = :batch AND v.seq > :after
+        ORDER BY v.seq LIMIT :limit
+    )
 ) AS e
 LEFT JOIN jobs ON jobs.seq = e.job
     AND NOT EXISTS (SELECT 1 FROM events AS later WHERE later.job = e.job AND later.seq > e.seq AND later.batch IS NOT NULL)
+WHERE e.so_far - e.bytes < :budget
 ORDER BY e.seq;
 
 -- name: find_work_from_other_inputs

@@ -70,18 +70,17 @@ WHERE seq IN (
 
 -- name: replace_unique_jobs
 -- Before jobs [[id, key, policy], …] are stored: cancel those whose place they take. A job that is midway keeps its key.
-UPDATE jobs SET
-    state = 'cancelled', outcome = 'cancelled', is_ready = 0, finished_at = :now, updated_at = :now,
-    error = (
-        SELECT json_object('type', 'Replaced', 'message', 'job ' || (wanted.value ->> 0) || ' took its place', 'retryable', json('false'))
-        FROM json_each(:wanted) AS wanted WHERE wanted.value ->> 1 = jobs.unique_key
-    )
-WHERE seq IN (
-    SELECT h.seq FROM json_each(:wanted) AS wanted CROSS JOIN jobs AS h ON h.namespace = :namespace AND h.unique_key = wanted.value ->> 1
+WITH replaced AS MATERIALIZED (
+    SELECT h.seq AS old_seq, wanted.value ->> 0 AS new_id
+    FROM json_each(:wanted) AS wanted CROSS JOIN jobs AS h ON h.namespace = :namespace AND h.unique_key = wanted.value ->> 1
     WHERE wanted.value ->> 2 = 'replace' AND h.state IN ('pending', 'blocked')
         AND NOT EXISTS (SELECT 1 FROM started_jobs AS s WHERE s.seq = h.seq AND s.is_midway)
         AND NOT EXISTS (SELECT 1 FROM jobs AS own WHERE own.namespace = :namespace AND own.id = wanted.value ->> 0)
-);
+)
+UPDATE jobs SET
+    state = 'cancelled', outcome = 'cancelled', is_ready = 0, finished_at = :now, updated_at = :now,
+    error = json_object('type', 'Replaced', 'message', 'job ' || new_id || ' took its place', 'retryable', json('false'))
+FROM replaced WHERE jobs.seq = old_seq;
 
 -- name: find_key_holders
 -- Jobs that hold these keys.
@@ -201,7 +200,7 @@ UPDATE dependencies SET settled_at = :now, parent_state = coalesce(
     (SELECT p.state FROM jobs AS p WHERE p.seq = dependencies.parent),
     (SELECT w.state FROM awaited_batches AS w WHERE w.seq = -dependencies.parent)
 )
-WHERE (parent, child) IN (SELECT * FROM (
+WHERE (parent, child) IN (SELECT parent, child FROM (SELECT edge.*, {fits} AS fits FROM (
     SELECT d.parent, d.child
     FROM settling AS s
     LEFT JOIN jobs AS p ON p.seq = s.parent
@@ -209,7 +208,7 @@ WHERE (parent, child) IN (SELECT * FROM (
     CROSS JOIN dependencies AS d INDEXED BY dependencies_open ON d.parent = s.parent AND d.parent_state IS NULL
     WHERE p.finished_at IS NOT NULL OR w.state IS NOT NULL
     ORDER BY s.parent, d.child LIMIT :limit
-));
+) AS edge LEFT JOIN jobs AS z ON z.seq = edge.child WINDOW line AS (ORDER BY edge.parent, edge.child)) WHERE fits);
 
 -- name: cancel_children
 -- Cancel living children of cancelled jobs, at most :limit of them, as cancel_jobs does. Those that have children come into cancelling themselves.
@@ -226,12 +225,12 @@ UPDATE jobs SET
         )
         FROM jobs AS p WHERE p.seq = coalesce((SELECT origin FROM cancelling WHERE parent = jobs.parent), jobs.parent)
     ), 'retryable', json('false'))
-WHERE seq IN (
+WHERE seq IN (SELECT seq FROM (SELECT seq, {fits} AS fits FROM (
     SELECT c.seq FROM cancelling AS q CROSS JOIN jobs AS c INDEXED BY jobs_living_children
         ON c.parent = q.parent AND c.parent IS NOT NULL AND c.finished_at IS NULL AND c.cancel_requested_at IS NULL
     WHERE (SELECT body ->> '$.cleanup' FROM specs WHERE id = c.spec_id) IS NULL
     ORDER BY q.parent, c.seq LIMIT :limit
-);
+) CROSS JOIN jobs AS z USING (seq) WINDOW line AS (ORDER BY seq)) WHERE fits);
 
 -- name: forget_cancelled_parents
 -- Remove cancelled jobs from cancelling once all their children have been cancelled. A trigger adds their finished children that have children.

@@ -42,29 +42,54 @@ AND NOT EXISTS (SELECT 1 FROM jobs WHERE session = :session AND claim_number = :
 SELECT 1 FROM json_each(:classes) AS c CROSS JOIN jobs INDEXED BY jobs_ready ON class_id = c.value AND is_ready = 1
 LIMIT 1 OFFSET :few;
 
+-- list: last_fitting
+-- The position in `merged` of the job with which a claim reaches :budget bytes, or NULL. A job counts with the results and files that it takes,
+-- each with 200 bytes for its reference, and outside a batch with its spec. Jobs below a thousandth of the budget are not summed.
+-- The window has no ORDER BY, because sorting would weigh all jobs instead of stopping at that one.
+SELECT m_nth FROM (
+    SELECT m_nth, sum(own + iif(taken IS NULL, 0, (SELECT total(bytes) FROM (
+        SELECT 200 + iif(r.value ->> '$.path[0]' = 'input', 200 * (SELECT count(*) FROM artifacts WHERE job = p.seq), ifnull(octet_length(p.result), 0)) AS bytes
+        FROM json_each(taken) AS r CROSS JOIN jobs AS p ON p.namespace = space
+            AND p.id BETWEEN r.value ->> 'job' AND (r.value ->> 'job') || iif(r.value ->> 'job' GLOB 'map_*', '/', '')
+        LIMIT :budget / 200 + 1
+    )))) OVER (ROWS UNBOUNDED PRECEDING) AS so_far
+    FROM (
+        SELECT m_nth, z.namespace AS space, z.results AS taken, {size} + iif(z.batch IS NULL, (SELECT octet_length(body) FROM specs WHERE id = z.spec_id), 0) AS own
+        FROM merged CROSS JOIN jobs AS z ON z.seq = c_seq
+    ) WHERE own > :budget / 1000 OR taken IS NOT NULL
+) WHERE so_far >= :budget LIMIT 1
+
+-- list: is_in_budget
+-- Whether a claim may take this job of `merged`. A single job is not weighed.
+(m_nth = 1 OR m_nth <= ifnull(({last_fitting}), m_nth))
+
 -- name: claim_jobs
 -- Lease up to :want due jobs of the given classes to a session, best first: one seek per class, then a merge of the heads.
 -- A repeated number claims nothing more: see find_claimed.
+WITH best AS MATERIALIZED (
+    SELECT json_group_array(seq) AS seqs FROM (
+        SELECT head.value ->> 0 AS seq
+        FROM json_each(:classes) AS c
+        CROSS JOIN placement_classes AS p ON p.id = c.value
+        CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
+        CROSS JOIN json_each((
+            SELECT json_group_array(json_array(seq, place)) FROM (
+                SELECT seq, run_at - priority * 600000000 AS place FROM jobs
+                WHERE class_id = c.value AND is_ready = 1
+                ORDER BY run_at - priority * 600000000, seq LIMIT :want
+            )
+        )) AS head
+        WHERE {may_claim}
+        ORDER BY head.value ->> 1, head.value ->> 0
+        LIMIT :want
+    )
+), merged AS NOT MATERIALIZED (
+    SELECT key + 1 AS m_nth, value AS c_seq FROM best CROSS JOIN json_each(seqs)
+)
 UPDATE jobs SET
     state = 'claimed', is_ready = 0, attempt = attempt + 1, session = :session, worker = :worker, claim_number = :number,
     claimed_at = :now, updated_at = :now, started_at = NULL, outcome = NULL, exit_code = NULL, error = NULL
-FROM (
-    SELECT head.value ->> 0 AS picked_seq
-    FROM json_each(:classes) AS c
-    CROSS JOIN placement_classes AS p ON p.id = c.value
-    CROSS JOIN queues AS q ON q.namespace = p.namespace AND q.name = p.queue
-    CROSS JOIN json_each((
-        SELECT json_group_array(json_array(seq, place)) FROM (
-            SELECT seq, run_at - priority * 600000000 AS place FROM jobs
-            WHERE class_id = c.value AND is_ready = 1
-            ORDER BY run_at - priority * 600000000, seq LIMIT :want
-        )
-    )) AS head
-    WHERE {may_claim}
-    ORDER BY head.value ->> 1, head.value ->> 0
-    LIMIT :want
-) AS picked
-WHERE jobs.seq = picked_seq
+WHERE seq IN (SELECT c_seq FROM merged WHERE {is_in_budget})
 RETURNING {claimed};
 
 -- list: lanes
@@ -293,7 +318,7 @@ FROM (
     ) AS p_charge
     FROM (
         SELECT m_nth, c_seq, c_class, c_charge, c_step, c_has_token FROM merged
-        WHERE c_seq NOT IN (
+        WHERE {is_in_budget} AND c_seq NOT IN (
             SELECT t_seq FROM (
                 SELECT m.c_seq AS t_seq, min(r_leases - iif(m.c_has_place, 0, r_held), iif(m.c_has_token, :want, r_tokens)) AS t_free,
                     row_number() OVER (PARTITION BY r_key ORDER BY m.m_nth) AS t_nth

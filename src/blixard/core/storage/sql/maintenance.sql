@@ -1,10 +1,10 @@
 -- name: promote_jobs
 -- Make due jobs ready to be claimed, oldest first.
 UPDATE jobs SET is_ready = 1, updated_at = :now
-WHERE seq IN (
+WHERE seq IN (SELECT seq FROM (SELECT seq, {fits} AS fits FROM (
     SELECT seq FROM jobs INDEXED BY jobs_delayed
     WHERE state = 'pending' AND is_ready = 0 AND held_by IS NULL AND run_at <= :now ORDER BY run_at, seq LIMIT :limit
-) AND state = 'pending'
+) CROSS JOIN jobs AS z USING (seq) WINDOW line AS (ORDER BY run_at, seq)) WHERE fits) AND state = 'pending'
 RETURNING class_id;
 
 -- name: next_run_at
@@ -28,12 +28,12 @@ UPDATE jobs SET
                 'increase expires, or run `blixard why` on a similar pending job to find the cause'
             ))
     )
-WHERE seq IN (
+WHERE seq IN (SELECT seq FROM (SELECT seq, {fits} AS fits FROM (
     SELECT seq FROM jobs INDEXED BY jobs_giving_up
     WHERE coalesce(expires_at, deadline) IS NOT NULL AND state IN ('pending', 'blocked')
         AND coalesce(min(expires_at, deadline), expires_at, deadline) <= :now
     ORDER BY coalesce(min(expires_at, deadline), expires_at, deadline), seq LIMIT :limit
-) AND state IN ('pending', 'blocked')
+) CROSS JOIN jobs AS z USING (seq) WINDOW line AS (ORDER BY seq)) WHERE fits) AND state IN ('pending', 'blocked')
 RETURNING class_id;
 
 -- name: next_giving_up

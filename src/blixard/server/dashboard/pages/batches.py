@@ -46,7 +46,7 @@ async def show(request: PageRequest) -> Response:
             (each for each in results.results if each.result_blob or _has_value(each.result)),
             key=lambda each: each.index or 0,
         ),
-        has_more_results=len(results.results) == ROWS,
+        has_more_results=len(results.results) < sum(n for state, n in batch.counts.items() if state.is_terminal),
         may_cancel=request.can(routes.CANCEL_BATCH) and not batch.done,
         may_go_on=request.can(routes.BULK) and batch.counts.get(JobState.CANCELLED, 0) > 0,
         may_retry=request.can(routes.BULK) and batch.counts.get(JobState.FAILED, 0) > 0,

@@ -9,6 +9,7 @@ import msgspec
 from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode, first_column
 from blixard.core.storage.statements import Repository
+from blixard.domain.rules.limits import MAX_SLICE_BYTES
 
 DeletedJob = tuple[str, str, range]
 """Namespace, id and attempt numbers, which identify the job's logs."""
@@ -43,7 +44,8 @@ class MaintenanceRepository(Repository):
 
     async def promote(self, now: int, limit: int) -> list[int]:
         """Make due jobs claimable; return the placement class of each."""
-        rows = await self._database.write(self._sql["promote_jobs"], {"now": now, "limit": limit})
+        params: Params = {"now": now, "limit": limit, "budget": MAX_SLICE_BYTES}
+        rows = await self._database.write(self._sql["promote_jobs"], params)
         return [as_int(row[0]) for row in rows]
 
     async def next_run_at(self) -> int | None:
@@ -52,7 +54,8 @@ class MaintenanceRepository(Repository):
 
     async def expire(self, now: int, limit: int) -> int:
         """Expire jobs that have waited too long, and return how many."""
-        return len(await self._database.write(self._sql["give_up_waiting"], {"now": now, "limit": limit}))
+        params: Params = {"now": now, "limit": limit, "budget": MAX_SLICE_BYTES}
+        return len(await self._database.write(self._sql["give_up_waiting"], params))
 
     async def next_expiry(self) -> int | None:
         """Return when the next waiting job expires."""
@@ -72,6 +75,11 @@ class MaintenanceRepository(Repository):
         """Return the numbers of up to ``limit`` jobs that the deletion of their parents has released."""
         params: Params = {**retention.params(), "parents": encode(parents), "limit": limit}
         return [as_int(row[0]) for row in await self._database.read(self._sql["list_expired_children"], params)]
+
+    async def count_fitting(self, jobs: Sequence[int]) -> int:
+        """Return how many of the first of these jobs one commit may change, which is at least one."""
+        params: Params = {"seqs": encode(jobs), "budget": MAX_SLICE_BYTES}
+        return as_int((await self._database.read(self._sql["count_fitting_jobs"], params))[0][0])
 
     async def delete_finished(self, retention: Retention, jobs: Sequence[int]) -> tuple[list[DeletedJob], list[int]]:
         """Delete those of the jobs that are still expired. Return them, and the numbers of possible parents."""

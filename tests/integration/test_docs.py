@@ -130,7 +130,7 @@ def test_every_state_and_outcome_is_explained() -> None:
 
 
 def test_every_alert_is_explained() -> None:
-    page = (ROOT / "docs/reference/metrics.md").read_text()
+    page = (ROOT / "docs/reference/alerts.md").read_text()
     assert [code for code in (*FAILURES, *BLOCKING_CODES) if f"`{code}`" not in page] == []
 
 

@@ -69,11 +69,10 @@ async def test_rescue(site, server):
     with (server.data_dir / "blixard.db").open("r+b") as database:
         database.seek(36)  # the header's count of free pages
         database.write((9999).to_bytes(4))
-    code, _, _ = await server.attempt(
-        Section("backup.md", "Detect and recover from corruption").inline("blixard verify")
-    )
+    ((verify,),) = Section("troubleshooting.md", "Data is corrupt").blocks
+    code, _, _ = await server.attempt(verify)
     assert code == 1
-    await server.run(Section("backup.md", "Rescue a corrupt database").inline("blixard verify"))
+    await server.follow(*Section("troubleshooting.md", "Rescue a corrupt database").blocks)
     await move_service(server, "NEW")
     await server.run("blixard verify")
     await site.restart_and_check()
@@ -96,7 +95,7 @@ async def test_upgrade_and_roll_back(site, host):
     await host.shut_down()
     host.install_previous_release()
     rollback = Section("upgrade.md", "Roll back")
-    await host.run(rollback.inline("blixard"))
+    await host.follow(*rollback.blocks)
     shutil.copy(host.data_dir / rollback.inline("secret.key"), host.home / "NEW")
     await move_service(host, "NEW")
     assert (await host.status())["version"] == previous_release.VERSION

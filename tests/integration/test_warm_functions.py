@@ -276,3 +276,17 @@ async def test_a_second_spec_that_waits_gets_its_turn(backend: SandboxBackend, p
     many = asyncio.gather(*(slow() for _ in range(20)))
     assert await quick() == 7
     await many
+
+
+async def test_a_full_disk_is_named_whatever_the_error(backend, place):
+    source = """
+import os
+def job():
+    os.write(os.open("out/a", os.O_CREAT | os.O_WRONLY), bytes(20 << 20))
+    os.write(os.open("out/b", os.O_CREAT | os.O_WRONLY), bytes(20 << 20))
+    raise RuntimeError("unexpected position")
+"""
+    function = Function(backend, place, source)
+    outcome, _ = await function.end(function.execution())
+    assert "sandbox.disk" in outcome.error.hint
+    assert "memory_mb" in outcome.error.hint

@@ -243,3 +243,11 @@ async def test_replaced_process_suggests_keep(backend, place, source, arguments)
     _, observer = await function.end(function.execution(*arguments))
     assert 'warm="keep"' in observer.stderr
     assert await function(*arguments) == 1
+
+
+async def test_links_are_named_without_ending_the_process(backend, place):
+    function = Function(backend, place, HEAD + "def work():\n    os.symlink('../model', 'out/last')", warm="keep")
+    execution = function.execution()
+    await function.end(execution)
+    assert str((place / execution.output / "last").readlink()) == "last"
+    assert await function() == 2

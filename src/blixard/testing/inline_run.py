@@ -24,6 +24,7 @@ from blixard.domain.job_io.job_call import FILE_CALLS, JobCall, JobReply
 from blixard.domain.job_io.job_warning import WARN_CALL
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import FunctionPayload
+from blixard.domain.rules.limits import MAX_ARTIFACTS_BYTES, MIB
 from blixard.errors import BlixardError
 from blixard.execution.backends.contract import Execution, get_checkpoint_path
 from blixard.execution.backends.environment import identity_variables
@@ -93,7 +94,7 @@ class InlineFiles:
         self._output = str(scratch / OUTPUT)
         blobs = {file.digest: scratch / file.digest for file in call.checkpoint}
         for digest, path in blobs.items():
-            path.write_bytes(loop(worker.read_blob(digest)))
+            loop(worker.save_blob(digest, path))
         execution = Execution(
             ref=call.ref,
             spec=call.spec,
@@ -102,7 +103,7 @@ class InlineFiles:
             checkpoint=call.checkpoint,
             checkpoint_metadata=call.checkpoint_metadata,
         )
-        self._exchange = FileExchange(execution)
+        self._exchange = FileExchange(execution, MAX_ARTIFACTS_BYTES // MIB)  # No sandbox limits the job.
 
     def handle(self, kind: str, payload: bytes) -> JobReply:
         if (reply := self._exchange.handle(JobCall(1, kind, payload))) is not None:
@@ -207,6 +208,9 @@ def run_call(
         _job_environment(call, variables, directory) as output,
         tempfile.TemporaryDirectory(prefix=DIRECTORY_PREFIX) as scratch,
     ):
+        for path, digest in call.inputs.items():
+            (directory / path).parent.mkdir(parents=True, exist_ok=True)
+            loop(worker.save_blob(digest, directory / path))
         files = InlineFiles(call, worker, loop, Path(scratch))
         job = InlineJob(
             call,
@@ -285,14 +289,10 @@ def _find_task(app: str | None, name: str) -> Callable[..., object] | None:
 
 @contextlib.contextmanager
 def _job_environment(call: InlineCall, variables: JobVariables, directory: Path) -> Iterator[Path]:
-    """Set the job's environment variables, create its input files, and yield its output directory."""
+    """Set the job's environment variables, and yield its output directory."""
     with contextlib.ExitStack() as stack:
         output = directory / OUTPUT
         output.mkdir(exist_ok=True)
-        for relative_path, content in call.inputs.items():
-            target = directory / relative_path
-            target.parent.mkdir(parents=True, exist_ok=True)
-            target.write_bytes(content)
         if call.inputs:
             stack.enter_context(contextlib.chdir(directory))
         stack.enter_context(variables.set(_job_variables(call, output)))

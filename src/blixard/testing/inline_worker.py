@@ -14,6 +14,7 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.job_call import ProgressReport
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.manifest import expand_directories
 from blixard.domain.job_io.workflow_call import ChildSubmission, WorkflowCall, WorkflowState, child_id, map_identity
 from blixard.domain.lease import AttemptProgress, AttemptRef, ClaimedJob, FinishedAttempt, SyncReply, SyncRequest
@@ -31,6 +32,7 @@ from blixard.execution.worker.bound_results import bind_results
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
 from blixard.execution.worker.outcomes import apply_retry_policy, binding_failure_outcome
 from blixard.protocol.jobs import JobFilter
+from blixard.protocol.transport.file_bodies import open_file
 from blixard.protocol.workers import JobCallRequest
 from blixard.testing.inline_time import InlineTime
 
@@ -39,14 +41,14 @@ ALL_CAPABILITIES = dict.fromkeys(WorkerType, tuple(Isolation))
 
 
 class InlineCall(msgspec.Struct, frozen=True, kw_only=True):
-    """A claimed attempt with everything needed to run it. ``inputs`` maps paths to file contents."""
+    """A claimed attempt with everything needed to run it. ``inputs`` maps paths to digests."""
 
     session: str
     ref: AttemptRef
     spec: JobSpec
     submitted: NewJob
     arguments: bytes
-    inputs: dict[str, bytes]
+    inputs: dict[str, str]
     secrets: dict[str, str]
     scheduled_for: str = ""
     headers: dict[str, str] | None = None
@@ -139,15 +141,21 @@ class InlineWorker:
     async def store_artifacts(self, call: InlineCall, output: Path) -> AttemptError | None:
         """Store a job's output files, and return an error if any could not be stored."""
         shipper = ArtifactShipper(self._gateway, call.session, output, self._clock)
-        return await shipper.ship(call.ref, str(output), shipper.make_uploads(call.ref))
+        uploads = shipper.make_uploads(call.ref)
+        listing = await shipper.ship(call.ref, str(output), uploads)
+        if listing.links:
+            await uploads.warn(WarningTopic.OMITTED_LINKS, listing.describe_links())
+        return listing.problem
 
     async def store_checkpoint(self, call: InlineCall, directory: str, metadata: bytes) -> bool:
         """Store a directory as a job's checkpoint, and remove it. Return whether the metadata was stored too."""
         shipper = ArtifactShipper(self._gateway, call.session, Path(directory), self._clock)
         return await shipper.ship_checkpoint(call.ref, directory, metadata)
 
-    async def read_blob(self, digest: str) -> bytes:
-        return await self._plane.blobs.get(digest)
+    async def save_blob(self, digest: str, path: Path) -> None:
+        async with open_file(path, "wb") as file:
+            async for chunk in self._plane.blobs.read(digest):
+                file.write(chunk)
 
     async def _claim(self) -> InlineCall | None:
         for session in await self._ensure_sessions():
@@ -174,7 +182,7 @@ class InlineWorker:
             checkpoint=claimed.checkpoint,
             checkpoint_metadata=claimed.checkpoint_metadata,
             arguments=await self._load_arguments(claimed),
-            inputs={item.path: await blobs.get(item.digest) for item in files},
+            inputs={item.path: item.digest for item in files},
             secrets={name: reply.secrets.values[name] for name in spec.secrets if name in reply.secrets.values},
         )
 

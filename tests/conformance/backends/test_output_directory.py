@@ -12,7 +12,8 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.job_io.checkpoint import CheckpointMetadata, DirectoryEntry
 from blixard.domain.job_io.job_call import JobCall, JobReply
 from blixard.domain.outcome import NotKept, OutcomeKind
-from blixard.domain.rules.limits import MAX_ARTIFACTS, MAX_ARTIFACTS_BYTES
+from blixard.domain.requirements import Isolation
+from blixard.domain.rules.limits import MAX_ARTIFACT_DEPTH, MAX_ARTIFACTS_BYTES
 from blixard.execution.backends.contract import Execution, StopReason, get_checkpoint_path
 from blixard.execution.backends.files.output_files import MAX_STRAY_FILES
 from tests.passing_time import let_time_pass
@@ -111,6 +112,7 @@ async def test_nothing_is_followed_out_of_the_output_directory(rig: Rig, root: P
     assert execution.output is not None
     open_up(execution.output)
     assert left(execution, outcome) == {"real": b"x", "shut/in": b"y"}
+    assert (root / execution.output / "link").is_symlink()  # The worker warns about it.
 
 
 @pytest.mark.requires(Capability.SIGNALS)
@@ -125,10 +127,12 @@ async def test_what_a_killed_job_left_comes_out(rig: Rig) -> None:
 @pytest.mark.requires(Capability.FILES_PRIVATE)
 @pytest.mark.any_payload
 async def test_what_breaks_a_limit_is_taken_by_name_alone(rig: Rig) -> None:
-    execution = rig.program(f"for n in range({MAX_ARTIFACTS + 50}): open(f'out/{{n:05}}', 'w').write('x' * 10)")
-    outcome, _ = await rig.run(execution)
-    files = left(execution, outcome)
-    assert MAX_ARTIFACTS < len(files) <= MAX_ARTIFACTS + 50
+    deep = "d/" * (MAX_ARTIFACT_DEPTH + 1)
+    execution = rig.program(f"{LEAVE}os.rename('out/report.txt', 'out/a')\nos.makedirs('out/{deep}')")
+    await rig.run(execution)
+    assert size_left(execution, "a") == len("done")
+    if execution.spec.requirements.isolation is not Isolation.MINIMAL:  # There, the directory is moved.
+        assert size_left(execution, f"{deep}…") > MAX_ARTIFACTS_BYTES
 
 
 @pytest.mark.any_payload

@@ -38,7 +38,7 @@ from blixard.domain.network.host import KEY_SUFFIX
 from blixard.domain.payload import CommandPayload, Encoding, FunctionPayload, Payload, ScriptPayload, WasmPayload
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.batch import is_batch_id
-from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_BLOB_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MIB
+from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_INLINE_ARGUMENTS_BYTES, MAX_LOADED_BYTES, MIB
 from blixard.domain.rules.options import apply_default_isolation, fill_spec
 from blixard.domain.spec import JobSpec, check_spec, describe_ineffective, describe_late_start
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
@@ -253,9 +253,9 @@ def _read_module(path: Path) -> bytes:
 def read_file(path: Path) -> bytes:
     try:
         size = path.stat().st_size
-        if size > MAX_BLOB_BYTES:
+        if size > MAX_LOADED_BYTES:
             raise LimitExceeded(
-                f"{path} is {size} bytes; the limit is {MAX_BLOB_BYTES} (MAX_BLOB_BYTES)", field="input"
+                f"{path} is {size} bytes; the limit is {MAX_LOADED_BYTES} (MAX_LOADED_BYTES)", field="input"
             )
         return path.read_bytes()
     except OSError as error:

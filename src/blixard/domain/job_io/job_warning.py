@@ -38,6 +38,7 @@ class WarningTopic(enum.StrEnum):
     REPEATED_ENQUEUE = "repeated_enqueue"
     UNREAD_FAILURE = "unread_failure"
     ERROR_CLASS = "error_class"
+    OMITTED_LINKS = "omitted_links"
 
 
 MISTAKE_TOPICS = (WarningTopic.OPEN_TRANSACTION, WarningTopic.REPEATED_ENQUEUE)

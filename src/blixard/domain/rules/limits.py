@@ -87,13 +87,13 @@ MAX_BLOBS_PER_LOOKUP = 1_000
 MAX_ENVIRONMENT = 256
 MAX_ERROR_BYTES = 64 * KIB
 """Size of an error message and traceback. Longer ones are truncated in the middle."""
-MAX_ARTIFACTS = 1_000
+MAX_ARTIFACTS = 20_000
 """Files in the output directory of one attempt."""
 MAX_ARTIFACTS_PER_REQUEST = 1_000
 """Files in one report of a worker, and therefore in a checkpoint."""
-MAX_ARTIFACT_BYTES = 256 * MIB
+MAX_ARTIFACT_BYTES = MAX_BLOB_BYTES
 """Size of one artifact."""
-MAX_ARTIFACTS_BYTES = 1024 * MIB
+MAX_ARTIFACTS_BYTES = MAX_BLOB_BYTES
 """Total size of one attempt's artifacts."""
 MAX_ARTIFACT_DEPTH = 16
 """Directory depth in the output directory."""

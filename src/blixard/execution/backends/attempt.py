@@ -106,10 +106,11 @@ class Attempt:
     """An attempt that is queued or running in a backend.
 
     Counts and limits the job's output, forwards its calls and stops it early. ``grace`` is the number of seconds that
-    the job has to exit after it is cancelled or times out.
+    the job has to exit after it is cancelled or times out. ``disk_mb`` limits the files that it sends.
     """
 
     __slots__ = (
+        "_disk_mb",
         "_left",
         "_limit_reports",
         "_own_bytes",
@@ -142,7 +143,7 @@ class Attempt:
         "timeout",
     )
 
-    def __init__(self, execution: Execution, observer: OutcomeObserver, grace: float) -> None:
+    def __init__(self, execution: Execution, observer: OutcomeObserver, grace: float, disk_mb: int = 0) -> None:
         self.number = 0
         """The call number, which is reassigned each time the attempt is sent to a runner."""
         self.execution = execution
@@ -180,6 +181,7 @@ class Attempt:
         """Parser for a command's report lines; None until the command reports something."""
         self.output_bytes = 0
         self.output_truncated = False
+        self._disk_mb = disk_mb
         self._left = execution.spec.max_output_bytes
         self._own_bytes = 0
         """Number of output bytes written by Blixard rather than by the job."""
@@ -329,7 +331,7 @@ class Attempt:
         if call.number == ONE_WAY:  # A reply with this number would ask the job to exit.
             return
         if self.exchange is None:
-            self.exchange = FileExchange(self.execution)
+            self.exchange = FileExchange(self.execution, self._disk_mb)
         reply = self.exchange.handle(call)
         if reply is None:
             self.observer.called(call)

@@ -151,7 +151,10 @@ def _error_from_signal(number: int, memory_mb: int | None) -> AttemptError:
 def to_memory_limit_error(error: AttemptError, memory_mb: int, *, counts_files: bool = False) -> AttemptError:
     hint = RAISE_MEMORY_LIMIT
     if counts_files:
-        hint += "; files in the job's private directories count toward it"
+        hint += (
+            "; files in the job's private directories count toward it, and must also fit into the worker's "
+            "sandbox.disk (BLIXARD_SANDBOX__DISK)"
+        )
     message = f"the job needs more than its memory limit of {memory_mb} MiB"
     return msgspec.structs.replace(error, type="MemoryLimit", message=message, hint=hint)
 

@@ -36,8 +36,8 @@ class TaskAttempt(Attempt):
     __slots__ = ("stopped",)
     runner: TaskRunner | None
 
-    def __init__(self, execution: Execution, observer: OutcomeObserver, grace: float) -> None:
-        super().__init__(execution, observer, grace)
+    def __init__(self, execution: Execution, observer: OutcomeObserver, grace: float, disk_mb: int = 0) -> None:
+        super().__init__(execution, observer, grace, disk_mb)
         self.stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def finish(self, outcome: Outcome) -> None:
@@ -125,7 +125,7 @@ class TaskBackend(AttemptBackend[TaskAttempt]):
         if not self._is_started:
             observer.ended(not_started_outcome(StopReason.RELEASE))
             return
-        attempt = TaskAttempt(execution, observer, self.settings.get_grace_period(execution))
+        attempt = TaskAttempt(execution, observer, self.settings.get_grace_period(execution), self.settings.disk_mb)
         self._attempts[execution.ref] = attempt
         task = asyncio.get_running_loop().create_task(self._run_attempt(attempt), name=execution.ref.job_id)
         self._tasks.add(task)

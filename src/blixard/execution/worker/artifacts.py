@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -15,13 +16,38 @@ from blixard.domain.job_io.checkpoint import CheckpointMetadata, EncodedMetadata
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError
 from blixard.domain.rules.features import Feature
+from blixard.domain.rules.limits import MAX_ARTIFACTS_PER_REQUEST
 from blixard.errors import BlixardError, InvalidRequest, LimitExceeded, NotSupportedHere, StoreFull
-from blixard.execution.backends.files.output_files import OutputFile, OutputLimitExceeded, find_files, open_file
+from blixard.execution.backends.files.output_files import MAX_NAMED_LINKS, find_files, open_file
+from blixard.execution.backends.files.output_limits import (
+    ARTIFACT_LIMITS,
+    CHECKPOINT_LIMITS,
+    SMALL_LIMITS,
+    WRITE_LESS_HINT,
+    OutputFile,
+    OutputLimitExceeded,
+    OutputLimits,
+)
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.worker.gateways.gateway import WorkerGateway
-from blixard.execution.worker.gateways.uploads import AttemptUploads, FullDiskHandler
+from blixard.execution.worker.gateways.uploads import AttemptUploads, FailureHandler
 from blixard.protocol.transport.transfers import transfer_all
 from blixard.system.descriptors import find_reopening_path
+
+_UPGRADE_HINT = "larger output requires Blixard 0.8 or later on the server; in a cluster, upgrade every node"
+
+
+class OutputListing(msgspec.Struct):
+    """The files to upload from an output directory, its first symlinks, and an error if any files are skipped."""
+
+    files: list[OutputFile] = []
+    links: list[str] = []
+    problem: AttemptError | None = None
+
+    def describe_links(self) -> str:
+        names = ", ".join(map(repr, self.links[:MAX_NAMED_LINKS]))
+        more = " and more" if len(self.links) > MAX_NAMED_LINKS else ""
+        return f"the job's artifacts omit symbolic links: {names}{more}; to keep a link's target, copy it to out/"
 
 
 class ArtifactShipper:
@@ -39,30 +65,33 @@ class ArtifactShipper:
         self._number += 1
         return f"{self._prefix}{self._number}"
 
-    def make_uploads(self, ref: AttemptRef, on_full: FullDiskHandler | None = None) -> AttemptUploads:
-        return AttemptUploads(self._gateway, self._session, ref, self._clock, on_full)
+    def make_uploads(self, ref: AttemptRef, on_failure: FailureHandler = lambda _: None) -> AttemptUploads:
+        return AttemptUploads(self._gateway, self._session, ref, self._clock, on_failure)
 
-    async def ship(self, ref: AttemptRef, directory_path: str, uploads: AttemptUploads) -> AttemptError | None:
-        """Upload an output directory's files, up to the limits. Return an error if any were skipped.
+    async def ship(self, ref: AttemptRef, directory_path: str, uploads: AttemptUploads) -> OutputListing:
+        """Upload an output directory's files, up to the limits, and return what it contained.
 
         Retries while the store is unreachable. Raises the gateway's other errors, and ``OSError``.
         """
-        artifacts, problem = await self._upload_directory(directory_path, uploads)
-        if artifacts:
-            await uploads.retry(lambda: self._gateway.put_artifacts(self._session, ref, artifacts))
-        return problem
+        listing = await self._list_directory(directory_path, ARTIFACT_LIMITS, uploads)
+        artifacts = await self._upload_files(directory_path, listing.files, uploads)
+        for start in range(0, len(artifacts), MAX_ARTIFACTS_PER_REQUEST):
+            page = artifacts[start : start + MAX_ARTIFACTS_PER_REQUEST]
+            await uploads.retry(partial(self._gateway.put_artifacts, self._session, ref, page))
+        return listing
 
     async def ship_checkpoint(self, ref: AttemptRef, directory_path: str, payload: bytes) -> bool:
         """Store a directory as the job's checkpoint, and remove it. Return whether the metadata was stored too.
 
         Retries while the store is unreachable. Raises ``StoreFull``, the gateway's other errors, and ``OSError``.
         """
-        uploads = self.make_uploads(ref, _give_up)
+        uploads = self.make_uploads(ref, _give_up_if_full)
         try:
             metadata = _read_metadata(payload)
-            files, problem = await self._upload_directory(directory_path, uploads)
-            if problem is not None:
-                raise LimitExceeded(problem.message, hint=problem.hint)
+            listing = await self._list_directory(directory_path, CHECKPOINT_LIMITS, uploads)
+            if listing.problem is not None:
+                raise LimitExceeded(listing.problem.message, hint=listing.problem.hint)
+            files = await self._upload_files(directory_path, listing.files, uploads)
             return await uploads.retry(lambda: self._put_checkpoint(ref, files, metadata))
         finally:
             await self.remove(directory_path)
@@ -77,13 +106,21 @@ class ArtifactShipper:
         await self._gateway.put_checkpoint(self._session, ref, files, metadata if has_metadata else None)
         return has_metadata
 
-    async def _upload_directory(
-        self, directory_path: str, uploads: AttemptUploads
-    ) -> tuple[list[Artifact], AttemptError | None]:
-        directory = os.open(directory_path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    async def _list_directory(self, path: str, limits: OutputLimits, uploads: AttemptUploads) -> OutputListing:
+        """List a directory within ``limits``, or within the lower limits of an older server."""
+        small = await asyncio.to_thread(_list_output, path, SMALL_LIMITS)
+        if small.problem is None:
+            return small
+        full = await asyncio.to_thread(_list_output, path, limits)
+        if full.files == small.files or Feature.LARGE_FILES in await uploads.retry(self._gateway.list_features):
+            return full
+        small.problem = msgspec.structs.replace(small.problem, hint=_UPGRADE_HINT)
+        return small
+
+    async def _upload_files(self, path: str, files: list[OutputFile], uploads: AttemptUploads) -> list[Artifact]:
+        directory = _open_directory(path)
         try:
-            files, problem = await asyncio.to_thread(_find_artifacts, directory)
-            return await transfer_all(files, lambda file: self._upload(directory, file, uploads)), problem
+            return await transfer_all(files, lambda file: self._upload(directory, file, uploads))
         finally:
             os.close(directory)
 
@@ -111,30 +148,36 @@ def _read_metadata(payload: bytes) -> EncodedMetadata:
     return EncodedMetadata(payload.decode(), 0 if position is None else position.stream_length)
 
 
-def _give_up(error: StoreFull) -> None:
+def _give_up_if_full(error: BlixardError) -> None:
     """Pass a full store on to the job, which can continue without this checkpoint."""
-    raise error
+    if isinstance(error, StoreFull):
+        raise error
 
 
-def _find_artifacts(directory: int) -> tuple[list[OutputFile], AttemptError | None]:
-    """Return the files to upload, and an error if any are skipped."""
-    kept: list[OutputFile] = []
-    problem: AttemptError | None = None
+def _open_directory(path: str) -> int:
+    return os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+
+
+def _list_output(path: str, limits: OutputLimits) -> OutputListing:
+    listing = OutputListing()
+    directory = _open_directory(path)
     try:
-        for file in find_files(directory):
+        for file in find_files(directory, limits, links=listing.links):
             try:
                 check_artifact_name(file.name)
             except InvalidRequest as error:
-                problem = problem or _artifact_error("ArtifactNotKept", error.message, error.hint)
+                listing.problem = listing.problem or _artifact_error("ArtifactNotKept", error.message, error.hint)
             else:
-                kept.append(file)
+                listing.files.append(file)
     except OutputLimitExceeded as error:
-        return kept, _artifact_error("ArtifactsTooLarge", error.message)
-    return kept, problem
+        listing.problem = _artifact_error("ArtifactsTooLarge", error.message, error.hint)
+    finally:
+        os.close(directory)
+    return listing
 
 
-def _artifact_error(kind: str, message: str, hint: str | None = None) -> AttemptError:
-    hint = hint or "write less data to the output directory, or combine many files into one archive"
+def _artifact_error(kind: str, message: str, hint: str | None) -> AttemptError:
+    hint = hint or WRITE_LESS_HINT
     return AttemptError(type=kind, message=f"the job's output directory: {message}", hint=hint, retryable=False)
 
 

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from blixard.domain.clock import Clock
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.log import MESSAGE_PREFIX
 from blixard.domain.network.host import PIP
 from blixard.domain.network.offline import fail_fast_environment
-from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_CALL_BYTES, MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
@@ -28,6 +29,7 @@ from blixard.execution.worker.artifacts import ArtifactShipper, unreadable_outpu
 from blixard.execution.worker.bound_results import bind_results, measure_arguments
 from blixard.execution.worker.downloads import AttemptDownloads, EvictionNotices
 from blixard.execution.worker.gateways.gateway import WorkerGateway
+from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.execution.worker.gateways.uploads import AttemptUploads
 from blixard.execution.worker.held import AttemptPhase, HeldAttempt
 from blixard.execution.worker.local_files import LocalFiles
@@ -38,8 +40,8 @@ if TYPE_CHECKING:
     from blixard.execution.worker.job_images import JobImages
 
 WAITING_FOR_SPACE = (
-    f"{MESSAGE_PREFIX}warning: the store's disk is full, so this job is waiting to save its result or files; "
-    "free up disk space, or cancel the job to discard them\n"
+    "the store's disk is full, so this job is waiting to save its result or files; "
+    "free up disk space, or cancel the job to discard them"
 )
 PREPARED_FIELDS: Mapping[str, Callable[[JobSpec], bool]] = {
     "at_most_once": lambda spec: spec.at_most_once,
@@ -281,7 +283,7 @@ class AttemptRunner:
         return outcome
 
     async def _store_blobs(self, held: HeldAttempt, outcome: Outcome) -> Outcome:
-        uploads = self._artifacts.make_uploads(held.ref, partial(self._on_store_full, held))
+        uploads = self._artifacts.make_uploads(held.ref, partial(self._on_upload_failure, held))
         async with uploads.reporting():
             if outcome.left_files:
                 outcome = await self._store_files(held, outcome, uploads)
@@ -291,12 +293,18 @@ class AttemptRunner:
 
     async def _store_files(self, held: HeldAttempt, outcome: Outcome, uploads: AttemptUploads) -> Outcome:
         """Upload the artifacts. A completed attempt becomes a failure if any of them cannot be stored."""
+        problem: AttemptError | None
         try:
-            problem = await self._artifacts.ship(held.ref, held.output_path, uploads)
-        except StoreFull:
+            listing = await self._artifacts.ship(held.ref, held.output_path, uploads)
+        except RETRYABLE_ERRORS:  # Only a cancellation ends the retries.
             return _without_uploads(outcome)
         except (BlixardError, OSError) as error:
             problem = unreadable_output_error(error)
+        else:
+            problem = listing.problem
+            if listing.links and outcome.kind is OutcomeKind.COMPLETED:  # The warning would outlast a retry.
+                self._warn_in_log(held, listing.describe_links())
+                await uploads.warn(WarningTopic.OMITTED_LINKS, listing.describe_links())
         if problem is None or outcome.kind is not OutcomeKind.COMPLETED:
             return outcome
         return msgspec.structs.replace(outcome, kind=OutcomeKind.FAILED, result=None, error=problem)
@@ -307,20 +315,24 @@ class AttemptRunner:
             return outcomes.oversized_result_outcome(outcome, len(content))
         try:
             digest = await uploads.retry(lambda: self._gateway.put_blob(content))
-        except StoreFull:
+        except RETRYABLE_ERRORS:  # Only a cancellation ends the retries.
             return _without_uploads(outcome)
         except BlixardError as error:
             return outcomes.fetch_failure_outcome(error)
         return msgspec.structs.replace(outcome, result=None, result_blob=digest)
 
-    def _on_store_full(self, held: HeldAttempt, error: StoreFull) -> None:
-        """Raise ``error`` if the job is cancelled. Otherwise, explain the wait once in its log."""
+    def _on_upload_failure(self, held: HeldAttempt, error: BlixardError) -> None:
+        """Raise ``error`` if the job is cancelled. Otherwise, explain a wait for space once in its log."""
         if held.is_cancelled:
             raise error
-        if not held.waits_for_space:
+        if isinstance(error, StoreFull) and not held.waits_for_space:
             held.waits_for_space = True
-            held.has_output = True
-            self._logs.write(held.ref, self._clock.now(), OutputStream.STDERR, WAITING_FOR_SPACE.encode())
+            self._warn_in_log(held, WAITING_FOR_SPACE)
+
+    def _warn_in_log(self, held: HeldAttempt, message: str) -> None:
+        held.has_output = True
+        line = f"{MESSAGE_PREFIX}warning: {message}\n"
+        self._logs.write(held.ref, self._clock.now(), OutputStream.STDERR, line.encode())
 
 
 async def _measure_local_blob(held: HeldAttempt, digest: str) -> int:
@@ -328,5 +340,5 @@ async def _measure_local_blob(held: HeldAttempt, digest: str) -> int:
 
 
 def _without_uploads(outcome: Outcome) -> Outcome:
-    """Return the outcome of a cancelled attempt whose result or files do not fit in the store."""
+    """Return the outcome of a cancelled attempt whose result or files cannot be stored."""
     return msgspec.structs.replace(outcome, kind=OutcomeKind.CANCELLED, result=None)

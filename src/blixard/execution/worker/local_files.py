@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
-from blixard.domain.job_io.manifest import Manifest, parse_manifest
+from blixard.domain.job_io.manifest import Manifest, check_manifest_size, parse_manifest
 from blixard.domain.rules.limits import MIB
 from blixard.errors import BlixardError, Conflict, is_disk_full
 from blixard.execution.backends.files.input_directory import build_directory
@@ -265,6 +265,7 @@ class LocalFiles:
     async def _build(self, file: _LocalFile, digest: str) -> None:
         """Fetch the files of an input directory, and link them into a new directory."""
         source = (await self._pin_members(file, [digest]))[digest]
+        check_manifest_size(source.stat().st_size)
         manifest = await asyncio.to_thread(lambda: parse_manifest(source.read_bytes()))
         blobs = await self._pin_members(file, manifest.digests)
         # The name is unique, so that a sandbox that has mounted an evicted directory is not taken for one with this.

@@ -210,7 +210,7 @@ class FakeGateway:
         self._check_session(session)
         if ref in self.stale_logs:
             raise LeaseLost("stale")
-        self.artifacts[ref] = list(artifacts)
+        self.artifacts[ref] = list(dict.fromkeys([*self.artifacts.get(ref, ()), *artifacts]))
         self.history.append(f"artifacts {ref.job_id}")
 
     async def measure_blob(self, digest):

@@ -11,9 +11,14 @@ import pytest
 
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
-from blixard.domain.rules.limits import MAX_ARTIFACTS
+from blixard.domain.rules.features import Feature
 from blixard.errors import LimitExceeded, StoreFull, StoreUnavailable
 from blixard.execution.backends.contract import Execution, ExecutionObserver, OutputStream
+from blixard.execution.backends.files.output_limits import (
+    OutputLimits,
+    make_sparse,
+)
+from blixard.execution.worker import artifacts
 from blixard.execution.worker.gateways import uploads
 from blixard.protocol.transport.transfers import MAX_TRANSFERS
 from blixard.testing.fake_backend import FakeBackend, Script
@@ -21,6 +26,15 @@ from tests.unit.execution.worker.fakes import BulkFakeBackend, FakeGateway, runn
 from tests.waiting import until_async
 
 REF = AttemptRef("default", "a", 1)
+MAX_ARTIFACTS = 5
+
+
+@pytest.fixture
+def low_limits(monkeypatch):
+    monkeypatch.setattr(artifacts, "ARTIFACT_LIMITS", OutputLimits(files=MAX_ARTIFACTS))
+    monkeypatch.setattr(artifacts, "SMALL_LIMITS", OutputLimits(files=2, file_bytes=2, total_bytes=3))
+    monkeypatch.setattr(artifacts, "MAX_ARTIFACTS_PER_REQUEST", 2)
+    monkeypatch.setattr(FakeGateway, "list_features", AsyncMock(return_value=list(Feature)), raising=False)
 
 
 def leaving(files: dict[str, bytes], kind: OutcomeKind = OutcomeKind.COMPLETED) -> Script:
@@ -94,6 +108,7 @@ async def test_a_file_that_is_refused_for_its_size_is_not_tried_again(tmp_path: 
         assert (ended.outcome.error.hint, ended.outcome.error.retryable) == ("raise the limit", False)
 
 
+@pytest.mark.usefixtures("low_limits")
 async def test_a_limit_fails_a_completed_job_and_keeps_what_fits(tmp_path: Path) -> None:
     gateway = FakeGateway()
     files = {f"{n:05}": b"x" for n in range(MAX_ARTIFACTS + 1)}
@@ -106,6 +121,7 @@ async def test_a_limit_fails_a_completed_job_and_keeps_what_fits(tmp_path: Path)
         assert ended.outcome.error is not None
         assert (ended.outcome.error.type, ended.outcome.error.retryable) == ("ArtifactsTooLarge", False)
         assert "MAX_ARTIFACTS" in ended.outcome.error.message
+        assert gateway.history.count("artifacts a") == 3
         assert len(gateway.artifacts[REF]) == MAX_ARTIFACTS
 
 
@@ -124,6 +140,7 @@ async def test_a_name_that_nobody_can_read_fails_a_completed_job(tmp_path: Path,
         assert [file.name for file in gateway.artifacts[REF]] == ["a", "z"]
 
 
+@pytest.mark.usefixtures("low_limits")
 async def test_the_error_of_a_failed_job_stays(tmp_path: Path) -> None:
     gateway = FakeGateway()
     files = {f"{n:05}": b"x" for n in range(MAX_ARTIFACTS + 1)}
@@ -216,7 +233,7 @@ async def test_a_slow_and_then_stuck_upload_is_reported(tmp_path, monkeypatch, u
 
     def get_reports():
         latest = {each["topic"]: each["text"] for each in (msgspec.json.decode(c.payload) for c in gateway.calls)}
-        return {topic: text for topic, text in latest.items() if text}
+        return {topic: text for topic, text in latest.items() if text and "upload" in topic}
 
     async with running(tmp_path, gateway, FakeBackend(script=upload_everything)):
         gateway.submit("a")
@@ -227,3 +244,57 @@ async def test_a_slow_and_then_stuck_upload_is_reported(tmp_path, monkeypatch, u
         delattr(gateway, upload)
         await gateway.until_ended("a")
     assert (gateway.kind("a"), get_reports()) == ("completed", {})
+
+
+async def run_job(tmp_path, gateway, script):
+    async with running(tmp_path, gateway, FakeBackend(script=script)):
+        gateway.submit("a")
+        await gateway.until_ended("a")
+    return gateway.jobs["a"].ended.outcome
+
+
+@pytest.mark.usefixtures("low_limits")
+@pytest.mark.parametrize("contents", [[b"1", b"1", b"2"], [b"1", b"222"], [b"11", b"22"]])
+async def test_an_older_server_gets_only_what_fits_its_limits(tmp_path, contents):
+    gateway = FakeGateway()
+    gateway.list_features = AsyncMock(return_value=[])
+    outcome = await run_job(tmp_path, gateway, leaving({str(n): data for n, data in enumerate(contents)}))
+    assert outcome.error.type == "ArtifactsTooLarge"
+    assert "upgrade" in outcome.error.hint
+    assert list(gateway.blobs.values()) == contents[:1]
+
+
+@pytest.mark.parametrize(("size", "limit"), [(0, "sandbox.disk"), (7, "sandbox.disk"), (1 << 36, "MAX_ARTIFACT_BYTES")])
+async def test_a_placeholder_is_never_stored(tmp_path, size, limit):
+    def script(execution, observer):
+        outcome = leaving({})(execution, observer)
+        with Path(execution.output, "rejected").open("wb") as file:
+            make_sparse(file.fileno(), size)
+        return outcome
+
+    gateway = FakeGateway()
+    outcome = await run_job(tmp_path, gateway, script)
+    assert f" {size} bytes" in outcome.error.message
+    assert limit in outcome.error.message
+    assert not gateway.blobs
+
+
+async def test_omitted_links_are_named(tmp_path):
+    gateway = FakeGateway()
+    await run_job(tmp_path, gateway, leaving({}))
+    log = b"".join(record.data for batch in gateway.logs[REF] for record in batch.records)
+    assert b"links: 'directory', 'link';" in log
+    assert any(b"links: 'directory', 'link';" in bytes(call.payload) for call in gateway.calls)
+
+
+@pytest.mark.parametrize("upload", ["put_file", "put_artifacts", "put_blob"])
+async def test_cancelling_ends_a_refused_upload(tmp_path, upload):
+    gateway = FakeGateway()
+    refuse = AsyncMock(side_effect=StoreUnavailable("access denied"))
+    setattr(gateway, upload, refuse)
+    async with running(tmp_path, gateway, FakeBackend(script=upload_everything)):
+        gateway.submit("a")
+        await until_async(lambda: refuse.called)
+        gateway.cancel("a")
+        await gateway.until_ended("a")
+    assert gateway.kind("a") == "cancelled"

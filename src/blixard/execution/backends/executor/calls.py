@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any  # Jobs use arbitrary values.
 
 import msgspec
 
+from blixard.domain.artifact import OUTPUT_VARIABLE
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import ELSEWHERE, Encoding
 from blixard.domain.rules.limits import MAX_ERROR_BYTES, MAX_ERROR_CLASSES, MAX_NAME_LENGTH
@@ -30,6 +31,9 @@ from blixard.domain.values.encodings import read_value, set_at_path
 from blixard.errors import BlixardError
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
+from blixard.execution.backends.files.output_limits import (
+    DISK_HINT,
+)
 from blixard.job import steps
 from blixard.job.advice import RetryAfter, get_attached_hint, is_retryable
 from blixard.job.context import get_checkpoints
@@ -366,6 +370,8 @@ def _classify_exception(error: BaseException, memory_mb: int | None, root: str |
     kind, message = type(error).__qualname__, safe_str(error)
     retryable = is_retryable(error)
     hint = _get_error_hint(error, root) or get_attached_hint(error)
+    if hint is None and _is_output_full():
+        hint = DISK_HINT
     if isinstance(error, MemoryError) and memory_mb is not None:
         kind, message = "MemoryLimit", f"the job needs more than its memory limit of {memory_mb} MiB"
         hint = "raise the limit with --memory (in Python: memory_mb)"
@@ -488,8 +494,17 @@ def _get_error_hint(error: BaseException, root: str | None) -> str | None:
             is_new = not os.path.isdir(os.path.dirname(name))
             return f"{hint}; to keep files, write them to out/ or to a granted directory" if is_new else hint
     if isinstance(error, OSError) and error.errno in {errno.EFBIG, errno.ENOSPC}:
-        return "the worker's sandbox.disk setting limits how much a job can write outside granted paths"
+        return DISK_HINT
     return None
+
+
+def _is_output_full() -> bool:
+    """Return whether the output directory has no space left. Native libraries often hide that in their errors."""
+    try:
+        disk = os.statvfs(os.environ.get(OUTPUT_VARIABLE, ""))
+    except OSError:
+        return False
+    return disk.f_blocks > 0 and disk.f_bfree == 0
 
 
 def _is_missing_program(error: FileNotFoundError) -> bool:

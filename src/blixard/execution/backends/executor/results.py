@@ -11,7 +11,7 @@ from typing import IO, TYPE_CHECKING
 from blixard.domain.artifact import OUTPUT_VARIABLE
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import Encoding
-from blixard.domain.rules.limits import MAX_ARTIFACT_BYTES, MAX_RESULT_BYTES
+from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, MAX_RESULT_BYTES
 from blixard.domain.values.encodings import suggest_replacement, write_value
 
 if TYPE_CHECKING:
@@ -99,14 +99,14 @@ def _save_as_artifact(value: object) -> str:
 
 
 class _SizeLimitedWriter:
-    """A file wrapper that enforces the artifact size limit."""
+    """A file wrapper that limits the size of a pickle, which counts toward the job's memory in a sandbox."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        self._remaining = MAX_ARTIFACT_BYTES
+        self._remaining = LARGE_ARTIFACT_BYTES
 
     def write(self, data: bytes) -> int:
         self._remaining -= memoryview(data).nbytes
         if self._remaining < 0:
-            raise ValueError(f"the pickle exceeds {MAX_ARTIFACT_BYTES} bytes (MAX_ARTIFACT_BYTES)")
+            raise ValueError(f"the pickle exceeds {LARGE_ARTIFACT_BYTES} bytes")
         return self._file.write(data)

@@ -1,7 +1,7 @@
 """Collect a job's output directory after all of its processes have exited.
 
-This runs in supervisors and workers. Symlinks and special files are skipped. A file that exceeds a limit is replaced by
-a sparse file of the same size, so that the worker detects the same violation.
+This runs in supervisors and workers. Special files are skipped. In a copy, symlinks and the first file that exceeds a
+limit are replaced by the placeholders of ``output_limits.py``.
 """
 
 from __future__ import annotations
@@ -15,16 +15,20 @@ import socket
 import stat
 from collections.abc import Collection, Iterable, Iterator
 
-import msgspec
-
 from blixard.domain.artifact import OUTPUT
 from blixard.domain.rules.limits import (
     MAX_ALLOWED_HOSTS,
-    MAX_ARTIFACT_BYTES,
     MAX_ARTIFACT_DEPTH,
-    MAX_ARTIFACTS,
-    MAX_ARTIFACTS_BYTES,
     MAX_STRAY_FILES,
+)
+from blixard.execution.backends.files.output_limits import (
+    SMALL_LIMITS,
+    OutputFile,
+    OutputLimitExceeded,
+    OutputLimits,
+    make_link_placeholder,
+    make_sparse,
+    read_sandbox_limits,
 )
 from blixard.system.descriptors import find_reopening_path
 from blixard.system.packet_socket import RECEIVE_FLAGS
@@ -38,15 +42,8 @@ _MAX_SCANNED_ENTRIES, _MAX_SCAN_DEPTH = 100, 2
 _LISTABLE = stat.S_IRUSR | stat.S_IXUSR
 _WRITABLE = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 _TEMPORARY = re.compile(r"^\.|^tmp|^__pycache__$|~$|\.(?:tmp|temp|pyc|lock|pid)$")
-_MAX_SPARSE_BYTES = 1 << 40
-"""Maximum size of a sparse file, because a job could choose a size that the target file system does not support."""
-
-
-class OutputFile(msgspec.Struct, frozen=True, array_like=True):
-    """A regular file's path, relative to the output directory, and its size in bytes."""
-
-    name: str
-    size: int
+MAX_NAMED_LINKS = 10
+_Entry = tuple[str, os.stat_result]
 
 
 def extract_output(working_directory: int | str, target: str) -> bool:
@@ -91,8 +88,11 @@ def copy_output(working_directory: int, target: str) -> bool:
         if not os.listdir(source):
             return False
         os.mkdir(target, 0o700)
-        for file in find_files(source):
+        links: list[str] = []
+        for file in find_files(source, read_sandbox_limits(source), links=links):
             _copy(source, file, os.path.join(target, file.name), with_content=True)
+        for name in links:
+            make_link_placeholder(os.path.join(target, name))
     except OutputLimitExceeded as limit:
         _copy(source, limit.file, os.path.join(target, limit.file.name), with_content=False)
     finally:
@@ -101,7 +101,7 @@ def copy_output(working_directory: int, target: str) -> bool:
 
 
 def copy_modified_files(directory: str, target: str, since: int) -> None:
-    """Copy the recently written files in a user's directory to ``target``, up to the artifact limits.
+    """Copy the recently written files in a user's directory to ``target``, up to ``SMALL_LIMITS``.
 
     ``since`` is in nanoseconds since the epoch. Existing files are not overwritten. Raises ``OSError``.
     """
@@ -110,7 +110,7 @@ def copy_modified_files(directory: str, target: str, since: int) -> None:
     except OSError:  # The path does not exist or is not a directory.
         return
     try:
-        for file in find_files(source, since):
+        for file in find_files(source, SMALL_LIMITS, since=since):
             destination = os.path.join(target, file.name)
             if not os.path.lexists(destination):
                 _copy_user_file(source, file.name, destination)
@@ -176,51 +176,42 @@ def _find_stray_entries(directory: int, device: int, depth: int) -> Iterator[str
                     os.close(below)
 
 
-class OutputLimitExceeded(Exception):
-    """Raised when ``file`` exceeds a limit. Later files have not been checked."""
-
-    def __init__(self, file: OutputFile, message: str) -> None:
-        super().__init__(message)
-        self.file = file
-        self.message = message
-
-
-def find_files(directory: int, since: int | None = None) -> Iterator[OutputFile]:
+def find_files(
+    directory: int, limits: OutputLimits, *, since: int | None = None, links: list[str] | None = None
+) -> Iterator[OutputFile]:
     """Yield the regular files under an open directory, sorted by name.
 
-    If ``since`` is set, the directory is a user's, and only files written since then are included. Raises
-    ``OutputLimitExceeded`` and ``OSError``.
+    If ``since`` is set, the directory is a user's, and only files written since then are included. The names of the
+    first symlinks are added to ``links``. Raises ``OutputLimitExceeded`` and ``OSError``.
     """
+    count = 0
     total = 0
-    for count, file in enumerate(_walk(directory, "", 0, since), 1):
-        total += file.size
-        if count > MAX_ARTIFACTS:
-            raise OutputLimitExceeded(file, f"more than {MAX_ARTIFACTS} files were written (MAX_ARTIFACTS)")
-        if file.size > MAX_ARTIFACT_BYTES:
-            message = f"{file.name!r} is {file.size} bytes; the limit is {MAX_ARTIFACT_BYTES} (MAX_ARTIFACT_BYTES)"
-            raise OutputLimitExceeded(file, message)
-        if total > MAX_ARTIFACTS_BYTES:
-            message = f"the files exceed {MAX_ARTIFACTS_BYTES} bytes in total (MAX_ARTIFACTS_BYTES)"
-            raise OutputLimitExceeded(file, message)
-        yield file
+    for name, status in _walk(directory, "", 0, since):
+        if stat.S_ISREG(status.st_mode):
+            file = OutputFile(name, status.st_size)
+            count += 1
+            limits.check(file, count, total)
+            total += file.size
+            yield file
+        elif stat.S_ISLNK(status.st_mode) and links is not None and len(links) <= MAX_NAMED_LINKS:
+            links.append(name)
 
 
-def _walk(directory: int, prefix: str, depth: int, since: int | None) -> Iterator[OutputFile]:
+def _walk(directory: int, prefix: str, depth: int, since: int | None) -> Iterator[_Entry]:
     for name in sorted(os.listdir(directory)):
         try:
             found = os.stat(name, dir_fd=directory, follow_symlinks=False)
-            if stat.S_ISREG(found.st_mode):
-                if since is None or found.st_ctime_ns >= since:
-                    yield OutputFile(prefix + name, found.st_size)
-            elif stat.S_ISDIR(found.st_mode):
+            if stat.S_ISDIR(found.st_mode):
                 yield from _walk_subdirectory(directory, name, prefix, depth, since)
+            elif since is None or found.st_ctime_ns >= since:
+                yield prefix + name, found
         except OSError:
             if since is None:
                 raise
             # In a user's directory, files may disappear or be unreadable.
 
 
-def _walk_subdirectory(directory: int, name: str, prefix: str, depth: int, since: int | None) -> Iterator[OutputFile]:
+def _walk_subdirectory(directory: int, name: str, prefix: str, depth: int, since: int | None) -> Iterator[_Entry]:
     if depth == MAX_ARTIFACT_DEPTH:
         message = f"{prefix + name!r} is more than {MAX_ARTIFACT_DEPTH} directories deep (MAX_ARTIFACT_DEPTH)"
         raise OutputLimitExceeded(OutputFile(f"{prefix}{name}/…", 0), message)
@@ -264,11 +255,6 @@ def _copy(source: int, file: OutputFile, target: str, *, with_content: bool) -> 
             os.close(reading)
     finally:
         os.close(writing)
-
-
-def make_sparse(descriptor: int, size: int) -> None:
-    """Extend a new file sparsely to ``size``, capped at a size that still exceeds the limits. Raises ``OSError``."""
-    os.ftruncate(descriptor, min(size, _MAX_SPARSE_BYTES))
 
 
 def send_working_directory(sock: socket.socket, path: str) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 import msgspec
 
 from blixard.domain.rules.limits import MIB
-from blixard.execution.backends.files.output_files import make_sparse
+from blixard.execution.backends.files.output_limits import make_sparse
 from blixard.execution.backends.sandbox.layout import is_subpath
 from blixard.execution.vm.guest.protocol import (
     MAX_ENTRIES,
@@ -29,6 +29,7 @@ from blixard.execution.vm.guest.protocol import (
 MAX_SENT_BYTES = 4096 * MIB
 """Limit on the combined size of a job's code, inputs and granted files, which are copied into the VM's memory."""
 MAX_RETURNED_BYTES = 4096 * MIB
+"""Limit on the files that a guest returns, unless the job's disk is larger."""
 READ_BYTES = 1024 * 1024
 MAX_REPORTED_CONFLICTS = 10
 """Maximum number of conflicting files listed in the job's report."""
@@ -212,9 +213,9 @@ class ChangedFileWriter(EntryWriter):
     """
 
     def __init__(
-        self, roots: Mapping[str, str], sent: Iterable[TransferItem] = (), hidden: Collection[str] = ()
+        self, roots: Mapping[str, str], sent: Iterable[TransferItem] = (), hidden: Collection[str] = (), disk: int = 0
     ) -> None:
-        super().__init__(MAX_RETURNED_BYTES)
+        super().__init__(max(disk, MAX_RETURNED_BYTES))
         self.replaced: list[str] = []
         self.refused: list[str] = []
         self._conflicts: dict[str, bool] = {}

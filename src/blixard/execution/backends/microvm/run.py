@@ -88,7 +88,10 @@ class Run(TaskRunner):
         self._channel: GuestChannel | None = None
         self._replies: asyncio.Queue[bytes] = asyncio.Queue()
         self._abandoned: asyncio.Future[str] = self._loop.create_future()
-        self._files = ChangedFileWriter(plan.returned, plan.files.items, plan.hidden) if plan.returned else None
+        self._disk = settings.disk_mb * MIB + plan.files.size
+        self._files = (
+            ChangedFileWriter(plan.returned, plan.files.items, plan.hidden, self._disk) if plan.returned else None
+        )
         self._nice = attempt.execution.spec.nice if lease.pid else 0
         self._is_returning_files = False
         self._chunks: asyncio.Queue[bytes | None] = asyncio.Queue()
@@ -192,9 +195,8 @@ class Run(TaskRunner):
             self._set_priority(0)
         if self.attempt.ending in (None, OutcomeKind.TIMED_OUT):
             self.stop_timers()
-            limit = self._settings.disk_mb * MIB + self._plan.files.size
             self._abandon_after(
-                FILE_RETURN_SECONDS + limit / SLOWEST_BYTES_PER_SECOND, "did not return the job's files"
+                FILE_RETURN_SECONDS + self._disk / SLOWEST_BYTES_PER_SECOND, "did not return the job's files"
             )
 
     def _handle_packets(self, data: bytes) -> None:

@@ -28,6 +28,7 @@ from blixard.execution.backends.files.host_hints import (
     known_program_hint,
     variable_hint,
 )
+from blixard.execution.backends.files.output_limits import DISK_HINT
 from blixard.execution.backends.limit_reports import LIMIT_PHRASES, REQUIRED_PREFIXES
 from blixard.execution.backends.sandbox.layout import is_subpath
 from blixard.execution.backends.sandbox.path_hints import (
@@ -78,8 +79,7 @@ _OPEN_FILES = (
     "sandbox.open_files limits the open files of each process; close some, or set BLIXARD_SANDBOX__OPEN_FILES on the "
     "worker"
 )
-_DISK = "the worker's sandbox.disk setting limits how much a job can write outside granted paths"
-_LIMIT_HINTS = {"processes": _PROCESSES, "open_files": _OPEN_FILES, "disk": _DISK, "memory": _MEMORY}
+_LIMIT_HINTS = {"processes": _PROCESSES, "open_files": _OPEN_FILES, "disk": DISK_HINT, "memory": _MEMORY}
 _LIMITS = tuple(
     (re.compile(REQUIRED_PREFIXES.get(phrase, "") + re.escape(phrase)), _LIMIT_HINTS[limit])
     for limit, phrases in LIMIT_PHRASES.items()

@@ -14,7 +14,7 @@ from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_warning import MAX_WARNING_LENGTH, JobWarning, WarningTopic
 from blixard.domain.lease import AttemptRef
 from blixard.domain.text.quantities import format_duration
-from blixard.errors import BlixardError, StoreFull
+from blixard.errors import BlixardError
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
@@ -28,8 +28,8 @@ STUCK_SECONDS = 30.0
 LONGEST_FAILURE_SECONDS = 60.0
 """A try that lasts longer than this is making progress, because a timeout would have ended it."""
 T = TypeVar("T")
-FullDiskHandler = Callable[[StoreFull], None]
-"""Called whenever the store has no space for an upload. It may raise to end the retries."""
+FailureHandler = Callable[[BlixardError], None]
+"""Called before each retry of an upload. It may raise the error to end the retries."""
 logger = logging.getLogger(__name__)
 
 
@@ -45,11 +45,11 @@ class AttemptUploads:
     """The uploads of one attempt."""
 
     def __init__(
-        self, gateway: WorkerGateway, session: str, ref: AttemptRef, clock: Clock, on_full: FullDiskHandler | None
+        self, gateway: WorkerGateway, session: str, ref: AttemptRef, clock: Clock, on_failure: FailureHandler
     ) -> None:
         self._reports = TransferReports(gateway, session, ref)
         self._clock = clock
-        self._on_full = on_full
+        self._on_failure = on_failure
         self._log_throttle = LogThrottle()
         self._failing: dict[object, _Failures] = {}
 
@@ -61,8 +61,7 @@ class AttemptUploads:
                 try:
                     return await upload()
                 except RETRYABLE_ERRORS as error:
-                    if self._on_full is not None and isinstance(error, StoreFull):
-                        self._on_full(error)
+                    self._on_failure(error)
                     now = time.monotonic()
                     earlier = self._failing.get(upload)
                     self._failing[upload] = _Failures(earlier.first_at if earlier else now, now, error)
@@ -71,6 +70,10 @@ class AttemptUploads:
                 await backoff.pause()
         finally:
             self._failing.pop(upload, None)
+
+    async def warn(self, topic: WarningTopic, text: str) -> None:
+        """Store a warning with the job, if the server accepts it."""
+        await self._reports.send(JobWarning(topic, text[:MAX_WARNING_LENGTH]))
 
     def reporting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Report regularly that the attempt is uploading, which ``why`` and the alerts read, until the block exits."""

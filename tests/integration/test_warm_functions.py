@@ -13,6 +13,7 @@ from blixard.domain.grants import Grants
 from blixard.domain.job_io.job_call import JobReply
 from blixard.domain.outcome import OutcomeKind
 from blixard.execution.backends import attempt, runner_backend
+from blixard.execution.backends.process import ProcessBackend
 from blixard.execution.backends.runner_backend import RunnerBackend
 from blixard.execution.backends.sandbox import backend as sandbox
 from blixard.execution.backends.sandbox.backend import SandboxBackend
@@ -290,3 +291,19 @@ def job():
     outcome, _ = await function.end(function.execution())
     assert "sandbox.disk" in outcome.error.hint
     assert "memory_mb" in outcome.error.hint
+
+
+@pytest.mark.parametrize("any_backend", [ProcessBackend], indirect=True)
+@pytest.mark.parametrize("options", [{"warm": True}, {"warm": "fork"}, {"warm": False, "memory_mb": 512}])
+async def test_files_that_a_cleaner_deletes_from_the_copy_are_restored(any_backend, place, options):
+    source = "import os\ndef job():\n    return open(os.path.dirname(__file__) + '/data/text').read()"
+    function = Function(any_backend, place, source, **options)
+    (function.code / "data").mkdir()
+    (function.code / "data/text").write_text("kept")
+    for _ in range(3):
+        assert await function() == "kept"
+        copies = list(place.glob(f"{function.code.name}-*/*/data/text"))
+        assert copies
+        for copy in copies:
+            copy.unlink()
+            copy.parent.rmdir()

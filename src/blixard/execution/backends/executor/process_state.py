@@ -147,6 +147,10 @@ class Directories:
     def is_sandboxed(self) -> bool:
         return self._mounts is not None
 
+    def may_have_changed(self) -> bool:
+        """Return whether anything may have changed the directories since they were last restored."""
+        return not self._is_known_to_be_empty or self._watch is None or self._watch.has_changes()
+
     def _mounted_directories(self) -> list[str]:
         """Return the directories in ``mounts`` in which a job can leave files."""
         device = os.lstat(self._paths[0]).st_dev
@@ -160,7 +164,7 @@ class Directories:
         """
         has_output_files = False
         self.stray_files = ()
-        self.has_changes = not self._is_known_to_be_empty or self._watch is None or self._watch.has_changes()
+        self.has_changes = self.may_have_changed()
         if self.has_changes and self._mounts is not None:
             if has_entries(self._output):
                 return True
@@ -257,6 +261,10 @@ class ProcessSnapshot:
     def has_changes(self) -> bool:
         """Whether the last job may have left files or changed the code."""
         return self._directories.has_changes
+
+    def may_have_changed(self) -> bool:
+        """Return whether another program may have changed the files or the code since the last job."""
+        return self._directories.may_have_changed()
 
     @contextlib.contextmanager
     def keep_changes(self) -> Iterator[None]:

@@ -6,11 +6,12 @@ jobs need no new copy.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from blixard.domain.outcome import NEXT_TO_CODE
 from blixard.domain.rules.limits import MAX_STRAY_FILES
@@ -57,10 +58,22 @@ def materialize_bundle(location: CodeLocation) -> None:
     """Provide a pristine copy of the bundle at ``location.copy``. Raises ``OSError``."""
     try:
         os.rename(_cached_copy_path(location), location.copy)
+        _restore_missing(location, (path for path, _ in _list_states(location.source)))
     except OSError:  # The copy is missing, belongs to another bundle, or was modified by a job.
         remove_tree(location.directory)
         os.makedirs(location.directory, 0o700)
         shutil.copytree(location.source, location.copy, symlinks=True)
+
+
+def _restore_missing(location: CodeLocation, paths: Iterable[str]) -> None:
+    """Copy those of the bundle's ``paths`` again that a cleaner such as systemd-tmpfiles has deleted."""
+    copy = location.copy
+    for path in paths:
+        source = f"{location.source}/{path}"
+        target = f"{copy}/{path}"
+        if not os.access(target, os.F_OK) and os.path.isfile(source):
+            os.makedirs(os.path.dirname(target), exist_ok=True)
+            shutil.copy2(source, target)
 
 
 def _cached_copy_path(location: CodeLocation) -> str:
@@ -84,6 +97,11 @@ class BundleCopy:
         missed = (path for path in changed if _is_stray(path, found.get(path, _MISSING)))
         self._written |= dict.fromkeys(map(_display_name, itertools.islice(missed, MAX_STRAY_FILES)))
         return all(path.endswith(".log") for path in changed)
+
+    def restore_missing(self) -> None:
+        """Restore the files that have been deleted since the last job."""
+        with contextlib.suppress(OSError):  # ``is_unchanged`` then reports the file, which replaces this process.
+            _restore_missing(self._location, self._known)
 
     def collect_modified_files(self) -> tuple[str, ...]:
         """Return up to ``MAX_STRAY_FILES`` new or modified files that ``is_unchanged`` found since the last call."""

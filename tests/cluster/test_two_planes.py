@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -27,6 +28,7 @@ from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
 from tests.cluster.addresses import make_member, make_settings
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, failed, make_spec, submit
+from tests.support.wakeups import KINDS, Crowd, check_wakeups
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 PATIENCE = 30.0
@@ -47,14 +49,21 @@ def _make_plane(directory: Path, node_id: int, database: HiqliteDatabase) -> Con
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def planes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Planes]:
-    directory = Path(tmp_path_factory.mktemp("planes"))
+    async with open_planes(tmp_path_factory.mktemp("planes")) as opened:
+        yield opened
+
+
+@contextlib.asynccontextmanager
+async def open_planes(directory: Path) -> AsyncIterator[Planes]:
     members = (make_member(1), make_member(2))
     databases = [HiqliteDatabase(make_settings(m.id, members, directory / f"store-{m.id}")) for m in members]
     made = tuple(_make_plane(directory, number, database) for number, database in enumerate(databases, start=1))
     await asyncio.gather(*(plane.open() for plane in made))
-    yield made[0], made[1]
-    await asyncio.gather(*(database.abandon() for database in databases))
-    await asyncio.gather(*(plane.close() for plane in made))
+    try:
+        yield made[0], made[1]
+    finally:
+        await asyncio.gather(*(database.abandon() for database in databases))
+        await asyncio.gather(*(plane.close() for plane in made))
 
 
 async def make_worker(plane: ControlPlane, name: str) -> ScriptedWorker:
@@ -245,3 +254,15 @@ async def test_a_node_in_a_hurry_leaves_its_good_end_to_the_next_start(tmp_path:
         node.abort()
     await asyncio.gather(*closing)
     assert [(tmp_path / f"store-{m.id}" / "running").exists() for m in members] == [True, True], "they will rebuild"
+
+
+async def test_a_call_on_a_follower_wakes_only_for_its_subject(tmp_path, monkeypatch):
+    async with open_planes(tmp_path) as planes:  # The other tests would claim the jobs that this one leaves.
+        leader, follower = planes if await planes[0].database.is_leader() else reversed(planes)
+        crowd = Crowd(monkeypatch)
+        try:
+            for kind in KINDS:
+                if kind != "for_child":  # With a real clock, that poll ends after half a second.
+                    await check_wakeups(crowd, follower, leader, kind)
+        finally:
+            await crowd.close()

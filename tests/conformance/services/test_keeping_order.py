@@ -237,9 +237,8 @@ async def test_the_output_of_an_attempt_can_be_followed_to_its_end(plane: Contro
 
 
 async def test_who_follows_a_job_without_output_learns_of_its_end_at_once(
-    plane: ControlPlane, worker: ScriptedWorker, monkeypatch: pytest.MonkeyPatch
+    plane: ControlPlane, worker: ScriptedWorker
 ) -> None:
-    monkeypatch.setattr("blixard.core.services.jobs.job_logs.POLL_SECONDS", 10 * DEADLINE)
     (job_id,) = await submit(plane)
     ref = await worker.claim_one()
     following = asyncio.create_task(plane.logs.read(NAMESPACE, job_id, attempt=1, offset=0, wait=30))

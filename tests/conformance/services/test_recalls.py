@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from blixard.core.services.control_plane import ControlPlane
-from blixard.core.services.dispatch.workers import RECALL_SECONDS
+from blixard.core.services.dispatch.waiting_syncs import RECALL_SECONDS
 from blixard.domain.job_limits import Limit, LimitRule, Share
 from blixard.domain.lease import FinishedAttempt, StartedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Coroutine
+from typing import Any
 
 from blixard.core.storage.database import Database
 
-UNTHROTTLED_WAITERS = 8
-DELAY_PER_WAITER = 0.0005
-"""Seconds added to the polling interval for each waiter beyond ``UNTHROTTLED_WAITERS``.
-
-This caps all waiters together at about 2,000 polls per second.
-"""
+FEW_WAITERS = 8
+"""Up to this many waiters of one kind read the store after every change, which has the lowest latency."""
+TURN_SECONDS = 0.005
+"""The interval at which more than ``FEW_WAITERS`` throttled waiters wake, one at a time."""
 LATE_WAKE_SECONDS = 0.2
 IDLE_TIMEOUT = 1.0
 """After this long without waiters, the next change stops the watch, so clients that only submit do not pay for it."""
@@ -28,6 +29,9 @@ class ChangeNotifier:
         self._waited_at = 0.0
         self._watch_needed: asyncio.Event | None = None
         self._late_wake: asyncio.TimerHandle | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._throttled = 0
+        self._turn = asyncio.Lock()
         self.generation = 0
 
     def start(self) -> None:
@@ -37,11 +41,17 @@ class ChangeNotifier:
     async def stop(self) -> None:
         """Stop watching and wake all waiters. Idempotent, and safe to call before ``start``."""
         self._is_open = False
-        task, self._task = self._task, None
-        if task is not None:
+        self._task = None
+        for task in self._tasks:
             task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
         self.wake()
+
+    def start_task(self, work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
+        """Run ``work`` until it returns or ``stop`` is called."""
+        task = asyncio.create_task(work, name=name)
+        self._tasks = {each for each in self._tasks if not each.done()} | {task}
+        return task
 
     async def _watch(self, watch_needed: asyncio.Event) -> None:
         while True:
@@ -65,7 +75,7 @@ class ChangeNotifier:
         self._waited_at = asyncio.get_running_loop().time()
         if self._task is None and self._is_open:
             self._watch_needed = asyncio.Event()
-            self._task = asyncio.create_task(self._watch(self._watch_needed), name="changes")
+            self._task = self.start_task(self._watch(self._watch_needed), "changes")
         if self._watch_needed is not None:
             self._watch_needed.set()
 
@@ -85,33 +95,40 @@ class ChangeNotifier:
         if self._late_wake is None:
             self._late_wake = asyncio.get_running_loop().call_later(LATE_WAKE_SECONDS, self.wake)
 
-    async def wait_for_change(self, since: int, timeout: float, interrupt: asyncio.Event | None = None) -> None:  # noqa: ASYNC109 -- expiry is no error
-        """Wait until the generation exceeds ``since``, ``interrupt`` is set, or ``timeout`` seconds have passed.
-
-        Wakeups are throttled in proportion to the number of waiters.
-        """
-        delay = DELAY_PER_WAITER * max(0, len(self._waiters) - UNTHROTTLED_WAITERS)
-        if delay:
-            await asyncio.sleep(min(delay, max(0.0, timeout)))
-        await self.wait_for_next_change(since, timeout, interrupt)
+    async def wait_for_change(self, since: int, timeout: float) -> None:  # noqa: ASYNC109 -- expiry is no error
+        """Wait like ``wait_for_next_change``, but take turns. This is for calls that any change may concern."""
+        deadline = asyncio.get_running_loop().time() + timeout
+        self._throttled += 1
+        try:
+            await self.wait_for_next_change(since, timeout)
+            if self._throttled > FEW_WAITERS:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(deadline), self._turn:
+                        await asyncio.sleep(TURN_SECONDS)
+        finally:
+            self._throttled -= 1
 
     async def wait_for_next_change(self, since: int, timeout: float, interrupt: asyncio.Event | None = None) -> None:  # noqa: ASYNC109 -- expiry is no error
-        """Wait like ``wait_for_change``, but without throttling. Used by maintenance."""
+        """Wait until the generation exceeds ``since``, ``interrupt`` is set, or ``timeout`` seconds have passed."""
         if self.generation > since or (interrupt is not None and interrupt.is_set()):
             return
         self._record_wait()
         waiter = asyncio.get_running_loop().create_future()
         self._waiters.add(waiter)
-        interrupted = None if interrupt is None else asyncio.ensure_future(interrupt.wait())
         try:
-            await asyncio.wait(
-                [waiter, interrupted] if interrupted else [waiter],
-                timeout=max(0.0, timeout),
-                return_when=asyncio.FIRST_COMPLETED,
-            )
+            await wait_for_future(waiter, timeout, interrupt)
         finally:
             self._record_wait()
             self._waiters.discard(waiter)
             waiter.cancel()
-            if interrupted is not None:
-                interrupted.cancel()
+
+
+async def wait_for_future(future: asyncio.Future[None], seconds: float, interrupt: asyncio.Event | None) -> None:
+    """Wait up to ``seconds`` until ``future`` is done or ``interrupt`` is set."""
+    interrupted = None if interrupt is None else asyncio.ensure_future(interrupt.wait())
+    awaited: list[asyncio.Future[Any]] = [future, interrupted] if interrupted else [future]  # Their results differ.
+    try:
+        await asyncio.wait(awaited, timeout=max(0.0, seconds), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        if interrupted is not None:
+            interrupted.cancel()

@@ -27,6 +27,7 @@ from blixard.core.services.maintenance.config import (
     SchedulerConfig,
 )
 from blixard.core.services.sandboxes import NoSandboxes, SandboxService
+from blixard.core.services.waiting.subscriptions import Subscriptions
 from blixard.core.storage.database import Database
 from blixard.core.storage.files.blobs import BlobStore
 from blixard.core.storage.files.logs import LocalLogStore, LogStore
@@ -86,6 +87,7 @@ class Core(msgspec.Struct, frozen=True):
     cluster: ClusterService
     replication: Replication | None
     changes: ChangeNotifier
+    subscriptions: Subscriptions
     disk: DiskSpaceService
     placement: PlacementService
     limits: LimitService
@@ -140,6 +142,7 @@ def make_core(
     local_logs = replication.logs.local if replication else logs
     if isinstance(local_logs, LocalLogStore):
         local_logs.may_delete = partial(linked.may_delete, "logs")
+    changes = ChangeNotifier(database)
     return Core(
         database=database,
         repositories=repositories,
@@ -149,7 +152,8 @@ def make_core(
         clock=clock,
         cluster=cluster,
         replication=replication,
-        changes=ChangeNotifier(database),
+        changes=changes,
+        subscriptions=Subscriptions(repositories.events, changes),
         disk=DiskSpaceService(database, cluster, config.data_dir, config.disk_reserve),
         hold=StoreHold(repositories.store_facts, guard_alerts, clock, config.pruner),
         placement=placement,

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from blixard.core.services.changes import ChangeNotifier
-from blixard.core.storage.repositories.events import EventRepository, OutboxPage
+from blixard.core.services.waiting.subscriptions import Subscriptions
+from blixard.core.storage.repositories.events import WHOLE_NAMESPACE, EventRepository, OutboxPage
 from blixard.domain.clock import Clock
-from blixard.domain.event import SANDBOX_EVENT_TYPES, SandboxEvent
+from blixard.domain.event import SANDBOX_EVENT_TYPES, EventType, SandboxEvent
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX, check_id
 from blixard.domain.rules.event_range import EventRange
 from blixard.domain.rules.limits import MAX_EVENT_FOLLOWERS
@@ -30,9 +30,9 @@ RECENT_EVENTS = 1_000
 
 
 class EventStreamService:
-    def __init__(self, events: EventRepository, changes: ChangeNotifier, clock: Clock) -> None:
+    def __init__(self, events: EventRepository, subscriptions: Subscriptions, clock: Clock) -> None:
         self._events = events
-        self._changes = changes
+        self._subscriptions = subscriptions
         self._clock = clock
         self.followers = 0
 
@@ -95,15 +95,17 @@ class EventStreamService:
         The call can take up to ``MAX_SEARCH_SECONDS`` longer while unread events remain.
         """
         deadline = self._clock.monotonic() + wait
-        while True:
-            generation = self._changes.generation
-            page = await self.get_page(namespace, where, after)
-            remaining = deadline - self._clock.monotonic()
-            if page.events or remaining <= (-MAX_SEARCH_SECONDS if page.more else 0):
-                return page
-            after = page.position
-            if not page.more:
-                await self._changes.wait_for_change(generation, remaining)
+        subject = where.job or where.batch or where.schedule or where.name or WHOLE_NAMESPACE
+        with self._subscriptions.subscribe(namespace, [subject], frozenset(where.types or EventType)) as subscription:
+            while True:
+                page = await self.get_page(namespace, where, after)
+                remaining = deadline - self._clock.monotonic()
+                if page.events or remaining <= (-MAX_SEARCH_SECONDS if page.more else 0):
+                    return page
+                after = page.position
+                if not page.more:
+                    skipped_to = await self._subscriptions.wait(subscription, remaining)
+                    after = max(after, skipped_to)
 
     async def check_retained(self, after: int) -> None:
         """Raise ``EventsGone`` if events after a position were removed before they were read."""

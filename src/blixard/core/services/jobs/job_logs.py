@@ -7,7 +7,6 @@ from functools import partial
 
 import msgspec
 
-from blixard.core.services.changes import ChangeNotifier
 from blixard.core.services.jobs.job_queries import JobQueryService
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.files.log_frames import Read, has_end_marker, make_frame
@@ -21,8 +20,6 @@ from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.protocol.jobs import LogEntry, LogPageView
 
-POLL_SECONDS = 0.5
-"""How long to wait for output before checking whether the attempt has finished. Its job may still be unfinished."""
 MAX_LINES = 1_000
 """Maximum number of lines per page, or of matches per search step."""
 CONTEXT_LINES = 20
@@ -62,10 +59,9 @@ class _MissingOutput(msgspec.Struct, frozen=True):
 
 
 class JobLogService:
-    def __init__(self, queries: JobQueryService, logs: LogStore, changes: ChangeNotifier, clock: Clock) -> None:
+    def __init__(self, queries: JobQueryService, logs: LogStore, clock: Clock) -> None:
         self._queries = queries
         self._logs = logs
-        self._changes = changes
         self._clock = clock
 
     async def read(
@@ -98,7 +94,7 @@ class JobLogService:
             left = deadline - self._clock.monotonic()
             if page.entries or page.ended or is_over or left <= 0:
                 return _page_view(page, wanted, ended=page.ended or (is_over and not page.entries))
-            await self._wait(namespace, job.id, wanted, offset, left)
+            await self._wait(job, offset, left)
 
     async def read_lines(self, namespace: str, job_id: str, query: LineQuery, *, attempt: int | None = None) -> LogPart:
         """Return lines of an attempt's output for display, in time independent of the output's size.
@@ -124,15 +120,16 @@ class JobLogService:
         mark = loss_marker(missing, is_restored=written < 0)
         return _MissingOutput(left.size, LogRecord(job.metadata.updated_at, "stderr", mark))
 
-    async def _wait(self, namespace: str, job_id: str, attempt: int, offset: int, left: float) -> None:
-        """Wait until the job writes output or finishes."""
-        seconds = min(left, POLL_SECONDS)
+    async def _wait(self, job: Job, offset: int, left: float) -> None:
+        """Wait until the job's latest attempt starts, writes output or finishes."""
+        attempt = job.metadata.attempt
         if not attempt:
-            await self._changes.wait_for_change(self._changes.generation, seconds)
+            await self._queries.wait_for_attempt(job, wait=left)
             return
+        seconds = min(left, self._logs.max_wait_seconds)
         waits = [
-            asyncio.ensure_future(self._logs.wait(namespace, job_id, attempt, offset, seconds)),
-            asyncio.ensure_future(self._queries.wait(namespace, [job_id], wait=seconds)),
+            asyncio.ensure_future(self._logs.wait(job.namespace, job.id, attempt, offset, seconds)),
+            asyncio.ensure_future(self._queries.wait_for_attempt(job, wait=seconds)),
         ]
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)

@@ -26,10 +26,12 @@ from blixard.core.services.views import (
     to_datetime,
     to_optional_datetime,
 )
+from blixard.core.services.waiting.subscriptions import ENDINGS, STATE_CHANGES
 from blixard.core.storage.repositories.jobs import FAR_FUTURE
 from blixard.core.storage.repositories.listings import START, Cursor
 from blixard.core.storage.slices import split
 from blixard.domain.clock import to_microseconds
+from blixard.domain.event import EventType
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import split_short_id
 from blixard.domain.job import Job
@@ -116,7 +118,7 @@ class JobQueryService:
         self._waiters = core.waiters
         self._core = core
         self._pacer = Pacer(core)
-        self._changes = core.changes
+        self._subscriptions = core.subscriptions
         self._clock = core.clock
 
     async def find_output(self, job: Job, attempt: int) -> int:
@@ -302,7 +304,20 @@ class JobQueryService:
             return WaitReply(ended=ended, unknown=unknown) if ended or unknown else None
 
         with self._waiters.track(namespace, waiter, ids):
-            return await self._poll_until(poll, wait) or WaitReply(ended=[])
+            return await self._poll_until(poll, wait, namespace, ids) or WaitReply(ended=[])
+
+    async def wait_for_attempt(self, job: Job, *, wait: float) -> None:
+        """Wait up to ``wait`` seconds until the job's running attempt ends, another one starts, or the job finishes."""
+
+        async def poll() -> bool | None:
+            found = await self._jobs.results(job.namespace, [job.id])
+            if not found or found[0].state.is_terminal:
+                return True
+            # Compare by order, because the local replica can be older than ``job``.
+            current = (found[0].attempt, not found[0].state.is_leased)
+            return current > (job.metadata.attempt, not job.state.is_leased) or None
+
+        await self._poll_until(poll, min(wait, MAX_WAIT_SECONDS), job.namespace, [job.id], STATE_CHANGES)
 
     async def batch(self, namespace: str, batch_id: str) -> BatchView:
         """Return one batch with its counts. Raises ``BatchNotFound``."""
@@ -351,7 +366,8 @@ class JobQueryService:
             has_updates = done or ends.position > after
             return BatchResults(results=ends.results, position=ends.position, done=done) if has_updates else None
 
-        return await self._poll_until(poll, wait) or BatchResults(results=[], position=after, done=False)
+        found = await self._poll_until(poll, wait, namespace, [batch_id])
+        return found or BatchResults(results=[], position=after, done=False)
 
     async def events(self, namespace: str, job_id: str) -> list[EventView]:
         """Return the newest 1,000 events of a job, oldest first. Raises ``JobNotFound``."""
@@ -448,18 +464,25 @@ class JobQueryService:
         since = {queue: to_datetime(at) for queue, at in due.items()}
         return StatsView(jobs=totals, queues=queues, workers=workers, due_since=since)
 
-    async def _poll_until(self, poll: Callable[[], Awaitable[T | None]], wait: float) -> T | None:
-        """Call ``poll`` after each store change until it returns a value or ``wait`` seconds have passed."""
+    async def _poll_until(
+        self,
+        poll: Callable[[], Awaitable[T | None]],
+        wait: float,
+        namespace: str,
+        ids: Sequence[str],
+        types: frozenset[EventType] = ENDINGS,
+    ) -> T | None:
+        """Call ``poll`` after events of these jobs or batches, until it returns a value or ``wait`` seconds pass."""
         if not 0 <= wait <= MAX_WAIT_SECONDS:
             raise InvalidRequest(f"wait must be between 0 and {MAX_WAIT_SECONDS:g} s, got {wait:g}", field="wait")
         deadline = self._clock.monotonic() + wait
-        while True:
-            generation = self._changes.generation
-            result = await poll()
-            remaining = deadline - self._clock.monotonic()
-            if result is not None or remaining <= 0:
-                return result
-            await self._changes.wait_for_change(generation, remaining)
+        with self._subscriptions.subscribe(namespace, ids if wait else (), types) as subscription:
+            while True:
+                result = await poll()
+                remaining = deadline - self._clock.monotonic()
+                if result is not None or remaining <= 0:
+                    return result
+                await self._subscriptions.wait(subscription, remaining)
 
 
 def _decode_cursor(cursor: str) -> Cursor:

@@ -8,6 +8,7 @@ from blixard.core.services.changes import ChangeNotifier
 from blixard.core.services.core import Core
 from blixard.core.services.dispatch.job_calls import CallHandler, LeasedCall
 from blixard.core.services.jobs.job_queries import JobQueryService
+from blixard.core.services.waiting.shared_check import SharedCheck
 from blixard.domain.job_io.checkpoint import RESUME_CALL
 from blixard.domain.job_io.job_call import YieldedValue
 from blixard.domain.lease import AttemptRef
@@ -24,6 +25,7 @@ class StreamService:
         self._core = core
         self._streams = core.repositories.streams
         self._changes = changes
+        self._readers = SharedCheck(changes, self._streams.find_advanced)
         self._clock = core.clock
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -46,7 +48,7 @@ class StreamService:
             generation = self._changes.generation
             # Read the state first, or the last values could be missed.
             job = await queries.find_by_id(namespace, job_id)
-            ref = AttemptRef(namespace, job_id, job.metadata.attempt)
+            ref = AttemptRef(namespace, job.id, job.metadata.attempt)
             values = await self._streams.list_values(ref, after=after, limit=PAGE_SIZE)
             ended = job.state.is_terminal and len(values) < PAGE_SIZE
             remaining = deadline - self._clock.monotonic()
@@ -58,7 +60,10 @@ class StreamService:
                     position=after + len(values),
                     ended=ended,
                 )
-            await self._changes.wait_for_change(generation, remaining)
+            if job.state.is_leased:
+                await self._readers.wait((ref, after), generation, remaining)
+            else:
+                await queries.wait_for_attempt(job, wait=remaining)
 
     async def _resume(self, call: LeasedCall) -> bytes:
         await self._core.cluster.require_feature(Feature.CHECKPOINT_METADATA, "job.resume()")

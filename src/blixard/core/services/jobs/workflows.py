@@ -17,6 +17,7 @@ from blixard.core.services.jobs.long_runs import LongRunService
 from blixard.core.services.jobs.new_jobs import assign_ids
 from blixard.core.services.jobs.steps import StepService
 from blixard.core.services.jobs.submissions import SubmissionService, Writes
+from blixard.core.services.waiting.shared_check import SharedCheck
 from blixard.core.storage.repositories.dependencies import ParentLease
 from blixard.core.storage.repositories.jobs import SpecColumns
 from blixard.core.storage.repositories.workflows import ChildMark, StoredWorkflow
@@ -100,6 +101,7 @@ class WorkflowService:
         steps: StepService,
     ) -> None:
         self._core = core
+        self._polls = SharedCheck(core.changes, self._find_answered)
         self._stored = core.repositories
         self._submissions = submissions
         self._steps = steps
@@ -409,7 +411,23 @@ class WorkflowService:
                 completed = [job_id for job_id, end in ends.items() if end.is_completed and not is_batch_id(job_id)]
                 results = await self._read_results(workflow, completed) if len(poll.ids) <= FIRST_RESULTS else []
                 return ChildEnds([ends.get(job_id) for job_id in poll.ids], now, results)
-            await self._core.changes.wait_for_change(generation, min(remaining, CLAIM_SECONDS))
+            await self._polls.wait((workflow, poll), generation, min(remaining, CLAIM_SECONDS))
+
+    async def _find_answered(self, polls: Sequence[tuple[_Workflow, ChildPoll]]) -> list[int]:
+        """Return the indexes of the polls for which a child has ended, or whose worker needs the slot."""
+        workflows = self._stored.workflows
+        since = self._core.clock.now() - int(CLAIM_SECONDS * 1e6)
+        sessions = {workflow.lease.session for workflow, _ in polls}
+        needed = {session for session in sessions if await workflows.is_slot_needed(session, since)}
+        children: dict[str, list[str]] = {}
+        for workflow, poll in polls:
+            children.setdefault(workflow.stored.namespace, []).extend(poll.ids)
+        ended = {namespace: set(await workflows.find_ends(namespace, ids)) for namespace, ids in children.items()}
+        return [
+            index
+            for index, (workflow, poll) in enumerate(polls)
+            if workflow.lease.session in needed or not ended[workflow.stored.namespace].isdisjoint(poll.ids)
+        ]
 
     async def _suspend(self, workflow: _Workflow, request: Suspension | list[str]) -> bool:
         until = request if isinstance(request, Suspension) else Suspension(request)

@@ -41,6 +41,8 @@ from blixard.filesystem import make_private_directory, translate_os_errors
 MAX_OPEN_LOGS = 128
 """Maximum number of files kept open for appending. The least recently used is closed first."""
 DEFAULT_PAGE_BYTES = 1 * MIB
+POLL_SECONDS_PER_LOG = 0.005
+"""Spaces out the polls of many followed logs. Only output that another process stores needs them."""
 MIN_POLL_SECONDS = 0.02
 MAX_POLL_SECONDS = 0.25
 """Bounds of the interval at which a reader following a log polls for output from other processes."""
@@ -307,6 +309,7 @@ class LocalLogStore(LogStore):
             left = deadline - loop.time()
             if left <= 0:
                 return False
+            interval = max(interval, POLL_SECONDS_PER_LOG * len(self._waiters))
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(event.wait(), min(interval, left))
             event.clear()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -17,6 +18,7 @@ from blixard.protocol.events import StreamEvent
 
 MAX_SCANNED_EVENTS = 20_000
 """Maximum number of positions scanned per read in the default namespace. Other namespaces use an index."""
+WHOLE_NAMESPACE = ""
 
 
 class OutboxPage(msgspec.Struct, frozen=True):
@@ -24,6 +26,19 @@ class OutboxPage(msgspec.Struct, frozen=True):
 
     events: list[StreamEvent]
     position: int
+    more: bool
+
+
+class EventSummary(NamedTuple):
+    """The types of the events up to ``position``, by namespace and subject.
+
+    An event's subjects are its job or sandbox, batch, name and schedule, and ``WHOLE_NAMESPACE``. ``is_complete`` is
+    false if events or their subjects were deleted before they could be read.
+    """
+
+    types: dict[tuple[str, str], set[str]]
+    position: int
+    is_complete: bool
     more: bool
 
 
@@ -73,6 +88,21 @@ class EventRepository(Repository):
         return [
             _event_from_row(row) for row in await self._database.read(self._sql["list_events_of_job_behind"], params)
         ]
+
+    async def summarize(self, after: int, types: Collection[EventType], limit: int) -> EventSummary:
+        """Read up to ``limit`` events after a position from the local replica, and summarize those of some types."""
+        params: Params = {"after": after, "types": encode(list(types)), "limit": limit}
+        count, last, text = (await self._database.read(self._sql["summarize_events"], params))[0]
+        position = as_optional_int(last) or after
+        is_complete = position - after == count
+        found: dict[tuple[str, str], set[str]] = {}
+        for namespace, kind, subjects in msgspec.json.decode(as_text(text)):
+            if subjects is None:
+                is_complete = False
+                continue
+            for subject in (WHOLE_NAMESPACE, *filter(None, subjects)):
+                found.setdefault((namespace, subject), set()).add(kind)
+        return EventSummary(found, position, is_complete, more=count == limit)
 
     async def add_sandbox_events(self, events: Sequence[SandboxEvent]) -> None:
         """Store sandbox events."""

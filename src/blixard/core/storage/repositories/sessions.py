@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from blixard.core.storage.database import Params, Row
@@ -9,6 +11,7 @@ from blixard.core.storage.repositories.rows import as_float, as_int, as_optional
 from blixard.core.storage.statements import Repository
 from blixard.domain.worker import Registration, SessionState, WorkerOffer, WorkerSession
 
+MAX_QUICK_SESSIONS = 200
 MAX_LISTED = 10_000
 _offer_decoder = msgspec.json.Decoder(WorkerOffer)
 
@@ -78,6 +81,12 @@ class SessionRepository(Repository):
         """Return a session, preferring the local replica, which may lag briefly."""
         rows = await self._database.read(self._sql["find_session"].local_read(), {"id": session})
         return _session_from_row(rows[0]) if rows else await self.find(session)
+
+    async def find_interrupted(self, sessions: Sequence[str], since: int) -> set[int]:
+        """Return the indexes of the sessions that may have a drain, a cancellation, or a recall after ``since``."""
+        statement = self._sql["find_interrupted_sessions"].quick_if(len(sessions) <= MAX_QUICK_SESSIONS)
+        rows = await self._database.read(statement, {"sessions": encode(sessions), "since": since})
+        return {as_int(row[0]) for row in rows}
 
     async def list_live(self, namespace: str) -> list[WorkerSession]:
         """Return online and draining sessions (at most 10,000) with the leases that each holds."""

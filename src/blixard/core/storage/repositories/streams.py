@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from blixard.core.storage.database import Params
-from blixard.core.storage.repositories.rows import as_int, as_text
+from blixard.core.storage.repositories.rows import as_int, as_text, encode
 from blixard.core.storage.statements import Repository
 from blixard.domain.lease import AttemptRef
 
@@ -43,6 +45,12 @@ class StreamRepository(Repository):
         )
         await self.remove_stale(ref)
         return as_int(rows[0][0])
+
+    async def find_advanced(self, readers: Sequence[tuple[AttemptRef, int]]) -> list[int]:
+        """Return the indexes of the attempts that have a value at the given position, or are no longer running."""
+        wanted = [(ref.namespace, ref.job_id, ref.attempt, position) for ref, position in readers]
+        rows = await self._database.read(self._sql["find_advanced_streams"], {"readers": encode(wanted)})
+        return [as_int(row[0]) for row in rows]
 
     async def list_values(self, ref: AttemptRef, *, after: int, limit: int) -> list[str]:
         params: Params = {

@@ -66,3 +66,21 @@ SELECT (SELECT min(seq) FROM events), (SELECT max(seq) FROM events), (
     SELECT json_group_array(json_array(attempt, seq)) FROM events INDEXED BY events_of_namespaces
     WHERE namespace = '(restore)' AND namespace <> 'default'
 );
+
+-- name: summarize_events
+-- The number of the next events, their last position, and the namespace, type and subjects of those of some :types.
+-- The subjects are null if the job was removed, and the event of its submission too.
+-- quick
+-- local
+SELECT count(*), max(e.seq), json_group_array(json_array(e.namespace, e.type, json(coalesce(
+    (
+        SELECT json_array(
+            jobs.id, jobs.batch, (SELECT name FROM specs WHERE id = jobs.spec_id),
+            iif(substr(jobs.id, 1, 4) = 'sch_', (SELECT s.name FROM schedules AS s WHERE s.id = substr(jobs.id, 1, 30)), NULL)
+        )
+        FROM jobs WHERE jobs.seq = e.job
+    ),
+    iif(e.job_id IS NULL, NULL, json_array(e.job_id, e.name)),
+    (SELECT json_array(s.job_id, e.batch) FROM events AS s WHERE s.job = e.job AND s.job_id IS NOT NULL ORDER BY s.seq LIMIT 1)
+)))) FILTER (WHERE e.type IN (SELECT value FROM json_each(:types)))
+FROM (SELECT seq, namespace, type, job, job_id, name, batch FROM events WHERE seq > :after ORDER BY seq LIMIT :limit) AS e;

@@ -52,3 +52,14 @@ WHERE job = {resuming_job}
 -- name: set_checkpoint_stream
 -- Record which attempt has the values that the job's checkpoint keeps.
 UPDATE job_checkpoints SET stream_attempt = :attempt WHERE job = {resuming_job};
+
+-- name: find_advanced_streams
+-- :readers is [[namespace, id, attempt, position], …]. The indexes of those whose attempt has that value, or is not running.
+-- local
+SELECT wanted.key FROM json_each(:readers) AS wanted
+WHERE NOT EXISTS (
+    SELECT 1 FROM jobs
+    WHERE jobs.namespace = wanted.value ->> 0 AND jobs.id = wanted.value ->> 1 AND jobs.attempt = wanted.value ->> 2
+        AND +jobs.state IN ('claimed', 'in_progress')
+        AND NOT EXISTS (SELECT 1 FROM stream_values AS v WHERE v.job = jobs.seq AND v.attempt = jobs.attempt AND v.position >= wanted.value ->> 3)
+);

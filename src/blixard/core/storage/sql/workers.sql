@@ -86,3 +86,15 @@ RETURNING id;
 UPDATE sessions SET state = 'closed', ended_at = :now
 WHERE id = :id AND namespace = :namespace AND token = :token AND state IN ('online', 'draining')
 RETURNING id;
+
+-- name: find_interrupted_sessions
+-- The indexes of those :sessions that are not online, hold a job to be cancelled, or hold an unstarted one after any pause since :since.
+-- local
+SELECT wanted.key FROM json_each(:sessions) AS wanted
+WHERE NOT EXISTS (SELECT 1 FROM sessions WHERE id = wanted.value AND +state = 'online')
+    OR EXISTS (
+        SELECT 1 FROM jobs
+        WHERE session = wanted.value AND cancel_requested_at IS NOT NULL AND state IN ('claimed', 'in_progress') AND +claim_number >= 0
+    )
+    OR EXISTS (SELECT 1 FROM queues WHERE paused_at > :since UNION ALL SELECT 1 FROM function_pauses WHERE paused_at > :since)
+        AND EXISTS (SELECT 1 FROM jobs WHERE session = wanted.value AND state IN ('claimed', 'in_progress') AND +state = 'claimed');

@@ -1,0 +1,1 @@
+"""Wakes each long poll only for its own subject."""

@@ -14,6 +14,7 @@ import msgspec
 from blixard.client.downloads import artifact_path, download
 from blixard.domain.artifact import Artifact
 from blixard.domain.payload import Encoding
+from blixard.domain.rules.limits import check_loadable
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.json_text import require_json
 from blixard.errors import JobFailed
@@ -57,7 +58,11 @@ class JobArtifact:
         return f"<artifact {self.name}, {self.size} bytes>"
 
     def read(self) -> bytes:
-        """Return the file's content. Raises ``BlobNotFound`` if the job's retention period has expired."""
+        """Return the file's content. Raises ``BlobNotFound`` if the job's retention period has expired.
+
+        A file above 1 GiB raises ``LimitExceeded``. Use ``download`` for it.
+        """
+        check_loadable(self.digest, self.size)
         return self._client.get_blob(self.digest)
 
     def download(self, path: str | os.PathLike[str]) -> Path:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from blixard.domain.job_io.manifest import Manifest, check_manifest_size, parse_manifest
-from blixard.domain.rules.limits import MIB
+from blixard.domain.rules.limits import MIB, check_loadable
 from blixard.errors import BlixardError, Conflict, is_disk_full
 from blixard.execution.backends.files.input_directory import build_directory
 from blixard.execution.backends.files.workspace import remove_tree
@@ -251,6 +251,7 @@ class LocalFiles:
         if unpacked:
             target = self._directory / "bundles" / digest
             try:
+                check_loadable(digest, path.stat().st_size)  # tarfile reads extended headers of any size.
                 await self._retry_if_full(lambda: asyncio.to_thread(_unpack_missing, path, target))
             finally:
                 if self._is_own(path):

@@ -31,7 +31,7 @@ def twins(request, tmp_path):
     (tmp_path / first).touch()
     if not (tmp_path / second).exists():
         (tmp_path / second).symlink_to(first)
-    return [SimpleNamespace(name=name, kind="file", data=name.encode()) for name in request.param]
+    return [SimpleNamespace(name=name, kind="file", size=1, data=name.encode()) for name in request.param]
 
 
 async def test_colliding_artifacts_are_reported(twins, tmp_path, monkeypatch):

@@ -163,7 +163,12 @@ class Invocation:
                 return await use(client)
 
         try:
-            return self.run(call_with_client())
+            if not sys.stderr.isatty():
+                return self.run(call_with_client())
+            from blixard.cli.views.status_line import use_status_line  # Imported lazily: scripts do not need it.
+
+            with use_status_line(enabled=not self.quiet):
+                return self.run(call_with_client())
         finally:
             if "blixard.execution.worker.processes.prefork" in sys.modules:
                 sys.modules["blixard.execution.worker.processes.prefork"].discard_preforked()

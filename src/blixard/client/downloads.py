@@ -16,6 +16,7 @@ from blixard.domain.artifact import Artifact, check_artifact_name
 from blixard.errors import InvalidRequest
 from blixard.platforms import check_download_name
 from blixard.protocol.transport.file_bodies import open_file
+from blixard.protocol.transport.progress import count_chunks, show_progress
 from blixard.protocol.transport.threaded import ThreadedSink
 from blixard.protocol.transport.transfers import transfer_all
 
@@ -45,7 +46,13 @@ async def download(client: AsyncClient, artifact: Artifact, target: Path) -> Non
 
 async def download_all(client: AsyncClient, artifacts: Sequence[Artifact], directory: Path) -> None:
     """Download artifacts concurrently to their paths under ``directory``. Raises the same errors as ``download``."""
-    await transfer_all(artifacts, lambda artifact: download(client, artifact, artifact_path(directory, artifact)))
+
+    async def download_one(artifact: Artifact) -> None:
+        with progress.track_file(artifact.size):
+            await download(client, artifact, artifact_path(directory, artifact))
+
+    async with show_progress("download", f"to {directory}", [artifact.size for artifact in artifacts]) as progress:
+        await transfer_all(artifacts, download_one)
     await asyncio.to_thread(check_distinct_files, (directory / artifact.name for artifact in artifacts))
 
 
@@ -72,7 +79,7 @@ def _is_device(path: Path) -> bool:
 async def _write(client: AsyncClient, artifact: Artifact, path: Path, mode: Literal["wb", "xb"]) -> None:
     async with open_file(path, mode) as file:
         chunks = client.stream_blob(artifact.digest)  # Every link verifies the digest.
-        await ThreadedSink(file.write).drain(chunks, file.flush)
+        await ThreadedSink(file.write).drain(count_chunks(chunks), file.flush)
 
 
 def artifact_path(directory: Path, artifact: Artifact) -> Path:

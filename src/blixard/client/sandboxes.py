@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeVar
 
@@ -18,6 +18,7 @@ from blixard.protocol import routes
 from blixard.protocol.boxes import (
     CreateSandboxRequest,
     ExtendSandboxRequest,
+    FilePart,
     FilesQuery,
     FileView,
     ForkSandboxRequest,
@@ -163,23 +164,16 @@ class SandboxCalls(Calls):
 
     async def read(self, sandbox: str, path: str) -> bytes:
         """Return the content of a file."""
-        data = bytearray()
-        while True:
-            query = PathQuery(path=path, at=len(data))
-            part = await self._link.call(
-                routes.READ_SANDBOX_FILE, query=query, wait=START_SECONDS, sandbox=check_id(sandbox)
-            )
-            data += part.data
-            if not part.data or len(data) >= part.size:
-                return bytes(data)
+        return b"".join([part.data async for part in read_parts(self, sandbox, path)])
 
     async def write(self, sandbox: str, path: str, data: bytes) -> None:
         """Write a file atomically, creating its parent directories if necessary."""
-        key = new_id("file")
-        for at in range(0, max(len(data), 1), CHUNK_BYTES):
-            chunk = data[at : at + CHUNK_BYTES]
-            request = WriteFileRequest(id=key, path=path, data=chunk, at=at, last=at + len(chunk) == len(data))
-            await self._link.call(routes.WRITE_SANDBOX_FILE, request, wait=START_SECONDS, sandbox=check_id(sandbox))
+
+        async def split() -> AsyncIterator[bytes]:
+            for at in range(0, len(data), CHUNK_BYTES):
+                yield data[at : at + CHUNK_BYTES]
+
+        await write_parts(self, sandbox, path, split())
 
     async def write_all(self, sandbox: str, files: Mapping[str, bytes]) -> None:
         """Write several small files, keyed by path, in one request."""
@@ -251,6 +245,35 @@ class SandboxCalls(Calls):
         return await self._link.call(
             routes.SANDBOXES, query=SandboxesQuery(state=tuple(states), label=selectors, tag=tag)
         )
+
+
+async def read_parts(calls: SandboxCalls, sandbox: str, path: str) -> AsyncIterator[FilePart]:
+    """Yield at least one part of a file. As a method, this would be part of the public API."""
+    link = calls._link  # noqa: SLF001 -- private only to users
+    at = 0
+    while True:
+        query = PathQuery(path=path, at=at)
+        part = await link.call(routes.READ_SANDBOX_FILE, query=query, wait=START_SECONDS, sandbox=check_id(sandbox))
+        yield part
+        at += len(part.data)
+        if not part.data or at >= part.size:
+            return
+
+
+async def write_parts(calls: SandboxCalls, sandbox: str, path: str, chunks: AsyncIterator[bytes]) -> None:
+    """Write a file atomically from chunks that are not empty, and have at most ``CHUNK_BYTES``."""
+    link = calls._link  # noqa: SLF001 -- private only to users
+    key = new_id("file")
+    at = 0
+    chunk = await anext(chunks, b"")
+    while True:
+        following = await anext(chunks, b"")
+        request = WriteFileRequest(id=key, path=path, data=chunk, at=at, last=not following)
+        await link.call(routes.WRITE_SANDBOX_FILE, request, wait=START_SECONDS, sandbox=check_id(sandbox))
+        if not following:
+            return
+        at += len(chunk)
+        chunk = following
 
 
 class BlockingSandboxes(BlockingGroup):

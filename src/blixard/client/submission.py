@@ -37,6 +37,7 @@ QUOTA_RETRY_SECONDS = 1.0
 """Delay before retrying after a quota error that has no ``retry_after``."""
 PLAIN = NewJob()
 J = TypeVar("J")
+MIN_PROGRESS_BYTES = 16 * MIB
 F = TypeVar("F", bound=str | bytes)
 
 
@@ -149,18 +150,34 @@ async def make_job(
     return msgspec.structs.replace(template, id=job_id, arguments=msgspec.Raw(arguments), inputs=tuple(inputs))
 
 
+async def upload_file(client: AsyncClient, source: Path | bytes, report: Callable[[str], None]) -> str:
+    """Upload an input file and return its digest. ``report`` receives the progress of a large one."""
+    size = _measure_file(source)
+    if size < MIN_PROGRESS_BYTES:
+        return await client.put_blob(source)
+    from blixard.protocol.transport.progress import show_progress  # Imported lazily: most inputs are small.
+
+    async with show_progress("upload", source, [size], report) as progress:
+        with progress.track_file(size):
+            return await client.put_blob(source)
+
+
+def _measure_file(source: Path | bytes) -> int:
+    return source.stat().st_size if isinstance(source, Path) and source.is_file() else 0
+
+
 async def upload_inputs(
     client: AsyncClient, inputs: Mapping[str, Path | bytes], field: str, report: Callable[[str], None]
 ) -> list[InputFile]:
     """Upload files and directories concurrently, and return them sorted by their paths in the job, which are the keys.
 
-    ``report`` receives the progress and the skipped entries of directories.
+    ``report`` receives the progress of slow uploads, and the skipped entries of directories.
     """
 
     async def upload(path: str) -> InputFile:
         source = inputs[path]
         if isinstance(source, bytes) or not source.is_dir():
-            return InputFile(path=path, digest=await client.put_blob(source))
+            return InputFile(path=path, digest=await upload_file(client, source, report))
         from blixard.client.inputs.scan import DirectoryScan  # Imported lazily: most jobs have no directory.
         from blixard.client.inputs.upload import upload_directory
 

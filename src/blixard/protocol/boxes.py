@@ -518,6 +518,7 @@ READ_SANDBOX_FILE = Route(
     path="/sandboxes/{sandbox}/file",
     request=NOTHING,
     reply=FilePart,
+    has_msgpack=True,
     scopes=READ_SCOPE,
     query=PathQuery,
 )
@@ -527,6 +528,7 @@ WRITE_SANDBOX_FILE = Route(
     method="PUT",
     path="/sandboxes/{sandbox}/file",
     request=WriteFileRequest,
+    has_msgpack=True,
     reply=NOTHING,
     scopes=SUBMIT_SCOPE,
     status=204,

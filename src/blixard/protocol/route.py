@@ -118,6 +118,8 @@ class Route(msgspec.Struct, Generic[Q, R], frozen=True, kw_only=True):
     """Whether a cluster node serves the route from its local replica and reports the staleness."""
     spans_namespaces: bool = False
     """Whether an owner may select all namespaces, to manage shared workers' tokens or read the full audit log."""
+    has_msgpack: bool = False
+    """Whether the bodies may also be MessagePack, which needs no Base64 for bytes."""
     example: object = None
     """An example request body for the OpenAPI document."""
 

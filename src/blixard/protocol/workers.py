@@ -124,6 +124,7 @@ WORKER_LOGS = Route(
     method="POST",
     path="/workers/{session}/logs",
     request=list[LogBatch],
+    has_msgpack=True,
     reply=NOTHING,
     scopes=WORKER_SCOPE,
     status=204,

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import shutil
+import tempfile
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal, NamedTuple, Self, Unpack, cast, overload
 
 from blixard.client.cells import CellResult, run_cell_async
 from blixard.client.downloads import check_distinct_files, write_error
 from blixard.client.programs import OutputCollector, follow_program, run_program
-from blixard.client.sandboxes import NO_LABELS
+from blixard.client.sandboxes import CHUNK_BYTES, NO_LABELS, read_parts, write_parts
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.rules.limits import MAX_FILES_PER_REQUEST, SMALL_FILE_BYTES
 from blixard.errors import InvalidRequest
@@ -30,6 +33,10 @@ from blixard.protocol.boxes import (
 from blixard.protocol.cells import DEFAULT_CONTEXT, RunCellRequest
 from blixard.protocol.images import NamedImage
 from blixard.protocol.ports import DEFAULT_LINK_SECONDS
+from blixard.protocol.transport.file_bodies import read_chunks
+from blixard.protocol.transport.opening import open_in_thread
+from blixard.protocol.transport.progress import TransferProgress, count_chunks, show_progress
+from blixard.protocol.transport.threaded import ThreadedSink
 from blixard.sdk.connection import shared_client
 from blixard.sdk.empty_paths import warn_if_empty
 from blixard.sdk.sandbox_requests import (
@@ -195,29 +202,43 @@ class AsyncFiles:
         inside: str | os.PathLike[str] | None = None,
     ) -> None:
         warn_if_empty(local, "upload")
-        files = _read_files(parse_local_path(local, "local"), path, inside)
+        source = parse_local_path(local, "local")
         name = None if path is None or await asyncio.to_thread(Path(local).is_dir) else Path(local).name
         try:
-            while batch := await asyncio.to_thread(next_batch, files):
-                last = batch.popitem()  # the last file may be large
-                if batch:
-                    await self._sandboxes.write_all(self._sandbox, batch)
-                await self._put(*last, name=name)
+            files = await asyncio.to_thread(_list_files, source, path, inside)
+            async with show_progress("upload", source, [file.size for file in files]) as progress:
+                await self._put_all(files, name, progress)
         except OSError as error:
             raise InvalidRequest(
                 f"{error.filename or local} cannot be read: {error.strerror}", field="local"
             ) from error
 
-    async def _put(self, path: str, data: bytes, name: str | None) -> None:
+    async def _put_all(self, files: Sequence[_SourceFile], name: str | None, progress: TransferProgress) -> None:
+        """Write the small files of a directory in batches, and stream each of the others."""
+        largest_in_batch = SMALL_FILE_BYTES if name is None else -1
+        contents = ((file.path, file.source.read_bytes()) for file in files if file.size <= largest_in_batch)
+        while batch := await asyncio.to_thread(next_batch, contents):
+            await self._sandboxes.write_all(self._sandbox, batch)
+            progress.complete([len(data) for data in batch.values()])
+        for file in files:
+            if file.size > largest_in_batch:
+                with progress.track_file(file.size):
+                    await self._put(file.path, file.source, name)
+
+    async def _stream(self, path: str, source: Path) -> None:
+        async with contextlib.aclosing(read_chunks(source, CHUNK_BYTES)) as chunks:
+            await write_parts(self._sandboxes, self._sandbox, path, chunks)
+
+    async def _put(self, path: str, source: Path, name: str | None) -> None:
         """Write a file to ``path``, or to ``path/name`` if ``path`` is a directory."""
         if name is not None and path.endswith("/"):
             path, name = path + name, None
         try:
-            await self.write(path, data)
+            await self._stream(path, source)
         except InvalidRequest as error:
             if name is None or error.field != "path":
                 raise
-            await self.write(f"{path}/{name}", data)
+            await self._stream(f"{path}/{name}", source)
 
     async def download(self, path: str, local: str | os.PathLike[str]) -> None:
         warn_if_empty(local, "download")
@@ -226,26 +247,46 @@ class AsyncFiles:
         if not is_directory and await asyncio.to_thread(target.is_dir):
             target = await asyncio.to_thread(_local_path, target, path.rpartition("/")[2])
         try:
-            saved = await self._download_path(path, target, is_directory=is_directory)
+            async with show_progress("download", path) as progress:
+                saved = await self._download_path(path, target, progress, is_directory=is_directory)
         except OSError as error:
             raise write_error(target, error) from error
         await asyncio.to_thread(check_distinct_files, saved)
 
-    async def _download_path(self, path: str, target: Path, *, is_directory: bool) -> Sequence[Path]:
+    async def _download_file(self, path: str, target: Path, progress: TransferProgress) -> None:
+        """Download a file. An existing one is overwritten in place, but only once all parts have arrived."""
+        parts = read_parts(self._sandboxes, self._sandbox, path)
+        first = await anext(parts)
+
+        async def read_content() -> AsyncIterator[bytes]:
+            yield first.data
+            async for part in parts:
+                yield part.data
+
+        progress.expect([first.size])
+        with progress.track_file(first.size), await open_in_thread(partial(_open_spool, target)) as spool:
+            await ThreadedSink(spool.write).drain(count_chunks(read_content()), partial(_copy_spool, spool, target))
+
+    async def _download_path(
+        self, path: str, target: Path, progress: TransferProgress, *, is_directory: bool
+    ) -> Sequence[Path]:
         """Download a file or directory, and return the files that were written."""
         if not is_directory:
-            await asyncio.to_thread(_save, target, await self.read_bytes(path))
+            await self._download_file(path, target, progress)
             return [target]
         saved: list[Path] = []
         await asyncio.to_thread(partial(target.mkdir, parents=True, exist_ok=True))
         async for entries in read_pages(self._sandboxes, self._sandbox, path):
             await asyncio.to_thread(_save_all, target, entries)
+            sizes = [len(entry.data) for entry in entries if entry.data is not None]
+            progress.expect(sizes)
+            progress.complete(sizes)
             saved += [target / entry.name for entry in entries if entry.data is not None]
             for entry in entries:
                 if entry.kind == "directory" or (entry.kind == "file" and entry.data is None):
                     local_path = await asyncio.to_thread(_local_path, target, entry.name)
                     saved += await self._download_path(
-                        f"{path}/{entry.name}", local_path, is_directory=entry.kind == "directory"
+                        f"{path}/{entry.name}", local_path, progress, is_directory=entry.kind == "directory"
                     )
         return saved
 
@@ -273,24 +314,30 @@ async def is_sandbox_directory(sandboxes: SandboxCalls, sandbox: str, path: str)
     return any(entry.name == name and entry.kind == "directory" for entry in await sandboxes.files(sandbox, directory))
 
 
-def _read_files(
-    source: Path, destination: str | None, inside: str | os.PathLike[str] | None
-) -> Iterator[tuple[str, bytes]]:
-    """Yield the sandbox path and the content of each file to upload."""
+class _SourceFile(NamedTuple):
+    """A local file to upload to ``path`` in the sandbox."""
+
+    path: str
+    source: Path
+    size: int
+
+
+def _list_files(source: Path, destination: str | None, inside: str | os.PathLike[str] | None) -> list[_SourceFile]:
     destination = source.resolve().name if destination is None else destination
     if source.is_file():
-        yield destination, source.read_bytes()
-        return
+        return [_SourceFile(destination, source, source.stat().st_size)]
     if not source.is_dir():
         raise InvalidRequest(f"no such file or directory: {source}", field="local")
     root = None if inside is None else Path(inside).resolve()
+    found = []
     for directory, names, files in os.walk(source):
         names.sort()
         subdirectory = Path(destination, Path(directory).relative_to(source)).as_posix()
         for name in sorted(files):
             file = Path(directory, name)
             if file.is_file() and (root is None or not file.is_symlink() or file.resolve().is_relative_to(root)):
-                yield f"{subdirectory}/{name}", file.read_bytes()
+                found.append(_SourceFile(f"{subdirectory}/{name}", file, file.stat().st_size))
+    return found
 
 
 def next_batch(files: Iterator[tuple[str, bytes]]) -> dict[str, bytes]:
@@ -314,6 +361,21 @@ def _save_all(target: Path, entries: Iterable[FileView]) -> None:
 def _save(target: Path, data: bytes) -> None:
     target.parent.mkdir(parents=True, exist_ok=True)
     target.write_bytes(data)
+
+
+def _open_spool(target: Path) -> BinaryIO:
+    """Open an unnamed file, if possible on the target's disk, because the temporary directory is often in memory."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if target.is_file() or not target.exists():
+        with contextlib.suppress(OSError):
+            return tempfile.TemporaryFile(dir=target.resolve().parent)
+    return tempfile.TemporaryFile()
+
+
+def _copy_spool(spool: BinaryIO, target: Path) -> None:
+    spool.seek(0)
+    with target.open("wb") as file:
+        shutil.copyfileobj(spool, file)
 
 
 def _local_path(target: Path, name: str) -> Path:

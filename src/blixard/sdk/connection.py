@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar  # Handles and jobs have any result type.
 
 from blixard.client.opening import make_client_factory
+from blixard.client.submission import upload_file
 from blixard.domain.image import Image
 from blixard.errors import BlixardError, BlobNotFound, ConfigError
 from blixard.job.hooks import Hooks
@@ -232,7 +233,7 @@ class AppConnection:
         digests = [self._files.get(stamp, "") if stamp else "" for stamp in stamps]
 
         async def upload(index: int) -> None:
-            digests[index] = await client.put_blob(files[index])
+            digests[index] = await upload_file(client, files[index], logger.warning)
             if stamp := stamps[index]:
                 self._remember_file(stamp, digests[index])
 

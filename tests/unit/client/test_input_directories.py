@@ -3,12 +3,16 @@
 import asyncio
 import hashlib
 import os
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from blixard.client.inputs.scan import DirectoryScan
 from blixard.client.inputs.upload import upload_directory
-from blixard.errors import LimitExceeded
+from blixard.core.storage.files.temp_blob import check_expected
+from blixard.errors import InvalidRequest, LimitExceeded
+from blixard.protocol.transport.blob_transfer import SMALL_BLOB_BYTES, BlobUploader
 
 
 def write(root, *names):
@@ -66,7 +70,7 @@ def test_limits(tmp_path, monkeypatch, limit):
 
 
 async def test_only_missing_files_are_uploaded_with_progress(tmp_path, monkeypatch):
-    monkeypatch.setattr("blixard.client.inputs.upload.PROGRESS_SECONDS", 0)
+    monkeypatch.setattr("blixard.protocol.transport.progress.PROGRESS_SECONDS", 0)
     write(tmp_path, "known", "new")
     sent, reports, has_reported = [], [], asyncio.Event()
 
@@ -87,3 +91,23 @@ async def test_only_missing_files_are_uploaded_with_progress(tmp_path, monkeypat
     assert sent[:-1] == [b"new"]
     assert "0 of 1 files" in reports[0]
     assert "1 of 1 files" in reports[-1]
+
+
+async def test_a_file_is_sent_with_the_digest_of_the_manifest(tmp_path):
+    content = bytes(SMALL_BLOB_BYTES + 1)
+    (tmp_path / "a").write_bytes(content)
+    digests = []
+
+    async def change_file(missing):
+        (tmp_path / "a").write_bytes(content + b"x")
+        return missing
+
+    async def put(upload):
+        digests.append(upload.digest)
+        check_expected(hashlib.sha256(content + b"x").hexdigest(), upload.digest)
+
+    uploader = BlobUploader(AsyncMock(return_value=False), put)
+    server = SimpleNamespace(find_missing_blobs=change_file, put_blob=uploader.upload)
+    with pytest.raises(InvalidRequest, match="changed during the upload"):
+        await upload_directory(server, DirectoryScan(tmp_path, "input"), print)
+    assert digests == [hashlib.sha256(content).hexdigest()]

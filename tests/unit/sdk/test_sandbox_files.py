@@ -8,7 +8,8 @@ from typing import Any, cast
 
 import pytest
 
-from blixard.errors import InvalidRequest
+from blixard.errors import InvalidRequest, SandboxEnded
+from blixard.protocol.boxes import FilePart
 from blixard.sdk.async_sandbox import AsyncFiles
 
 
@@ -17,6 +18,8 @@ class Boxes:
 
     def __init__(self, name: str) -> None:
         self._name = name
+        self._link = self
+        self.parts = []
         self.written: dict[str, bytes] = {}
 
     async def files(self, sandbox: str, path: str, *, after: str | None = None) -> list[Any]:
@@ -27,9 +30,13 @@ class Boxes:
             return [SimpleNamespace(name="out", kind="directory", data=None)]
         return [SimpleNamespace(name=self._name, kind="file", data=None)]
 
-    async def read(self, sandbox: str, path: str) -> bytes:
-        del sandbox, path
-        return b"hostile"
+    async def call(self, _route, request=None, *, query=None, **_):
+        if request is not None:
+            self.parts.append((request.at, request.data, request.last))
+            return None
+        if query.path == "broken" and query.at:
+            raise SandboxEnded("it has ended")
+        return FilePart(data=b"hostile"[query.at : query.at + 2], size=7)
 
     async def write(self, sandbox: str, path: str, data: bytes) -> None:
         del sandbox
@@ -75,3 +82,22 @@ async def test_only_text_and_bytes_are_written(data: Any) -> None:
     await files(boxes).write("a", "ä")
     await files(boxes).write("b", b"b")
     assert boxes.written == {"a": "ä".encode(), "b": b"b"}
+
+
+@pytest.mark.parametrize(("data", "parts"), [(b"", [(0, b"", True)]), (b"abcd", [(0, b"ab", False), (2, b"cd", True)])])
+async def test_a_file_is_uploaded_in_parts(tmp_path, monkeypatch, data, parts):
+    monkeypatch.setattr("blixard.sdk.async_sandbox.CHUNK_BYTES", 2)
+    (tmp_path / "a").write_bytes(data)
+    boxes = Boxes("")
+    await files(boxes).upload(tmp_path / "a", "a")
+    assert boxes.parts == parts
+
+
+async def test_a_file_is_overwritten_in_place_once_it_has_arrived(tmp_path):
+    (tmp_path / "a").write_text("old")
+    (tmp_path / "same").hardlink_to(tmp_path / "a")
+    with pytest.raises(SandboxEnded):
+        await files(Boxes("")).download("broken", tmp_path / "a")
+    assert (tmp_path / "a").read_text() == "old"
+    await files(Boxes("")).download("a", tmp_path / "a")
+    assert (tmp_path / "same").read_text() == "hostile"

@@ -20,6 +20,7 @@ from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.local_paths import parse_local_path
 from blixard.protocol.jobs import ArtifactList
+from blixard.protocol.transport.progress import show_progress
 
 app = CommandGroup()
 STANDARD_OUTPUT = "-"
@@ -164,7 +165,10 @@ async def _write(client: AsyncClient, found: ArtifactList, selected: list[Artifa
             hint=f"pass one name from `blixard artifacts {found.id}`, or use --download DIR for all of them",
         )
     if output != STANDARD_OUTPUT:
-        await download(client, selected[0], parse_local_path(output, "--output"))
+        size = selected[0].size
+        async with show_progress("download", selected[0].name, [size]) as progress:
+            with progress.track_file(size):
+                await download(client, selected[0], parse_local_path(output, "--output"))
         print_line(output)
         return
     async for chunk in client.stream_blob(selected[0].digest):

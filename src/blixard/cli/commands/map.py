@@ -36,6 +36,7 @@ from blixard.cli.run.submission import (
 )
 from blixard.cli.run.target import Target, TargetKind
 from blixard.cli.views.progress import ProgressDisplay, Tally, choose_view, suggest_warm, summarize
+from blixard.cli.views.status_line import use_status_line
 from blixard.client.async_client import AsyncClient
 from blixard.client.maps.former_maps import FormerMap, choose_former_map, list_former_maps
 from blixard.client.maps.similar_maps import RequestedMap
@@ -293,7 +294,8 @@ async def _run_map(
     for content in (request.code, request.lock):
         if content is not None:
             await client.put_blob(content)
-    shared = await upload_inputs(client, request.files, "--input", view.warn)
+    with use_status_line(enabled=False):  # The map's bar has that line.
+        shared = await upload_inputs(client, request.files, "--input", view.warn)
     requested = msgspec.structs.replace(request.requested, inputs=shared)
     template = msgspec.structs.replace(template, inputs=tuple(shared))
     batch = await _open_batch(client, request, requested, view)

@@ -525,13 +525,14 @@ def copy(
     source: Annotated[str, argument(metavar="FROM", help="Source path.")],
     target: Annotated[str, argument(metavar="TO", help="Destination path.")],
 ) -> int:
+    from blixard.cli.views.status_line import use_status_line
     from blixard.sdk.sandbox import Files
 
     (source_name, inside, outside), is_upload = _parse_copy_args(source, target)
     refuse_empty_path(source, "FROM")
     if not target:
         note_empty_destination("TO")
-    with Client(ctx.obj.connect) as client:
+    with Client(ctx.obj.connect) as client, use_status_line(enabled=not ctx.obj.quiet):
         files = Files(client, source_name)
         if is_upload:
             files.upload(outside, inside or None)

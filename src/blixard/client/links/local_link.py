@@ -18,6 +18,7 @@ from blixard.domain.rules.limits import MAX_WAIT_SECONDS
 from blixard.errors import InvalidRequest, NotSupportedHere
 from blixard.protocol.events import EVENT_STREAM, EventFilter, StreamEvent
 from blixard.protocol.jobs import GraphRequest, SubmitRequest, WhyView
+from blixard.protocol.route import Route
 from blixard.protocol.transport.decoding import round_trip_request
 from blixard.protocol.troubles import KEY_MISSING
 
@@ -93,15 +94,15 @@ class LocalLink(Link):
         for name, value in request.parameters.items():
             check_parameter(name, value)
         query = request.route.query() if request.query is None else round_trip_request(request.query)
-        received = self._round_trip(request.body) if isinstance(request.body, msgspec.Struct) else None
+        received = self._round_trip(request.route, request.body) if isinstance(request.body, msgspec.Struct) else None
         call = LocalCall(self._plane, self._namespace, request.parameters, received, query, self)
         reply: R = await find_operation(request.route).serve(call)
         return reply
 
-    def _round_trip(self, body: msgspec.Struct) -> msgspec.Struct:
+    def _round_trip(self, route: Route[Any, Any], body: msgspec.Struct) -> msgspec.Struct:
         for submission in _get_submissions(body):
             _check_arguments(submission.jobs)
-        received = round_trip_request(body)
+        received = round_trip_request(body, as_msgpack=route.has_msgpack)
         for submission in _get_submissions(received):
             self._check_vm_support(submission)
         return received

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import hashlib
+import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
@@ -16,7 +17,7 @@ from blixard.errors import BlixardError, Forbidden, OutcomeUnknown, StoreFull
 from blixard.protocol.blobs import HEARTBEAT_HEADER, STORED, STORING_HEADER
 from blixard.protocol.routes import BLOB
 from blixard.protocol.transport.connections import HttpResponse
-from blixard.protocol.transport.file_bodies import read_chunks
+from blixard.protocol.transport.file_bodies import HashedPath, read_chunks
 from blixard.protocol.transport.problems import Problem, error_from_problem
 from blixard.protocol.transport.threaded import Steps, ThreadedHash, hash_in_steps, run_steps
 from blixard.protocol.transport.transfers import MAX_TRANSFERS, SharedTransfers
@@ -107,6 +108,8 @@ def _prepare_upload(content: bytes | Path) -> Steps[Upload]:
         with content.open("rb") as file:
             start = file.read(SMALL_BLOB_BYTES + 1)
             if len(start) > SMALL_BLOB_BYTES:
+                if isinstance(content, HashedPath):
+                    return Upload(content.digest, file.seek(0, os.SEEK_END), functools.partial(read_chunks, content))
                 file.seek(0)
                 digest = yield from hash_in_steps(file)
                 return Upload(digest, file.tell(), functools.partial(read_chunks, content))

@@ -57,12 +57,14 @@ def _iter_floats(value: object, location: str) -> Iterator[tuple[str, float]]:
             yield from _iter_floats(item, f"{location}[{number}]")
 
 
-def round_trip_request(request: R) -> R:
+def round_trip_request(request: R, *, as_msgpack: bool = False) -> R:
     """Round-trip the request through JSON, as a server would, for embedded mode. Raise ``InvalidRequest`` if invalid.
 
     This converts strings to enums. Services compare them by identity, and ``"retry"`` is not ``BulkAction.RETRY``.
     """
     try:
+        if as_msgpack:
+            return msgspec.msgpack.decode(_pack(request), type=type(request))
         return msgspec.json.decode(encode_request(request), type=type(request), dec_hook=decode_datetime)
     except msgspec.ValidationError as error:
         raise invalid_value_error(str(error)) from None

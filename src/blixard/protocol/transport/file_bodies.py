@@ -5,16 +5,29 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import AsyncIterator
+import sys
+from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import BinaryIO, Literal
 
 from blixard.domain.rules.limits import MIB, check_loadable
 from blixard.protocol.transport.opening import open_in_thread
+from blixard.protocol.transport.progress import restart_file
 from blixard.protocol.transport.threaded import ThreadedSink
+
+if sys.platform == "win32":  # Before Python 3.12, only the concrete classes can have subclasses.
+    from pathlib import WindowsPath as ConcretePath
+else:
+    from pathlib import PosixPath as ConcretePath
 
 CHUNK_BYTES = 1 * MIB
 """Chunks are large because each read costs a thread switch."""
+
+
+class HashedPath(ConcretePath):
+    """The path of a file whose digest is known, so that its upload need not hash it. The server still verifies it."""
+
+    digest: str
 
 
 def hash_file(path: Path) -> tuple[str, int]:
@@ -34,11 +47,13 @@ def _open(path: Path, mode: Literal["rb", "wb", "xb"]) -> BinaryIO:
     return path.open(mode)
 
 
-async def read_chunks(path: Path) -> AsyncIterator[bytes]:
+async def read_chunks(path: Path, size: int = CHUNK_BYTES) -> AsyncGenerator[bytes]:
     """Yield the content of a file in chunks."""
+    progress = restart_file()
     async with open_file(path, "rb") as file:
-        while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+        while chunk := await asyncio.to_thread(file.read, size):
             yield chunk
+            progress.position += len(chunk)
 
 
 async def write_chunks(target: Path, chunks: AsyncIterator[bytes]) -> Path:

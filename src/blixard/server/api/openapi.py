@@ -29,7 +29,6 @@ from blixard.protocol.routes import (
     SUBMIT,
     SUBMIT_FUNCTION,
     SUBMIT_GRAPH,
-    WORKER_LOGS,
 )
 from blixard.protocol.system import PRUNE
 from blixard.protocol.transport.problems import Problem
@@ -186,7 +185,7 @@ def _request_body(route: Route[object, object], by_kind: Mapping[str, Json]) -> 
     if route.example:
         content["example"] = route.example
     media = {JSON: content}
-    if route.name == WORKER_LOGS.name:
+    if route.has_msgpack:
         media[MSGPACK] = {"schema": {}}
     return {"required": route.name != PRUNE.name, "content": media}
 
@@ -197,7 +196,8 @@ def _build_responses(route: Route[object, object], by_kind: Mapping[str, Json]) 
         media = _MEDIA.get(route.path.split("/")[1], "text/plain")
         success["content"] = {media: {"schema": _BINARY_SCHEMAS.get(media, {"type": "string"})}}
     elif route.reply is not type(None):
-        success["content"] = {JSON: {"schema": by_kind[str(route.reply)]}}
+        formats = (JSON, MSGPACK) if route.has_msgpack else (JSON,)
+        success["content"] = {each: {"schema": by_kind[str(route.reply)]} for each in formats}
     return {
         str(route.status): success,
         **{str(status): _build_problem_response(status) for status in _problem_statuses(route)},

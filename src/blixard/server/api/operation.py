@@ -43,7 +43,6 @@ from blixard.protocol.routes import (
     REQUEST_ID_HEADER,
     STALENESS_HEADER,
     WAITER_HEADER,
-    WORKER_LOGS,
 )
 from blixard.protocol.system import PruneRequest
 from blixard.protocol.transport.loopback import SOCKET_HEADER
@@ -312,6 +311,8 @@ class Endpoint(Generic[Q, R]):
         )
         if isinstance(reply, Response):
             return reply
+        if self.route.has_msgpack and reply is not None and find_header(scope, b"accept") == MSGPACK.encode():
+            return Response(self.route.status, msgspec.msgpack.encode(reply), content_type=MSGPACK)
         response = Response(self.route.status) if reply is None else json_response(reply, self.route.status)
         if self.route.is_listing and (behind := context.plane.database.staleness()) is not None:
             response.headers.append((_BEHIND, f"{behind:.1f}".encode()))
@@ -378,7 +379,7 @@ def _make_body_reader(route: Route[Q, R]) -> Reader[Q]:
     if route.request in (type(None), bytes):
         return _skip_body
     decoders: dict[str, Decoder[Q]] = {JSON: msgspec.json.Decoder(route.request)}
-    if route.name == WORKER_LOGS.name:
+    if route.has_msgpack:
         decoders[MSGPACK] = msgspec.msgpack.Decoder(route.request)
     allowed = tuple(decoders)
 

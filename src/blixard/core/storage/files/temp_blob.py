@@ -17,6 +17,7 @@ from blixard.core.storage.files.free_space import DATABASE_BYTES, measure_free
 from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, MIB
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.filesystem import make_private_directory, sync_path, translate_os_errors, write_all
+from blixard.protocol.transport.progress import restart_file
 from blixard.protocol.transport.threaded import STEP_BYTES, Steps, ThreadedSink, run_steps
 from blixard.system.storage import start_writing, sync_file
 
@@ -28,6 +29,7 @@ class TempBlob:
 
     def __init__(self, directory: Path, max_bytes: int) -> None:
         self.size = 0
+        self._progress = restart_file()
         self._directory = directory
         self._max_bytes = max_bytes
         self._hasher = hashlib.sha256()
@@ -73,6 +75,7 @@ class TempBlob:
 
     def _add(self, chunk: bytes) -> None:
         self.size += len(chunk)
+        self._progress.position = self.size
         check_size(self.size, self._max_bytes)
         self._hasher.update(chunk)
         with translate_os_errors(self._directory, "the blobs"):

@@ -289,7 +289,9 @@ def link():
 def test_checkpoint_of_only_links():
     run = link.submit()
     assert run.result() == ["last"]
-    assert list_warnings(run) == ["the checkpoint does not keep 'up' (a link that leaves out/)"]
+    dropped, omitted = list_warnings(run)
+    assert dropped == "the checkpoint does not keep 'up' (a link that leaves out/)"
+    assert "artifacts omit symbolic links: 'last';" in omitted
 
 
 def test_checkpoint_without_metadata_warns(monkeypatch):
@@ -364,7 +366,7 @@ def test_a_checkpoint_keeps_the_locks_of_sqlite():
 
 def test_checkpoint_during_a_checkpoint_raises(monkeypatch):
     target = "blixard.execution.backends.executor.output_directory.find_files"
-    monkeypatch.setattr(target, lambda _: blixard.current_job().checkpoint())
+    monkeypatch.setattr(target, lambda *_, **__: blixard.current_job().checkpoint())
     with pytest.raises(blixard.JobFailed, match="signal handler"):
         write_in_step.submit(saves=True).result()
 

@@ -15,6 +15,7 @@ from blixard.domain.vm import VmState
 from blixard.protocol.jobs import StatsView
 from blixard.protocol.jobs.apps import AppView
 from blixard.protocol.troubles import FAILURES, Trouble
+from blixard.server.api.stalls import StallMonitor
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 LATENCIES = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0)
@@ -87,6 +88,12 @@ class ApiMetrics:
             buckets=LATENCIES,
             registry=registry,
         )
+        self.stalls = StallMonitor()
+        Gauge(
+            "blixard_event_loop_stall_seconds",
+            "Longest stall of the server's event loop in the last two minutes; it can be up to 0.25 s too low",
+            registry=registry,
+        ).set_function(lambda: self.stalls.longest)
         self._timers: dict[str, Histogram] = {}
         self._claimed = Counter("blixard_jobs_claimed", "Jobs claimed by workers from this server", registry=registry)
         self._finished = Counter(

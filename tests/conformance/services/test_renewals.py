@@ -12,8 +12,10 @@ from blixard.domain.job_limits import Limit, LimitRule
 from blixard.domain.lease import AttemptProgress
 from blixard.domain.quota import Quota
 from blixard.domain.schedule import OverlapPolicy, Schedule, Timing
-from blixard.errors import InvalidRequest, LimitExceeded, SessionExpired
+from blixard.errors import InvalidRequest, LimitExceeded, SessionExpired, StoreUnavailable
+from blixard.protocol.route import Scope
 from blixard.protocol.schedules import PutScheduleRequest
+from blixard.protocol.tokens import CreateTokenRequest
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, make_spec, submit
 from tests.support.services import DEADLINE, LEASE, pass_lease_time
 
@@ -158,3 +160,53 @@ async def test_a_long_poll_learns_that_another_node_ended_its_session(plane, wor
     monkeypatch.setattr(plane.workers, "_wait_for_turn", close_elsewhere)
     with pytest.raises(SessionExpired):
         await worker.claim(wait=1)
+
+
+def stall(monkeypatch, repository, method):
+    """Replace a write with one that ends as the test decides. Return the future of each call."""
+    calls = []
+
+    def write(*_):
+        calls.append(asyncio.Future())
+        return calls[-1]
+
+    monkeypatch.setattr(repository, method, write)
+    return calls
+
+
+@pytest.mark.parametrize("plane", ["sqlite-memory"], indirect=True)
+async def test_a_renewal_behind_a_long_write_keeps_its_leases(plane, worker, monkeypatch):
+    monkeypatch.setattr("blixard.core.services.dispatch.workers.RENEWAL_WAIT_FRACTION", 0.0001)
+    resets = []
+    monkeypatch.setattr(plane.maintenance, "reset_lease_timers", lambda: resets.append(True))
+    writes = stall(monkeypatch, plane._core.repositories.sessions, "renew")
+    for _ in range(3):
+        with pytest.raises(StoreUnavailable) as raised:
+            await worker.sync(only_renews=True)
+        assert raised.value.leases == "kept"
+    assert [write.done() for write in writes] == [False]
+    assert not resets, "silent workers must still expire"
+    renewal = plane.workers._caches[worker.session].renewal
+    await plane._core.repositories.sessions.expire(worker.session, 0, 1)
+    with pytest.raises(SessionExpired):
+        await worker.sync(only_renews=True)
+    writes[0].set_exception(StoreUnavailable("disk error"))
+    await asyncio.wait([renewal])
+    assert resets
+
+
+@pytest.mark.parametrize("plane", ["sqlite-memory"], indirect=True)
+async def test_a_node_promises_no_lease_without_a_commit(plane, worker, monkeypatch):
+    monkeypatch.setattr("blixard.core.services.dispatch.workers.RENEWAL_WAIT_FRACTION", 0)
+    monkeypatch.setattr(plane.database, "staleness", lambda: 0.0)
+    stall(monkeypatch, plane._core.repositories.sessions, "renew")
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(worker.sync(only_renews=True), 0.1)
+
+
+async def test_authentication_does_not_wait_for_a_long_write(plane, monkeypatch):
+    monkeypatch.setattr("blixard.core.services.teams.tokens.LAST_USE_TIMEOUT", 0)
+    created = await plane.tokens.create(NAMESPACE, CreateTokenRequest(name="w", scopes=(Scope.WORKER,)))
+    writes = stall(monkeypatch, plane._core.repositories.tokens, "record_use")
+    assert (await asyncio.wait_for(plane.tokens.authenticate(created.secret), DEADLINE)).name == "w"
+    assert writes

@@ -47,7 +47,7 @@ from blixard.protocol.routes import (
 from blixard.protocol.system import PruneRequest
 from blixard.protocol.transport.loopback import SOCKET_HEADER
 from blixard.protocol.transport.problems import RETRY_AFTER_SECONDS, problem_from_error
-from blixard.server.api.admission import AdmissionQueue, weigh_submission
+from blixard.server.api.admission import AdmissionQueue, get_flow, weigh_submission
 from blixard.server.api.auth.access import Access, Authenticator, SocketNeedsNoToken, check_scopes
 from blixard.server.api.auth.audit import AuditTrail, audit_subject, changed_namespace
 from blixard.server.api.auth.caller import Caller
@@ -266,11 +266,12 @@ class Endpoint(Generic[Q, R]):
         )
 
     async def _execute_when_admitted(self, call: HttpCall[Q]) -> R | Response:
-        """Queue a submission behind the others. It is dropped if its client leaves, and admitted at shutdown."""
+        """Queue a submission in its flow. It is dropped if its client leaves, and admitted at shutdown."""
         weight = weigh_submission(call.body, get_content_length(call.scope) or 0)
         if not weight:
             return await self._execute(call)
-        ticket = call.context.admission.join(weight)
+        flow = get_flow(call.namespace, call.body, call.parameters.get("function", ""), weight)
+        ticket = call.context.admission.join(weight, flow)
 
         async def wait_for_admission(seconds: float) -> None:
             if seconds:
@@ -327,13 +328,13 @@ def get_exchange(scope: HTTPScope) -> Exchange:
     return exchange
 
 
-def error_response(error: Exception, request_id: str) -> Response:
-    """Return the problem response for ``error``, logging internal and ``Unavailable`` errors."""
+def error_response(error: Exception, request_id: str, *, is_routine: bool = False) -> Response:
+    """Return the problem response for ``error``, logging internal errors and unusual ``Unavailable`` ones."""
     status = 415 if isinstance(error, WrongMediaType) else None
     problem = problem_from_error(explain_error(error), request_id=request_id, status=status)
     if _is_bug(error):
         _log.error("request failed with an internal error", request_id=request_id, exc_info=error)
-    elif isinstance(error, Unavailable) and not isinstance(error, StoreDiverged):  # That lasts, and is logged once.
+    elif isinstance(error, Unavailable) and not (is_routine or isinstance(error, StoreDiverged)):  # It is logged once.
         _log.warning("request failed", request_id=request_id, code=error.code, reason=error.message)
     headers: list[Header] = []
     if isinstance(error, Unavailable):

@@ -12,12 +12,12 @@ from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.lease import SyncReply, SyncRequest
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.domain.worker import Registration
-from blixard.errors import InvalidRequest
+from blixard.errors import InvalidRequest, StoreUnavailable
 from blixard.protocol import routes
 from blixard.protocol.workers import JobCallReply, JobCallRequest, LeftArtifacts, LogBatch, RegisterReply
 from blixard.server.api.http.response import Response
 from blixard.server.api.links import LinkResponse
-from blixard.server.api.operation import Endpoint, HttpCall, get_exchange
+from blixard.server.api.operation import Endpoint, HttpCall, error_response, get_exchange
 
 
 def _session_namespace(call: HttpCall[Any]) -> str:  # The body type is irrelevant.
@@ -31,7 +31,7 @@ async def register(call: HttpCall[Registration]) -> RegisterReply:
     )
 
 
-async def sync(call: HttpCall[SyncRequest]) -> SyncReply:
+async def sync(call: HttpCall[SyncRequest]) -> SyncReply | Response:
     request = call.body
     if request.session != call.parameters["session"]:
         raise InvalidRequest("the session in the body does not match the one in the path", field="session")
@@ -46,7 +46,11 @@ async def sync(call: HttpCall[SyncRequest]) -> SyncReply:
     if request.wait:  # The outcomes are stored long before the reply.
         call.context.metrics.count_sync(claimed=0, finished=uncounted)
         uncounted = 0
-    reply = await call.wait(run, request.wait)
+    try:
+        reply = await call.wait(run, request.wait)
+    except StoreUnavailable as error:
+        is_renewed = request.only_renews and error.leases is not None
+        return error_response(error, get_exchange(call.scope).request_id, is_routine=is_renewed)
     call.context.metrics.count_sync(claimed=len(reply.claimed), finished=uncounted)
     return reply
 

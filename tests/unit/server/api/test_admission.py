@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +18,7 @@ from tests.waiting import until_async
 async def slow(tmp_path, monkeypatch):
     """A server with capacity for two small submissions, whose store holds them until ``go`` is set."""
     monkeypatch.setattr(admission, "CAPACITY", 2)
+    monkeypatch.setattr(admission, "RESERVE", 0)
     monkeypatch.setattr(admission, "MAX_HOLD_SECONDS", 1000)
     async with live_api(tmp_path) as live:
         go = asyncio.Event()
@@ -28,9 +30,9 @@ async def slow(tmp_path, monkeypatch):
             await go.wait()
             return await store(namespace, request, **options)
 
-        async def post(jobs=1):
+        async def post(jobs=1, **fields):
             known = len(entered) + len(queue)
-            task = asyncio.create_task(live.client.post("/jobs", json={"spec": SPEC, "jobs": [{}] * jobs}))
+            task = asyncio.create_task(live.client.post("/jobs", json={"spec": SPEC | fields, "jobs": [{}] * jobs}))
             await until_async(lambda: len(entered) + len(queue) > known)
             return task
 
@@ -67,3 +69,44 @@ async def test_a_stuck_submission_does_not_block_the_others(slow, monkeypatch):
     slow.go.set()
     await asyncio.gather(*posts)
     assert slow.queue._free == 2
+
+
+async def test_a_single_job_passes_waiting_batches(slow, monkeypatch):
+    monkeypatch.setattr(admission, "RESERVE", 1)
+    posts = [await slow.post(jobs) for jobs in (100, 101, 1)]
+    assert slow.entered == [100, 1]
+    slow.go.set()
+    await asyncio.gather(*posts)
+
+
+async def test_queues_take_turns(slow):
+    posts = [await slow.post(jobs) for jobs in (100, 101, 102, 103)]
+    posts.append(await slow.post(50, queue="other"))
+    slow.go.set()
+    await asyncio.gather(*posts)
+    assert slow.entered == [100, 101, 50, 102, 103]
+
+
+async def test_a_flood_of_single_jobs_starves_neither_a_batch_nor_another_flow():
+    queue = admission.AdmissionQueue()
+    flood = [queue.join(1, "flood") for _ in range(1000)]
+    batch = queue.join(admission.CAPACITY, "batch")
+    assert queue.join(1, "light").admitted.is_set()
+    for ticket in flood[: admission.CAPACITY + admission.RESERVE]:
+        queue.leave(ticket)
+    assert batch.admitted.is_set()
+    assert not flood[-1].admitted.is_set()
+
+
+async def test_admission_stays_within_its_capacity_and_leaks_none():
+    draw = random.Random(1)
+    queue = admission.AdmissionQueue()
+    tickets = []
+    for step in range(1500):
+        if step < 700 and draw.random() < 0.6:
+            tickets.append(queue.join(draw.choice((1, 1, 1, 9, 128)), draw.randrange(9)))
+        elif tickets:
+            queue.leave(tickets.pop(draw.randrange(len(tickets))))
+        used = sum(ticket.weight for ticket in tickets if ticket.admitted.is_set())
+        assert bool(tickets) <= used <= admission.CAPACITY + admission.RESERVE
+    assert (queue._free, queue._lines, dict(queue._reserved)) == (admission.CAPACITY, {}, {})

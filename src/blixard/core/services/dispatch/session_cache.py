@@ -6,6 +6,7 @@ import asyncio
 
 from blixard.core.storage.repositories.sessions import StoredSession
 from blixard.domain.rules.placement import SHARED
+from blixard.domain.worker import SessionState
 
 
 class SessionCache:
@@ -22,6 +23,8 @@ class SessionCache:
         self.has_synced = False
         """False until this process serves a sync: a crashed server may already have handled the same number."""
         self.renewed_at = float("-inf")
+        self.renewal: asyncio.Task[SessionState | None] | None = None
+        """The latest renewal outside a sync, which may still be waiting for the writer."""
         self.extension = 0.0
         """The extension that the last stored renewal granted."""
         self.awaited_lanes: frozenset[int] = frozenset()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import secrets
@@ -32,6 +33,7 @@ E2B_PREFIX = "e2b_"
 SECRET_BYTES = 32
 LAST_USE_INTERVAL = 60_000_000
 """Minimum interval in microseconds between updates of a token's last use, so that authentication rarely writes."""
+LAST_USE_TIMEOUT = 1.0
 SESSION_SECONDS = 12 * 3600.0
 """Lifetime of a browser session after signing in through an identity provider."""
 MAX_LIFETIME_SECONDS = 10 * 365 * 24 * 3600.0
@@ -199,8 +201,9 @@ class TokenService:
         """Like ``authenticate``, but take the hash of the secret."""
         token, now = self._check(await self._tokens.find_by_hash(digest) if digest else None), self._clock.now()
         if token.last_used_at is None or now - token.last_used_at > LAST_USE_INTERVAL:
-            with contextlib.suppress(Unavailable):  # reads must keep working when the store cannot write
-                await self._tokens.record_use(token.id, now)
+            with contextlib.suppress(Unavailable, TimeoutError):  # Reads and renewals must not depend on the writer.
+                async with asyncio.timeout(LAST_USE_TIMEOUT):
+                    await self._tokens.record_use(token.id, now)
         if token.login_of is None:
             return _token_permissions(token)
         if not token.login_of.startswith(PERSON):

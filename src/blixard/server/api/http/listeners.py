@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import os
 import socket
 import time
 from collections.abc import Iterator
@@ -21,6 +22,9 @@ from blixard.server.api.http.connection import HttpConnection, ListenerState
 from blixard.system.unix_sockets import socket_address
 
 BACKLOG = 2048
+MAX_SOCKET_COPIES = 31
+"""uvloop accepts one connection per descriptor and iteration, which leaves renewals in the backlog of a busy server."""
+OPEN_FILES_PER_COPY = 512
 KEEP_ALIVE_SECONDS = 75
 SHUTDOWN_SECONDS = 5
 CERTIFICATE_SECONDS = 10.0
@@ -71,14 +75,16 @@ class HttpListener(uvicorn.Server):
         )
         self.server_state: ListenerState = _OnDemandDate()
         self.certificate = certificate
-        self._bound = bound
+        self._sockets = [bound]
         self._ready = asyncio.Event()
         self._ending = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Start serving, and return once connections are being accepted."""
-        self._task = asyncio.create_task(self.serve(sockets=[self._bound]), name="listener")
+        count = min(MAX_SOCKET_COPIES, os.sysconf("SC_OPEN_MAX") // OPEN_FILES_PER_COPY)
+        self._sockets += [self._sockets[0].dup() for _ in range(count)]
+        self._task = asyncio.create_task(self.serve(sockets=self._sockets), name="listener")
         ready = asyncio.create_task(self._ready.wait(), name="listener-ready")
         try:
             await asyncio.wait({self._task, ready}, return_when=asyncio.FIRST_COMPLETED)
@@ -98,7 +104,8 @@ class HttpListener(uvicorn.Server):
         task, self._task = self._task, None
         if task is not None:
             await task
-        self._bound.close()
+        for each in self._sockets:
+            each.close()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         if self.certificate is not None and self.config.ssl is not None:

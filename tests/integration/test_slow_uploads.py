@@ -4,16 +4,19 @@ import asyncio
 import contextlib
 import hashlib
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 
 from blixard.client.http import HttpClient
 from blixard.client.links import http_link
 from blixard.client.links.http_link import ServerAddress
+from blixard.core.storage.files import free_space
+from blixard.core.storage.files.blobs import BlobInfo, BlobInTransit
 from blixard.errors import StoreFull
 from blixard.execution.worker.gateways import http_gateway
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
-from blixard.protocol.blobs import HEARTBEAT_HEADER, STORING_HEADER
+from blixard.protocol.blobs import HEARTBEAT_HEADER, SIZE_HEADER, STORING_HEADER
 from blixard.protocol.transport import blob_transfer
 from blixard.server.api import blobs
 from tests.passing_time import ignore_stalls
@@ -129,3 +132,31 @@ async def test_other_clients_get_the_final_status(live, store):
     store.proceeds.set()
     assert (missing.status_code, STORING_HEADER in missing.headers) == (404, True)
     assert (await upload).status_code == 201
+
+
+async def test_a_blob_is_not_sent_until_it_fits(store, connect, monkeypatch):
+    monkeypatch.setattr(blob_transfer, "LARGE_ARTIFACT_BYTES", 0)
+    free = len(CONTENT) - 1
+    monkeypatch.setattr(free_space, "measure_free", lambda _: free)
+    store.proceeds.set()
+    async with connect() as sender:
+        with pytest.raises(StoreFull, match="too full for a file of"):
+            await sender.put_blob(CONTENT)
+        assert store.received == 0
+        free += 1
+        assert await sender.put_blob(CONTENT) == DIGEST
+    assert store.received == 1
+
+
+async def test_a_blob_in_transit_is_not_sent_again(live, store, connect, monkeypatch):
+    replies = [BlobInTransit("copying"), BlobInfo(digest=DIGEST, size=len(CONTENT), stored_at=0)]
+    monkeypatch.setattr(live.api.plane.blobs, "ensure", AsyncMock(side_effect=replies))
+    async with connect() as sender:
+        assert await sender.put_blob(CONTENT) == DIGEST
+    assert store.received == 0
+
+
+async def test_announced_sizes(live):
+    for size, status in (("1", 204), ("-1", 400), ("9" * 5000, 400), ("9" * 19, 413)):
+        response = await live.client.put(f"/blobs/{DIGEST}", headers={SIZE_HEADER: size})
+        assert response.status_code == status

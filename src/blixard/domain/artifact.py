@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from blixard.domain.rules.limits import MAX_ARTIFACT_NAME_BYTES, WireInt
+from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, LARGE_BLOB_BYTES, MAX_ARTIFACT_NAME_BYTES, WireInt
 from blixard.domain.values.json_view import JsonView
 from blixard.errors import InvalidRequest, LimitExceeded
 
 if TYPE_CHECKING:
     from mimetypes import MimeTypes
 
+ANNOUNCE_CALL = "announce_checkpoint"
+"""The call with which a worker asks whether a large checkpoint fits the quota. Its payload is the total size."""
 OUTPUT = "out"
 """Name of the output directory, inside the working directory."""
 OUTPUT_VARIABLE = "BLIXARD_OUTPUT"
@@ -68,3 +71,8 @@ def check_artifact_name(name: str) -> None:
 
 def has_surrogates(name: str) -> bool:
     return any("\ud800" <= character <= "\udfff" for character in name)
+
+
+def are_large(sizes: Sequence[int]) -> bool:
+    """Return whether the files of an attempt or a checkpoint need ``Feature.LARGE_FILES``."""
+    return sum(sizes) > LARGE_BLOB_BYTES or any(size > LARGE_ARTIFACT_BYTES for size in sizes)

@@ -18,9 +18,14 @@ HEARTBEAT_HEADER = "Blixard-Heartbeat"
 
 The body of that response is a line break every second, and then ``STORED`` or a problem document.
 """
+SIZE_HEADER = "Blixard-Size"
+"""Marks an upload without a body, which only asks whether a blob of this many bytes would be accepted (status 204).
+
+``HEAD`` could not return the reason for a refusal, and proxies answer ``Expect: 100-continue`` themselves.
+"""
 STORED = b"stored"
 STORING_HEADER = "Blixard-Storing"
-"""Marks a 404 response to ``HEAD`` if the server has received the whole blob and is still storing it."""
+"""Marks an error response to ``HEAD`` if the server has received the whole blob and is still storing or copying it."""
 
 
 class BlobList(msgspec.Struct, JsonView, frozen=True, forbid_unknown_fields=True):

@@ -31,6 +31,7 @@ SANDBOX_OUTDATED = "sandbox_outdated"
 JOB_WARNING = "job_warns"
 WORKER_UNHEALTHY = "worker_unhealthy"
 OBJECT_STORE_SILENT = "object_store_silent"
+OBJECT_STORE_REFUSES = "object_store_refuses"
 UPLOAD_STUCK = "upload_stuck"
 DOWNLOAD_STUCK = "download_stuck"
 WRONG_STORE = "wrong_store"
@@ -65,6 +66,7 @@ FAILURES = (
     CERTIFICATE_EXPIRED,
     WORKER_UNHEALTHY,
     OBJECT_STORE_SILENT,
+    OBJECT_STORE_REFUSES,
     UPLOAD_STUCK,
     DOWNLOAD_STUCK,
     *BLOB_GUARD_CODES,

@@ -52,6 +52,7 @@ async def test_alerts_are_few_and_expire(plane, worker, clock):
 
 async def test_a_silent_object_store_is_named(plane, worker):
     plane.blobs.find_outage = AsyncMock(return_value=StoreUnavailable("the object store is unreachable"))
+    plane.blobs.find_refusal = AsyncMock(return_value=StoreUnavailable("the object store refuses to list objects"))
     plane.blobs.close = AsyncMock()
     plane.blobs.shared_url = None
     await submit(plane)
@@ -59,6 +60,8 @@ async def test_a_silent_object_store_is_named(plane, worker):
     assert await get_codes(plane, ref) == (["object_store_silent"], ["object_store_silent"])
     await worker.start(ref)
     assert await get_codes(plane, ref) == ([], ["object_store_silent"])
+    plane.blobs.find_outage.return_value = None
+    assert await get_codes(plane, ref) == ([], ["object_store_refuses"])
 
 
 async def test_a_stuck_download_is_named_and_moves(plane, worker, clock):

@@ -589,12 +589,17 @@ async def test_a_stored_blob_is_not_sent_again_and_a_missing_one_is_streamed(tmp
     file = tmp_path / "large"
     file.write_bytes(b"x" * 1_000_000)
     missing = Wire(
-        Reply(404, headers=OURS), ConnectionBroken("reset"), Reply(404, headers=OURS), Reply(201, headers=OURS)
+        Reply(404, headers=OURS),
+        ConnectionBroken("reset"),
+        Reply(404, headers=OURS),
+        Reply(204, headers=OURS),
+        Reply(201, headers=OURS),
     )
     async with client_on(missing) as client:
         digest = await client.put_blob(file)
-    assert [request.method for request in missing.sent] == ["HEAD", "PUT", "HEAD", "PUT"]
-    assert missing.bodies[3] == missing.bodies[1] == file.read_bytes()
+    assert [request.method for request in missing.sent] == ["HEAD", "PUT", "HEAD", "PUT", "PUT"]
+    assert missing.sent[3].headers["Blixard-Size"] == "1000000", "a full disk may have broken the connection"
+    assert missing.bodies[4] == missing.bodies[1] == file.read_bytes()
     assert missing.sent[1].headers["Content-Length"] == "1000000"
 
     there = Wire(Reply(200, headers=OURS))

@@ -2,11 +2,11 @@
 
 import asyncio
 import hashlib
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from blixard.errors import OutcomeUnknown, StoreFull, StoreUnavailable
+from blixard.errors import InvalidRequest, LimitExceeded, OutcomeUnknown, StoreFull, StoreUnavailable
 from blixard.protocol.transport import blob_transfer
 from blixard.protocol.transport.blob_transfer import MAX_LARGE_UPLOADS, SMALL_BLOB_BYTES, BlobUploader, check_stored
 from blixard.protocol.transport.transfers import MAX_TRANSFERS, SharedTransfers, transfer_all
@@ -138,3 +138,37 @@ def test_heartbeats_without_an_outcome_are_no_success():
     check_stored(b"\n\nstored")
     with pytest.raises(OutcomeUnknown):
         check_stored(b"\n\n")
+
+
+async def test_a_refused_file_is_hashed_again_only_if_it_changes(tmp_path, monkeypatch):
+    hashing = Mock(wraps=blob_transfer.hash_in_steps)
+    monkeypatch.setattr(blob_transfer, "hash_in_steps", hashing)
+    monkeypatch.setattr(blob_transfer, "LARGE_ARTIFACT_BYTES", 0)
+    put = AsyncMock(side_effect=StoreFull("full"))
+    uploader = BlobUploader(Server().exists, put)
+    (tmp_path / "file").write_bytes(LARGE)
+    for _ in range(3):
+        with pytest.raises(StoreFull):
+            await uploader.upload(tmp_path / "file")
+    assert hashing.call_count == 1
+    assert [call.args[0].announced for call in put.call_args_list] == [len(LARGE)] * 3
+    put.side_effect = None
+    (tmp_path / "file").write_bytes(2 * LARGE)
+    assert await uploader.upload(tmp_path / "file") == hashlib.sha256(2 * LARGE).hexdigest()
+
+
+async def test_an_old_server_gets_only_blobs_within_its_limit(monkeypatch):
+    monkeypatch.setattr(blob_transfer, "LARGE_ARTIFACT_BYTES", 1)
+    monkeypatch.setattr(blob_transfer, "LARGE_BLOB_BYTES", 2)
+    sent = []
+
+    async def put(upload):
+        if upload.announced:
+            raise InvalidRequest("SHA-256 mismatch", field="digest")
+        sent.append(upload.content)
+
+    uploader = BlobUploader(Server().exists, put)
+    await uploader.upload(b"ab")
+    with pytest.raises(LimitExceeded, match="or later on the server"):
+        await uploader.upload(b"abc")
+    assert sent == [b"ab"]

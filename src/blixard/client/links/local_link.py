@@ -120,7 +120,7 @@ class LocalLink(Link):
 
     async def put_blob(self, content: bytes | Path) -> str:
         await self._plane.disk.check()
-        return await self._plane.blob_access.put(self._namespace, content)
+        return await self._plane.uploads.put(self._namespace, content, is_input=True)
 
     async def read_blob(self, digest: str) -> AsyncIterator[bytes]:
         async for chunk in self._plane.blobs.read(digest):

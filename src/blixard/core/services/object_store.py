@@ -31,6 +31,8 @@ async def check_blobs(blobs: BlobStore) -> ObjectBlobStore | None:
     except StoreUnavailable as error:
         _log.warning(_UNAVAILABLE, reason=error.message)
         return None
+    if refusal := await blobs.find_refusal():
+        _log.warning("storage.blob_url is not fully usable", reason=refusal.message, hint=refusal.hint)
     return blobs
 
 

@@ -8,6 +8,7 @@ import msgspec
 
 from blixard.core.services.topics import FindLeader
 from blixard.core.storage.files.blobs import BlobInfo, LocalBlobStore
+from blixard.core.storage.files.free_space import check_space
 from blixard.core.storage.files.logs import LogAppend, LogKey
 from blixard.core.storage.replication.blobs import ReplicatedBlobStore
 from blixard.core.storage.replication.logs import ReplicatedLogStore
@@ -33,8 +34,8 @@ class PeerService:
             )
         return self._blobs
 
-    async def put_blob(self, digest: str, open_content: Callable[[], Chunks]) -> None:
-        if await self.renew_blob(digest):
+    async def put_blob(self, digest: str, open_content: Callable[[], Chunks], size: int = 0) -> None:
+        if await self.renew_blob(digest, size):
             return
         await self.receive_blob(digest, open_content())
 
@@ -45,10 +46,10 @@ class PeerService:
     async def stat_blob(self, digest: str) -> BlobInfo:
         return await self.blobs.stat(digest)
 
-    async def read_blob(self, digest: str) -> Chunks:
+    async def read_blob(self, digest: str, part: range | None = None) -> Chunks:
         path = await self.blobs.open_path(digest)
         assert path is not None  # a local store always returns a path
-        async for chunk in read_chunks(path):
+        async for chunk in read_chunks(path) if part is None else self.blobs.read(digest, part):
             yield chunk
 
     async def list_blobs(self, after: str) -> list[str]:
@@ -66,11 +67,12 @@ class PeerService:
     async def list_logs(self, after: str) -> list[tuple[str, LogKey, int]]:
         return await self._logs.local.list_logs(after, PAGE_SIZE)
 
-    async def renew_blob(self, digest: str) -> bool:
+    async def renew_blob(self, digest: str, size: int = 0) -> bool:
         """Refresh a blob's timestamp if it exists, and return whether it does."""
         try:
             await self.blobs.renew(digest)
         except BlobNotFound:
+            check_space(self.blobs.temporary_directory, size)  # The sender would now transfer it.
             return False
         return True
 

@@ -9,7 +9,7 @@ from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.state_machine import JobState
 from blixard.errors import StoreUnavailable
 from blixard.protocol.jobs import Reason
-from blixard.protocol.troubles import DOWNLOAD_STUCK, OBJECT_STORE_SILENT, UPLOAD_STUCK, Trouble
+from blixard.protocol.troubles import DOWNLOAD_STUCK, OBJECT_STORE_REFUSES, OBJECT_STORE_SILENT, UPLOAD_STUCK, Trouble
 
 REPORT_VALID_SECONDS = 60
 """Workers renew their reports of uploads more often than this."""
@@ -35,6 +35,8 @@ class TransferStatus:
         found = []
         if error := await self._find_outage():
             found.append(Trouble(code=OBJECT_STORE_SILENT, text=error.message, unblock=error.hint or ""))
+        elif isinstance(self._blobs, RemoteBlobStore) and (error := await self._blobs.find_refusal()):
+            found.append(Trouble(code=OBJECT_STORE_REFUSES, text=error.message, unblock=error.hint or ""))
         since = self._clock.now() - REPORT_VALID_SECONDS * 1_000_000
         for job_id, text in (await self._steps.list_stuck_uploads(namespace, since, MAX_STUCK_SHOWN)).items():
             found.append(Trouble(code=UPLOAD_STUCK, text=f"Job {job_id} cannot finish: {text}", unblock=_STUCK_REMEDY))

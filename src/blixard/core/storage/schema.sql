@@ -693,6 +693,19 @@ CREATE TRIGGER job_checkpoints_replaced AFTER UPDATE OF files ON job_checkpoints
     SELECT DISTINCT value ->> 'digest', NEW.namespace, 'checkpoint:' || NEW.job FROM json_each(NEW.files);
 END;
 
+-- From 0089_replaced_blobs.sql
+-- A large checkpoint has a file above 256 MiB, or more than 1 GiB in total. Files of up to 1 MiB are not worth a row.
+CREATE TRIGGER job_checkpoints_superseded AFTER UPDATE OF files ON job_checkpoints
+WHEN NEW.saved_at > OLD.saved_at
+    AND (SELECT max(value ->> 'size') > 268435456 OR sum(value ->> 'size') > 1073741824 FROM json_each(OLD.files))
+BEGIN
+    INSERT INTO replaced_blobs (digest, replaced_at)
+    SELECT value ->> 'digest', NEW.saved_at FROM json_each(OLD.files)
+    WHERE value ->> 'size' > 1048576 AND value ->> 'digest' NOT IN (SELECT kept.value ->> 'digest' FROM json_each(NEW.files) AS kept)
+    ORDER BY key
+    ON CONFLICT (digest) DO UPDATE SET replaced_at = max(replaced_at, excluded.replaced_at);
+END;
+
 -- From 0017_job_problems.sql
 -- One row for each failed job. Its columns are those by which failures are listed, so that indexes for them cost nothing to jobs that succeed.
 CREATE TABLE job_failures (
@@ -1906,6 +1919,15 @@ CREATE TABLE removed_limits (
     name      TEXT    NOT NULL,
     UNIQUE (namespace, name)
 ) STRICT;
+
+-- From 0089_replaced_blobs.sql
+CREATE TABLE replaced_blobs (
+    digest      TEXT    PRIMARY KEY,
+    replaced_at INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- From 0089_replaced_blobs.sql
+CREATE INDEX replaced_blobs_by_time ON replaced_blobs (replaced_at);
 
 -- From 0088_reservations.sql
 -- The large job, if any, for which a worker holds back a namespace's smaller ones. reserved_at is NULL after a lapse, and

@@ -47,7 +47,9 @@ _HEADERS = _feature_label("headers")
 _DIRECTORIES = _feature_label("input-directories")
 SKIPS_LABEL = _feature_label("history-skips")
 """Added to a running job's class once its replay must skip records, which release 0.6 cannot do."""
-JOB_LABELS = (_HEADERS, _DIRECTORIES, SKIPS_LABEL)
+LARGE_CHECKPOINTS_LABEL = _feature_label("large-checkpoints")
+"""Added to a running job's class once it stores a checkpoint that release 0.7 would refuse."""
+JOB_LABELS = (_HEADERS, _DIRECTORIES, SKIPS_LABEL, LARGE_CHECKPOINTS_LABEL)
 """Feature labels that depend on a job itself, not on its spec."""
 _WARM_KEEP = _feature_label("warm-keep")
 _JOURNAL_LABEL = "blixard-workflow-journal"
@@ -61,6 +63,7 @@ FEATURES: Mapping[str, str] = {
     _JOURNAL_LABEL: "workflows from release 0.4",
     LONG_RUNS_LABEL: "steps and workflows from release 0.5",
     SKIPS_LABEL: "job.resume() and nested steps from release 0.7",
+    LARGE_CHECKPOINTS_LABEL: "large checkpoints from release 0.8",
     _RELEASE_0_2_LABEL: "jobs from release 0.2",
     _VM_BUILDS: "building images safely for virtual machines",
     _TYPED_VALUES: "encoding='typed'",

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.domain.artifact import Artifact, check_artifact_name, guess_content_type
+from blixard.domain.artifact import ANNOUNCE_CALL, Artifact, are_large, check_artifact_name, guess_content_type
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.checkpoint import CheckpointMetadata, EncodedMetadata
+from blixard.domain.job_io.job_call import ONE_WAY
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError
 from blixard.domain.rules.features import Feature
@@ -32,6 +33,7 @@ from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.uploads import AttemptUploads, FailureHandler
 from blixard.protocol.transport.transfers import transfer_all
+from blixard.protocol.workers import JobCallRequest
 from blixard.system.descriptors import find_reopening_path
 
 _UPGRADE_HINT = "larger output requires Blixard 0.8 or later on the server; in a cluster, upgrade every node"
@@ -91,10 +93,19 @@ class ArtifactShipper:
             listing = await self._list_directory(directory_path, CHECKPOINT_LIMITS, uploads)
             if listing.problem is not None:
                 raise LimitExceeded(listing.problem.message, hint=listing.problem.hint)
+            await uploads.retry(lambda: self._announce_checkpoint(ref, listing.files))
             files = await self._upload_files(directory_path, listing.files, uploads)
             return await uploads.retry(lambda: self._put_checkpoint(ref, files, metadata))
         finally:
             await self.remove(directory_path)
+
+    async def _announce_checkpoint(self, ref: AttemptRef, files: list[OutputFile]) -> None:
+        """Raise ``QuotaExceeded`` before a large checkpoint is uploaded in vain."""
+        sizes = [file.size for file in files]
+        if are_large(sizes):
+            payload = msgspec.Raw(msgspec.json.encode(sum(sizes)))
+            request = JobCallRequest(ref=ref, number=ONE_WAY, kind=ANNOUNCE_CALL, payload=payload)
+            await self._gateway.call(self._session, request)
 
     async def _put_checkpoint(self, ref: AttemptRef, files: list[Artifact], metadata: EncodedMetadata) -> bool:
         features = await self._gateway.list_features()

@@ -6,15 +6,23 @@ import asyncio
 import functools
 import hashlib
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 
 import msgspec
 
-from blixard.domain.rules.limits import KIB
-from blixard.errors import BlixardError, Forbidden, OutcomeUnknown, StoreFull
-from blixard.protocol.blobs import HEARTBEAT_HEADER, STORED, STORING_HEADER
+from blixard.domain.rules.limits import KIB, LARGE_ARTIFACT_BYTES, LARGE_BLOB_BYTES
+from blixard.errors import (
+    BlixardError,
+    Forbidden,
+    InvalidRequest,
+    LimitExceeded,
+    OutcomeUnknown,
+    StoreFull,
+    Unavailable,
+)
+from blixard.protocol.blobs import HEARTBEAT_HEADER, SIZE_HEADER, STORED, STORING_HEADER
 from blixard.protocol.routes import BLOB
 from blixard.protocol.transport.connections import HttpResponse
 from blixard.protocol.transport.file_bodies import HashedPath, read_chunks
@@ -40,10 +48,15 @@ class Upload(msgspec.Struct, frozen=True):
     digest: str
     size: int
     content: bytes | Callable[[], AsyncIterator[bytes]]
+    file_version: tuple[int, ...] = ()
+    """Identifies a large file and its last change, so that a retry need not hash it again."""
+    announced: int = 0
+    """If this is set, the request only asks whether a blob of this size would be accepted."""
 
     @property
     def headers(self) -> dict[str, str]:
-        return {"Content-Type": BLOB, "Content-Length": str(self.size), HEARTBEAT_HEADER: "1"}
+        purpose = {SIZE_HEADER: str(self.announced)} if self.announced else {HEARTBEAT_HEADER: "1"}
+        return {"Content-Type": BLOB, "Content-Length": str(self.size), **purpose}
 
     @property
     def drain_seconds(self) -> float:
@@ -74,11 +87,21 @@ class BlobUploader:
         self._transfers = SharedTransfers()
         self._large_uploads = asyncio.Semaphore(MAX_LARGE_UPLOADS)
         self._failed: set[str] = set()
+        self._unsent: dict[tuple[int, ...], str] = {}
+        """The digests of large files that are not stored yet, by ``Upload.file_version``."""
 
     async def upload(self, content: bytes | Path) -> str:
         """Store a blob on the server and return its digest."""
-        upload = await run_steps(_prepare_upload(content))
-        await self._transfers.run(upload.digest, lambda: self._retry(lambda: self._send_if_missing(upload)))
+        upload = await run_steps(_prepare_upload(content, self._unsent))
+        self._unsent.pop(upload.file_version, None)
+        try:
+            await self._transfers.run(upload.digest, lambda: self._retry(lambda: self._send_if_missing(upload)))
+        except Unavailable:
+            if len(self._unsent) >= MAX_FAILED_UPLOADS:
+                self._unsent.clear()
+            if upload.file_version:
+                self._unsent[upload.file_version] = upload.digest
+            raise
         return upload.digest
 
     async def _send_if_missing(self, upload: Upload) -> None:
@@ -95,6 +118,8 @@ class BlobUploader:
     async def _send(self, upload: Upload, *, is_large: bool) -> None:
         try:
             async with self._large_uploads if is_large else nullcontext():
+                if upload.size > LARGE_ARTIFACT_BYTES or (is_large and upload.digest in self._failed):
+                    await self._announce(upload)
                 await self._put(upload)
         except Exception:
             if len(self._failed) >= MAX_FAILED_UPLOADS:
@@ -102,8 +127,23 @@ class BlobUploader:
             self._failed.add(upload.digest)
             raise
 
+    async def _announce(self, upload: Upload) -> None:
+        """Raise the error with which the server would refuse a blob, without sending it."""
+        try:
+            await self._put(Upload(upload.digest, 0, b"", announced=upload.size))
+        except InvalidRequest as error:
+            if error.field != "digest":
+                raise
+            # A server before 0.8 takes the request for an empty blob with the wrong digest.
+            if upload.size > LARGE_BLOB_BYTES:
+                raise LimitExceeded(
+                    "a file above 1 GiB requires Blixard 0.8 or later on the server",
+                    field="blob",
+                    hint="upgrade the server; in a cluster, upgrade every node",
+                ) from None
 
-def _prepare_upload(content: bytes | Path) -> Steps[Upload]:
+
+def _prepare_upload(content: bytes | Path, known: Mapping[tuple[int, ...], str]) -> Steps[Upload]:
     if not isinstance(content, bytes):
         with content.open("rb") as file:
             start = file.read(SMALL_BLOB_BYTES + 1)
@@ -111,10 +151,19 @@ def _prepare_upload(content: bytes | Path) -> Steps[Upload]:
                 if isinstance(content, HashedPath):
                     return Upload(content.digest, file.seek(0, os.SEEK_END), functools.partial(read_chunks, content))
                 file.seek(0)
-                digest = yield from hash_in_steps(file)
-                return Upload(digest, file.tell(), functools.partial(read_chunks, content))
+                status = os.fstat(file.fileno())
+                version = _get_version(status)
+                digest = known.get(version) or (yield from hash_in_steps(file))
+                size = file.tell() or status.st_size
+                return Upload(digest, size, functools.partial(read_chunks, content), version)
         content = start
     return Upload(hashlib.sha256(content).hexdigest(), len(content), content)
+
+
+def _get_version(status: os.stat_result) -> tuple[int, ...]:
+    if status.st_size <= LARGE_ARTIFACT_BYTES:  # It could be hashed and changed within one tick of its timestamps.
+        return ()
+    return (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
 
 async def wait_while_storing(head: Callable[[], Awaitable[HttpResponse]]) -> HttpResponse:

@@ -32,7 +32,7 @@ _MESSAGES: Mapping[int, tuple[str, str]] = {
         "a proxy in front of {where} rejected the request as too large",
         (
             "raise the proxy's request size limit above the largest file that you upload (in nginx: "
-            "client_max_body_size 1100m;)"
+            "client_max_body_size 33g;)"
         ),
     ),
     502: (

@@ -6,30 +6,41 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 
-from blixard.domain.rules.limits import MAX_BLOB_BYTES
-from blixard.errors import BlobNotFound
+from blixard.core.services.jobs.blob_access import BlobInTransit
+from blixard.domain.rules.limits import LARGE_BLOB_BYTES
+from blixard.errors import BlobNotFound, InvalidRequest
 from blixard.protocol import routes
-from blixard.protocol.blobs import HEARTBEAT_HEADER, INPUT_HEADER, STORED, STORING_HEADER
-from blixard.server.api.http.bodies import find_header, read_chunks
+from blixard.protocol.blobs import HEARTBEAT_HEADER, INPUT_HEADER, SIZE_HEADER, STORED, STORING_HEADER
+from blixard.protocol.route import Scope
+from blixard.server.api.http.bodies import find_header, get_content_length, read_chunks
 from blixard.server.api.http.response import Header, Response
 from blixard.server.api.operation import Endpoint, HttpCall, error_response, get_exchange
 
 HEARTBEAT_SECONDS = 1.0
 _HEARTBEAT_HEADERS = [(b"x-accel-buffering", b"no")]  # otherwise nginx withholds the heartbeats
+_LENGTH_HINT = "send the header Content-Length with a larger blob, so that the server can check that it fits"
 _RANGE = re.compile(r"bytes=(?P<first>\d{0,18})-(?P<last>\d{0,18})")
 
 
 async def put(call: HttpCall[bytes]) -> Response | None:
     """Store a blob. If that takes long after it has arrived, send heartbeats to a client that accepts them."""
-    if find_header(call.scope, INPUT_HEADER.lower().encode()):
-        length = find_header(call.scope, b"content-length")
-        await call.plane.disk.check(int(length or 0))
+    announced = find_header(call.scope, SIZE_HEADER.lower().encode())
+    if announced and not (announced.isdigit() and len(announced) < 20):
+        raise InvalidRequest(f"{SIZE_HEADER} must be a number of bytes", field=SIZE_HEADER)
+    size = int(announced or get_content_length(call.scope) or 0)
+    is_marked = bool(find_header(call.scope, INPUT_HEADER.lower().encode()))
+    if is_marked and size <= LARGE_BLOB_BYTES:
+        await call.plane.disk.check(size)
+    is_input = is_marked or not call.has_scope(Scope.WORKER)
+    if announced:
+        await call.plane.uploads.check(call.namespace, size, is_input=is_input)
+        return Response(204)
     digest = call.parameters["digest"]
     key = (call.namespace, digest)
     received = asyncio.Event()
 
     async def receive() -> AsyncIterator[bytes]:
-        async for chunk in read_chunks(call.scope, call.receive, MAX_BLOB_BYTES):
+        async for chunk in read_chunks(call.scope, call.receive, size or LARGE_BLOB_BYTES, hint=_LENGTH_HINT):
             yield chunk
         call.context.storing[key] = storing
         received.set()
@@ -39,7 +50,8 @@ async def put(call: HttpCall[bytes]) -> Response | None:
             del call.context.storing[key]
         received.set()
 
-    storing = asyncio.create_task(call.plane.blob_access.put(call.namespace, receive(), digest), name=f"store {digest}")
+    upload = call.plane.uploads.receive(call.namespace, receive(), size, digest, is_input=is_input)
+    storing = asyncio.create_task(upload, name=f"store {digest}")
     storing.add_done_callback(on_done)
     accepts_heartbeats = find_header(call.scope, HEARTBEAT_HEADER.lower().encode())
     try:
@@ -127,9 +139,9 @@ async def head(call: HttpCall[None]) -> Response:
     is_storing = (call.namespace, digest) in call.context.storing
     try:
         size = (await call.plane.blob_access.ensure(call.namespace, digest)).size
-    except BlobNotFound as error:
+    except (BlobNotFound, BlobInTransit) as error:
         response = error_response(error, get_exchange(call.scope).request_id)
-        if is_storing:
+        if is_storing or isinstance(error, BlobInTransit):
             response.headers.append((STORING_HEADER.lower().encode(), b"1"))
         return response
     return Response(200, content_type=routes.BLOB, headers=_cache_headers(digest), length=size)

@@ -77,7 +77,13 @@ class PeerApi:
         service = self._service
         match scope["method"], action:
             case "POST", "renew":
-                return Response(200, b"" if await service.renew_blob(digest) else b"absent", content_type=MSGPACK)
+                body = await read_body(scope, receive)  # Release 0.7 sends no size.
+                is_renewed = await service.renew_blob(digest, _decode(body, int) if body else 0)
+                return Response(200, b"" if is_renewed else b"absent", content_type=MSGPACK)
+            case "POST", "part":
+                start, stop = _decode(await read_body(scope, receive), tuple[int, int])
+                part = range((await service.stat_blob(digest)).size)[start:stop]
+                return Response(200, content_type=BLOB, chunks=service.read_blob(digest, part), length=len(part))
             case "GET", "stat":
                 return Response(200, _encode(await service.stat_blob(digest)), content_type=MSGPACK)
             case "GET", "":

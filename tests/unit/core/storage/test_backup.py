@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import json
+from contextlib import closing
 from pathlib import Path
 
 import apsw
@@ -149,3 +151,15 @@ async def test_a_place_that_cannot_be_written_is_named(plane: ControlPlane, tmp_
     with pytest.raises(StoreUnavailable, match=r"monday.partial cannot be created") as caught:
         await make_backup(tmp_path / "blixard.db", plane.blobs, tmp_path / "file" / "monday", now=1, version="1")
     assert "DATA_DIR" not in str(caught.value.hint)
+
+
+async def test_checkpoints_are_copied_first(plane, tmp_path):
+    checkpoint = max([await plane.blobs.put(bytes([number])) for number in range(8)])
+    pruned = "f" * 64
+    files = json.dumps([{"digest": checkpoint}, {"digest": pruned}])
+    with closing(apsw.Connection(str(tmp_path / "blixard.db"))) as connection:
+        connection.execute("INSERT INTO job_checkpoints (job, namespace, files) VALUES (1, 'default', ?)", (files,))
+    manifest = await back_up(plane, tmp_path)
+    first, second = manifest.blobs
+    assert checkpoint == first.digest > second.digest
+    assert manifest.missing == [pruned]

@@ -16,11 +16,11 @@ import obstore
 import pytest
 from obstore.store import MemoryStore, S3Store
 
-from blixard.core.storage.files import object_blobs, silence
+from blixard.core.storage.files import object_blobs, object_checks, silence
 from blixard.core.storage.files.object_blobs import ObjectBlobStore
 from blixard.errors import BlobNotFound, ConfigError, StoreFull, StoreUnavailable
 from blixard.infrastructure import open_blob_store
-from tests.waiting import until_async
+from tests.waiting import PATIENCE, until_async
 
 LARGE = bytes(object_blobs.LARGE_BYTES + 1)
 SLOW_DOWN = "<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
@@ -238,3 +238,47 @@ def test_large_uploads_get_a_long_timeout_and_the_options_of_the_environment(cre
     monkeypatch.setenv("AWS_USER_AGENT", "shop")
     options = open_blob_store("s3://blobs/test")._for_large.client_options
     assert (options["timeout"], options["allow_http"], options["user_agent"]) == ("30m", "true", "shop")
+
+
+async def test_a_small_blob_is_not_rewritten_within_seconds(monkeypatch):
+    put = Mock(wraps=obstore.put_async)
+    monkeypatch.setattr(obstore, "put_async", put)
+    monkeypatch.setattr(object_blobs, "REWRITE_SECONDS", 3600.0)
+    store = ObjectBlobStore(MemoryStore())
+    await asyncio.gather(store.put(b"small"), store.put(b"small"))
+    await store.delete(await store.put(b"small"))
+    assert put.call_count == 1
+    assert await store.get(await store.put(b"small")) == b"small"
+    monkeypatch.setattr(object_blobs, "REWRITE_SECONDS", 0.0)
+    for content in (b"small", b"other"):
+        await store.put(content)
+    assert (put.call_count, len(store._written)) == (4, 1)
+
+
+@pytest.mark.parametrize(
+    ("request_start", "status", "operation", "advice"),
+    [
+        ("head /blobs/test/blixard ", "403 Forbidden", "read objects", "s3:GetObject"),
+        ("head /blobs/test/blixard-", "403 Forbidden", "report that an object is missing", "s3:ListBucket"),
+        ("get ", "403 Forbidden", "list objects", "s3:ListBucket"),
+        (("post ", "delete "), "403 Forbidden", "delete objects", "s3:DeleteObject"),
+        (("post ", "delete "), "501 Not Implemented", "delete objects", "AWS_DISABLE_BULK_DELETE"),
+    ],
+)
+async def test_a_refusal_is_named_until_it_ends(credentials, monkeypatch, request_start, status, operation, advice):
+    def plan(head):
+        if head.startswith("put "):
+            return answer("200 OK", b"", 'ETag: "x"')
+        return answer(status if head.startswith(request_start) else "404 Not Found")
+
+    monkeypatch.setattr(object_checks, "CHECK_SECONDS", PATIENCE)
+    async with serving(plan) as url:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", url)
+        store = open_blob_store("s3://blobs/test")
+        await store.check()
+        refusal = await store.find_refusal()
+        assert refusal.message == f"the object store refuses to {operation}"
+        assert advice in refusal.hint
+        status = "404 Not Found"
+        monkeypatch.setattr(object_blobs, "RECHECK_SECONDS", 0.0)
+        assert await store.find_refusal() is None

@@ -30,14 +30,14 @@ class Wire:
             raise ServerUnreachable(f"node {self._node.number} is cut off")
         return self._node.service
 
-    async def put_blob(self, digest: str, open_content: Callable[[], Chunks]) -> None:
-        await self._through().put_blob(digest, open_content)
+    async def put_blob(self, digest: str, open_content: Callable[[], Chunks], size: int = 0) -> None:
+        await self._through().put_blob(digest, open_content, size)
 
     async def stat_blob(self, digest: str) -> BlobInfo:
         return await self._through().stat_blob(digest)
 
-    async def read_blob(self, digest: str) -> Chunks:
-        async for chunk in self._through().read_blob(digest):
+    async def read_blob(self, digest: str, part: range | None = None) -> Chunks:
+        async for chunk in self._through().read_blob(digest, part):
             yield chunk
 
     async def list_blobs(self, after: str) -> list[str]:

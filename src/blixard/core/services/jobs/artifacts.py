@@ -5,20 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from blixard.core.services.core import Core
+from blixard.core.services.dispatch.job_calls import LeasedCall, decode_payload
 from blixard.core.services.dispatch.workers import WorkerService
 from blixard.core.services.jobs.job_queries import JobQueryService
+from blixard.core.services.jobs.long_runs import require_worker_label
 from blixard.core.services.teams.quotas import QuotaService
 from blixard.core.storage.files.blobs import check_digest
-from blixard.domain.artifact import Artifact, check_artifact_name
+from blixard.domain.artifact import Artifact, are_large, check_artifact_name
 from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.lease import AttemptRef
 from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import (
     MAX_ARTIFACT_BYTES,
+    MAX_ARTIFACTS,
     MAX_ARTIFACTS_BYTES,
     MAX_ARTIFACTS_PER_REQUEST,
     MAX_NAME_LENGTH,
 )
+from blixard.domain.rules.placement import LARGE_CHECKPOINTS_LABEL
 from blixard.errors import InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol.jobs import ArtifactList
 from blixard.protocol.transport.transfers import transfer_all
@@ -51,8 +55,22 @@ class ArtifactService:
         _check_artifacts(files)
         await self._check_blobs(namespace, session, ref, files, token)
         if not await self._artifacts.add(session, ref, files):
+            if await self._core.repositories.leases.is_held(session, ref):
+                raise LimitExceeded(
+                    f"the attempt's artifacts exceed {MAX_ARTIFACTS} files (MAX_ARTIFACTS) or {MAX_ARTIFACTS_BYTES} "
+                    "bytes (MAX_ARTIFACTS_BYTES)",
+                    field="artifacts",
+                )
             raise _lease_lost_error(ref)
         await self._artifacts.remove_stale(ref.namespace, ref.job_id)
+
+    async def admit_checkpoint(self, call: LeasedCall) -> bytes:
+        """Raise ``QuotaExceeded`` unless the checkpoint that a worker is about to upload fits the storage quota."""
+        size = decode_payload(call.payload, int)
+        previous = await self._artifacts.measure_checkpoint(call.ref.namespace, call.ref.job_id)
+        replaced = 0 if previous is None else previous[1]
+        await self._quotas.check_storage(call.ref.namespace, max(size - replaced, 0))
+        return b"null"
 
     async def save_checkpoint(
         self,
@@ -75,6 +93,9 @@ class ArtifactService:
         await self._check_blobs(namespace, session, ref, files, token)
         if files:
             await self._quotas.check_storage(ref.namespace)
+        if are_large([file.size for file in files]):
+            await self._core.cluster.require_feature(Feature.LARGE_FILES, "a checkpoint of this size")
+            await require_worker_label(self._core, session, ref, LARGE_CHECKPOINTS_LABEL)
         if not await self._artifacts.save_checkpoint(session, ref, files, metadata, self._core.clock.now()):
             raise _lease_lost_error(ref)
 

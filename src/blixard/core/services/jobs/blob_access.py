@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from blixard.core.storage.files.blobs import BlobInfo, BlobSource, BlobStore
+from blixard.core.storage.files.blobs import BlobInfo, BlobInTransit, BlobSource, BlobStore
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.manifest import check_manifest_size, parse_manifest
 from blixard.domain.rules.namespaces import ALL_NAMESPACES, is_default
@@ -21,6 +21,7 @@ from blixard.protocol.transport.transfers import transfer_all
 if TYPE_CHECKING:
     from blixard.core.storage.repositories.all import Repositories
 
+__all__ = ["BlobAccess", "BlobInTransit"]
 UPLOAD_RETENTION_SECONDS = 24 * 3600.0
 """Retention of upload records. Matches the pruner's grace period for unreferenced blobs."""
 BATCH_SIZE = 1_000
@@ -56,7 +57,7 @@ class BlobAccess:
                 return False
             try:
                 await self._blobs.ensure(digest)
-            except BlobNotFound:
+            except (BlobNotFound, BlobInTransit):  # An upload waits for a blob in transit, and sends nothing.
                 return False
             return True
 

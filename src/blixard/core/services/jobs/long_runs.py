@@ -33,7 +33,7 @@ class LongRunService:
 
     async def exclude_old_workers(self, call: LeasedCall) -> bytes:
         """Reserve the calling job for workers with long runs. Raises ``InvalidRequest`` if a node is too old."""
-        await self._require_label(call, LONG_RUNS_LABEL)
+        await require_worker_label(self._core, call.session, call.ref, LONG_RUNS_LABEL)
         # Such a node would start a continued workflow with its original arguments.
         for node, version in (await self._core.cluster.list_versions()).items():
             if version.startswith("0.4."):
@@ -42,15 +42,8 @@ class LongRunService:
 
     async def require_skips(self, call: LeasedCall) -> bytes:
         """Reserve the calling job for workers that can skip to a checkpoint and over the calls inside a step."""
-        await self._require_label(call, SKIPS_LABEL)
+        await require_worker_label(self._core, call.session, call.ref, SKIPS_LABEL)
         return b"null"
-
-    async def _require_label(self, call: LeasedCall, label: str) -> None:
-        job = await self._workflows.find(call.ref.namespace, call.ref.job_id)
-        if job is not None:
-            lease = ParentLease(call.ref.job_id, call.session, call.ref.attempt)
-            with contextlib.suppress(ConstraintFailed):  # The job was cancelled, or its next call reports the lease.
-                await self._workflows.require_label(job, lease, job.class_id, label, self._core.clock.now())
 
     async def stage(self, workflow: StoredWorkflow, lease: ParentLease, spec: JobSpec, request: Continuation) -> None:
         """Make the attempt's suspension start a new history, which is due immediately.
@@ -96,3 +89,13 @@ class LongRunService:
         submission = SubmitRequest(spec=adopted, jobs=[NewJob(inputs=workflow.inputs)])
         stored = await self._submissions.store_spec(workflow.namespace, submission, workflow.submitter)
         return adopted, stored.class_id
+
+
+async def require_worker_label(core: Core, session: str, ref: AttemptRef, label: str) -> None:
+    """Reserve the later attempts of a running job for workers that have a feature label."""
+    workflows = core.repositories.workflows
+    job = await workflows.find(ref.namespace, ref.job_id)
+    if job is not None:
+        lease = ParentLease(ref.job_id, session, ref.attempt)
+        with contextlib.suppress(ConstraintFailed):  # The job was cancelled, or its next call reports the lease.
+            await workflows.require_label(job, lease, job.class_id, label, core.clock.now())

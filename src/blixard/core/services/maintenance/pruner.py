@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 DAY = 24 * 3600.0
 BLOB_GRACE_SECONDS = 1 * DAY
 """Grace period for unreferenced blobs, which may be uploaded long before their job. Uploading again restarts it."""
+REPLACED_GRACE_SECONDS = 2 * 3600.0
+"""Grace period for the files of a replaced large checkpoint, during which a running backup can still copy them."""
 SESSION_RETENTION_SECONDS = 1 * DAY
 UNUSED_GRACE_SECONDS = 60.0
 """Shorter grace period for when a user wants the space now.
@@ -204,6 +206,7 @@ class Pruner:
             "batches": await self._maintenance.delete_empty_batches(before, step),
         }
         counts["keys"] += await self._delete_all(self._maintenance.delete_old_homes, before)
+        await self._delete_all(self._maintenance.delete_replaced_blobs, self._ago(BLOB_GRACE_SECONDS))
         rest = REST_FACTOR * (self._clock.monotonic() - started)
         self._next_sweep = started + min(rest, MAX_SWEEP_REST_SECONDS)
         return counts
@@ -236,6 +239,9 @@ class Pruner:
         if permit is None and not self._owns_directory():
             found.kept += len(set(digests) - referenced)
             return
+        replaced: dict[str, int] = {}
+        if permit is None:  # An object store may skip renewing a recent blob, so it keeps the full grace period.
+            replaced = await self._maintenance.find_replaced_blobs(digests, self._ago(REPLACED_GRACE_SECONDS))
         for digest in set(digests) - referenced:
             if permit and not permit.is_valid:
                 found.kept += 1
@@ -248,7 +254,7 @@ class Pruner:
                 continue
             if permit and not permit.is_valid:
                 found.kept += 1
-            elif blob.stored_at >= before:
+            elif blob.stored_at >= max(before, replaced.get(digest, before)):
                 found.young += 1
                 found.young_bytes += blob.size
             # Check again: a job may have referenced this blob while earlier ones were being deleted.

@@ -13,6 +13,7 @@ from blixard.core.services.maintenance.storage_counter import StorageCounter
 from blixard.core.services.sandboxes import SandboxService
 from blixard.core.storage.repositories.teams.quotas import QuotaState
 from blixard.domain.quota import Quota, Use, check_quota, quota_error, submission_usage
+from blixard.domain.rules.limits import MIB
 from blixard.domain.rules.namespaces import check_namespace
 from blixard.errors import NamespaceNotFound, NotSupportedHere
 from blixard.protocol.boxes import SANDBOXES, SandboxesQuery, SandboxState
@@ -54,10 +55,10 @@ class QuotaService:
         """Return the quota of one namespace, if it has one, or all quotas if ``namespace`` is empty."""
         return [await self._build_view(state) for state in await self._quotas.list_states(self._unsized_mb, namespace)]
 
-    async def check_storage(self, namespace: str) -> None:
-        """Raise ``QuotaExceeded`` if the namespace stored more than its quota when it was last measured."""
+    async def check_storage(self, namespace: str, added: int = 0) -> None:
+        """Raise ``QuotaExceeded`` if the namespace's last measured storage plus ``added`` bytes exceeds its quota."""
         for state in await self._quotas.list_states(self._unsized_mb, namespace):
-            if state.quota.storage_mb is not None and state.used.storage_mb > state.quota.storage_mb:
+            if state.quota.storage_mb is not None and state.used.storage_mb + added // MIB > state.quota.storage_mb:
                 error = quota_error(namespace, Quota(storage_mb=state.quota.storage_mb), state.used, 0)
                 error.hint = f"delete sandboxes or snapshots, {error.hint}"
                 raise error

@@ -39,6 +39,10 @@ class BlobInfo(msgspec.Struct, frozen=True, kw_only=True):
     stored_at: int
 
 
+class BlobInTransit(StoreUnavailable):
+    """``ensure`` has found a large blob, which is still being copied to a majority of nodes."""
+
+
 class BlobStore(Protocol):
     """A store of immutable content, addressed by its hexadecimal SHA-256 digest. Writes are atomic.
 
@@ -101,6 +105,9 @@ class RemoteBlobStore(Protocol):
 
     async def find_outage(self) -> StoreUnavailable | None:
         """Return the error that requests get if the service has stopped responding. This can take a few seconds."""
+
+    async def find_refusal(self) -> StoreUnavailable | None:
+        """Return an error that names the operations which the service has refused since the server started."""
 
     async def close(self) -> None:
         """Stop probing the service. Idempotent."""

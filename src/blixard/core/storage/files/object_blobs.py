@@ -10,6 +10,7 @@ import re
 import secrets
 import tempfile
 import time
+from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, TypeVar, cast
@@ -29,6 +30,7 @@ from blixard.core.storage.files.blobs import (
     corrupt_blob_error,
     verify_chunks,
 )
+from blixard.core.storage.files.object_checks import find_hint, find_refusal
 from blixard.core.storage.files.silence import SilenceDetector, StoreSilent
 from blixard.core.storage.files.temp_blob import TempBlob, check_expected, check_size, open_source
 from blixard.domain.rules.limits import KIB, MAX_BLOB_BYTES, MAX_QUARANTINE_SECONDS
@@ -42,6 +44,15 @@ if TYPE_CHECKING:
 
 RENEW_SECONDS = 3600.0
 """Newer blobs need no timestamp refresh, since blobs are kept for at least a day."""
+REWRITE_SECONDS = 5.0
+"""A small blob is not written again within this time, because some services allow one write per second and key.
+
+Each later write renews its protection from the pruner, whose shortest grace period is a minute.
+"""
+RECHECK_SECONDS = 10.0
+"""The minimum interval between checks of a store that has refused an operation."""
+_MAX_COPY_BYTES = 5 * 1024 * 1024 * KIB
+"""S3 cannot rename a larger object."""
 _RENEWED = "renewed"
 """Prefix of empty marker objects that record when a blob was last needed.
 
@@ -81,6 +92,7 @@ _CLIENT_OPTIONS = (
     *("timeout", "connect_timeout", "read_timeout", "pool_idle_timeout", "pool_max_idle_per_host"),
     *("http1_only", "http2_only", "http2_max_frame_size", "proxy_url", "proxy_ca_certificate", "proxy_excludes"),
     *("http2_keep_alive_interval", "http2_keep_alive_timeout", "http2_keep_alive_while_idle"),
+    "disable_system_certificates",
 )
 """The options that obstore reads from variables such as ``AWS_ALLOW_HTTP``, but only if it is passed no options."""
 T = TypeVar("T")
@@ -141,6 +153,22 @@ class ObjectBlobStore:
         self._silence = SilenceDetector(self._probe)
         self._uploads = SharedTransfers()
         self._multipart_uploads = asyncio.Semaphore(MAX_LARGE_UPLOADS)
+        self._written: OrderedDict[str, float] = OrderedDict()
+        """When this process began each recent write of a small blob."""
+        self._refusal: StoreUnavailable | None = None
+        self._checked_at = 0.0
+
+    async def find_refusal(self) -> StoreUnavailable | None:
+        if self._refusal is not None and time.monotonic() - self._checked_at >= RECHECK_SECONDS:
+            await self._check_operations()
+        return self._refusal
+
+    async def _check_operations(self) -> None:
+        self._checked_at = time.monotonic()
+        store = self._store
+        if self.shared_url and isinstance(store, S3Store):  # obstore would retry status 501 beyond the timeout.
+            store = await asyncio.to_thread(from_url, self.shared_url, retry_config=_retry_config(0))
+        self._refusal = await find_refusal(store, _PROBE)
 
     async def find_outage(self) -> StoreUnavailable | None:
         try:
@@ -153,7 +181,10 @@ class ObjectBlobStore:
         await self._silence.close()
 
     async def check(self) -> None:
-        """Check write access. Raises ``ConfigError`` if it is denied, ``StoreUnavailable`` if there is no response."""
+        """Check write access. Raises ``ConfigError`` if it is denied, ``StoreUnavailable`` if there is no response.
+
+        The other operations are tried too, but their refusal is only reported by ``find_refusal``.
+        """
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
                 await obstore.put_async(self._store, _PROBE, b"")
@@ -165,6 +196,7 @@ class ObjectBlobStore:
             raise (
                 _config_error(error) if _PERMANENT_ERROR.search(str(error)) else _unreachable_error(error)
             ) from error
+        await self._check_operations()
 
     async def read_marker(self, key: str) -> bytes | None:
         """Return a small object that is not a blob, or None if it does not exist."""
@@ -210,8 +242,14 @@ class ObjectBlobStore:
             async for chunk in verify_chunks(digest, self._read_chunks(digest, tags=tags)):
                 yield chunk
         except DigestMismatch:
+            self._written.pop(digest, None)
             with contextlib.suppress(BlobNotFound), _translate_errors(digest):  # another reader may have moved it
                 found = await obstore.head_async(self._store, _object_key(digest))
+                if found["size"] > _MAX_COPY_BYTES:
+                    raise StoreUnavailable(
+                        f"the content of blob {digest} does not match its digest",
+                        hint=f"delete the object {_object_key(digest)} under storage.blob_url, and upload it again",
+                    ) from None
                 if tags == {found["e_tag"]}:  # otherwise the blob has since been uploaded again
                     await obstore.rename_async(self._store, _object_key(digest), f"{QUARANTINE}/{digest}")
             raise corrupt_blob_error(digest) from None
@@ -255,6 +293,7 @@ class ObjectBlobStore:
         try:
             return await self.stat_object(digest)
         except BlobNotFound:
+            self._written.pop(digest, None)
             if found := await self._stat_unmoved(digest):
                 return found
             raise
@@ -288,6 +327,7 @@ class ObjectBlobStore:
         return await self.stat_object(digest)  # The blob may have just been garbage-collected.
 
     async def delete(self, digest: str) -> None:
+        self._written.pop(digest, None)
         for key in (_object_key(digest), f"{_RENEWED}/{digest}"):
             with contextlib.suppress(BlobNotFound), _translate_errors(digest):
                 await self._watch(obstore.delete_async(self._store, key))
@@ -333,10 +373,18 @@ class ObjectBlobStore:
                 if size > LARGE_BYTES:
                     await self._uploads.run(digest, lambda: self._put_large(digest, size, source))
                 else:
-                    await self._watch(obstore.put_async(self._store, _object_key(digest), source))
+                    await self._uploads.run(digest, lambda: self._put_small(digest, source))
         except (BaseError, FileNotFoundError) as error:  # a deleted bucket is reported as "not found"
             raise _unreachable_error(error) from error
         return digest
+
+    async def _put_small(self, digest: str, source: bytes | Path | BinaryIO) -> None:
+        now = time.time()  # Unlike the monotonic clock, this includes the time for which the host was suspended.
+        while self._written and abs(now - next(iter(self._written.values()))) >= REWRITE_SECONDS:
+            self._written.popitem(last=False)
+        if abs(now - self._written.get(digest, 0.0)) >= REWRITE_SECONDS:
+            await self._watch(obstore.put_async(self._store, _object_key(digest), source))
+            self._written[digest] = now
 
     async def _put_large(self, digest: str, size: int, source: bytes | Path | BinaryIO) -> None:
         with contextlib.suppress(BlobNotFound):  # A sender that timed out may be repeating an upload that succeeded.
@@ -416,7 +464,8 @@ def _config_error(error: Exception) -> ConfigError:
 def _unreachable_error(error: Exception) -> StoreUnavailable:
     return StoreUnavailable(
         f"the object store is unreachable or rejected the request: {_error_message(error)}",
-        hint="check that the server can reach it, and that storage.blob_url and its credentials are correct",
+        hint=find_hint(error)
+        or "check that the server can reach it, and that storage.blob_url and its credentials are correct",
     )
 
 

@@ -62,6 +62,8 @@ _OUTPUT_SIZES = """
 SELECT jobs.namespace, jobs.id, attempts.attempt, attempts.error ->> 'output' AS written
 FROM attempts CROSS JOIN jobs ON jobs.seq = attempts.job WHERE written > 0 ORDER BY attempts.job, attempts.attempt
 """
+_REFERENCES = "SELECT digest FROM blob_refs GROUP BY digest ORDER BY max(owner GLOB 'checkpoint:*') DESC, digest"
+"""Checkpoints come first, because a large one is deleted soon after its job has replaced it."""
 _JOBS_WITH_STDIN = (
     "SELECT jobs.namespace, jobs.id FROM jobs JOIN specs ON specs.id = spec_id "
     "WHERE specs.body ->> 'stdin' ORDER BY 1, 2"
@@ -215,8 +217,9 @@ class _DatabaseCopy(msgspec.Struct, frozen=True):
 
 def _copy_database(source: Path, target: Path) -> _DatabaseCopy:
     with _open_database(source) as reading:
-        writer = apsw.Connection(str(target))
+        writer = apsw.Connection(str(target), vfs="unix-none")  # The copy is private, and locks fail on SMB.
         try:
+            writer.pragma("locking_mode", "EXCLUSIVE")  # Without locks, SQLite can only open a WAL in this mode.
             with writer.backup("main", reading, "main") as copy:
                 copy.step()  # a single step gives a consistent snapshot, and in WAL mode does not block writers
             writer.pragma("journal_mode", "DELETE")
@@ -233,7 +236,7 @@ def _copy_database(source: Path, target: Path) -> _DatabaseCopy:
                 commit=commit,
                 jobs=_query_int(writer, COUNT_JOBS),
                 tables=digest_tables(writer),
-                references=[str(row[0]) for row in writer.execute("SELECT DISTINCT digest FROM blob_refs ORDER BY 1")],
+                references=[str(row[0]) for row in writer.execute(_REFERENCES)],
                 reading=[(str(row[0]), str(row[1])) for row in writer.execute(_JOBS_WITH_STDIN)],
             )
         except apsw.SQLError as error:

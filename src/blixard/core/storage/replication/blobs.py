@@ -8,14 +8,25 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import TypeVar
 
-from blixard.core.storage.files.blobs import BlobInfo, BlobSource, LocalBlobStore
+from blixard.core.storage.files.blobs import (
+    BlobInfo,
+    BlobInTransit,
+    BlobSource,
+    DigestMismatch,
+    LocalBlobStore,
+    verify_chunks,
+)
+from blixard.core.storage.files.free_space import check_space
 from blixard.core.storage.replication.peers import OtherNodes, Peer, Replicas
+from blixard.domain.rules.limits import LARGE_BLOB_BYTES
 from blixard.errors import BlobNotFound, InvalidRequest, StoreUnavailable, Unavailable
 from blixard.protocol.transport.file_bodies import read_chunks
 from blixard.protocol.transport.transfers import SharedTransfers
 
 STRAGGLER_SECONDS = 0.5
 """How long the other nodes get once a majority lacks a blob. A new member may not have copied it yet."""
+TRANSIT_SECONDS = 2.0
+"""How long ``ensure`` waits for the copies of a large blob, which can take far longer than any caller's timeout."""
 T = TypeVar("T")
 
 
@@ -31,6 +42,7 @@ class ReplicatedBlobStore:
         self._replicas = replicas
         self._fetches = SharedTransfers()
         self._replications = SharedTransfers()
+        self._spreading: dict[str, asyncio.Task[None]] = {}
 
     async def put(self, source: BlobSource, expected: str | None = None) -> str:
         """Store the content durably on a majority of nodes, or raise ``StoreUnavailable`` without undoing copies."""
@@ -43,18 +55,36 @@ class ReplicatedBlobStore:
 
         An unacknowledged upload may have reached fewer nodes. Raises ``BlobNotFound`` or ``StoreUnavailable``.
         """
-        await self.stat(digest)
+        info = await self.stat(digest)
+        if info.size <= LARGE_BLOB_BYTES:
+            await self._spread(digest)
+        else:
+            spreading = self._start_spreading(digest)
+            await asyncio.wait([spreading], timeout=TRANSIT_SECONDS)
+            if not spreading.done() or spreading.cancelled():
+                raise BlobInTransit(f"blob {digest} is still being copied between nodes", hint="try again later")
+            spreading.result()
+        return await self.local.stat(digest)
+
+    def _start_spreading(self, digest: str) -> asyncio.Task[None]:
+        if digest not in self._spreading:
+            self._spreading[digest] = self._replicas.start(self._spread(digest))
+            self._spreading[digest].add_done_callback(lambda _: self._spreading.pop(digest))
+        return self._spreading[digest]
+
+    async def _spread(self, digest: str) -> None:
+        """Give this node and a majority a copy with a fresh timestamp."""
         await self.open_path(digest)
         await self.local.renew(digest)
         await self._replicate(digest)
-        return await self.local.stat(digest)
 
     async def _replicate(self, digest: str) -> None:
         path = await self.local.open_path(digest)
         assert path is not None  # a local store always returns a path
+        info = await self.local.stat(digest)
 
         def send(peer: Peer) -> Awaitable[None]:
-            return peer.put_blob(digest, lambda: read_chunks(path))
+            return peer.put_blob(digest, lambda: read_chunks(path), info.size)
 
         await self._replications.run(digest, lambda: self._replicas.replicate(send, f"blob {digest}"))
 
@@ -63,6 +93,10 @@ class ReplicatedBlobStore:
         return await self._read_with_repair(digest, self.local.get)
 
     async def read(self, digest: str, part: range | None = None) -> AsyncIterator[bytes]:
+        if holder := await self._find_relay_source(digest):
+            async for chunk in self._relay(holder, digest, part):
+                yield chunk
+            return
         await self.open_path(digest)
         has_started = False
         try:
@@ -77,6 +111,27 @@ class ReplicatedBlobStore:
         await self.open_path(digest)  # Refetch the blob, as in _read_with_repair().
         async for chunk in self.local.read(digest, part):
             yield chunk
+
+    async def _find_relay_source(self, digest: str) -> Peer | None:
+        """Return a node that has a large blob which this one lacks. No reader would wait until it is fetched."""
+        if await self.has_local_copy(digest):
+            return None
+        with contextlib.suppress(BlobNotFound, Unavailable):  # A fetch also asks the nodes that do not vote.
+            holder, info = await _find_holder(await self._replicas.others(), digest)
+            if info.size > LARGE_BLOB_BYTES:
+                return holder
+        return None
+
+    async def _relay(self, holder: Peer, digest: str, part: range | None) -> AsyncIterator[bytes]:
+        chunks = holder.read_blob(digest, part)
+        try:
+            async for chunk in verify_chunks(digest, chunks) if part is None else chunks:
+                yield chunk
+        except DigestMismatch:
+            self._start_spreading(digest)  # This tries every node, so that a later read finds an intact copy here.
+            raise _corrupt_copy_error(digest) from None
+        except Unavailable as error:
+            raise _missing_blob_error(digest, error) from error
 
     async def open_verified(self, digest: str) -> Path | None:
         return await self._read_with_repair(digest, self.local.open_verified)
@@ -125,9 +180,12 @@ class ReplicatedBlobStore:
     async def _fetch_from_any(self, digest: str) -> None:
         others = await self._replicas.others()
         peers = others.all
+        size = 0
         with contextlib.suppress(BlobNotFound, Unavailable):  # Start with a node that responds.
-            holder, _ = await _find_holder(others, digest)
+            holder, info = await _find_holder(others, digest)
             peers.sort(key=lambda peer: peer is not holder)
+            size = info.size
+        check_space(self.temporary_directory, size)
         unreachable: Unavailable | None = None
         for peer in peers:
             try:
@@ -146,7 +204,7 @@ class ReplicatedBlobStore:
         except InvalidRequest as error:
             if error.field != "digest":
                 raise
-            raise StoreUnavailable(f"another node's copy of blob {digest} is corrupt") from None
+            raise _corrupt_copy_error(digest) from None
 
     async def has_local_copy(self, digest: str) -> bool:
         """Return whether this node has a copy."""
@@ -184,6 +242,10 @@ async def _find_holder(others: OtherNodes, digest: str) -> tuple[Peer, BlobInfo]
             request.cancel()
         await asyncio.gather(*requests, return_exceptions=True)
     raise _missing_blob_error(digest, unreachable[0] if len(unreachable) >= others.majority else None)
+
+
+def _corrupt_copy_error(digest: str) -> StoreUnavailable:
+    return StoreUnavailable(f"another node's copy of blob {digest} is corrupt")
 
 
 def _missing_blob_error(digest: str, unreachable: Unavailable | None) -> BlobNotFound | StoreUnavailable:

@@ -50,16 +50,21 @@ class HttpPeer:
         self._slots = asyncio.Semaphore(max_in_flight)
         self._max_in_flight = max_in_flight
 
-    async def put_blob(self, digest: str, open_content: Callable[[], Chunks]) -> None:
-        if await self._call("POST", f"/blobs/{digest}/renew") == b"":
+    async def put_blob(self, digest: str, open_content: Callable[[], Chunks], size: int = 0) -> None:
+        if await self._post(f"/blobs/{digest}/renew", size) == b"":
             return
         await self._call("PUT", f"/blobs/{digest}", open_content(), seconds=BLOB_SECONDS, content_type=BLOB)
 
     async def stat_blob(self, digest: str) -> BlobInfo:
         return msgspec.msgpack.decode(await self._call("GET", f"/blobs/{digest}/stat"), type=BlobInfo)
 
-    async def read_blob(self, digest: str) -> Chunks:
-        async with self._exchange("GET", f"/blobs/{digest}", None, BLOB_SECONDS, MSGPACK) as response:
+    async def read_blob(self, digest: str, part: range | None = None) -> Chunks:
+        if part is None:
+            exchange = self._exchange("GET", f"/blobs/{digest}", None, BLOB_SECONDS, MSGPACK)
+        else:
+            bounds = _encode((part.start, part.stop))
+            exchange = self._exchange("POST", f"/blobs/{digest}/part", bounds, BLOB_SECONDS, MSGPACK)
+        async with exchange as response:
             with self._translate_errors():
                 async for chunk in response.iter_chunks(1 * MIB):
                     yield chunk

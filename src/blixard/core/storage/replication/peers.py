@@ -21,14 +21,17 @@ PAGE_SIZE = 1_000
 class Peer(Protocol):
     """The files of another node. Methods raise ``Unavailable`` if it is unreachable; callers then try another node."""
 
-    async def put_blob(self, digest: str, open_content: Callable[[], Chunks]) -> None:
-        """Store a blob durably, or refresh its timestamp if it exists, in which case ``open_content`` is not called."""
+    async def put_blob(self, digest: str, open_content: Callable[[], Chunks], size: int = 0) -> None:
+        """Store a blob durably, or refresh its timestamp if it exists, in which case ``open_content`` is not called.
+
+        Neither is it called if the node lacks space for ``size`` bytes.
+        """
 
     async def stat_blob(self, digest: str) -> BlobInfo:
         """Return a blob's metadata. Raises ``BlobNotFound``."""
 
-    def read_blob(self, digest: str) -> Chunks:
-        """Yield the content without verifying it. Raises ``BlobNotFound``."""
+    def read_blob(self, digest: str, part: range | None = None) -> Chunks:
+        """Yield the content without verifying it. ``part`` needs ``Feature.LARGE_FILES``. Raises ``BlobNotFound``."""
 
     async def list_blobs(self, after: str) -> list[str]:
         """Return up to ``PAGE_SIZE`` digests that sort after ``after``."""
@@ -95,9 +98,9 @@ class Replicas:
         """
         others = await self.others()
         for peer in others.learners:
-            self._start(send(peer))
+            self.start(send(peer))
         needed = others.required_acks
-        waiting = {self._start(send(peer)) for peer in others.voters}
+        waiting = {self.start(send(peer)) for peer in others.voters}
         failures: list[BaseException] = []
         while needed > 0 and waiting:
             done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -114,7 +117,7 @@ class Replicas:
     async def broadcast(self, send: Callable[[Peer], Awaitable[None]]) -> None:
         """Send to all peers without waiting. A node that misses the message catches up during repair."""
         for peer in (await self.others()).all:
-            self._start(send(peer))
+            self.start(send(peer))
 
     async def close(self) -> None:
         """Cancel the sends in progress. Idempotent."""
@@ -124,7 +127,8 @@ class Replicas:
         if self._close is not None:
             await self._close()
 
-    def _start(self, sending: Awaitable[None]) -> asyncio.Task[None]:
+    def start(self, sending: Awaitable[None]) -> asyncio.Task[None]:
+        """Run a copy in the background, until ``close``."""
         task = asyncio.ensure_future(_as_coroutine(sending))
         self._tasks.add(task)
         task.add_done_callback(self._on_done)

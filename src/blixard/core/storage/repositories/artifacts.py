@@ -10,17 +10,20 @@ from blixard.core.storage.statements import Repository
 from blixard.domain.artifact import Artifact
 from blixard.domain.job_io.checkpoint import EncodedMetadata
 from blixard.domain.lease import AttemptRef
+from blixard.domain.rules.limits import MAX_ARTIFACTS, MAX_ARTIFACTS_BYTES
 
 
 class ArtifactRepository(Repository):
     async def add(self, session: str, ref: AttemptRef, files: Sequence[Artifact]) -> bool:
-        """Store an attempt's artifacts. Return False if the session does not hold the lease. Idempotent."""
+        """Add to an attempt's artifacts. Return False if the lease is lost or a total exceeds its limit. Idempotent."""
         params: Params = {
             "session": session,
             "namespace": ref.namespace,
             "id": ref.job_id,
             "attempt": ref.attempt,
             "files": encode([[file.name, file.size, file.digest, file.content_type] for file in files]),
+            "spare_files": MAX_ARTIFACTS - len(files),
+            "spare_bytes": MAX_ARTIFACTS_BYTES - sum(file.size for file in files),
         }
         return len(await self._database.write(self._sql["add_artifacts"], params)) == len(files)
 

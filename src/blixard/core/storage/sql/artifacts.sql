@@ -1,12 +1,17 @@
 -- name: add_artifacts
 -- Note files [[name, size, digest, content type], …] that an attempt has left, if the session holds it. Those of attempts before the last
--- ended one are not shown any more: see remove_old_artifacts.
+-- ended one are not shown any more: see remove_old_artifacts. The files of its other reports must be within :spare_files and :spare_bytes.
 INSERT INTO artifacts (job, attempt, name, namespace, size, digest, content_type)
 SELECT jobs.seq, jobs.attempt, value ->> 0, jobs.namespace, value ->> 1, value ->> 2, value ->> 3
 FROM jobs CROSS JOIN json_each(:files)
 WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
     AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
     AND EXISTS (SELECT 1 FROM sessions WHERE sessions.id = :session AND sessions.state IN ('online', 'draining'))
+    AND (
+        SELECT count(*) <= :spare_files AND coalesce(sum(a.size), 0) <= :spare_bytes FROM artifacts AS a
+        WHERE a.job = (SELECT j.seq FROM jobs AS j WHERE j.namespace = :namespace AND j.id = :id) AND a.attempt = :attempt
+            AND a.name NOT IN (SELECT reported.value ->> 0 FROM json_each(:files) AS reported)
+    )
 ORDER BY json_each.key
 ON CONFLICT (job, attempt, name) DO UPDATE SET size = excluded.size, digest = excluded.digest, content_type = excluded.content_type
 RETURNING name;
@@ -15,16 +20,16 @@ RETURNING name;
 -- Remove artifacts of attempts before the last one that ended by itself.
 DELETE FROM artifacts WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND attempt < (
     SELECT max(a.attempt) FROM attempts AS a
-    WHERE a.job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND a.outcome NOT IN ('released', 'suspended')
+    WHERE a.job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND a.outcome NOT IN ('released', 'suspended', 'lost')
 )
 RETURNING name;
 
 -- name: list_artifacts
--- Artifacts of the last attempt that ended by itself.
+-- Artifacts of the last attempt that ended by itself. A lost one may have reported only some of its files.
 SELECT attempt, name, size, digest, content_type FROM artifacts
 WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND attempt = (
     SELECT max(a.attempt) FROM attempts AS a
-    WHERE a.job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND a.outcome NOT IN ('released', 'suspended')
+    WHERE a.job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND a.outcome NOT IN ('released', 'suspended', 'lost')
 )
 ORDER BY name;
 

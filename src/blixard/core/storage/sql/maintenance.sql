@@ -266,6 +266,16 @@ WHERE (namespace, id) > (:after_namespace, :after_id) AND (namespace, id) <= (:l
     )
 RETURNING id;
 
+-- name: find_replaced_blobs
+-- Those of the given digests that belonged to a checkpoint which was replaced before :before.
+SELECT r.digest, r.replaced_at FROM json_each(:digests) AS d CROSS JOIN replaced_blobs AS r ON r.digest = d.value
+WHERE r.replaced_at < :before;
+
+-- name: delete_replaced_blobs
+-- Forget replaced files once the ordinary grace period covers them.
+DELETE FROM replaced_blobs WHERE digest IN (SELECT digest FROM replaced_blobs WHERE replaced_at < :before ORDER BY replaced_at, digest LIMIT :limit)
+RETURNING digest;
+
 -- name: find_referenced_blobs
 -- Those of the given digests that rows refer to.
 SELECT DISTINCT r.digest FROM json_each(:digests) AS d JOIN blob_refs AS r ON r.digest = d.value;

@@ -40,7 +40,7 @@ class LocalGateway:
         return await self._plane.blob_access.put(self._namespace, content)
 
     async def put_file(self, path: Path) -> str:
-        return await self._plane.blob_access.put(self._namespace, path)
+        return await self._plane.uploads.put(self._namespace, path, is_input=False)
 
     async def put_artifacts(self, session: str, ref: AttemptRef, artifacts: Sequence[Artifact]) -> None:
         await self._plane.artifacts.add(self._namespace, session, ref, artifacts)

@@ -176,6 +176,16 @@ class MaintenanceRepository(Repository):
         """Release the files of one input directory that nothing has used since ``before``. Return False if none."""
         return bool(await self._database.write(self._sql["delete_unused_directories"], {"before": before, "limit": 1}))
 
+    async def find_replaced_blobs(self, digests: Sequence[str], before: int) -> dict[str, int]:
+        """Return when the checkpoints with these files were replaced, if that was before ``before``."""
+        rows = await self._database.read(
+            self._sql["find_replaced_blobs"], {"digests": encode(digests), "before": before}
+        )
+        return {as_text(row[0]): as_int(row[1]) for row in rows}
+
+    async def delete_replaced_blobs(self, before: int, limit: int) -> int:
+        return len(await self._database.write(self._sql["delete_replaced_blobs"], {"before": before, "limit": limit}))
+
     async def referenced_blobs(self, digests: Sequence[str]) -> set[str]:
         """Return the subset of ``digests`` that the database references."""
         rows = await self._database.read(self._sql["find_referenced_blobs"], {"digests": encode(digests)})

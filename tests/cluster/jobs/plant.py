@@ -138,7 +138,10 @@ class Plant:
             view = await self.nodes[0].try_call("view")
             return bool(view) and not view["is_degraded"] and view["tolerates"] == (len(self.nodes) - 1) // 2
 
-        await until_async(is_whole, "the cluster is whole")
+        async def count_ready() -> int:  # Nodes are admitted one at a time.
+            return sum(node.is_ready for node in self.nodes)
+
+        await until_async(is_whole, "the cluster is whole", progress=count_ready)
 
     def _mount_small(self, node: Machine) -> None:
         """Give a node a small disk of its own; before it is started for the first time."""

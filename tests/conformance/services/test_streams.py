@@ -9,6 +9,7 @@ import pytest
 
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.storage.database import Statement
+from blixard.domain.identifiers.short_ids import shorten_id
 from blixard.domain.lease import AttemptRef
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_STREAM_BYTES, MAX_STREAM_VALUE_BYTES, MAX_STREAM_VALUES
@@ -108,3 +109,10 @@ async def test_streams_go_with_their_job(plane: ControlPlane, worker: ScriptedWo
     clock.advance(30 * 86_400)
     await plane.maintenance.prune_now()
     assert (await plane.database.read(Statement("count", "SELECT count(*) FROM stream_values")))[0][0] == 0
+
+
+async def test_values_are_read_by_an_abbreviated_id(plane, worker):
+    (job_id,) = await submit(plane)
+    await put(plane, worker, await worker.claim_one(), 0, "one")
+    assert shorten_id(job_id) != job_id
+    assert values(await read(plane, shorten_id(job_id))) == ["one"]

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
+from blixard.core.services.jobs import uploads
 from blixard.core.storage.database import Statement
 from blixard.core.storage.files import free_space
 from blixard.core.storage.repositories import artifacts
@@ -64,6 +65,17 @@ async def test_a_running_upload_keeps_its_space(plane, room_for_one):
 
     await plane.uploads.receive(NAMESPACE, send(), LARGE, None, is_input=False)
     await plane.uploads.check(NAMESPACE, LARGE, is_input=False)
+
+
+async def test_a_stream_of_unknown_size_keeps_the_old_limit(plane, monkeypatch):
+    async def send(count):
+        for _ in range(count):
+            yield b"x"
+
+    monkeypatch.setattr(uploads, "LARGE_BLOB_BYTES", 2)
+    await plane.uploads.put(NAMESPACE, send(2), is_input=False)
+    with pytest.raises(LimitExceeded):
+        await plane.uploads.put(NAMESPACE, send(3), is_input=False)
 
 
 async def test_an_old_node_keeps_the_old_limits(plane, worker, ref, room_for_one, monkeypatch):

@@ -74,7 +74,7 @@ class LocalStore(HostStore):
 
     async def put_blob(self, namespace: str, content: Path | AsyncIterator[bytes]) -> str:
         await self.open()
-        return await self._plane.blob_access.put(namespace, content)
+        return await self._plane.uploads.put(namespace, content, is_input=False)
 
     async def revoke_runs(self) -> None:
         with contextlib.suppress(StoreUnavailable):  # The end of each run then releases its job.

@@ -87,7 +87,7 @@ class WorkerCalls:
             reply = b""
         elif name == PUT_BLOB:
             namespace = self._check_namespace(msgspec.msgpack.decode(arguments, type=str))
-            reply = (await self._plane.blob_access.put(namespace, _read_all(stream))).encode()
+            reply = (await self._plane.uploads.put(namespace, _read_all(stream), is_input=False)).encode()
         elif name in SIGNATURES:
             reply = encode(await getattr(self, name)(*msgspec.msgpack.decode(arguments, type=SIGNATURES[name][0])))
         else:

@@ -1,7 +1,7 @@
 """Large blobs on full disks, and on nodes that lack them. The limits are lowered."""
 
 import asyncio
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from obstore.store import MemoryStore
@@ -11,9 +11,11 @@ from blixard.core.storage.files.blobs import BlobInTransit, LocalBlobStore
 from blixard.core.storage.files.object_blobs import ObjectBlobStore, move_blobs
 from blixard.core.storage.recovery.backup import check_blob, copy_blobs
 from blixard.core.storage.replication import blobs
+from blixard.core.storage.replication.http_peer import HttpPeer
 from blixard.domain.rules import limits
 from blixard.errors import LimitExceeded, StoreFull, StoreUnavailable
 from blixard.infrastructure import open_store_blobs
+from blixard.server.api.peers import PeerApi
 from tests.unit.core.storage.three_nodes import make_nodes
 from tests.waiting import PATIENCE, until_async
 
@@ -39,6 +41,20 @@ async def test_a_reader_does_not_wait_for_a_fetch(nodes):
     assert await read(nodes[0], digest) == CONTENT
     assert await read(nodes[0], digest, range(3, 5)) == b"34"
     assert not await nodes[0].blobs.has_local_copy(digest)
+
+
+async def test_a_part_is_read_through_the_peer_api(nodes):
+    digest = await nodes[1].blobs.local.put(CONTENT)
+    api = PeerApi(nodes[1].service, "token", None, None, None)
+
+    async def send(request):
+        headers = [(name.lower().encode(), value.encode()) for name, value in request.headers.items()]
+        scope = {"method": request.method, "path": request.url, "headers": headers}
+        response = await api(scope, AsyncMock(return_value={"type": "http.request", "body": request.body}))
+        return AsyncMock(status=response.status, iter_chunks=lambda _: response.chunks)
+
+    peer = HttpPeer("", "token", Mock(send=send))
+    assert [chunk async for chunk in peer.read_blob(digest, range(3, 5))] == [b"34"]
 
 
 async def test_a_corrupt_relay_is_refused_and_repaired(nodes):

@@ -13,6 +13,7 @@ from blixard.core.storage.files.free_space import check_space
 from blixard.core.storage.files.temp_blob import check_size
 from blixard.domain.rules.features import Feature
 from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, LARGE_BLOB_BYTES, MAX_BLOB_BYTES
+from blixard.errors import LimitExceeded
 
 if TYPE_CHECKING:
     from blixard.core.services.teams.quotas import QuotaService
@@ -40,14 +41,19 @@ class UploadService:
             promised = sum(self._remaining.values())
             check_space(self._core.blobs.temporary_directory, size, reserve=reserve, promised=promised)
 
-    async def put(self, namespace: str, content: bytes | Path, *, is_input: bool) -> str:
-        """Store content of this process, and return its digest. Raises like ``check`` and ``BlobStore.put``."""
-        return await self.receive(namespace, content, _measure(content), None, is_input=is_input)
+    async def put(self, namespace: str, content: BlobSource, *, is_input: bool) -> str:
+        """Store content, and return its digest. Raises like ``check`` and ``BlobStore.put``.
+
+        A stream, such as a sandbox's snapshot, cannot be checked beforehand, so it is limited to ``LARGE_BLOB_BYTES``.
+        """
+        if isinstance(content, bytes | Path):
+            return await self.receive(namespace, content, _measure(content), None, is_input=is_input)
+        return await self._core.blob_access.put(namespace, _limit(content))
 
     async def receive(
         self, namespace: str, source: BlobSource, size: int, expected: str | None, *, is_input: bool
     ) -> str:
-        """Like ``put``, for any source. ``size`` is 0 if it is unknown."""
+        """Like ``put``, for a source of ``size`` bytes. If that is unknown, pass 0 and limit the source."""
         if size <= LARGE_ARTIFACT_BYTES:
             return await self._core.blob_access.put(namespace, source, expected)
         key = object()
@@ -72,3 +78,12 @@ def _measure(content: bytes | Path) -> int:
     with contextlib.suppress(OSError):  # The store reports a file that cannot be read.
         return len(content) if isinstance(content, bytes) else content.stat().st_size
     return 0
+
+
+async def _limit(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    size = 0
+    async for chunk in chunks:
+        size += len(chunk)
+        if size > LARGE_BLOB_BYTES:
+            raise LimitExceeded(f"the blob exceeds the limit of {LARGE_BLOB_BYTES} bytes", field="blob")
+        yield chunk

@@ -1,4 +1,4 @@
-"""A large checkpoint and an input of many files, beside hashing, copying and syncing them."""
+"""Checkpoints, a download and an input of many files, beside hashing, copying and syncing them."""
 
 from __future__ import annotations
 
@@ -20,8 +20,17 @@ FILES = 2_000
 FILE_BYTES = 4_096
 CHECKPOINT = f"Checkpoint of {CHECKPOINT_MIB} MiB"
 SMALL_CHECKPOINT = f"Checkpoint of {SMALL_CHECKPOINT_MIB} MiB"
+DOWNLOAD = f"Download of an artifact of {CHECKPOINT_MIB} MiB"
 INPUT = f"Input of {FILES:,} files"
 BASELINE = ", copied"
+ROWS = (
+    (CHECKPOINT, CHECKPOINT, "s"),
+    ("The next one, with 1 MiB changed", CHECKPOINT, "next s"),
+    ("Restore", CHECKPOINT, "restore s"),
+    (DOWNLOAD, DOWNLOAD, "s"),
+    (INPUT, INPUT, "s"),
+)
+"""The title, case and figure of each row."""
 
 
 def create_files(bench: Bench, count: int, size: int) -> Path:
@@ -41,7 +50,7 @@ def copy_files(bench: Bench, source: Path) -> Figures:
             os.fsync(copy.fileno())
     seconds = time.perf_counter() - started
     shutil.rmtree(target)
-    return {"s": seconds}
+    return {figure: seconds for _, _, figure in ROWS}  # A ratio compares figures of the same name.
 
 
 def run_job(bench: Bench, venv: Path, kind: str, argument: object) -> Figures:
@@ -70,19 +79,19 @@ def measure_transfers(bench: Bench) -> str:
     }
     for suffix, venv in versions.items():
         cases[CHECKPOINT + suffix] = partial(run_job, bench, venv, "checkpoint", mebibytes)
+        cases[DOWNLOAD + suffix] = partial(run_job, bench, venv, "download", mebibytes)
         cases[INPUT + suffix] = partial(run_job, bench, venv, "input", small_files)
     results = bench.measure(cases, turns=5, seconds=120)
 
     time_rows = []
-    for name in (CHECKPOINT, INPUT):
-        seconds = [results.value(case, "s", "s") for case in (name, name + BASELINE)]
-        time_rows.append([name, *seconds, results.ratio(name, name + BASELINE, "s")])
+    for title, name, figure in ROWS:
+        baseline = (INPUT if name == INPUT else CHECKPOINT) + BASELINE
+        seconds = [results.value(case, figure, "s") for case in (name, baseline)]
+        time_rows.append([title, *seconds, results.ratio(name, baseline, figure)])
     memory_rows = []
     for name in (SMALL_CHECKPOINT, CHECKPOINT):
         peaks = [results.value(name, f"{process} MiB", "MiB") for process in ("job", "worker", "server")]
-        memory_rows.append([name, results.value(name, "restore s", "s"), *peaks])
+        memory_rows.append([name, *peaks])
     times = format_table(["Transfer", "Time", "Hashing, copying and syncing", "Ratio"], *time_rows)
-    memory = format_table(
-        ["Retry", "Time to restore", "The job's memory", "The worker's", "The server's"], *memory_rows
-    )
+    memory = format_table(["Transfer", "The job's memory", "The worker's", "The server's"], *memory_rows)
     return f"{times}\n\n{memory}"

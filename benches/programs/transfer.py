@@ -1,10 +1,12 @@
-"""``transfer.py checkpoint MIB`` and ``transfer.py input DIRECTORY`` run one job, and print its figures as JSON."""
+"""Run one job, and print its figures as JSON: ``transfer.py checkpoint MIB``, ``download MIB`` or ``input DIR``."""
 
 import hashlib
 import json
 import os
 import resource
+import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -12,36 +14,62 @@ import blixard
 
 app = blixard.App("transfer")
 WEIGHTS = Path("out/weights")
+HEAD = Path("out/head")
 
 
-def hash_weights() -> str:
-    with WEIGHTS.open("rb") as file:
+def hash_file(path: Path) -> str:
+    with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+@app.job
+def write_weights(mebibytes: int) -> str:
+    with WEIGHTS.open("wb") as file:
+        for _ in range(mebibytes):
+            file.write(os.urandom(2**20))
+    return hash_file(WEIGHTS)
+
+
+def time_checkpoint() -> float:
+    HEAD.write_bytes(os.urandom(2**20))
+    started = time.perf_counter()
+    blixard.current_job().checkpoint()
+    return time.perf_counter() - started
 
 
 @app.job(retry=blixard.RetryPolicy(retries=1, delay=0.001))
 def save_and_restore(mebibytes: int) -> dict[str, float]:
-    """Save a checkpoint and fail. The retry checks its files, and gets the figures from the first attempt's step."""
+    """Save two checkpoints and fail. The retry checks its files, and gets the figures from the first attempt's step."""
     started = time.time()
     job = blixard.current_job()
 
     if job.attempt == 1:
-        with WEIGHTS.open("wb") as file:
-            for _ in range(mebibytes):
-                file.write(os.urandom(2**20))
-        digest = hash_weights()
-        saving = time.time()
-        job.checkpoint()
-        saved = time.time()
+        digest = write_weights(mebibytes)
+        first = time_checkpoint()
+        second = time_checkpoint()
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-        WEIGHTS.unlink()  # It would be stored again as an artifact.
-        job.step("figures", lambda: [digest, saving, saved, peak])
+        for path in (WEIGHTS, HEAD):
+            path.unlink()  # It would be stored again as an artifact.
+        job.step("figures", lambda: [digest, first, second, time.time(), peak])
         raise ConnectionError
-    digest, saving, saved, peak = job.step("figures", list)
-    if hash_weights() != digest:
+    digest, first, second, failed, peak = job.step("figures", list)
+    if hash_file(WEIGHTS) != digest:
         raise RuntimeError("the checkpoint has changed")
     WEIGHTS.unlink()
-    return {"s": saved - saving, "restore s": started - saved, "job MiB": peak}
+    return {"s": first, "next s": second, "restore s": started - failed, "job MiB": peak}
+
+
+def time_download(mebibytes: int) -> dict[str, float]:
+    job = write_weights.submit(mebibytes)
+    digest = job.result()
+    program = Path(sys.executable).with_name("blixard")
+    with tempfile.TemporaryDirectory(dir="..") as target:
+        started = time.perf_counter()
+        subprocess.run([program, "artifacts", job.id, "--download", target], check=True, capture_output=True)
+        seconds = time.perf_counter() - started
+        if hash_file(Path(target, WEIGHTS.name)) != digest:
+            raise RuntimeError("the artifact has changed")
+    return {"s": seconds}
 
 
 @app.job
@@ -59,5 +87,10 @@ def time_input(directory: str) -> dict[str, float]:
 
 if __name__ == "__main__":
     kind, argument = sys.argv[1:]
-    figures = time_input(argument) if kind == "input" else save_and_restore.submit(int(argument)).result()
+    if kind == "input":
+        figures = time_input(argument)
+    elif kind == "download":
+        figures = time_download(int(argument))
+    else:
+        figures = save_and_restore.submit(int(argument)).result()
     print(json.dumps(figures))

@@ -152,7 +152,8 @@ def _parse_statement(block: SqlBlock) -> Statement:
             return found[0]
         if name not in block.lists:
             raise InternalError(f"{block.source}: {block.name}: list {name!r} is not defined in this file")
-        return _parse_statement(block.lists[name]).sql
+        # Indentation would take the longest statements beyond the 16 KiB that apsw caches.
+        return "\n".join(line.lstrip() for line in _parse_statement(block.lists[name]).sql.splitlines())
 
     if "{" not in statement.sql:
         return statement

@@ -35,6 +35,17 @@ def parse(text):
         return list(load_statements(Path(directory)))
 
 
+def test_all_files_share_the_lists_of_sizes(tmp_path: Path) -> None:
+    (tmp_path / "a.sql").write_text("-- name: first\n-- One.\nSELECT {size};")
+    (tmp_path / "sizes.sql").write_text("-- list: size\n-- Bytes.\n7\n-- name: second\n-- Two.\nSELECT 2;")
+    assert load_statements(tmp_path)["first"].sql == "SELECT 7"
+
+
+def test_every_statement_fits_in_the_cache() -> None:
+    statements = load_statements(files("blixard.core.storage") / "sql")
+    assert [each.name for each in statements if len(each.sql.encode()) >= 16 * 1024] == []
+
+
 def test_statements_are_found_by_name(tmp_path: Path) -> None:
     (tmp_path / "jobs.sql").write_text(TWO)
     (tmp_path / "notes.txt").write_text("not SQL")

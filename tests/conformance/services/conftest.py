@@ -22,7 +22,14 @@ STORES = (
     "sqlite-memory",
     pytest.param("cluster", marks=pytest.mark.cluster),
 )
-ON_EVERY_STORE = {"test_job_life.py", "test_leases.py", "test_races.py", "test_unique.py", "test_waiting.py"}
+ON_EVERY_STORE = {
+    "test_slices.py",
+    "test_job_life.py",
+    "test_leases.py",
+    "test_races.py",
+    "test_unique.py",
+    "test_waiting.py",
+}
 """CI runs the other files only in memory. The release tier runs them on the other stores."""
 VALIDATION = "test_a_wrong_"
 """The prefix of the tables of invalid input, which do not depend on the store."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from blixard.domain.clock import Clock
@@ -11,6 +11,7 @@ from blixard.domain.rules.limits import MAX_SLICE_BYTES
 
 PASS_SECONDS = 0.1
 """Time after which a maintenance pass starts no further step, so that the other passes get their turn."""
+ITEMS_PER_TURN = 50
 T = TypeVar("T")
 R = TypeVar("R")
 
@@ -32,7 +33,15 @@ def split_by_bytes(items: Sequence[T], sizes: Sequence[int]) -> Iterator[Sequenc
             total = 0
 
 
-async def map_in_turns(convert: Callable[[T], R], items: Sequence[T], per_turn: int = 50) -> list[R]:
+async def in_turns(items: Iterable[T]) -> AsyncIterator[T]:
+    """Yield all items, and let other tasks run after every ``ITEMS_PER_TURN``. Awaiting a quick read does not."""
+    for number, item in enumerate(items):
+        if number and number % ITEMS_PER_TURN == 0:
+            await asyncio.sleep(0)
+        yield item
+
+
+async def map_in_turns(convert: Callable[[T], R], items: Sequence[T], per_turn: int = ITEMS_PER_TURN) -> list[R]:
     """Convert all items, and let other tasks run after every ``per_turn`` of them."""
     converted: list[R] = []
     for part in split(items, per_turn):

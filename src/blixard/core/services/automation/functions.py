@@ -9,6 +9,7 @@ import msgspec
 
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.submissions import SubmissionService
+from blixard.core.storage.slices import in_turns
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.job import NewJob
 from blixard.domain.payload import Encoding, FunctionPayload
@@ -40,7 +41,7 @@ class FunctionService:
         if len(request.functions) > MAX_FUNCTIONS:
             raise _limit_error()
         checked: dict[str, FunctionDefinition] = {}
-        for function in request.functions:
+        async for function in in_turns(request.functions):
             if (name := check_id(function.spec.name, field="name")) in checked:
                 raise InvalidRequest(f"several functions are named {name}", field="name", hint="set distinct names")
             checked[name] = await self._check(namespace, function)

@@ -13,6 +13,7 @@ from blixard.core.services.changes import ChangeNotifier
 from blixard.core.services.jobs.submissions import SubmissionService
 from blixard.core.services.views import check_page_limit, mask_environment, to_datetime, to_optional_datetime
 from blixard.core.storage.repositories.schedules import ScheduleRepository, StoredSchedule
+from blixard.core.storage.slices import map_in_turns
 from blixard.domain.clock import Clock, to_microseconds
 from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.rules.limits import MAX_SCHEDULES
@@ -159,7 +160,7 @@ class ScheduleService:
             if found
             else {}
         )
-        return [schedule_view(stored, runs[stored.id]) for stored in found]
+        return await map_in_turns(lambda stored: schedule_view(stored, runs[stored.id]), found)
 
     async def show(self, namespace: str, name: str) -> ScheduleView:
         """Return one schedule. Raises ``ScheduleNotFound``."""

@@ -18,6 +18,7 @@ from blixard.core.services.jobs.submissions import SubmissionService
 from blixard.core.services.views import check_page_limit, mask_environment, to_datetime, to_optional_datetime
 from blixard.core.storage.repositories.triggers import StoredTrigger, TriggerRepository
 from blixard.core.storage.sealing import KeySource
+from blixard.core.storage.slices import map_in_turns
 from blixard.domain.clock import Clock
 from blixard.domain.delivery import DeliverySource, check_secret, find_verification_error, identify_delivery
 from blixard.domain.identifiers.ids import check_id, new_id
@@ -188,7 +189,7 @@ class TriggerService:
 
     async def triggers(self, namespace: str) -> list[TriggerView]:
         """Return all triggers, without their secrets."""
-        return [trigger_view(stored) for stored in await self._triggers.list_all(namespace, self._clock.now())]
+        return await map_in_turns(trigger_view, await self._triggers.list_all(namespace, self._clock.now()))
 
     async def show(self, namespace: str, name: str) -> TriggerView:
         """Return one trigger. Raises ``TriggerNotFound``."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import posixpath
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -12,7 +11,7 @@ import msgspec
 from blixard.core.storage.repositories.artifacts import ArtifactRepository
 from blixard.core.storage.repositories.batches import BatchRepository
 from blixard.core.storage.repositories.jobs import JobRepository
-from blixard.core.storage.slices import map_in_turns, split
+from blixard.core.storage.slices import in_turns, map_in_turns
 from blixard.domain.dependency import INPUT_FILES
 from blixard.domain.grants import InputFile, check_input_paths
 from blixard.domain.lease import BoundResult, ClaimedJob
@@ -26,7 +25,6 @@ INDEX_PLACEHOLDER = "{index}"
 """In the directory for a batch's files, this stands for the index of the job that wrote each file."""
 RESULTS_PER_READ = 250
 """The results of one read take at most 16 MiB."""
-JOBS_PER_TURN = 50
 REFERENCES_PER_TURN = 2_000
 _SEPARATE = "use distinct file names, or a directory for each job: input={'a': first, 'b': second}"
 
@@ -61,15 +59,14 @@ class ResultBinder:
 
     async def bind(self, claimed: Sequence[ClaimedJob]) -> list[ClaimedJob]:
         """Return the jobs with their referenced results filled in, or with ``problem`` set if one is unavailable."""
-        bound: list[ClaimedJob] = []
-        for jobs in split(claimed, JOBS_PER_TURN):
-            if bound:
-                await asyncio.sleep(0)  # Quick reads of a few results do not yield.
-            bound += [await self._bind(job) if job.results else job for job in jobs]
-        return bound
+        return [await self._bind(job) if job.results else job async for job in in_turns(claimed)]
 
     async def _bind(self, job: ClaimedJob) -> ClaimedJob:
-        items = [expanded for item in job.results for expanded in await self._expand_batch(job.ref.namespace, item)]
+        items = [
+            expanded
+            async for item in in_turns(job.results)
+            for expanded in await self._expand_batch(job.ref.namespace, item)
+        ]
         job_ids = sorted({item.job for item in items})
         uses = Counter(item.job for item in items if item.path[0] != INPUT_FILES)
         found, size = await self._read_results(job.ref.namespace, job_ids, uses)

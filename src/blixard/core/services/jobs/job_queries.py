@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import datetime as dt
 import itertools
 from collections import Counter
@@ -29,7 +28,7 @@ from blixard.core.services.views import (
 from blixard.core.services.waiting.subscriptions import ENDINGS, STATE_CHANGES
 from blixard.core.storage.repositories.jobs import FAR_FUTURE
 from blixard.core.storage.repositories.listings import START, Cursor
-from blixard.core.storage.slices import split
+from blixard.core.storage.slices import in_turns
 from blixard.domain.clock import to_microseconds
 from blixard.domain.event import EventType
 from blixard.domain.identifiers.ids import check_id
@@ -62,7 +61,6 @@ from blixard.protocol.tree import JobTree
 
 MAX_WAIT_IDS = 1_000
 STEPS_PER_PAGE = 1_000
-BATCHES_PER_TURN = 100
 MAX_BACKLOGS = 20
 """Maximum number of placement classes that ``backlogs`` returns."""
 MAX_AWAITED_CHECKED = 50
@@ -332,11 +330,7 @@ class JobQueryService:
         check_page_limit(limit)
         bound = FAR_FUTURE if before is None else to_microseconds(before, "before")
         ids = await self._batches.list_newest(namespace, limit, before=bound)
-        views: list[BatchView] = []
-        for part in split(ids, BATCHES_PER_TURN):
-            views += [await self.batch(namespace, batch_id) for batch_id in part]
-            await asyncio.sleep(0)  # Quick reads do not yield.
-        return views
+        return [await self.batch(namespace, batch_id) async for batch_id in in_turns(ids)]
 
     async def tree(self, namespace: str, job_id: str) -> JobTree:
         """Return a job's children as a graph or, if it has none, its pipeline. Raises ``JobNotFound``."""

@@ -45,6 +45,7 @@ class NamespaceService:
         """
         self._delete_sandboxes = delete_sandboxes
         self._namespaces = core.repositories.namespaces
+        self._jobs = core.repositories.jobs
         self._shared_hosts = core.shared_hosts
         self._clock = core.clock
         self._queries = queries
@@ -161,11 +162,13 @@ class NamespaceService:
             if stored.unfinished:  # Unlike a bulk cancellation, this includes cleanup jobs.
                 unfinished = msgspec.structs.replace(where, states=UNFINISHED)
                 ids = (await self._queries.list_id_page(name, unfinished, limit=MAX_BATCH_JOBS, cursor=None)).ids
-                await self._commands.cancel_many(name, ids)
+                for part in await self._jobs.divide(name, ids):
+                    await self._commands.cancel_many(name, part)
             ids = (await self._queries.list_id_page(name, where, limit=MAX_BATCH_JOBS, cursor=None)).ids
             if ids:
-                reply = await self._removal.remove(name, RemoveJobsRequest(ids=ids))
-                return NamespaceRemoval(removed=len(reply.removed), done=False)
+                parts = await self._jobs.divide(name, ids)
+                replies = [await self._removal.remove(name, RemoveJobsRequest(ids=list(part))) for part in parts]
+                return NamespaceRemoval(removed=sum(len(reply.removed) for reply in replies), done=False)
         if await self._namespaces.delete_events(name, MAX_BATCH_JOBS) < MAX_BATCH_JOBS:
             await self._namespaces.delete(name)
             return NamespaceRemoval(removed=0, done=True)

@@ -344,6 +344,7 @@ class LeaseRepository(Repository):
             "refs": "[]" if refs is None else encode(refs),
             "message": message,
             "limit": limit,
+            "budget": MAX_SLICE_BYTES,
             "max_attempts": MAX_ATTEMPTS,
             "now": now,
         }

@@ -16,6 +16,7 @@ from blixard.core.storage.repositories.rows import (
     encode,
     first_column,
 )
+from blixard.core.storage.slices import map_in_turns
 from blixard.core.storage.statements import Repository
 from blixard.domain.rules.limits import MAX_AFTER
 from blixard.domain.schedule import Schedule, ScheduleOrigin
@@ -137,7 +138,7 @@ class ScheduleRepository(Repository):
 
     async def list_after(self, namespace: str, after: str, limit: int) -> list[StoredSchedule]:
         params: Params = {"namespace": namespace, "after": after, "limit": limit}
-        return [_schedule_from_row(row) for row in await self._database.read(self._sql["list_schedules"], params)]
+        return await map_in_turns(_schedule_from_row, await self._database.read(self._sql["list_schedules"], params))
 
     async def get_name(self, namespace: str, schedule_id: str) -> str | None:
         rows = await self._database.read(self._sql["find_schedule_name"], {"namespace": namespace, "id": schedule_id})

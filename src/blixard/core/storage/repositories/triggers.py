@@ -8,6 +8,7 @@ import msgspec
 
 from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_optional_text, as_text, encode
+from blixard.core.storage.slices import map_in_turns
 from blixard.core.storage.statements import Repository
 from blixard.domain.delivery import DeliverySource
 from blixard.domain.trigger import DeliveryOutcome, Trigger
@@ -131,7 +132,7 @@ class TriggerRepository(Repository):
 
     async def list_all(self, namespace: str, now: int) -> list[StoredTrigger]:
         rows = await self._database.read(self._sql["list_triggers"], {"namespace": namespace, "now": now})
-        return [_trigger_from_row(row) for row in rows]
+        return await map_in_turns(_trigger_from_row, rows)
 
     async def list_failing(self, namespace: str, min_failures: int) -> list[StoredTrigger]:
         """Return active triggers whose last job was rejected or whose last ``min_failures`` messages were refused."""

@@ -147,13 +147,14 @@ WHERE s.lane = w_lane ORDER BY s.turn, s.place, s.head
 
 -- list: page
 -- The claimable classes that hold a lane's next :heads jobs, in claim order. The ORDER BY of the recursion makes it a priority queue.
+-- Without the +, SQLite seeks only by place, which all jobs of one submission share.
 WITH RECURSIVE page (g_turn, g_place, g_head, g_class, g_share) AS (
     SELECT * FROM (SELECT max(s.turn, w_served), e.place, e.head, e.class_id, e.share {first_classes} LIMIT :heads)
     UNION ALL
     SELECT g_turn + (SELECT CAST(1000000 / weight AS INTEGER) FROM placement_classes WHERE id = g_class), e.place, e.head, e.class_id, e.share
     FROM page CROSS JOIN due_classes AS e ON e.class_id = (
         SELECT class_id FROM due_classes AS d
-        WHERE d.lane = w_lane AND d.wake_at = 0 AND d.share = g_share AND (d.place, d.head) > (g_place, g_head) AND {opens_at} <= :now
+        WHERE d.lane = w_lane AND d.wake_at = 0 AND d.share = g_share AND (d.place, d.head) > (g_place, +g_head) AND {opens_at} <= :now
         ORDER BY d.place, d.head LIMIT 1
     )
     ORDER BY 1, 2, 3 LIMIT :heads
@@ -534,13 +535,16 @@ SELECT namespace, id, attempt, claim_number FROM jobs
 WHERE session = :session AND state IN ('claimed', 'in_progress');
 
 -- name: lose_leases
--- Take leases away from a session, at most :limit: [] means any, else [[namespace, id, attempt], …].
+-- Take leases away from a session, at most :limit: [] means any that fit in :budget bytes, else [[namespace, id, attempt], …].
 -- Unstarted ones cost nothing; started ones cost one of max_lost.
-WITH picked AS MATERIALIZED (
-    SELECT seq AS p_seq FROM jobs
+WITH held AS (
+    SELECT seq FROM jobs
     WHERE session = :session AND state IN ('claimed', 'in_progress')
         AND (:refs = '[]' OR (namespace, id, attempt) IN (SELECT value ->> 0, value ->> 1, value ->> 2 FROM json_each(:refs)))
     ORDER BY claim_number, seq LIMIT :limit
+), picked AS MATERIALIZED (
+    SELECT seq FROM (SELECT seq, {fits} AS fits FROM held CROSS JOIN jobs AS z USING (seq) WINDOW line AS (ORDER BY seq))
+    WHERE fits OR :refs <> '[]'
 )
 UPDATE jobs SET
     state = CASE
@@ -562,6 +566,5 @@ UPDATE jobs SET
         WHEN +state = 'in_progress' OR attempt >= :max_attempts + continued_after THEN json_object('type', 'WorkerLost', 'message', :message)
     END,
     updated_at = :now
-FROM picked
-WHERE jobs.seq = p_seq
+WHERE seq IN picked
 RETURNING id, state, class_id, batch;

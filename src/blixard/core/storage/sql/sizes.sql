@@ -3,7 +3,7 @@
 -- list: size
 -- The bytes of the large columns of the job `z`, all of which a change of the row rewrites. This reads only the row's header.
 octet_length(z.arguments) + ifnull(octet_length(z.result), 0) + ifnull(octet_length(z.error), 0) + ifnull(octet_length(z.inputs), 0)
-+ ifnull(octet_length(z.after), 0) + ifnull(octet_length(z.headers), 0) + ifnull(octet_length(z.continued_with), 0)
++ ifnull(octet_length(z.headers), 0) + ifnull(octet_length(z.continued_with), 0)
 
 -- list: fits
 -- Whether the jobs before `z` in the window `line` have less than :budget bytes. The first job therefore always fits.

@@ -28,6 +28,8 @@ async def test_revoking_lists_only_what_the_token_left_active(api):
     for headers, name in ((child, "miner"), (leaked, "paused"), (namesake, "honest")):
         await send(headers, "PUT", f"/schedules/{name}", SCHEDULE)
     await send(namesake, "POST", "/schedules/paused/pause")
+    invalid = {"schedule": {"spec": SPEC, "timing": {"cron": "never"}}}
+    assert (await api.client.put("/schedules/honest", json=invalid, headers=leaked)).is_client_error
     await send(leaked, "PUT", "/triggers/door", {"trigger": {"source": "github", "events": ["push"], "spec": SPEC}})
     await send(leaked, "POST", "/members", {"kind": "person", "name": "eve@example.com", "role": "viewer"})
     await send(leaked, "POST", "/jobs", {"spec": SPEC, "jobs": [{}, {}]})

@@ -31,6 +31,16 @@ async def test_rate_limit_recovers(plane, worker, clock, key, restarts):
     assert len(await worker.claim(40)) == 5
 
 
+async def test_rate_limits_recover_separately(plane, worker, clock):
+    for name, rate, count in (("fast", "10/s", 10), ("slow", "10/h", 20)):
+        await plane.limits.set(NAMESPACE, name, LimitRule(rate=rate))
+        await submit(plane, count, spec=make_spec(limits=(Limit(name),)))
+    await step_clock(plane, clock, 3600)
+    assert len(await worker.claim(40)) == 20
+    await step_clock(plane, clock, -3600)
+    assert await worker.claim(40) == []
+
+
 async def test_submission_quota_recovers(plane, clock):
     await plane._core.repositories.quotas.set(NAMESPACE, Quota(submissions="10/s"), clock.now())
     await step_clock(plane, clock, 3600)

@@ -11,6 +11,7 @@ from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_PAUSED_FUNCTIONS
 from blixard.errors import LimitExceeded, NotFound, NotSupportedHere
 from blixard.protocol.limits import FunctionName
+from tests.conformance.services.deployments import define, deploy
 from tests.conformance.services.worker import NAMESPACE, failed, make_spec, submit
 
 MAIL = FunctionName(name="mail")
@@ -99,6 +100,7 @@ async def test_maintenance_finishes_a_long_backlog(plane, worker, monkeypatch):
 
 
 async def test_refusals(plane, monkeypatch):
+    await deploy(plane, define("other"))
     for call in (plane.function_pauses.pause, plane.function_pauses.resume):
         with pytest.raises(NotFound, match="named 'mail'"):
             await call(NAMESPACE, MAIL)

@@ -9,23 +9,12 @@ from blixard.core.storage.database import Statement
 from blixard.domain.dependency import Dependency
 from blixard.domain.grants import InputFile
 from blixard.domain.job import NewJob
-from blixard.domain.payload import Encoding, FunctionPayload
+from blixard.domain.payload import Encoding
 from blixard.domain.quota import Quota
 from blixard.errors import BlobNotFound, Conflict, IdTaken, InvalidRequest, LimitExceeded, NotFound, QuotaExceeded
-from blixard.protocol.jobs.functions import DeployRequest, FunctionCall, FunctionDefinition, FunctionParameter
-from tests.conformance.services.worker import NAMESPACE, make_spec
-
-
-def define(name="shop.add", parameters="ab", job=None, **payload):
-    return FunctionDefinition(
-        spec=make_spec(name, payload=FunctionPayload(function="shop:add", **payload)),
-        job=job or NewJob(),
-        parameters=[FunctionParameter(name=each, has_default=each == "b") for each in parameters],
-    )
-
-
-async def deploy(plane, *definitions, app="shop"):
-    return await plane.functions.deploy(NAMESPACE, app, DeployRequest(functions=list(definitions)))
+from blixard.protocol.jobs.functions import FunctionCall
+from tests.conformance.services.deployments import define, deploy
+from tests.conformance.services.worker import NAMESPACE
 
 
 async def call(plane, name="shop.add", **fields):

@@ -14,8 +14,7 @@ from blixard.domain.rules.placement import SKIPS_LABEL
 from blixard.domain.step import SKIPS_CALL
 from blixard.errors import BlobNotFound, LeaseLost, NotSupportedHere, QuotaExceeded
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
-from blixard.protocol.workers import JobCallRequest
-from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, failed, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, call, failed, make_spec, submit
 
 RETRIED = make_spec(retry=RetryPolicy(retries=5, delay=0, max_delay=0))
 
@@ -96,11 +95,6 @@ async def test_old_node_withholds_checkpoints(plane, worker, monkeypatch):
     monkeypatch.setattr(plane.cluster, "list_versions", lambda: asyncio.sleep(0, {1: "0.5.0"}))
     with pytest.raises(NotSupportedHere, match=r"job\.checkpoint"):
         await save(plane, worker, ref, b"state")
-
-
-async def call(plane, worker, ref, kind, payload=None):
-    request = JobCallRequest(ref=ref, number=1, kind=kind, payload=msgspec.Raw(msgspec.json.encode(payload)))
-    await plane.workers.call(NAMESPACE, worker.session, request)
 
 
 async def test_keeps_its_part_of_the_stream(plane, worker):

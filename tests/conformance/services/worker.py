@@ -16,6 +16,7 @@ from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.spec import JobSpec
 from blixard.domain.worker import Registration, WorkerOffer
 from blixard.protocol.jobs import SubmitRequest
+from blixard.protocol.workers import JobCallRequest
 
 NAMESPACE = "default"
 OFFER = WorkerOffer(
@@ -102,3 +103,8 @@ def completed(result: bytes = b'{"n":1}') -> Outcome:
 def failed(*, retryable: bool = True, kind: OutcomeKind = OutcomeKind.FAILED) -> Outcome:
     error = AttemptError(type="ValueError", message="no", traceback="Traceback …", retryable=retryable)
     return Outcome(kind=kind, started_at=1_000, finished_at=2_000, exit_code=1, error=error)
+
+
+async def call(plane, worker, ref, kind, payload=None):
+    request = JobCallRequest(ref=ref, number=1, kind=kind, payload=msgspec.Raw(msgspec.json.encode(payload)))
+    await plane.workers.call(NAMESPACE, worker.session, request)

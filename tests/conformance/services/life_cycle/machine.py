@@ -13,6 +13,7 @@ from blixard.domain.quota import Quota
 from blixard.errors import Conflict, NotFound
 from blixard.protocol.jobs import JobFilter
 from tests.conformance.services.life_cycle import rules
+from tests.conformance.services.life_cycle.bystanders import Bystanders
 from tests.conformance.services.life_cycle.functions import (
     APPS,
     DAY,
@@ -106,12 +107,14 @@ class LifeCycle(RuleBasedStateMachine):
     async def start(self, functions, limit_rules, first, page_size):
         self.world = World(functions, page_size)
         self.neighbor = Neighbor(self.world)
+        self.bystanders = Bystanders(self.world)
         self.user = User(self.world)
         self.workers = Workers(self.world)
         await self.world.database.open()
         await self.workers.start()
         await self.user.create_tokens()
         await self.neighbor.start()
+        await self.bystanders.add()
         for name, limit_rule in zip(LIMITS, limit_rules, strict=True):
             await self._set_limit("limit", name, limit_rule)
         await self.user.submit(first)
@@ -338,5 +341,6 @@ class LifeCycle(RuleBasedStateMachine):
         rules.check_all_finished(self.ledger)
         await self.workers.stop()
         await self.neighbor.stop()
+        await self.bystanders.check_and_remove()
         await world.advance(CONFIG.pruner.events_retention + DAY)
         rules.check_empty(world.list_used_tables())

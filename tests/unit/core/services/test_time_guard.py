@@ -11,6 +11,7 @@ from blixard.config import AppConfig
 from blixard.core.services.automation.webhook_transport import HttpWebhookTransport
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.services.guards.clock_guard import EARLIEST_TIME
+from blixard.core.services.guards.clock_skew import ClockComparison, PeerClock
 from blixard.core.services.guards.guarded_clock import DOUBT_SECONDS, SECOND, GuardedClock
 from blixard.core.services.maintenance.config import DAY, PrunerConfig
 from blixard.core.storage.repositories.maintenance.store_facts import HOLD, StoreFactRepository
@@ -335,3 +336,9 @@ async def test_nodes_that_did_not_jump_confirm_a_step(host, is_in_doubt):
 def test_an_ambiguous_retention_warns(tmp_path, value, advice):
     config = AppConfig.load_with_layers({"storage.failed_retention": value}, environment={}, directory=tmp_path)
     assert [warning.partition("write ")[2] for warning in config.warnings] == ([advice] if advice else [])
+
+
+@pytest.mark.parametrize(("skew", "is_confirmed"), [(0, True), (-1e7, False), (1e7, False)])
+def test_only_a_node_with_the_same_time_confirms_a_jump(skew, is_confirmed):
+    peers = (PeerClock(node=2, skew=0, is_in_doubt=True), PeerClock(node=3, skew=skew))
+    assert ClockComparison(node=1, quorum=2, peers=peers).is_confirmed is is_confirmed

@@ -16,7 +16,7 @@ from blixard.domain.rules.limits import MAX_INLINE_RESULT_BYTES
 from blixard.execution.backends.contract import Execution, ExecutionObserver
 from blixard.execution.worker import session
 from blixard.testing.fake_backend import FakeBackend
-from tests.unit.execution.worker.fakes import FakeGateway, command_spec, make_worker, running
+from tests.unit.execution.worker.fakes import BulkFakeBackend, FakeGateway, command_spec, make_worker, running
 from tests.waiting import PATIENCE
 
 
@@ -176,3 +176,28 @@ async def test_a_job_that_comes_with_the_word_to_drain_is_given_back_before_its_
         await rig.finish()
         assert gateway.kind("a") == "released"
         assert rig.worker.has_drained
+
+
+async def test_a_session_outlasts_its_jobs(tmp_path, monkeypatch):
+    run = session.Session.run
+    left = asyncio.Queue()
+
+    class SlowToStop(BulkFakeBackend):
+        async def execute(self, execution, observer):
+            outcome = await super().execute(execution, observer)
+            for _ in range(100):  # The rest of a session's shutdown takes fewer turns of the loop.
+                await asyncio.sleep(0)
+            return outcome
+
+    async def run_and_record(self, *arguments):
+        ending = await run(self, *arguments)
+        left.put_nowait(bool(self._attempts.active))
+        return ending
+
+    monkeypatch.setattr(session.Session, "run", run_and_record)
+    gateway = FakeGateway(lease_seconds=300.0)
+    async with running(tmp_path, gateway, SlowToStop(held=True)) as rig:
+        gateway.submit("a")
+        await gateway.until(lambda: rig.backend.attempts)
+        gateway.expire()
+        assert not await asyncio.wait_for(left.get(), PATIENCE)

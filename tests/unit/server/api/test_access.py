@@ -72,7 +72,7 @@ async def test_a_worker_s_token_cannot_speak_for_another_one_s_session(api: Api)
     assert again.status_code == 200, "a stranger's good-bye changes nothing"
 
 
-async def test_loopback_is_open_until_the_first_token_and_closed_for_good_afterwards(api: Api) -> None:
+async def test_loopback_is_open_until_the_first_token_and_closed_for_good_afterwards(api: Api, monkeypatch) -> None:
     assert (await api.client.get("/stats")).status_code == 200
     made = await api.trusted.post("/tokens", json={"name": "first", "scopes": ["admin"]})
 
@@ -81,6 +81,7 @@ async def test_loopback_is_open_until_the_first_token_and_closed_for_good_afterw
     assert refused.headers["www-authenticate"] == "Bearer"
     assert "blixard token create" in refused.json()["hint"]
 
+    monkeypatch.setattr("blixard.server.api.auth.access.TOKENS_CHECK_SECONDS", 0)
     await api.trusted.delete(f"/tokens/{made.json()['token']['id']}")
     assert (await api.client.get("/stats")).status_code == 401
 

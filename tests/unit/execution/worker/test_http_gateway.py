@@ -8,13 +8,17 @@ import hashlib
 import re
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from blixard.domain.lease import SyncReply, SyncRequest
+from blixard.domain.job_io.standard_input import READ_CALL
+from blixard.domain.job_io.workflow_call import WorkflowCall
+from blixard.domain.lease import AttemptRef, SyncReply, SyncRequest
 from blixard.errors import ServerUnreachable
 from blixard.execution.worker.gateways import http_gateway
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
 from blixard.protocol.transport import connections as transport
+from blixard.protocol.workers import JobCallRequest
 from tests.integration.serve_rig import running
 from tests.waiting import PATIENCE
 
@@ -51,6 +55,36 @@ async def test_leases_are_renewed_while_every_connection_carries_files(
         await asyncio.gather(*fetching, return_exceptions=True)
         await gateway.aclose()
         server.close()
+
+
+@pytest.mark.parametrize(
+    ("kind", "payload"), [(READ_CALL, b'{"wait":%a}'), (WorkflowCall.POLL, b'{"ids":["child"],"seconds":%a}')]
+)
+async def test_calls_and_output_pass_waiting_calls(monkeypatch, kind, payload):
+    monkeypatch.setattr(transport, "MAX_CONNECTIONS", 1)
+    monkeypatch.setattr(http_gateway, "REQUEST_TIMEOUT", 10 * PATIENCE)
+    waiting = asyncio.Event()
+
+    async def answer(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while await reader.readuntil(b"\r\n\r\n"):
+                if waiting.is_set():
+                    writer.write(b'HTTP/1.1 200 OK\r\nblixard-protocol: 1\r\ncontent-length: 13\r\n\r\n{"payload":1}')
+                waiting.set()
+
+    def call(seconds):
+        ref = AttemptRef("default", "job", 1)
+        return gateway.call("s", JobCallRequest(ref=ref, number=1, kind=kind, payload=msgspec.Raw(payload % seconds)))
+
+    server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    gateway = HttpGateway(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    async with server, contextlib.aclosing(gateway), asyncio.timeout(PATIENCE), asyncio.TaskGroup() as tasks:
+        poll = tasks.create_task(call(0.5))
+        await waiting.wait()
+        await gateway.append_logs("s", [])
+        await call(0)
+        await call([])  # A job can send any payload.
+        assert poll.cancel()
 
 
 async def test_only_the_rest_of_a_broken_download_is_fetched(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ async def test_a_submission_passes_waiting_calls(tmp_path, monkeypatch, kind):
         job_id = await client.submit(command_spec())
         waits = [asyncio.create_task(WAITS[kind](client, job_id)) for _ in range(6)]
         try:
-            await until_async(lambda: live.api.plane._core.subscriptions._size >= 2)
+            await until_async(lambda: live.api.plane._core.subscriptions._size >= connections.MAX_CONNECTIONS)
             await asyncio.wait_for(client.submit(command_spec()), 50)  # Before any poll ends.
             assert not any(wait.done() for wait in waits)
         finally:

@@ -2,34 +2,34 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 
-from blixard.protocol.transport.connections import MAX_CONNECTIONS, HttpRequest, HttpResponse, Transport
+from blixard.protocol.transport.connections import HttpRequest, HttpResponse, Transport
 
-MAX_LONG_POLLS = MAX_CONNECTIONS - 20
+MAX_LONG_POLLS = 20
+"""The long polls in the main pool, where a client that submits and then waits needs only one connection."""
 
 
 class ReservingTransport:
-    """Limits the long polls in a pool. Endless streams cannot take turns, so they get a second pool."""
+    """Moves all but a few long polls to a second pool. Endless streams cannot take turns, so they get a third."""
 
     def __init__(self, create_pool: Callable[[], Transport]) -> None:
-        self._create_pool = create_pool
-        self._pool = create_pool()
-        self._stream_pool: Transport | None = None
-        self._polls = asyncio.Semaphore(MAX_LONG_POLLS)
+        self._pools = defaultdict(create_pool, main=create_pool())
+        self._polls = 0
 
     async def send(self, request: HttpRequest) -> HttpResponse:
         if request.is_endless:
-            self._stream_pool = self._stream_pool or self._create_pool()
-            return await self._stream_pool.send(request)
-        if request.is_long_poll:
-            async with self._polls:
-                return await self._pool.send(request)
-        return await self._pool.send(request)
+            return await self._pools["streams"].send(request)
+        if request.is_long_poll and self._polls >= MAX_LONG_POLLS:
+            return await self._pools["polls"].send(request)
+        self._polls += request.is_long_poll
+        try:
+            return await self._pools["main"].send(request)
+        finally:
+            self._polls -= request.is_long_poll
 
     async def close(self) -> None:
         """Close all connections. Idempotent; later requests reconnect."""
-        await self._pool.close()
-        if self._stream_pool is not None:
-            await self._stream_pool.close()
+        for pool in list(self._pools.values()):
+            await pool.close()

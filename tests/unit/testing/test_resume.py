@@ -14,7 +14,7 @@ import pytest
 
 import blixard
 from blixard.core.services.cluster import ClusterService
-from blixard.core.services.jobs.long_runs import LongRunService
+from blixard.core.services.jobs import long_runs
 from blixard.errors import InvalidRequest
 from blixard.job.steps import Steps
 from blixard.testing import fake_job, inline
@@ -486,10 +486,10 @@ def test_a_step_keeps_the_calls_of_its_pool(monkeypatch):
 def test_only_skips_exclude_old_workers(monkeypatch):
     labelled = set()
 
-    async def record(_service, call, _label):
-        labelled.add(call.ref.job_id)
+    async def record(_core, _session, ref, _label):
+        labelled.add(ref.job_id)
 
-    monkeypatch.setattr(LongRunService, "_require_label", record)
+    monkeypatch.setattr(long_runs, "require_worker_label", record)
     forgetful.submit("nothing").result()
     assert labelled == {link.submit().id, submit_in_steps.submit().id}
 

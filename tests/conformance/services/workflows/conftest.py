@@ -34,6 +34,7 @@ class Rig:
         self.time = InlineTime(clock, advance_clock=True, time_out_waits=False)
         self._worker = InlineWorker(plane, self.time)
         self._worker.expect(JobRequirements())
+        self.save_blob = self._worker.save_blob
         self._variables = JobVariables()
         self.paused = PausedWorkflows(replay=True)
 

@@ -1,14 +1,19 @@
 """Small jobs do not overtake a large one forever, and waiting for it stalls nothing forever."""
 
+import asyncio
+
 import pytest
 
 from blixard.core.storage.database import Statement
+from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Limit, LimitRule
 from blixard.domain.lease import FinishedAttempt
 from blixard.domain.quota import Quota
 from blixard.domain.requirements import Isolation, JobRequirements
+from blixard.protocol.jobs import OpenBatchRequest, SubmitRequest
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, completed, make_spec, submit
 from tests.support.services import bear
+from tests.waiting import until_async
 
 
 class Host(ScriptedWorker):
@@ -129,6 +134,21 @@ async def test_known_waits_are_exempt(plane, is_limited):
     assert not await host.end(2)
     with plane.workers._core.waiters.track(NAMESPACE, next(iter(host.running)).job_id, ids):
         assert await host.end() == ids
+
+
+async def test_awaited_maps_are_exempt(plane):
+    host = await fill(plane)
+    await submit(plane, spec=LARGE, priority=9)
+    batch = await plane.batches.open_batch(NAMESPACE, OpenBatchRequest(name="map", identity="0" * 64, total=1))
+    request = SubmitRequest(spec=SMALL, jobs=[NewJob()], batch=batch.id, first_index=0)
+    submitted = await plane.submissions.submit(NAMESPACE, request)
+    assert not await host.end(2)
+    waiter = next(iter(host.running)).job_id
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(plane.queries.batch_results(NAMESPACE, batch.id, wait=60, waiter=waiter))
+        await until_async(lambda: plane.workers._core.waiters.list_awaited(NAMESPACE))
+        assert await host.end() == submitted.ids
+        assert not await host.end(1)
 
 
 async def test_lapse_and_renewal(plane, clock):

@@ -103,7 +103,7 @@ async def batch_results(call: Call[None]) -> routes.BatchResults:
     return await call.wait_for(
         [batch_id],
         lambda seconds: call.plane.queries.batch_results(
-            call.namespace, batch_id, after=query.after, limit=query.limit, wait=seconds
+            call.namespace, batch_id, after=query.after, limit=query.limit, wait=seconds, waiter=call.waiter
         ),
         query.wait,
     )

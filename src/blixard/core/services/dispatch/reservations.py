@@ -12,7 +12,9 @@ from blixard.core.storage.repositories.placement import Lane
 from blixard.core.storage.repositories.reservations import DueJob, Reservation, SizedLease
 from blixard.domain.job_limits import PRIORITY_SECONDS
 from blixard.domain.lease import SyncRequest
+from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.placement import FreeCapacity, PlacementClass
+from blixard.domain.state_machine import JobState
 
 RANK_PER_PRIORITY = PRIORITY_SECONDS * 1_000_000
 """One level of priority as a difference in rank. A job may overtake a larger one that is at most this far ahead."""
@@ -20,6 +22,8 @@ RESERVATION_LENGTH = 300_000_000
 """Microseconds after which a reservation lapses."""
 RECHECK_INTERVAL = 1_000_000
 """Microseconds between the plans of a worker that holds jobs back. Neither a lapse nor a new wait changes the store."""
+MAX_SEARCHED_BATCHES = 10
+JOBS_PER_BATCH = 20
 
 
 def must_yield(needs: PlacementClass, rank: int, large: PlacementClass, large_rank: int) -> bool:
@@ -32,6 +36,7 @@ class ReservationService:
     def __init__(self, core: Core) -> None:
         self._reservations = core.repositories.reservations
         self._leases = core.repositories.leases
+        self._batches = core.repositories.batches
         self._waiters = core.waiters
         self._clock = core.clock
 
@@ -51,7 +56,7 @@ class ReservationService:
         large = await self._reserve(request, namespace, overtaken) if overtaken else None
         if large is None:
             return {}
-        awaited = self._waiters.list_awaited(namespace)
+        awaited = await self._list_awaited(namespace)
         needed = await self._reservations.list_needed(request.session, namespace, awaited)
         exempt = {job.lane: job.seq for job in needed}
         return {
@@ -59,6 +64,14 @@ class ReservationService:
             for lane in fitting
             if must_yield(lane.needs, ranks[lane.id], overtaken[large.lane], large.rank)
         }
+
+    async def _list_awaited(self, namespace: str) -> list[str]:
+        """Return the ids that running jobs wait for, with the next pending jobs of each batch among them."""
+        ids = self._waiters.list_awaited(namespace)
+        batches = list(filter(is_batch_id, ids))
+        for batch in batches[:MAX_SEARCHED_BATCHES]:
+            ids += await self._batches.list_ids(namespace, batch, [JobState.PENDING], after="", limit=JOBS_PER_BATCH)
+        return ids
 
     async def _reserve(
         self, request: SyncRequest, namespace: str, lanes: Mapping[int, PlacementClass]

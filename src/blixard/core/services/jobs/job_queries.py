@@ -337,7 +337,14 @@ class JobQueryService:
         return await build_tree(self._repositories, await self.find_by_id(namespace, job_id))
 
     async def batch_results(
-        self, namespace: str, batch_id: str, *, after: int = 0, limit: int = 1000, wait: float = 0.0
+        self,
+        namespace: str,
+        batch_id: str,
+        *,
+        after: int = 0,
+        limit: int = 1000,
+        wait: float = 0.0,
+        waiter: str | None = None,
     ) -> BatchResults:
         """Return the results after position ``after``, waiting up to ``wait`` seconds if more are expected.
 
@@ -360,7 +367,8 @@ class JobQueryService:
             has_updates = done or ends.position > after
             return BatchResults(results=ends.results, position=ends.position, done=done) if has_updates else None
 
-        found = await self._poll_until(poll, wait, namespace, [batch_id])
+        with self._waiters.track(namespace, waiter, [batch_id]):
+            found = await self._poll_until(poll, wait, namespace, [batch_id])
         return found or BatchResults(results=[], position=after, done=False)
 
     async def events(self, namespace: str, job_id: str) -> list[EventView]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 
+from blixard.domain.rules.batch import is_batch_id
+
 
 class Waiters:
     """In-memory registry of waiting jobs. An entry lives as long as its request."""
@@ -14,7 +16,7 @@ class Waiters:
 
     @contextlib.contextmanager
     def track(self, namespace: str, waiter: str | None, ids: Sequence[str]) -> Iterator[None]:
-        """Record that job ``waiter`` waits for the jobs ``ids`` during the block. Do nothing if it is None."""
+        """Record that job ``waiter`` waits for these jobs or batches during the block. Do nothing if it is None."""
         if waiter is None:
             yield
             return
@@ -28,11 +30,13 @@ class Waiters:
     def waiting_jobs(self, namespace: str) -> dict[str, str]:
         """Map each waiting job to one of the jobs that it waits for."""
         return {
-            waiter: ids[0] for job_namespace, waiter, ids in self._waits.values() if job_namespace == namespace and ids
+            waiter: ids[0]
+            for job_namespace, waiter, ids in self._waits.values()
+            if job_namespace == namespace and ids and not is_batch_id(ids[0])
         }
 
     def list_awaited(self, namespace: str) -> list[str]:
-        """Return the ids of the jobs that running jobs wait for."""
+        """Return the ids of the jobs and batches that running jobs wait for."""
         return [
             job_id for job_namespace, _, ids in self._waits.values() if job_namespace == namespace for job_id in ids
         ]

@@ -136,7 +136,8 @@ async def test_known_waits_are_exempt(plane, is_limited):
         assert await host.end() == ids
 
 
-async def test_awaited_maps_are_exempt(plane):
+@pytest.mark.parametrize("kind", ["map", "stream"])
+async def test_awaited_maps_and_streams_are_exempt(plane, kind):
     host = await fill(plane)
     await submit(plane, spec=LARGE, priority=9)
     batch = await plane.batches.open_batch(NAMESPACE, OpenBatchRequest(name="map", identity="0" * 64, total=1))
@@ -144,8 +145,12 @@ async def test_awaited_maps_are_exempt(plane):
     submitted = await plane.submissions.submit(NAMESPACE, request)
     assert not await host.end(2)
     waiter = next(iter(host.running)).job_id
+    if kind == "map":
+        waiting = plane.queries.batch_results(NAMESPACE, batch.id, wait=60, waiter=waiter)
+    else:
+        waiting = plane.streams.read(plane.queries, NAMESPACE, submitted.ids[0], wait=60, waiter=waiter)
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(plane.queries.batch_results(NAMESPACE, batch.id, wait=60, waiter=waiter))
+        tasks.create_task(waiting)
         await until_async(lambda: plane.workers._core.waiters.list_awaited(NAMESPACE))
         assert await host.end() == submitted.ids
         assert not await host.end(1)

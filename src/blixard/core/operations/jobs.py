@@ -92,7 +92,9 @@ async def stream(call: Call[None]) -> routes.StreamPage:
     plane, job_id = call.plane, call.parameters["job_id"]
     return await call.wait_for(
         [job_id],
-        lambda seconds: plane.streams.read(plane.queries, call.namespace, job_id, after=query.after, wait=seconds),
+        lambda seconds: plane.streams.read(
+            plane.queries, call.namespace, job_id, after=query.after, wait=seconds, waiter=call.waiter
+        ),
         query.wait,
     )
 

@@ -33,7 +33,14 @@ class StreamService:
         return {"yield": self._store_value, RESUME_CALL: self._resume}
 
     async def read(
-        self, queries: JobQueryService, namespace: str, job_id: str, *, after: int = 0, wait: float = 0.0
+        self,
+        queries: JobQueryService,
+        namespace: str,
+        job_id: str,
+        *,
+        after: int = 0,
+        wait: float = 0.0,
+        waiter: str | None = None,
     ) -> StreamPage:
         """Return the latest attempt's values from position ``after``, waiting up to ``wait`` seconds for new ones.
 
@@ -63,7 +70,8 @@ class StreamService:
             if job.state.is_leased:
                 await self._readers.wait((ref, after), generation, remaining)
             else:
-                await queries.wait_for_attempt(job, wait=remaining)
+                with self._core.waiters.track(namespace, waiter, [job.id]):
+                    await queries.wait_for_attempt(job, wait=remaining)
 
     async def _resume(self, call: LeasedCall) -> bytes:
         await self._core.cluster.require_feature(Feature.CHECKPOINT_METADATA, "job.resume()")

@@ -47,6 +47,7 @@ def test_ordinary_text_and_json_values_are_unchanged():
                 ),
                 *("shell/job_shell.py", "shell/vm_shell.py", "commands/artifacts.py", "commands/jobs.py"),
                 "commands/sandbox.py",
+                "views/status_line.py",  # It escapes its text, and adds control sequences of its own.
             },
         ),
         # These give Rich only what ``rich_text`` returns.

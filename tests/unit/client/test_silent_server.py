@@ -133,7 +133,7 @@ def simulate(monkeypatch):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=loop.time, time=loop.time))
     for module in (connections, watchdog):
         monkeypatch.setattr(module, "monotonic", loop.time)
-    monkeypatch.setattr(asyncio, "to_thread", run_inline)
+    monkeypatch.setattr(loop, "run_in_executor", lambda _, *call: loop.create_task(run_inline(*call)))
     monkeypatch.setattr("random.random", seeded().random)  # the jitter of retries
 
     async def run(nodes, call, options):

@@ -80,8 +80,6 @@ class GuestHello(msgspec.Struct, frozen=True, kw_only=True):
     python: str = ""
     inbox: bool = False
     """Whether the guest has an inbox disk."""
-    attributes: bool = False
-    """Whether its file streams may have ``ATTRIBUTES`` entries."""
 
 
 class GuestStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -137,8 +135,6 @@ class JobOrder(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag=
     """The names of the ``DISKS`` that the VM has."""
     python: ImagePython | None = None
     as_root: bool = False
-    attributes: bool = True
-    """Whether the guest may return ``ATTRIBUTES`` entries. Hosts before release 0.6 omit this."""
 
 
 class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="program"):
@@ -365,7 +361,6 @@ class AgentLink:
         """``inbox`` belongs to the VM, which closes it."""
         self.has_inbox = False
         """Whether the guest supports the inbox. Set by ``handshake``."""
-        self.accepts_attributes = False
         self._inbox = inbox
         self.lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._reader = reader
@@ -404,7 +399,6 @@ class AgentLink:
             self._mark_lost(cause)
             raise MachineLost(cause, hint="rebuild the guest image with `blixard image build`")
         self.has_inbox = hello.inbox and self._inbox is not None
-        self.accepts_attributes = hello.attributes
         return hello
 
     async def freeze(self, seconds: float = RESPONSE_TIMEOUT) -> None:

@@ -58,15 +58,14 @@ def test_what_is_gathered_arrives_as_it_was(tmp_path: Path, granted: Path) -> No
     assert not (granted / "pipe").exists()
 
 
-def test_times_are_sent_only_to_a_guest_that_knows_them(tmp_path, granted):
+def test_times_are_sent(tmp_path, granted):
     (tmp_path / "source/deep").mkdir(parents=True)
     (tmp_path / "source/deep/link").symlink_to("nothing")
     for name in ("deep/link", "deep"):
         os.utime(tmp_path / "source" / name, ns=(0, 0), follow_symlinks=False)
     files = collect_files([FileSource("binds/0", str(tmp_path / "source"))])
-    for is_known in (False, True):
-        taken(granted, *files.stream(with_attributes=is_known))
-        assert [(granted / name).lstat().st_mtime_ns == 0 for name in ("deep/link", "deep")] == [is_known] * 2
+    taken(granted, *files.stream())
+    assert [(granted / name).lstat().st_mtime_ns for name in ("deep/link", "deep")] == [0, 0]
 
 
 def test_attributes_stay_within_the_grant(tmp_path, granted):
@@ -187,7 +186,7 @@ def test_what_goes_while_a_granted_directory_is_looked_at_is_left_out(tmp_path: 
     assert [item.name for item in found] == ["binds/0/c", "binds/0/d"]
     (source / "c").unlink()
     reader = EntryReader(10_000)
-    assert [item for piece in FileUpload(found).stream() for item in reader.feed(piece)][1:] == [b"d"]
+    assert [item for piece in FileUpload(found).stream() for item in reader.feed(piece)][1:-1] == [b"d"]
 
 
 @pytest.fixture
@@ -216,7 +215,7 @@ def test_what_we_may_not_read_in_a_granted_directory_is_left_out(ordinary: Path)
     (ordinary / "closed").chmod(0o755)
     reader = EntryReader(10_000)
     found = [item for piece in pieces for item in reader.feed(piece)]
-    assert [item.path for item in found if isinstance(item, FileEntry)] == ["binds/0", "binds/0/closed", "binds/0/zeta"]
+    assert {item.path for item in found if isinstance(item, FileEntry)} == {"binds/0", "binds/0/closed", "binds/0/zeta"}
 
 
 def test_a_read_only_file_of_ours_that_the_job_has_replaced_comes_back(ordinary: Path) -> None:

@@ -31,9 +31,7 @@ from blixard.domain.values.encodings import read_value, set_at_path
 from blixard.errors import BlixardError
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
-from blixard.execution.backends.files.output_limits import (
-    DISK_HINT,
-)
+from blixard.execution.backends.files.output_limits import DISK_HINT
 from blixard.job import steps
 from blixard.job.advice import RetryAfter, get_attached_hint, is_retryable
 from blixard.job.context import get_checkpoints

@@ -72,10 +72,10 @@ class FileUpload(msgspec.Struct, frozen=True):
     items: tuple[TransferItem, ...] = ()
     size: int = 0
 
-    def stream(self, *, with_attributes: bool = False) -> Iterator[bytes]:
+    def stream(self) -> Iterator[bytes]:
         """Yield the stream in chunks of about ``READ_BYTES``. Performs blocking I/O. Raises ``OSError``."""
         waiting = bytearray()
-        for chunk in self._encode(with_attributes=with_attributes):
+        for chunk in self._encode():
             waiting += chunk
             if len(waiting) >= READ_BYTES:
                 yield bytes(waiting)
@@ -83,7 +83,7 @@ class FileUpload(msgspec.Struct, frozen=True):
         if waiting:
             yield bytes(waiting)
 
-    def _encode(self, *, with_attributes: bool) -> Iterator[bytes]:
+    def _encode(self) -> Iterator[bytes]:
         sent = []
         for item in self.items:
             content = _read_content(item)
@@ -98,7 +98,7 @@ class FileUpload(msgspec.Struct, frozen=True):
             yield from content
             sent.append(item)
         # Times come last, since a new entry changes that of its directory. Code starts faster without them.
-        for item in sent if with_attributes else ():
+        for item in sent:
             if item.changed_ns is not None and not item.name.startswith("code/"):
                 yield encode_attributes(item.name, item.mode, item.changed_ns)
 

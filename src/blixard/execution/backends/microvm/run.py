@@ -244,7 +244,7 @@ class Run(TaskRunner):
         channel = self._channel
         assert channel is not None
         try:
-            chunks = self._plan.files.stream(with_attributes=self._lease.link.accepts_attributes)
+            chunks = self._plan.files.stream()
             while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
                 if self.attempt.ending is not None:  # The guest needs EOF on the files before it can kill the job.
                     break

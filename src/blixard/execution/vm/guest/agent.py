@@ -214,7 +214,7 @@ class Agent:
         elif operation == "hello":
             system = os.uname()
             reply |= {"version": VERSION, "kernel": system.release, "python": sys.version.split()[0]}
-            reply |= {"inbox": self.inbox.exists, "attributes": True}
+            reply["inbox"] = self.inbox.exists
         elif operation == "status":
             reply |= self._status()
         self.port.send(FrameKind.REPLY, 0, json.dumps(reply).encode())

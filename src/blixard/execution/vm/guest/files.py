@@ -9,10 +9,7 @@ from typing import NamedTuple
 
 from blixard.domain.artifact import OUTPUT
 from blixard.execution.backends.files.output_files import find_files, open_file
-from blixard.execution.backends.files.output_limits import (
-    OutputLimitExceeded,
-    read_sandbox_limits,
-)
+from blixard.execution.backends.files.output_limits import OutputLimitExceeded, read_sandbox_limits
 from blixard.execution.backends.sandbox.plan import INSIDE_ID
 from blixard.execution.vm.guest.protocol import (
     CHUNK_BYTES,
@@ -105,9 +102,8 @@ class FileExtractor(EntryWriter):
 class ChangedFiles:
     """Records the state of writable binds before a job runs, and streams the changes afterwards."""
 
-    def __init__(self, sandbox: str, names: frozenset[str], *, sends_attributes: bool) -> None:
+    def __init__(self, sandbox: str, names: frozenset[str]) -> None:
         self._sandbox = sandbox
-        self._sends_attributes = sends_attributes
         self._names = sorted(names)
         self._before: dict[str, State] = {}
 
@@ -128,7 +124,7 @@ class ChangedFiles:
         for path, state in changed:
             if not (path in directories and stat.S_ISDIR(state.mode)):
                 yield from self._encode(path, state)
-        for path, state in changed if self._sends_attributes else ():
+        for path, state in changed:
             yield encode_attributes(path, state.mode, state.modified_ns)
 
     def _walk(self) -> Iterator[tuple[str, State]]:

@@ -68,8 +68,7 @@ class GuestJob:
         self._sandbox = agent.acquire_sandbox(is_fresh=bool(binds) or as_root)
         self._sandbox.as_root = as_root
         self._extractor: FileExtractor | None = FileExtractor(self._sandbox.directory, as_root=as_root)
-        attributes = bool(request.get("attributes"))
-        self._changed = ChangedFiles(self._sandbox.directory, own, sends_attributes=attributes) if own else None
+        self._changed = ChangedFiles(self._sandbox.directory, own) if own else None
         self._returned_files: Iterator[bytes] | None = self._iter_returned_files()
         self._packets = PacketAssembler()
         self._early: list[bytes] = []

@@ -27,6 +27,7 @@ from blixard.protocol.routes import BLOB
 from blixard.protocol.transport.connections import HttpResponse
 from blixard.protocol.transport.file_bodies import HashedPath, read_chunks
 from blixard.protocol.transport.problems import Problem, error_from_problem
+from blixard.protocol.transport.progress import FileProgress, restart_file
 from blixard.protocol.transport.threaded import Steps, ThreadedHash, hash_in_steps, run_steps
 from blixard.protocol.transport.transfers import MAX_TRANSFERS, SharedTransfers
 
@@ -92,7 +93,7 @@ class BlobUploader:
 
     async def upload(self, content: bytes | Path) -> str:
         """Store a blob on the server and return its digest."""
-        upload = await run_steps(_prepare_upload(content, self._unsent))
+        upload = await run_steps(_prepare_upload(content, self._unsent, restart_file()))
         self._unsent.pop(upload.file_version, None)
         try:
             await self._transfers.run(upload.digest, lambda: self._retry(lambda: self._send_if_missing(upload)))
@@ -143,7 +144,9 @@ class BlobUploader:
                 ) from None
 
 
-def _prepare_upload(content: bytes | Path, known: Mapping[tuple[int, ...], str]) -> Steps[Upload]:
+def _prepare_upload(
+    content: bytes | Path, known: Mapping[tuple[int, ...], str], progress: FileProgress
+) -> Steps[Upload]:
     if not isinstance(content, bytes):
         with content.open("rb") as file:
             start = file.read(SMALL_BLOB_BYTES + 1)
@@ -153,7 +156,7 @@ def _prepare_upload(content: bytes | Path, known: Mapping[tuple[int, ...], str])
                 file.seek(0)
                 status = os.fstat(file.fileno())
                 version = _get_version(status)
-                digest = known.get(version) or (yield from hash_in_steps(file))
+                digest = known.get(version) or (yield from hash_in_steps(file, progress.count_hashed))
                 size = file.tell() or status.st_size
                 return Upload(digest, size, functools.partial(read_chunks, content), version)
         content = start

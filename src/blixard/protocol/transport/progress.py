@@ -27,6 +27,11 @@ class FileProgress:
 
     def __init__(self) -> None:
         self.position = 0
+        self.hashed = 0
+        """How much has been read to compute the digest, which comes before an upload."""
+
+    def count_hashed(self, size: int) -> None:
+        self.hashed += size
 
 
 _CURRENT_FILE: ContextVar[FileProgress] = ContextVar("blixard current file")
@@ -81,7 +86,9 @@ class TransferProgress:
 
     def describe(self) -> str:
         done = format_size(self._done_bytes + sum(file.position for file in self._running))
-        return f"{self._done_files:,} of {self._total_files:,} files, {done} of {format_size(self._total_bytes)}"
+        text = f"{self._done_files:,} of {self._total_files:,} files, {done} of {format_size(self._total_bytes)}"
+        hashed = sum(file.hashed for file in self._running if not file.position)
+        return f"{text} ({format_size(hashed)} read)" if hashed else text
 
 
 @contextlib.asynccontextmanager

@@ -49,11 +49,12 @@ async def run_steps(steps: Steps[T]) -> T:
     return results[0]
 
 
-def hash_in_steps(file: BinaryIO) -> Steps[str]:
-    """Return the SHA-256 of the rest of a file."""
+def hash_in_steps(file: BinaryIO, count: Callable[[int], None] = lambda _: None) -> Steps[str]:
+    """Return the SHA-256 of the rest of a file. ``count`` receives the size of each step."""
     hasher = hashlib.sha256()
     while chunk := file.read(STEP_BYTES):
         hasher.update(chunk)
+        count(len(chunk))
         yield
     return hasher.hexdigest()
 

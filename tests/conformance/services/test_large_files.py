@@ -1,6 +1,7 @@
 """The rules for files beyond the limits of release 0.7. Their sizes are only declared."""
 
 import os
+import time
 from unittest.mock import AsyncMock
 
 import msgspec
@@ -149,3 +150,14 @@ async def test_only_large_replaced_checkpoints_go_early(plane, worker, ref, cloc
     clock.advance(24 * 3600)
     await plane.maintenance.prune_now()
     assert not await plane.database.read(Statement("rows", "SELECT 1 FROM replaced_blobs"))
+
+
+async def test_pruning_unused_files_removes_the_upload_of_a_crash(plane):
+    await plane.blobs.put(b"content")
+    leftover = plane.blobs.temporary_directory / "tmph4lf_000"
+    leftover.touch()
+    os.utime(leftover, (0, time.time() - 600))
+    await plane.maintenance.prune_now()
+    assert leftover.exists()
+    await plane.maintenance.prune_now(unused=True)
+    assert not leftover.exists()

@@ -229,7 +229,7 @@ class Pruner:
         if batch:
             await self._prune_blob_step(batch, before, found, permit, dry_run=dry_run)
         if not dry_run and (await permit.covers_leftovers() if permit else self._owns_directory()):
-            await self._blobs.remove_leftovers(BLOB_GRACE_SECONDS)
+            await self._blobs.remove_leftovers(grace)
         return found
 
     async def _prune_blob_step(

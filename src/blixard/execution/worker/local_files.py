@@ -31,6 +31,8 @@ MAX_MEMBERS = 100_000
 """Limits the files of cached directories, which do not count toward ``MAX_ENTRIES``."""
 MAX_FETCHES_PER_JOB = 64
 """Concurrent fetches of one job, so that its thousands of input files do not hold up the other jobs."""
+EVICTIONS_PER_TURN = 50
+"""Deleting thousands of files at once would block the event loop until the worker's session expires."""
 RECHECK_SECONDS_PER_FILE = 0.0005
 """An entry that was found complete is trusted this long per file, so that checks take under 1% of the time."""
 FREE_DISK_SHARE = 0.1
@@ -96,6 +98,7 @@ class LocalFiles:
         """The sizes of the blobs that an earlier worker left, oldest first. Each is verified before its first use."""
         self._size = 0
         self._members = 0
+        self._next_eviction: asyncio.Handle | None = None
 
     def __contains__(self, key: str) -> bool:
         return key in self._files
@@ -155,7 +158,13 @@ class LocalFiles:
 
     def unpin(self, digests: Iterable[str]) -> None:
         self._release(digests)
-        self._evict(self._limit)
+        if self._next_eviction is None:
+            self._evict_in_turns()
+
+    def _evict_in_turns(self) -> None:
+        self._next_eviction = None
+        if self._evict(self._limit, EVICTIONS_PER_TURN) == EVICTIONS_PER_TURN:
+            self._next_eviction = asyncio.get_running_loop().call_soon(self._evict_in_turns)
 
     def evict_unused(self) -> None:
         """Free all the disk space that no job is using."""
@@ -193,6 +202,8 @@ class LocalFiles:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        if self._next_eviction is not None:
+            self._next_eviction.cancel()
         if self._lock is not None:
             self._lock.release()
 
@@ -300,13 +311,15 @@ class LocalFiles:
     def _is_own(self, path: Path) -> bool:
         return path.parent == self._downloads or path.is_relative_to(self._directory)
 
-    def _evict(self, limit: int) -> None:
+    def _evict(self, limit: int, max_entries: int | None = None) -> int:
+        """Evict inherited blobs and then unused entries until the cache fits. Return the number of those entries."""
         while self._inherited and (self._size > limit or len(self._inherited) > MAX_ENTRIES + MAX_MEMBERS):
             digest, size = self._inherited.popitem(last=False)
             self._size -= size
             _delete(self._downloads / digest)
         kept = 0
-        while kept < len(self._files) and self._is_full(limit):
+        removed = 0
+        while removed != max_entries and kept < len(self._files) and self._is_full(limit):
             digest, file = next(iter(self._files.items()))
             if file.pins > 0 or file.path is None:
                 self._files.move_to_end(digest)
@@ -314,6 +327,8 @@ class LocalFiles:
             else:
                 kept = 0 if file.members else kept  # Its members can now be evicted.
                 self._remove(digest, file)
+                removed += 1
+        return removed
 
     def _is_full(self, limit: int) -> bool:
         has_too_many = len(self._files) - self._members > MAX_ENTRIES or self._members > MAX_MEMBERS

@@ -13,6 +13,7 @@ from blixard.domain.job_io.manifest import Manifest, ManifestFile
 from blixard.errors import BlobNotFound
 from blixard.execution.worker.local_files import LocalFiles
 from tests.unit.execution.worker.fakes import FakeGateway
+from tests.waiting import until_async
 
 
 async def test_a_file_that_fails_while_another_one_is_awaited_is_told(tmp_path: Path) -> None:
@@ -68,6 +69,16 @@ async def test_entries_of_files_used_in_place_are_limited(tmp_path, monkeypatch)
         files.unpin(await files.pin([shared, digest], None))
     assert set(files._files) == {pinned, shared, inputs[-1]}
     assert len(list((tmp_path / "store").iterdir())) == 6
+
+
+async def test_many_files_are_evicted_in_turns(tmp_path, monkeypatch):
+    monkeypatch.setattr("blixard.execution.worker.local_files.EVICTIONS_PER_TURN", 2)
+    gateway = FakeGateway()
+    files = LocalFiles(gateway, tmp_path / "files", limit=0)
+    found = await files.pin([gateway.add_blob(b"%d" % number) for number in range(7)], None)
+    files.unpin(found)
+    assert sum(path.exists() for path in found.values()) == 5
+    await until_async(lambda: not any(path.exists() for path in found.values()))
 
 
 def add_directory(gateway, **contents):

@@ -80,7 +80,7 @@ async def test_a_slow_reader_of_a_damaged_object_leaves_the_one_that_was_uploade
 ) -> None:
     objects = MemoryStore()
     blobs = ObjectBlobStore(objects)
-    digest = await blobs.put(b"content")
+    digest = await ObjectBlobStore(objects).put(b"content")  # A process does not repeat its own recent write.
     objects.put(f"{digest[:2]}/{digest}", b"CONTENT")
 
     async def upload_behind(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

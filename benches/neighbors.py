@@ -74,7 +74,7 @@ def run_neighbor(bench: Bench, venv: Path, name: str, size: int, *, is_cluster: 
 
 
 def measure_neighbors(bench: Bench) -> str:
-    venv = environments.checkout()
+    venv = environments.checkout_with_cluster()
     cases: Cases = {}
     titles = {}
     for suffix, names in ("", NEIGHBORS), (", cluster", ON_CLUSTER):

@@ -9,6 +9,7 @@ import time
 from types import SimpleNamespace
 from unittest import mock
 
+import apsw
 import msgspec
 
 from blixard.config.settings import Settings
@@ -31,6 +32,7 @@ from blixard.sandboxes.images import SandboxImages
 from blixard.testing import infrastructure
 from blixard.testing.clock import FakeClock
 from tests.support.keeper import Possessed
+from tests.waiting import until
 
 KEEP = 3600.0
 NAMESPACE = "default"
@@ -175,7 +177,11 @@ class MemoryFleet:
         return self.workers[(await self.rows.get(box)).worker]
 
     def back_up(self):
-        self._backup = self.plane.database._connections[0].serialize("main")
+        def serialize():
+            with contextlib.suppress(apsw.ThreadingViolationError):  # A background task's statement is running.
+                return self.plane.database._connections[0].serialize("main")
+
+        self._backup = until(serialize, "the connection is free")
 
     async def restore(self, *, pins=False):
         """Restore the store, which leaves all workers disconnected."""

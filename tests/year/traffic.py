@@ -151,6 +151,26 @@ async def broken_host(year):
 
 
 @daily
+async def large_job(year):
+    """A worker reserves for a job, which then replaces a large checkpoint."""
+    await year.work()
+    worker = await year.start_worker()
+    await year.submit("small", count=2, requirements=JobRequirements(cpus=1))
+    small = await worker.claim_one()
+    await year.submit("large", NewJob(priority=9), requirements=JobRequirements(cpus=4))
+    assert (await worker.sync(want=1, free_cpus=3)).claimed == []
+    await worker.finish(small)
+    large = await worker.claim_one()
+    for _ in range(2):
+        year.clock.advance(1)
+        files = [Artifact(name="weights", size=2**30, digest=await year.blob())]
+        # Unlike the service, the repository does not compare the size with the blob's.
+        await year.plane.artifacts._artifacts.save_checkpoint(worker.session, large, files, None, year.clock.now())
+    await worker.finish(large)
+    await year.plane.workers.close(NAMESPACE, worker.session)
+
+
+@daily
 async def jobs(year):
     await year.plane.limits.set(NAMESPACE, "each", LimitRule(concurrency=1, rate="10/s"))
     for _ in range(3):

@@ -56,6 +56,18 @@ class IdleAgents:
         return messages.encode_frame(messages.AgentReply(command.number, messages.encode(value)))
 
 
+class SettlingHolder(Holder):
+    """Reconciles one call at a time. A test's call would otherwise skip a sandbox that the worker's own call holds."""
+
+    @functools.cached_property
+    def _reconciling(self):
+        return asyncio.Lock()
+
+    async def reconcile(self):
+        async with self._reconciling:
+            await super().reconcile()
+
+
 class Worker:
     def __init__(self, fleet, name):
         self.fleet = fleet
@@ -73,7 +85,7 @@ class Worker:
         if self.host is None:
             store = RemoteStore()
             arguments = WorkingCopies(self.directory), IdleAgents(), self.directory / "scratch", 10 * MIB, store
-            self.host = Holder(*arguments, images=SandboxImages(None, store))
+            self.host = SettlingHolder(*arguments, images=SandboxImages(None, store))
             self.host.tasks = Tasks()
         plane = self.fleet.plane
         created = await plane.tokens.create(NAMESPACE, CreateTokenRequest(name=self.name, scopes=(Scope.WORKER,)))

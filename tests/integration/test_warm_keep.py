@@ -126,7 +126,7 @@ async def test_supervisor_collects_what_cannot_be_sent(backend, place):
     await function.end(execution)
     assert (place / execution.output / "deep" / "line\nbreak").read_text() == "x"
     assert await function("plain", 1) == 1
-    assert not list(place.glob("*-received"))
+    await until_async(lambda: not list(place.glob("*-received")))
 
 
 async def test_daemon_threads_survive_up_to_a_limit(any_backend, place):

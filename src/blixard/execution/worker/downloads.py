@@ -67,7 +67,7 @@ class AttemptDownloads:
             except OSError as error:
                 if not is_disk_full(error):
                     raise
-                self._files.evict_unused()  # The files that did arrive must not keep the disk full.
+                await self._files.evict_unused()  # The files that did arrive must not keep the disk full.
                 outcome = await self._give_up(f"they do not fit on its disk ({error.strerror})")
                 await asyncio.sleep(DISK_FULL_DELAY)
                 return outcome
@@ -85,7 +85,7 @@ class AttemptDownloads:
             except RETRYABLE_ERRORS as error:
                 outcome = await self._on_failure(error, 0)
             else:
-                self._files.leave_free_space(held.blobs)
+                await self._files.leave_free_space(held.blobs)
                 return None
             if outcome is not None:
                 return outcome

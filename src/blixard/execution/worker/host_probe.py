@@ -89,10 +89,10 @@ class HostProbe:
                 self._next_verdict.set()  # No other write starts until this one returns.
                 self._next_verdict = asyncio.Event()
             cause = await writing
-            if cause in _FULL_DISK_CAUSES and self._cache is not None:
-                self._cache.evict_unused()
             if cause is not None:
                 self._set_cause(cause)
+            if cause in _FULL_DISK_CAUSES and self._cache is not None:
+                await self._cache.evict_unused()
         finally:
             self._is_hanging = False
             verdict.set()

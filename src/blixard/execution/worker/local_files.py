@@ -18,12 +18,12 @@ from blixard.domain.job_io.manifest import Manifest, check_manifest_size, parse_
 from blixard.domain.rules.limits import MIB, check_loadable
 from blixard.errors import BlixardError, Conflict, is_disk_full
 from blixard.execution.backends.files.input_directory import build_directory
-from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
 from blixard.execution.worker.options import DEFAULT_CACHE_BYTES
+from blixard.execution.worker.trash import Trash, delete_paths
 from blixard.locks import FileLock
-from blixard.protocol.transport.file_bodies import hash_file
+from blixard.protocol.transport.threaded import Steps, hash_in_steps, run_steps
 
 MAX_ENTRIES = 10_000
 """Also limits the files that are empty or used in place, which do not count toward the size limit."""
@@ -32,7 +32,7 @@ MAX_MEMBERS = 100_000
 MAX_FETCHES_PER_JOB = 64
 """Concurrent fetches of one job, so that its thousands of input files do not hold up the other jobs."""
 EVICTIONS_PER_TURN = 50
-"""Deleting thousands of files at once would block the event loop until the worker's session expires."""
+"""Evicting thousands of files at once would block the event loop until the worker's session expires."""
 RECHECK_SECONDS_PER_FILE = 0.0005
 """An entry that was found complete is trusted this long per file, so that checks take under 1% of the time."""
 FREE_DISK_SHARE = 0.1
@@ -99,6 +99,7 @@ class LocalFiles:
         self._size = 0
         self._members = 0
         self._next_eviction: asyncio.Handle | None = None
+        self._trash = Trash()
 
     def __contains__(self, key: str) -> bool:
         return key in self._files
@@ -118,7 +119,7 @@ class LocalFiles:
             if self._downloads.is_dir():
                 self._inherited = await asyncio.to_thread(_list_blobs, self._downloads)
                 self._size += sum(self._inherited.values())
-                self._evict(self._limit)
+                await self._shrink(self._limit)
 
     def pin_ready(self, digests: Iterable[str]) -> dict[str, Path] | None:
         """Pin cached blobs until ``unpin`` and return their paths, or return None if any is missing."""
@@ -163,14 +164,19 @@ class LocalFiles:
 
     def _evict_in_turns(self) -> None:
         self._next_eviction = None
-        if self._evict(self._limit, EVICTIONS_PER_TURN) == EVICTIONS_PER_TURN:
+        if self._evict(self._limit) == EVICTIONS_PER_TURN:
             self._next_eviction = asyncio.get_running_loop().call_soon(self._evict_in_turns)
 
-    def evict_unused(self) -> None:
+    async def evict_unused(self) -> None:
         """Free all the disk space that no job is using."""
-        self._evict(0)
+        await self._shrink(0)
 
-    def leave_free_space(self, pinned: Iterable[str]) -> None:
+    async def _shrink(self, limit: int) -> None:
+        while self._evict(limit) == EVICTIONS_PER_TURN:
+            await self._trash.wait()
+        await self._trash.wait()
+
+    async def leave_free_space(self, pinned: Iterable[str]) -> None:
         """Evict unused entries until the disk has space for a job's output, and for its copy of these entries."""
         entries = [self._files[key] for key in pinned]
         members = [self._files[key] for entry in entries for key in entry.members]
@@ -179,7 +185,7 @@ class LocalFiles:
             reserve = min(int(disk.total * FREE_DISK_SHARE), MAX_FREE_BYTES)
             shortfall = reserve + sum(entry.size for entry in entries + members) - disk.free
             if shortfall > 0:
-                self._evict(max(self._size - shortfall, 0))
+                await self._shrink(max(self._size - shortfall, 0))
 
     async def _retry_if_full(self, write: Callable[[], Awaitable[T]]) -> T:
         try:
@@ -187,7 +193,7 @@ class LocalFiles:
         except OSError as error:
             if not is_disk_full(error):
                 raise
-        self.evict_unused()
+        await self.evict_unused()
         return await write()
 
     def _release(self, digests: Iterable[str]) -> None:
@@ -204,6 +210,7 @@ class LocalFiles:
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._next_eviction is not None:
             self._next_eviction.cancel()
+        await self._trash.wait()
         if self._lock is not None:
             self._lock.release()
 
@@ -226,7 +233,7 @@ class LocalFiles:
         """Prepare an incomplete entry to be fetched again. Running jobs keep their pins and the remaining files."""
         assert file.path is not None
         if file.members and not file.pins:
-            _delete(file.path)
+            self._trash.add(file.path)
         self._release_members(file)
         self._size -= file.size
         file.size = 0
@@ -253,7 +260,7 @@ class LocalFiles:
     async def _download(self, digest: str) -> Path:
         if (size := self._inherited.pop(digest, None)) is not None:
             self._size -= size
-            if await asyncio.to_thread(_verify_blob, self._downloads / digest):
+            if await run_steps(_verify_blob(self._downloads / digest)):
                 return self._downloads / digest
         return await self._retry_if_full(lambda: self._gateway.fetch_blob(digest, self._downloads))
 
@@ -294,7 +301,7 @@ class LocalFiles:
             # A link keeps a file of the blob store on disk even after it is pruned, so it counts too.
             return sum(_get_size(path) for each, path in blobs.items() if each in copied or not self._is_own(path))
         except OSError:
-            _delete(target)
+            delete_paths(target)
             raise
 
     async def _pin_members(self, file: _LocalFile, digests: list[str]) -> dict[str, Path]:
@@ -311,15 +318,15 @@ class LocalFiles:
     def _is_own(self, path: Path) -> bool:
         return path.parent == self._downloads or path.is_relative_to(self._directory)
 
-    def _evict(self, limit: int, max_entries: int | None = None) -> int:
-        """Evict inherited blobs and then unused entries until the cache fits. Return the number of those entries."""
+    def _evict(self, limit: int) -> int:
+        """Evict inherited blobs, then up to ``EVICTIONS_PER_TURN`` unused entries. Return the number of entries."""
         while self._inherited and (self._size > limit or len(self._inherited) > MAX_ENTRIES + MAX_MEMBERS):
             digest, size = self._inherited.popitem(last=False)
             self._size -= size
-            _delete(self._downloads / digest)
+            self._trash.add(self._downloads / digest)
         kept = 0
         removed = 0
-        while removed != max_entries and kept < len(self._files) and self._is_full(limit):
+        while removed < EVICTIONS_PER_TURN and kept < len(self._files) and self._is_full(limit):
             digest, file = next(iter(self._files.items()))
             if file.pins > 0 or file.path is None:
                 self._files.move_to_end(digest)
@@ -340,7 +347,7 @@ class LocalFiles:
         self._size -= file.size
         self._release_members(file)
         if self._is_own(file.path):
-            _delete(file.path)
+            self._trash.add(file.path)
 
 
 async def _wait_for_fetches(files: list[_LocalFile], fetched: int) -> None:
@@ -380,21 +387,12 @@ def _unpack_missing(archive: Path, target: Path) -> None:
             if not Path(f"{target}{suffix}").exists():
                 Path(f"{fresh}{suffix}").rename(f"{target}{suffix}")
     finally:
-        _delete(fresh)
+        delete_paths(fresh)
 
 
 def _list_contents(directory: Path) -> tuple[str, ...]:
     """Return the suffixes of the paths in a directory, parents first."""
     return ("", *sorted(f"/{path.relative_to(directory)}" for path in directory.rglob("*")))
-
-
-def _delete(path: Path) -> None:
-    # A job with minimal isolation may have changed permissions, so deletion can fail partway. Rename first, so that
-    # a partly deleted entry is never reused.
-    old = path.with_name(f".{secrets.token_hex(8)}")
-    with contextlib.suppress(OSError):
-        path.rename(old)
-        remove_tree(str(old)) if old.is_dir() else old.unlink()
 
 
 def _lock_free_cache(root: Path) -> FileLock:
@@ -410,21 +408,21 @@ def _list_blobs(directory: Path) -> OrderedDict[str, int]:
     found = []
     for path in list(directory.iterdir()):
         if "." in path.name:
-            _delete(path)
+            delete_paths(path)
         else:
             status = path.stat()
             found.append((status.st_mtime_ns, path.name, status.st_size))
     return OrderedDict((digest, size) for _, digest, size in sorted(found))
 
 
-def _verify_blob(path: Path) -> bool:
+def _verify_blob(path: Path) -> Steps[bool]:
     """Mark an intact blob as recently used, or else delete it. Downloads are not synced, so a crash can damage one."""
-    with contextlib.suppress(OSError):
-        if hash_file(path)[0] == path.name:
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        if (yield from hash_in_steps(file)) == path.name:
             path.chmod(0o444)
             os.utime(path)
             return True
-    _delete(path)
+    delete_paths(path)
     return False
 
 

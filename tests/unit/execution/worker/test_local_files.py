@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import threading
 from pathlib import Path
 
 import msgspec
@@ -81,6 +82,21 @@ async def test_many_files_are_evicted_in_turns(tmp_path, monkeypatch):
     await until_async(lambda: not any(path.exists() for path in found.values()))
 
 
+async def test_deletion_does_not_block_the_loop(tmp_path, monkeypatch):
+    monkeypatch.setattr("blixard.execution.worker.local_files.EVICTIONS_PER_TURN", 2)
+    gateway = FakeGateway()
+    files = LocalFiles(gateway, tmp_path / "files")
+    files.unpin(await files.pin([gateway.add_blob(b"%d" % number) for number in range(7)], None))
+    threads = []
+    unlink = Path.unlink
+    monkeypatch.setattr(Path, "unlink", lambda path: threads.append(threading.current_thread()) or unlink(path))
+    await files.evict_unused()
+    monkeypatch.undo()
+    assert len(threads) == 7
+    assert threading.current_thread() not in threads
+    assert not list(files.downloads.iterdir())
+
+
 def add_directory(gateway, **contents):
     files = tuple(ManifestFile(name, gateway.add_blob(content), name == "run") for name, content in contents.items())
     return gateway.add_blob(msgspec.json.encode(Manifest(files))) + "/"
@@ -113,6 +129,7 @@ async def test_a_directory_is_built_once_and_evicted_with_its_files(tmp_path):
     files.unpin(found)
     assert (found[key] / "a").read_bytes() == b"same"
     files.unpin(found)
+    await files._trash.wait()
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
     assert (await files.pin([key], None)) != found
 

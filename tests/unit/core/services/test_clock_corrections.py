@@ -232,6 +232,13 @@ async def test_a_doubt_refuses_changes_by_time(host, field, action):
         await change(plane, **by_time)
 
 
+async def test_a_small_step_allows_changes_by_time(host):
+    await submit(host.plane)
+    host.clock.jump(8 * HOUR)
+    request = BulkRequest(action=BulkAction.CANCEL, where=JobFilter(until=to_datetime(host.clock.now())))
+    assert (await host.plane.bulk.step(NAMESPACE, request)).changed == 1
+
+
 async def test_why_names_the_guard(host):
     async def is_named(plane, job):
         return "clock_jumped" in [reason.code for reason in (await plane.queries.why(NAMESPACE, job)).reasons]

@@ -62,7 +62,8 @@ cancels then names its target. Because an unset shell variable is a likely cause
 
 - `token create` for an admin, with an empty namespace;
 - `uninstall` with an empty `--config` or `CONFIG_FILE`, unless it has `--data-dir`;
-- a command that deletes or cancels, if an empty `--config` overrides `CONFIG_FILE`, unless it has `--data-dir`.
+- a command that deletes or cancels, if an empty `--config` overrides `CONFIG_FILE`, unless a flag or variable names
+  the server or the data directory.
 
 ## Other environment variables
 

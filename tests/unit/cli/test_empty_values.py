@@ -68,6 +68,22 @@ def test_a_deletion_names_its_target(shell, here, flag):
     assert shell.clients
 
 
+@pytest.mark.parametrize(
+    ("variables", "flags"),
+    [
+        ({}, "--server http://127.0.0.1:1"),
+        ({}, "--data-dir data"),
+        ({"BLIXARD_SERVER": "http://127.0.0.1:1"}, ""),
+        ({"BLIXARD_STORAGE__DATA_DIR": "data"}, ""),
+    ],
+)
+def test_a_named_store_allows_an_empty_config(shell, monkeypatch, variables, flags):
+    monkeypatch.delenv("BLIXARD_STORAGE__DATA_DIR", raising=False)
+    for name, value in {"CONFIG_FILE": "another-program.yaml", **variables}.items():
+        monkeypatch.setenv(name, value)
+    assert "--config is empty, so this acts on" in shell.run("--config", "", *flags.split(), "cancel", "missing").err
+
+
 def test_a_flag_overrides_an_empty_variable(shell, monkeypatch):
     monkeypatch.setenv("BLIXARD_NAMESPACE", "")
     assert "is empty" not in shell.run("--namespace", "team", "cancel", "missing").err

@@ -123,5 +123,8 @@ async def test_moves_backups_and_checks_load_no_blob(tmp_path, monkeypatch):
             await store.get(digest)
 
 
-def test_uploads_are_spooled_in_the_data_directory(tmp_path):
-    assert open_store_blobs(tmp_path, "memory:///").temporary_directory == tmp_path
+@pytest.mark.parametrize(("data_gib", "other_gib", "uses_data"), [(5, 50, True), (2, 1, True), (1, 2, False)])
+def test_uploads_are_spooled_where_they_fit(tmp_path, monkeypatch, data_gib, other_gib, uses_data):
+    target = "blixard.core.storage.files.free_space.measure_free"
+    monkeypatch.setattr(target, lambda path: (data_gib if path == tmp_path else other_gib) << 30)
+    assert (open_store_blobs(tmp_path, "memory:///").temporary_directory == tmp_path) == uses_data

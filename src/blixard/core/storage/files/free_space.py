@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import sys
+import tempfile
 from pathlib import Path
 
 from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, MIB
@@ -13,6 +15,8 @@ from blixard.filesystem import translate_os_errors
 
 DATABASE_BYTES = 64 * MIB
 """A blob above ``LARGE_ARTIFACT_BYTES`` must leave this much of the disk to the database."""
+AMPLE_SPOOL_BYTES = 4096 * MIB
+"""With this much free space, uploads avoid the temporary directory, which is often in memory."""
 
 
 def measure_free(directory: Path) -> int:
@@ -22,6 +26,15 @@ def measure_free(directory: Path) -> int:
     except FileNotFoundError:
         return measure_free(directory.absolute().parent)
     return disk.free if disk.total else sys.maxsize  # Some file systems report no size.
+
+
+def choose_spool_directory(preferred: Path) -> Path:
+    """Return ``preferred``, unless it is short of space and the temporary directory has more."""
+    with contextlib.suppress(OSError):  # A read-only container may have no temporary directory.
+        temporary = Path(tempfile.gettempdir())
+        if measure_free(preferred) < min(AMPLE_SPOOL_BYTES, measure_free(temporary)):
+            return temporary
+    return preferred
 
 
 def check_space(directory: Path, size: int, *, reserve: int = 0, promised: int = 0) -> None:

@@ -62,6 +62,17 @@ def test_exclusion(pattern, matches):
     assert [path for path in ("b", "a/b", "x/a/b", "bb") if is_excluded(path, [pattern])] == matches.split()
 
 
+@pytest.mark.parametrize("cached", ["lib/__pycache__/a.pyc", ".pytest_cache/v/nodeids"])
+def test_a_conflict_in_a_cache_refuses_nothing(project, cached):
+    project.copy_in()
+    put(project.host / ".pytest_cache/CACHEDIR.TAG", "")
+    put(project.host / cached, "user")
+    put(project.box / cached, "agent")
+    put(project.box / "a", "new")
+    assert f"caches changed on both sides: {cached}" in project.copy_out()
+    assert [(project.host / name).read_text() for name in ("a", cached)] == ["new", "user"]
+
+
 def test_report_names_what_was_written_and_left(project):
     project.copy_in()
     (project.box / "a").rename(project.box / "c")

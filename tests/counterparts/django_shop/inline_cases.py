@@ -41,6 +41,7 @@ def transaction_in_step():
 @app.job(workflow=True)
 def enqueue_outside_step():
     tasks.echo.enqueue()
+    blixard.current_job().sleep(1)
 
 
 @sandboxed.job

@@ -115,13 +115,25 @@ def test_the_transaction_of_a_test_is_ignored(check, monkeypatch):
 
 
 @app.job(workflow=True)
-def enqueue():
+def enqueue(then="child"):
+    mail.submit().result()
     with Session.begin() as session:
         outbox.add(session, mail.call())
+    if then == "child":
+        mail.submit().result()
+    elif then == "sleep":
+        blixard.current_job().sleep(60)
+    elif then == "unawaited child":
+        mail.submit()
 
 
-def test_enqueue_outside_a_step(check):
-    check(enqueue.submit(), "each replay enqueues it again", alerts=True)
+@pytest.mark.parametrize("then", ["child", "sleep", "unawaited child"])
+def test_enqueue_outside_a_step(check, then):
+    check(enqueue.submit(then), "each replay enqueues it again", alerts=True)
+
+
+def test_enqueue_after_the_last_wait(check):
+    check(enqueue.submit("return"))
 
 
 @pytest.mark.parametrize("error", [InvalidRequest, StoreFull])

@@ -327,8 +327,7 @@ class BatchResults(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     """Jobs of a batch that finished after position ``after``, in completion order. Continue at ``position``.
 
     A retried job appears again when it finishes again. ``position`` may advance even if the list is empty. ``done`` is
-    true once every job in the batch has finished and been listed. A page of large results can be shorter than ``limit``
-    although more follow.
+    true once every job in the batch has finished and been listed.
     """
 
     results: list[JobResult]

@@ -74,7 +74,7 @@ TABLE = {
     "worker_logs": Entry("16 MiB from all attempts of a worker", (loads.output_of_many,)),
     "worker_artifacts": Entry("1,000 files", (loads.many_files,)),
     "wait": Entry("1,000 results of 64 KiB", sliced=(loads.finished_ids,)),
-    "batch_results": Entry("1,000 results of 64 KiB", bounded=(on(loads.finished_map),)),
+    "batch_results": Entry("1,000 results of 64 KiB", sliced=(on(loads.finished_map),)),
     "open_batch": Entry("reopens 10 million jobs", bounded=(loads.resumed_map,)),
     "cancel_batch": Entry("10 million jobs", bounded=(on(loads.pending_map),)),
     "batches": Entry("1,000 batches", (on(loads.maps, limit=1000),)),

@@ -56,12 +56,10 @@ async def test_a_job_above_the_budget_is_claimed_alone(rig):
         assert len(job.results) == FITTING + 2
 
 
-async def test_a_short_page_is_not_the_last(rig):
-    batch = await loads.finished_map(rig, FITTING + 2)
-    first = await rig.call("batch_results", **batch)
-    second = await rig.call("batch_results", query={"after": first.position}, **batch)
-    assert (len(first.results), first.done, second.done) == (FITTING, False, True)
-    assert sorted(result.index for result in first.results + second.results) == list(range(FITTING + 2))
+async def test_a_page_of_results_keeps_its_length(rig):
+    page = await rig.call("batch_results", **await loads.finished_map(rig, FITTING + 2))
+    assert sorted(result.index for result in page.results) == list(range(FITTING + 2))
+    assert page.done
 
 
 async def test_other_lists_keep_their_length(rig):

@@ -15,10 +15,12 @@ import pytest
 import pytest_asyncio
 
 from blixard.client.http import HttpClient
+from blixard.core.storage.replication.http_peer import HttpPeer, peer_token
 from blixard.domain.grants import InputFile
 from blixard.domain.job import NewJob
 from blixard.domain.state_machine import JobState
 from blixard.protocol.transport.connections import make_ssl_context
+from blixard.protocol.transport.node_transport import NodeTransport
 from tests.cluster.served import ServedCluster, ServedNode, command_spec, running
 from tests.waiting import PATIENCE, until_async
 
@@ -74,6 +76,20 @@ async def test_output_is_followed_at_every_node_while_the_job_runs(cluster: Serv
 async def _follow(node: ServedNode, job_id: str) -> bytes:
     async with at(node) as client:
         return await read_output(client, job_id)
+
+
+async def test_a_node_reports_the_sizes_of_its_logs(cluster):
+    node = cluster.nodes[0]
+    async with at(node) as client:
+        job_id = await run_job(client, "echo one")
+        await read_output(client, job_id)
+    transport = NodeTransport(verify=make_ssl_context(node.address.ca_file))
+    peer = HttpPeer(node.url, peer_token("api secret of a test"), transport)
+    try:
+        written, absent = await peer.measure_logs([("default", job_id, 1), ("default", job_id, 2)])
+    finally:
+        await peer.close()
+    assert written > absent == 0
 
 
 async def test_only_nodes_may_ask_for_the_files_of_a_node(cluster: ServedCluster) -> None:

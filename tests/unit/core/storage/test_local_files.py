@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -18,7 +19,7 @@ from hypothesis import strategies as st
 from obstore.store import MemoryStore
 
 from blixard.core.storage.files.blobs import LocalBlobStore, verify_chunks
-from blixard.core.storage.files.logs import MAX_OPEN_LOGS, MAX_RECORD_BYTES, LocalLogStore, LogAppend
+from blixard.core.storage.files.logs import MAX_OPEN_LOGS, MAX_RECORD_BYTES, LocalLogStore, LogAppend, _has_frame
 from blixard.core.storage.files.object_blobs import ObjectBlobStore
 from blixard.domain.job_io.log import LogRecord
 from blixard.domain.rules.limits import MAX_QUARANTINE_SECONDS
@@ -295,6 +296,23 @@ async def test_a_blob_that_is_collected_while_it_is_looked_at_is_not_found(
             patch.setattr(store, "_path", locate_and_collect)
             with pytest.raises(BlobNotFound):
                 await use(digest)
+
+
+async def test_output_of_another_process_wakes_only_its_followers(tmp_path, monkeypatch):
+    reader = LocalLogStore(tmp_path)
+    writer = LocalLogStore(tmp_path)
+    has_frame = Mock(wraps=_has_frame)
+    monkeypatch.setattr("blixard.core.storage.files.logs._has_frame", has_frame)
+    own, *others = [asyncio.create_task(reader.wait("default", "job", n, 0, PATIENCE)) for n in range(1, 11)]
+    await asyncio.sleep(0)
+    await writer.append([append(b"news")])
+    assert await own
+    for other in others:
+        other.cancel()
+    await asyncio.wait(others)
+    await writer.close()
+    assert sum(call.args[0] != log_file(tmp_path) for call in has_frame.call_args_list) == len(others)
+    assert reader.followers._timer is None
 
 
 async def test_half_a_frame_is_nothing_to_read(tmp_path: Path) -> None:

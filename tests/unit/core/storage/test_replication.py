@@ -245,6 +245,31 @@ async def test_a_log_is_read_and_followed_at_a_node_that_has_nothing_of_it(nodes
     assert page.ended
 
 
+async def test_idle_followers_share_one_request_to_each_peer(nodes, monkeypatch):
+    monkeypatch.setattr("blixard.core.storage.replication.logs.POLL_SECONDS", 0.001)
+    wire = nodes[0].wire = Mock(wraps=nodes[0].wire)
+    nodes[2].is_cut = True
+    own, *others = [asyncio.create_task(nodes[2].logs.wait("default", "job", n, 0, PATIENCE)) for n in range(1, 11)]
+    await until_async(lambda: wire.measure_logs.call_count > 2)
+    assert len(wire.measure_logs.call_args.args[0]) == 10
+    assert not wire.read_log.called
+    await nodes[0].logs.append([piece(0, b"missed")])
+    assert await own
+    assert all(other.cancel() for other in others)
+    await asyncio.wait(others)
+
+
+async def test_followers_read_for_themselves_beside_older_peers(nodes, monkeypatch):
+    monkeypatch.setattr("blixard.core.storage.replication.logs.POLL_SECONDS", 0.001)
+    for node in nodes:
+        node.wire.measure_logs = Mock(side_effect=ServerUnreachable("not found"))
+    nodes[2].is_cut = True
+    following = asyncio.ensure_future(anext(nodes[2].logs.watch(*KEY)))
+    await until_async(lambda: nodes[0].wire.measure_logs.called)
+    await nodes[0].logs.append([piece(0, b"missed")])
+    assert (await asyncio.wait_for(following, PATIENCE)).entries
+
+
 async def test_what_is_damaged_in_one_copy_of_a_log_is_read_from_another(nodes: list[Node]) -> None:
     pieces = [b"first", b"second", b"third"]
     for number, data in enumerate(pieces):

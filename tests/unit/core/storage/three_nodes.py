@@ -49,6 +49,9 @@ class Wire:
     async def read_log(self, key: LogKey, start: int) -> bytes:
         return await self._through().read_log(key, start)
 
+    async def measure_logs(self, keys: Sequence[LogKey]) -> list[int]:
+        return await self._through().measure_logs(keys)
+
     async def delete_logs(self, keys: Sequence[LogKey]) -> None:
         await self._through().delete_logs(keys)
 

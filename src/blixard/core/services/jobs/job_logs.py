@@ -126,10 +126,9 @@ class JobLogService:
         if not attempt:
             await self._queries.wait_for_attempt(job, wait=left)
             return
-        seconds = min(left, self._logs.max_wait_seconds)
         waits = [
-            asyncio.ensure_future(self._logs.wait(job.namespace, job.id, attempt, offset, seconds)),
-            asyncio.ensure_future(self._queries.wait_for_attempt(job, wait=seconds)),
+            asyncio.ensure_future(self._logs.wait(job.namespace, job.id, attempt, offset, left)),
+            asyncio.ensure_future(self._queries.wait_for_attempt(job, wait=left)),
         ]
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)

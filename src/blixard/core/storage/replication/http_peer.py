@@ -78,6 +78,9 @@ class HttpPeer:
     async def read_log(self, key: LogKey, start: int) -> bytes:
         return await self._post("/logs/read", (key, start))
 
+    async def measure_logs(self, keys: Sequence[LogKey]) -> list[int]:
+        return msgspec.msgpack.decode(await self._post("/logs/sizes", keys), type=list[int])
+
     async def delete_logs(self, keys: Sequence[LogKey]) -> None:
         await self._post("/logs/delete", keys)
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import TypeVar
 
 import msgspec
 
+from blixard.core.storage.files.log_followers import POLL_SECONDS_PER_LOG
 from blixard.core.storage.files.log_frames import Read, has_end_marker
 from blixard.core.storage.files.logs import (
     DEFAULT_PAGE_BYTES,
@@ -25,10 +27,10 @@ from blixard.core.storage.files.logs import (
     read_page,
 )
 from blixard.core.storage.replication.peers import Peer, Replicas
-from blixard.errors import StoreUnavailable, Unavailable
+from blixard.errors import BlixardError, StoreUnavailable, Unavailable
 
 POLL_SECONDS = 0.5
-"""Interval at which peers are polled while a followed log has no new local output."""
+"""Minimum interval at which the peers are asked for output that they failed to send to this node."""
 MAX_POLLED_LOGS = 1_000
 
 T = TypeVar("T")
@@ -45,12 +47,11 @@ class _PollState:
 class ReplicatedLogStore(LogStore):
     """A replicated ``LogStore``. Bound to one event loop."""
 
-    max_wait_seconds = POLL_SECONDS
-
     def __init__(self, local: LocalLogStore, replicas: Replicas) -> None:
         self.local = local
         self._replicas = replicas
         self._polls: OrderedDict[LogKey, _PollState] = OrderedDict()
+        self._polling: asyncio.Task[None] | None = None
 
     async def append(self, appends: Sequence[LogAppend]) -> None:
         """Append on a majority of nodes, or raise ``StoreUnavailable``. Safe to retry with the same offsets."""
@@ -79,7 +80,7 @@ class ReplicatedLogStore(LogStore):
             return page
         async with (poll := self._get_poll_state(key)).lock:
             delay = poll.polled_at + POLL_SECONDS - started_at
-            if poll.polled_at < started_at and not (delay > 0 and await self.wait(*key, after_offset, delay)):
+            if poll.polled_at < started_at and not (delay > 0 and await self.local.wait(*key, after_offset, delay)):
                 poll.polled_at = asyncio.get_running_loop().time()
                 await self.copy(key)
         return await self.local.read(namespace, job_id, attempt, after_offset, limit_bytes)
@@ -91,7 +92,33 @@ class ReplicatedLogStore(LogStore):
         return await self.local.inspect(key, find)
 
     async def wait(self, namespace: str, job_id: str, attempt: int, after_offset: int, seconds: float) -> bool:
-        return await self.local.wait(namespace, job_id, attempt, after_offset, seconds)
+        if self._polling is None or self._polling.done():
+            self._polling = asyncio.create_task(self._poll_followed(), name="followed-logs")
+        arrival = asyncio.create_task(self.local.wait(namespace, job_id, attempt, after_offset, seconds), name="log")
+        try:
+            await asyncio.wait([arrival, self._polling], return_when=asyncio.FIRST_COMPLETED)
+            return arrival.done() and arrival.result()
+        finally:
+            arrival.cancel()
+
+    async def _poll_followed(self) -> None:
+        """Fetch the output that this node missed, for all followed logs, while a majority answers.
+
+        When this returns, all waits end. Each caller then reads for itself, which also works with peers of release 0.7.
+        """
+        await asyncio.sleep(POLL_SECONDS)
+        with contextlib.suppress(BlixardError):
+            while offsets := self.local.followers.get_offsets():
+                responses = await self._ask_peers(partial(self._copy_grown, offsets=offsets))
+                if responses < (await self._replicas.others()).required_acks:
+                    return
+                await asyncio.sleep(max(POLL_SECONDS, POLL_SECONDS_PER_LOG * len(offsets)))
+
+    async def _copy_grown(self, peer: Peer, offsets: Mapping[LogKey, int]) -> None:
+        sizes = await peer.measure_logs(list(offsets))
+        for (key, offset), size in zip(offsets.items(), sizes, strict=True):
+            if size > offset:
+                await self._copy_from(peer, key)
 
     async def disk_usage(self, namespace: str) -> int:
         """Return the size of this node's copies."""
@@ -103,6 +130,9 @@ class ReplicatedLogStore(LogStore):
         await self._replicas.broadcast(lambda peer: peer.delete_logs(keys))
 
     async def close(self) -> None:
+        if self._polling is not None:
+            self._polling.cancel()
+            await asyncio.wait([self._polling])
         await self._replicas.close()
         await self.local.close()
 
@@ -119,11 +149,15 @@ class ReplicatedLogStore(LogStore):
 
     async def copy(self, key: LogKey) -> int:
         """Fetch the missing or corrupt parts of a log from the peers, and return how many voters responded."""
+        return await self._ask_peers(partial(self._copy_from, key=key))
+
+    async def _ask_peers(self, ask: Callable[[Peer], Awaitable[None]]) -> int:
+        """Call ``ask`` with each peer, and return how many voters responded."""
         responses = 0
         others = await self._replicas.others()
         for peer in others.all:
             try:
-                await self._copy_from(peer, key)
+                await ask(peer)
             except Unavailable:
                 continue  # a majority has the output, so another node can supply it
             responses += peer in others.voters

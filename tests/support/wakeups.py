@@ -5,6 +5,7 @@ from collections import Counter
 
 import msgspec
 
+from blixard import LimitRule
 from blixard.core.services.dispatch import standby
 from blixard.core.services.waiting import shared_check, subscriptions
 from blixard.core.storage.database import Statement
@@ -12,10 +13,12 @@ from blixard.domain.event import EventType, SandboxEvent
 from blixard.domain.identifiers.ids import SANDBOX_ID_PREFIX
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.workflow_call import ChildCalls, ChildPoll, ChildSubmission, WorkflowCall
+from blixard.domain.job_limits import Limit
+from blixard.domain.lease import FinishedAttempt
 from blixard.protocol.events import EventFilter
 from blixard.protocol.jobs import OpenBatchRequest, SubmitRequest
 from blixard.protocol.workers import JobCallRequest
-from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, failed, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, completed, failed, make_spec, submit
 from tests.waiting import PATIENCE, until_async
 
 WAITERS = 4
@@ -153,6 +156,30 @@ class Subject:
 
     async def for_claim(self):
         return self.sync(want=1), self.submit
+
+    async def fill_limit(self, key="", **rule):
+        """Start a job, and submit one that a limit holds back."""
+        await self.writer.limits.set(NAMESPACE, self.name, LimitRule(**rule))
+        self.spec = msgspec.structs.replace(self.spec, limits=(Limit(self.name, key),))
+        ref = await self.start()
+        await self.submit()
+        return ref
+
+    def finish_beside_sync(self, ref):
+        """Report an outcome without a sync, which would interrupt the waiting one."""
+        request = self.worker.request(finished=[FinishedAttempt(ref=ref, outcome=completed())])
+        return self.writer.commands.update_job_status(NAMESPACE, request)
+
+    async def for_place_in_limit(self, key=""):
+        ref = await self.fill_limit(key, concurrency=1)
+        return self.sync(want=1), lambda: self.finish_beside_sync(ref)
+
+    async def for_place_of_key(self):
+        return await self.for_place_in_limit("key")
+
+    async def for_removed_rate(self):
+        await self.fill_limit(rate="1/h")
+        return self.sync(want=1), lambda: self.writer.limits.remove(NAMESPACE, self.name)
 
     async def for_resumed_queue(self):
         await self.submit()

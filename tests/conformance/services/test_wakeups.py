@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from blixard import LimitRule
 from blixard.core.services import changes
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.services.waiting import subscriptions
@@ -12,10 +13,11 @@ from blixard.core.storage.database import Statement
 from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore
 from blixard.core.storage.sqlite.database import SqliteDatabase
+from blixard.domain.quota import Quota
 from blixard.errors import StoreUnavailable
 from blixard.protocol.events import EventFilter
 from tests.conformance.services.worker import NAMESPACE, make_spec, submit
-from tests.support.wakeups import KINDS, Crowd, Subject, check_wakeups
+from tests.support.wakeups import CHANGES, KINDS, Crowd, Subject, check_wakeups
 from tests.waiting import PATIENCE, until_async
 
 
@@ -106,6 +108,32 @@ async def test_a_failed_shared_read_loses_no_wakeup(plane, crowd, monkeypatch, k
     await crowd.start([call])
     await end()
     assert (await crowd.result()).ended
+
+
+async def test_a_sync_behind_a_quota_sleeps_until_it_has_room(plane, crowd):
+    subject = Subject(plane, plane, "own")
+    await subject.worker.register()
+    await plane.quotas.set(NAMESPACE, NAMESPACE, Quota(running=1))
+    ref = await subject.start()
+    await subject.submit()
+    await crowd.start([subject.sync(want=1)])
+    for _ in range(CHANGES):
+        await submit(plane)
+    await subject.finish_beside_sync(ref)
+    assert (await crowd.result()).claimed
+    assert crowd.wakeups.total() == 1
+
+
+async def test_a_sync_wakes_to_set_its_timer_for_a_rate(plane, crowd):
+    subject = Subject(plane, plane, "own")
+    await subject.worker.register()
+    await plane.limits.set_queue(NAMESPACE, "own", LimitRule(rate="1/h"))
+    await subject.start()
+    await subject.submit()
+    await plane.limits.pause(NAMESPACE, "own")
+    await crowd.start([subject.sync(want=1)])
+    await plane.limits.resume(NAMESPACE, "own")
+    await until_async(lambda: crowd.wakeups)
 
 
 async def test_calls_without_a_subject_take_turns(plane):

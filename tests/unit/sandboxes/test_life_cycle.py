@@ -34,7 +34,10 @@ from blixard.sandboxes.images import SandboxImages
 from blixard.sandboxes.records import CANCELLED, KILLED, SandboxRecord
 from blixard.testing import infrastructure
 from blixard.testing.clock import FakeClock
+from tests.conformance.services.worker import submit
 from tests.support.keeper import Possessed
+from tests.support.wakeups import CHANGES, Crowd
+from tests.waiting import PATIENCE, until_async
 
 
 def agree(order):
@@ -425,6 +428,26 @@ async def test_a_deleted_sandbox_counts_toward_its_limit_until_it_has_stopped(ri
     await rig.rows.delete((await rig.rows.find("default", "first")).id, "on request", discard)
     await second
     assert await job_states(rig) == ["completed", "in_progress"]
+
+
+@pytest.mark.parametrize("change", ["place", "job", "row"])
+async def test_a_queued_sandbox_wakes_only_for_its_subject(rig, monkeypatch, change):
+    crowd = Crowd(monkeypatch)
+    second = await start_waiting(rig)
+    await until_async(lambda: crowd.waiting)
+    for _ in range(CHANGES):
+        await submit(rig.plane)
+    assert not crowd.wakeups
+    if change == "row":
+        await rig.rows.save(await rig.rows.get("box_2"))
+        await until_async(lambda: crowd.wakeups)
+    if change == "job":
+        await rig.plane.commands.cancel_job("default", "box_2")
+        with pytest.raises(errors.Unavailable, match="cancelled"):
+            await asyncio.wait_for(second, PATIENCE)
+    else:
+        await rig.call(boxes.PAUSE_SANDBOX, "first")
+        await asyncio.wait_for(second, PATIENCE)
 
 
 async def test_a_wait_ends_with_a_cancellation_or_a_timeout(rig, monkeypatch):

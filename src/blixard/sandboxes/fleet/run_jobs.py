@@ -54,9 +54,11 @@ def _build_spec(record: SandboxRecord, labels: dict[str, str]) -> JobSpec:
     )
 
 
-async def lease_queued_job(plane: ControlPlane, row: SandboxRow, check_held: Callable[[], Awaitable[object]]) -> None:
+async def lease_queued_job(plane: ControlPlane, row: SandboxRow, get_held: Callable[[], Awaitable[SandboxRow]]) -> None:
     """Submit the row's job, and claim the waiting runs of its session in their order until this one has started."""
-    from blixard.protocol.jobs import SubmitRequest  # Imported lazily: few sandboxes are queued.
+    # Imported lazily: few sandboxes are queued.
+    from blixard.core.services.dispatch.waiting_syncs import QueuedRun
+    from blixard.protocol.jobs import SubmitRequest
 
     assert row.job is not None
     assert row.session is not None
@@ -74,7 +76,7 @@ async def lease_queued_job(plane: ControlPlane, row: SandboxRow, check_held: Cal
     while True:
         generation = plane.changes.generation
         job = await table.find_job(namespace, row.id)
-        await check_held()
+        held = await get_held()
         if job is not None and job.state is JobState.IN_PROGRESS:
             return
         if job is None or job.state.is_terminal:
@@ -87,6 +89,5 @@ async def lease_queued_job(plane: ControlPlane, row: SandboxRow, check_held: Cal
             await table.start_runs(row.holder, row.session, plane.clock.now())
             continue
         await asyncio.sleep(PAUSE_SECONDS)
-        await plane.changes.wait_for_change(
-            generation, left if next_at is None else min(left, (next_at - plane.clock.now()) / 1e6)
-        )
+        seconds = left if next_at is None else min(left, (next_at - plane.clock.now()) / 1e6)
+        await plane.workers.queued_runs.wait(QueuedRun(row.id, held.version, next_at), generation, seconds)

@@ -75,6 +75,11 @@ class SandboxRepository(Repository):
             return RunJob(as_text(row[0]), as_text(row[1]), JobState(as_text(row[2])), bool(row[3]))
         return None
 
+    async def find_queued_lanes(self, runs: Sequence[tuple[str, int]]) -> dict[int, int]:
+        """Map the indexes of the sandboxes that are still at the given version to the lane of their pending job."""
+        rows = await self._database.read(self._sql["find_lanes_of_queued_runs"], {"runs": encode(runs)})
+        return {as_int(index): as_int(lane) for index, lane in rows}
+
     async def list_revoked(self, holder: str, session: str) -> dict[str, bool]:
         rows = await self._database.read(self._sql["list_revoked_runs"], {"holder": holder, "session": session})
         return {as_text(job): bool(is_cancelled) for job, is_cancelled in rows}

@@ -199,6 +199,15 @@ jobs AS j ON j.namespace IN (b.namespace, '(sandboxes)') AND j.id = b.body ->> '
 SELECT j.namespace, j.id, j.state, j.cancel_requested_at IS NOT NULL FROM sandboxes AS b CROSS JOIN {run}
 WHERE b.id = :id AND b.namespace = :namespace;
 
+-- name: find_lanes_of_queued_runs
+-- :runs is [[sandbox, version], …]. The index and lane of those that are still at that version, and have a pending job.
+-- local
+SELECT wanted.key, p.lane FROM json_each(:runs) AS wanted
+CROSS JOIN sandboxes AS b ON b.id = wanted.value ->> 0 AND b.version = wanted.value ->> 1
+CROSS JOIN {run}
+CROSS JOIN placement_classes AS p ON p.id = j.class_id
+WHERE +j.state = 'pending';
+
 -- name: list_revoked_runs
 -- The jobs of a holder's sandboxes that no longer let them run, and whether each was cancelled.
 SELECT b.body ->> '$.job', j.cancel_requested_at IS NOT NULL FROM sandboxes AS b LEFT JOIN {run}

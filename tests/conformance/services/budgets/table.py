@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from tests.conformance.services.budgets import loads
+from tests.conformance.services.budgets import loads, sandbox_loads, topic_loads
 from tests.conformance.services.budgets.loads import claim, examples, held_keys, itself, maintain, on, report
 from tests.conformance.services.worker import failed
 from tests.support.wakeups import Subject
@@ -18,6 +18,10 @@ class Entry(NamedTuple):
     """Loads whose reads and commits stay within the budget. The reply keeps its length."""
     bounded: tuple = ()
     """Loads whose reply stays within the budget too."""
+    in_memory: tuple = ()
+    """Loads that run no statement. Python's calls grow linearly instead."""
+    on_fleet: tuple = ()
+    """Loads that need workers with sandboxes."""
 
 
 def each(names, heaviest, *linear):
@@ -158,17 +162,22 @@ TABLE = {
     **each("submit_function deliver rerun run_schedule recipe", "one job with 1 MiB of arguments, or a blob"),
     **each("put_blob get_blob", "1 GiB, streamed outside the database"),
     **each("logs input", "one page of a file outside the database"),
-    **each("publish_messages read_topic", "4 MiB for a topic of 16 MiB, outside the database"),
+    "publish_messages": Entry("4 MiB, for any number of readers", in_memory=(topic_loads.many_readers,)),
+    "read_topic": Entry("a topic of 16 MiB", in_memory=(topic_loads.many_messages,)),
+    "sandboxes": Entry("1,000 sandboxes", on_fleet=(sandbox_loads.many_sandboxes,)),
+    **{
+        f"{action}_sandbox": Entry("one of 1,000 sandboxes", on_fleet=(sandbox_loads.many_sandboxes,))
+        for action in ("create", "end", "extend", "fork", "pause", "resume")
+    },
     **each(
-        "apps artifacts audit functions images members paused_functions people sandboxes task_jobs tokens "
+        "apps artifacts audit functions images members paused_functions people task_jobs tokens "
         "trigger_deliveries webhook_deliveries webhooks quotas",
         "a list of short records, whose number is limited",
     ),
     **each(
-        "create_sandbox end_sandbox extend_sandbox fork_sandbox pause_sandbox resume_sandbox snapshot_sandbox "
         "run_cell contexts end_context read_sandbox_file write_sandbox_file remove_sandbox_file sandbox_files "
         "start_program programs program_output give_input signal_program resize_terminal "
-        "link_sandbox_port connect_sandbox_port worker_link",
+        "snapshot_sandbox link_sandbox_port connect_sandbox_port worker_link",
         "none: the server relays it to the sandbox's host",
     ),
     **each(

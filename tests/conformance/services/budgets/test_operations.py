@@ -1,11 +1,17 @@
 """Compare the cost of each operation at one and ten times a small size, by counts."""
 
+import contextlib
+import cProfile
+
+import apsw
 import pytest
 
 from blixard.domain.rules.limits import MAX_SLICE_BYTES
-from tests.conformance.services.budgets.rig import BY_NAME, open_rig
+from tests.conformance.services.budgets.rig import BY_NAME, STEPS_PER_CALLBACK, open_rig
 from tests.conformance.services.budgets.table import MAINTENANCE, OTHER_WAITS, TABLE, WAITS
+from tests.support.memory_fleet import open_fleet
 from tests.support.wakeups import CHANGES, Crowd, Subject
+from tests.waiting import until
 
 SMALL = 12
 LARGE_TEXT = "x" * 60_000
@@ -70,3 +76,42 @@ async def test_bytes_stay_bounded(tmp_path, operation, load):
     assert cost.read_bytes <= most
     assert cost.commit_jobs * len(LARGE_TEXT) <= most
     assert cost.reply_bytes <= most or load in ENTRIES[operation].sliced
+
+
+@pytest.mark.parametrize(("operation", "load"), list_loads("in_memory"))
+async def test_calls_grow_linearly(tmp_path, operation, load):
+    async def count_calls(size):
+        async with open_rig(tmp_path / str(size)) as rig:
+            await (await load(rig, 1, operation))  # Lazy imports would hide the growth.
+            work = await load(rig, size, operation)
+            with cProfile.Profile() as profile:
+                await work
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert await count_calls(10 * SMALL) <= 11 * await count_calls(SMALL)
+
+
+def set_step_handler(fleet, handler):
+    def try_to_set():
+        with contextlib.suppress(apsw.ThreadingViolationError):  # A background task's statement is running.
+            fleet.plane.database._connections[0].set_progress_handler(handler, STEPS_PER_CALLBACK)
+            return True
+
+    until(try_to_set, "the connection is free")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("operation", "load"), list_loads("on_fleet"))
+async def test_steps_for_sandboxes_grow_linearly(tmp_path, operation, load):
+    async def count_steps(size):
+        steps = []
+        async with open_fleet(tmp_path / str(size)) as fleet:
+            work = await load(fleet, size, operation)
+            set_step_handler(fleet, lambda: bool(steps.append(1)))
+            try:
+                await work
+            finally:
+                set_step_handler(fleet, None)
+        return len(steps)
+
+    assert 0 < await count_steps(10 * SMALL) <= 11 * await count_steps(SMALL)

@@ -5,21 +5,25 @@ from __future__ import annotations
 import asyncio
 import re
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from blixard.domain.event import EventType, SandboxEvent
 from blixard.errors import NotFound
-from blixard.server.dashboard import templates
+from blixard.server.dashboard import live_views, templates
 from blixard.server.dashboard.live_views import (
     CPU_FRACTION,
     MAX_INTERVAL_SECONDS,
     SECONDS,
     LiveViews,
     View,
+    ViewSource,
     render_delay,
 )
+from tests.conformance.services.worker import submit
 from tests.unit.server.api.harness import Api
-from tests.waiting import PATIENCE
+from tests.waiting import PATIENCE, until_async
 
 
 async def next_text(view: View, version: int) -> tuple[bytes, int]:
@@ -28,13 +32,16 @@ async def next_text(view: View, version: int) -> tuple[bytes, int]:
 
 
 async def test_a_view_is_made_once_for_all_who_watch_it(api: Api) -> None:
-    board, made = LiveViews(api.plane.changes), asyncio.Event()
+    board, made = LiveViews(api.plane.changes, api.plane.events), asyncio.Event()
 
     async def make() -> bytes:
         made.set()
         return b"same"
 
-    async with board.watch("x", make, 0.01) as first, board.watch("x", make, 0.01) as second:
+    async with (
+        board.watch("x", ViewSource(make, "default", seconds=0.01)) as first,
+        board.watch("x", ViewSource(make, "default", seconds=0.01)) as second,
+    ):
         assert first is second
         assert await next_text(first, 0) == (b"same", 1)
         made.clear()
@@ -46,7 +53,7 @@ async def test_a_view_is_made_once_for_all_who_watch_it(api: Api) -> None:
 
 
 async def test_a_change_is_sent_and_a_view_that_ends_says_why(api: Api) -> None:
-    board, texts = LiveViews(api.plane.changes), iter([b"one", b"two"])
+    board, texts = LiveViews(api.plane.changes, api.plane.events), iter([b"one", b"two"])
 
     async def make() -> bytes:
         try:
@@ -54,13 +61,33 @@ async def test_a_change_is_sent_and_a_view_that_ends_says_why(api: Api) -> None:
         except StopIteration:
             raise NotFound("it is gone") from None
 
-    async with board.watch("x", make, 0.01) as view:
+    async with board.watch("x", ViewSource(make, "default", seconds=0.01)) as view:
         assert (await next_text(view, 0))[1] >= 1
         await api.submit()
         with pytest.raises(NotFound):  # noqa: PT012 - each text is waited for
             while True:
                 await api.submit()
                 await view.wait_for_update(view.version, PATIENCE)
+
+
+@pytest.mark.parametrize("subject", ["job", "namespace"])
+async def test_over_the_budget_only_its_subject_renders_a_view(api, monkeypatch, subject):
+    monkeypatch.setattr(live_views, "time", mock.Mock(thread_time=iter(range(100)).__next__, monotonic=lambda: 0))
+    monkeypatch.setattr(live_views, "MAX_INTERVAL_SECONDS", 0.001)
+    plane = api.plane
+    events = mock.Mock(wraps=plane.events)
+    render = mock.AsyncMock(return_value=b"")
+    (job,) = await submit(plane)
+    source = ViewSource(render, "default", job, 0) if subject == "job" else ViewSource(render, "team", None, 0)
+    async with LiveViews(plane.changes, events).watch("x", source) as view:
+        await next_text(view, 0)
+        await submit(plane)
+        events.reset_mock()
+        await until_async(lambda: events.may_have_events.call_count > 2)
+        assert render.call_count == 1
+        await plane.commands.cancel_job("default", job)
+        await plane.events.add([SandboxEvent(namespace="team", id="box", name=None, type=EventType.PAUSED, at=1)])
+        await until_async(lambda: render.call_count == 2)
 
 
 def test_views_are_made_less_often_when_they_would_take_too_much() -> None:

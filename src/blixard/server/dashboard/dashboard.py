@@ -23,7 +23,7 @@ from blixard.server.api.waits import ClientDisconnected
 from blixard.server.dashboard import sign_in
 from blixard.server.dashboard.assets import load_assets
 from blixard.server.dashboard.live import LiveResponse
-from blixard.server.dashboard.live_views import JOB_SECONDS, SECONDS, LiveViews
+from blixard.server.dashboard.live_views import JOB_SECONDS, SECONDS, LiveViews, ViewSource
 from blixard.server.dashboard.login_page import LoginPage, login_cookie, login_cookie_name, requested_page
 from blixard.server.dashboard.logins import Logins, get_cookie
 from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first
@@ -54,7 +54,7 @@ class Dashboard:
         self._logins = Logins(context.plane)
         self._login_page = LoginPage(self._logins)
         self._sign_in = sign_in.SignIn(self._logins)
-        self._live_views = LiveViews(context.plane.changes)
+        self._live_views = LiveViews(context.plane.changes, context.plane.events)
 
     async def handle(self, scope: HTTPScope, receive: Receive) -> Response:
         """Handle a request. Errors are returned as responses."""
@@ -127,15 +127,8 @@ class Dashboard:
             return Response(200, await render(), content_type=HTML, headers=list(SECURITY_HEADERS))
         key = (request.url, request.access.namespace, request.is_in_namespace, request.access.scopes, path, query)
         seconds = JOB_SECONDS if "job_id" in parameters else SECONDS
-        return LiveResponse(
-            self._live_views,
-            key,
-            render,
-            seconds,
-            page.poll_seconds,
-            request.scope,
-            lambda: self._identify(request.scope),
-        )
+        source = ViewSource(render, request.access.namespace, parameters.get("job_id"), seconds, page.poll_seconds)
+        return LiveResponse(self._live_views, key, source, request.scope, lambda: self._identify(request.scope))
 
     async def _identify(self, scope: HTTPScope) -> tuple[Access, str | None]:
         """Return the user's permissions and the renewed login cookie: empty if unchanged, None if there is none."""

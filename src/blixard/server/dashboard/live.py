@@ -13,7 +13,7 @@ from blixard.server.api.waits import ClientDisconnected
 
 if TYPE_CHECKING:
     from blixard.server.api.http.asgi import HTTPScope, Receive, ResponseStart, Send
-    from blixard.server.dashboard.live_views import LiveViews, Render, View
+    from blixard.server.dashboard.live_views import LiveViews, View, ViewSource
 
 HEARTBEAT_SECONDS = 5.0
 """Interval at which an idle stream sends a heartbeat and rechecks the user's permissions."""
@@ -28,15 +28,13 @@ Check = Callable[[], Awaitable[object]]
 class LiveResponse(Response):
     """A streaming response that lasts until the client disconnects or loses permission, or the server stops."""
 
-    __slots__ = ("_check", "_key", "_poll_seconds", "_render", "_scope", "_seconds", "_views")
+    __slots__ = ("_check", "_key", "_scope", "_source", "_views")
 
     def __init__(
         self,
         views: LiveViews,
         key: tuple[object, ...],
-        render: Render,
-        seconds: float,
-        poll_seconds: float,
+        source: ViewSource,
         scope: HTTPScope,
         check: Check,
     ) -> None:
@@ -44,9 +42,7 @@ class LiveResponse(Response):
         super().__init__(200)
         self._views = views
         self._key = key
-        self._render = render
-        self._seconds = seconds
-        self._poll_seconds = poll_seconds
+        self._source = source
         self._scope = scope
         self._check = check
 
@@ -55,7 +51,7 @@ class LiveResponse(Response):
         start: ResponseStart = {"type": "http.response.start", "status": 200, "headers": list(_HEADERS)}
         await send(start)
         try:
-            async with self._views.watch(self._key, self._render, self._seconds, self._poll_seconds) as view:
+            async with self._views.watch(self._key, self._source) as view:
                 await self._send_all(view, receive, send)
         except ClientDisconnected:
             return

@@ -5,21 +5,22 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, NamedTuple
 
 from blixard.errors import BlixardError, Unavailable
 from blixard.telemetry import Logger
 
 if TYPE_CHECKING:
     from blixard.core.services.changes import ChangeNotifier
+    from blixard.core.services.event_stream import EventStreamService
 
 SECONDS = 1.0
 """Minimum interval between two renders of a view."""
 JOB_SECONDS = 0.25
 """Minimum interval for a job's page."""
 MAX_INTERVAL_SECONDS = 5.0
-"""Maximum interval on a busy server."""
+"""Maximum interval on a busy server, for a view whose subject has events."""
 CPU_FRACTION = 0.03
 """CPU budget for all views together, as a fraction of a core. Views are rendered less often to stay within it."""
 POLL_SECONDS = 15.0
@@ -31,20 +32,29 @@ _log = Logger("blixard.dashboard")
 Render = Callable[[], Awaitable[bytes]]
 
 
+class ViewSource(NamedTuple):
+    """How a view is rendered, and at which intervals. Its subject is ``job``, or else the whole namespace."""
+
+    render: Render
+    namespace: str
+    job: str | None = None
+    seconds: float = SECONDS
+    poll_seconds: float = POLL_SECONDS
+
+
 class LiveViews:
-    def __init__(self, changes: ChangeNotifier) -> None:
+    def __init__(self, changes: ChangeNotifier, events: EventStreamService) -> None:
+        self._events = events
         self._changes = changes
         self._views: dict[Hashable, View] = {}
 
     @asynccontextmanager
-    async def watch(
-        self, key: Hashable, render: Render, seconds: float = SECONDS, poll_seconds: float = POLL_SECONDS
-    ) -> AsyncIterator[View]:
-        """Yield the view for ``key``, which ``render`` re-renders on store changes or every ``poll_seconds``."""
+    async def watch(self, key: Hashable, source: ViewSource) -> AsyncIterator[View]:
+        """Yield the view for ``key``, which is rendered again on store changes or every ``source.poll_seconds``."""
         view = self._views.get(key)
         if view is None:
             view = self._views[key] = View()
-            view.task = asyncio.create_task(self._refresh(view, render, seconds, poll_seconds), name="dashboard-view")
+            view.task = asyncio.create_task(self._refresh(view, source), name="dashboard-view")
         view.readers += 1
         try:
             yield view
@@ -58,11 +68,14 @@ class LiveViews:
     def watched(self) -> int:
         return len(self._views)
 
-    async def _refresh(self, view: View, render: Render, seconds: float, poll_seconds: float) -> None:
+    async def _refresh(self, view: View, source: ViewSource) -> None:
+        position = 0
         while True:
             generation, begin = self._changes.generation, time.thread_time()
+            with suppress(BlixardError):  # Some pages can be rendered without the store.
+                position = await self._events.get_local_position()
             try:
-                view.put(await render())
+                view.put(await source.render())
             except Unavailable:
                 pass  # keep the current content until the next attempt
             except BlixardError as error:
@@ -73,8 +86,22 @@ class LiveViews:
                 view.fail(error)
                 return
             # The measured time includes the server's other work, so pages slow down when it is busy.
-            await asyncio.sleep(render_delay(time.thread_time() - begin, len(self._views), seconds))
-            await self._changes.wait_for_change(generation, poll_seconds)
+            used = time.thread_time() - begin
+            affordable_at = time.monotonic() + min(used * len(self._views) / CPU_FRACTION, source.poll_seconds)
+            await asyncio.sleep(render_delay(used, len(self._views), source.seconds))
+            await self._changes.wait_for_change(generation, source.poll_seconds)
+            await self._wait_for_subject(source, position, affordable_at)
+
+    async def _wait_for_subject(self, source: ViewSource, position: int, deadline: float) -> None:
+        """Wait until the deadline, unless the view's subject has an event after ``position``.
+
+        Only such events may exceed the CPU budget. A subscription would instead add a read to every commit.
+        """
+        with suppress(BlixardError):  # The render then gets the error.
+            while (left := deadline - time.monotonic()) > 0:
+                if await self._events.may_have_events(source.namespace, source.job, position):
+                    return
+                await asyncio.sleep(min(left, MAX_INTERVAL_SECONDS))
 
 
 def render_delay(used: float, views: int, minimum: float) -> float:

@@ -18,8 +18,6 @@ WRITES = sorted(
 OF_THE_CONNECTION = re.compile(
     r"\b(changes|total_changes|last_insert_rowid|sqlite_version|sqlite_source_id|sqlite_offset)\s*\("
 )
-HARMLESS_LIMITS = re.compile(r"LIMIT :budget / 200 \+ 1|(?<=so_far >= :budget )LIMIT 1")
-"""In a claim's budget, any rows that reach the first exceed it, and a CROSS JOIN fixes the order before the second."""
 
 
 def limits_without_order(sql: str) -> list[str]:
@@ -47,7 +45,7 @@ def test_a_write_that_takes_some_of_many_says_which(name: str) -> None:
     """Which rows a LIMIT takes without an order is the planner's choice, and so is the order of the
     events that follow.
     """
-    assert limits_without_order(HARMLESS_LIMITS.sub("", STATEMENTS[name].sql)) == []
+    assert limits_without_order(STATEMENTS[name].sql) == []
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 from blixard.core.storage.database import Statement
 from blixard.core.storage.repositories.leases import LeaseRepository
 from blixard.domain.job_io.checkpoint import EncodedMetadata
+from blixard.domain.job_io.job_warning import JobWarning, WarningTopic
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.retry import RetryPolicy
 from blixard.errors import LeaseLost
@@ -29,6 +30,8 @@ WRITES = [
     ("yield", {"position": 1, "value": 1}),
     ("resume", None),
     ("submit", {"function": "shop:order", "arguments": NO_ARGUMENTS, "key": "a"}),
+    ("warn", JobWarning(WarningTopic.NEW_CODE, "replaced")),
+    ("warn", JobWarning(WarningTopic.NEW_CODE, "")),
     ("long_run", None),
     ("require_skips", None),
     ("workflow_submit", {"calls": [{"spec": make_spec(payload=FUNCTION), "jobs": [{"id": "a"}]}]}),
@@ -41,8 +44,8 @@ READS = {
     *("step", "step_error", "step_records", "step_results", "stdin", "child_options", "has_child"),
     *("workflow_begin", "workflow_results", "workflow_read", "workflow_poll", "workflow_journal", "workflow_failures"),
 }
-CHECKED_ONCE = {"warn", "workflow_request"}
-"""A warning, and a signal or cancellation for a child, take effect if the lease was held when the call arrived."""
+CHECKED_ONCE = {"workflow_request"}
+"""A signal or cancellation for a child takes effect if the lease was held when the call arrived."""
 SHARED_TABLES = {"specs", "placement_classes"}
 """A refused call may leave a row here that no job uses."""
 
@@ -68,6 +71,7 @@ async def attempts(plane, worker, monkeypatch):
     await worker.finish(stale, failed())
     current = await worker.claim_one()
     await call(plane, worker, current, "yield", {"position": 0, "value": 0})
+    await call(plane, worker, current, "warn", JobWarning(WarningTopic.NEW_CODE, "current"))
     await plane.steps.signal(NAMESPACE, job_id, SignalRequest(name="go"))
     monkeypatch.setattr(LeaseRepository, "is_held", AsyncMock(return_value=True))
     return stale, current

@@ -116,6 +116,51 @@ async def test_no_reservation_beyond_the_quota(plane):
     assert await host.end(2) + await host.end()
 
 
+@pytest.mark.parametrize("other_cpus", [0, -4], ids=["full worker", "larger worker"])
+async def test_large_job_starts_within_a_quota(plane, other_cpus):
+    await plane.quotas.set(NAMESPACE, NAMESPACE, Quota(cpus=4))
+    host = await fill(plane)
+    host.other_cpus = other_cpus
+    ids = await submit(plane, spec=LARGE, priority=9)
+    assert [await host.end(1) + await host.end() for _ in range(4)] == [[], [], [], ids]
+
+
+async def test_quota_on_other_workers_is_not_awaited(plane):
+    host = await fill(plane)
+    await fill(plane, "b")
+    await plane.quotas.set(NAMESPACE, NAMESPACE, Quota(cpus=7))
+    await submit(plane, spec=LARGE, priority=9)
+    assert await host.end(2) + await host.end()
+
+
+def keyed(key, cpus):
+    return sized((Limit("api", key),), cpus=cpus)
+
+
+@pytest.fixture
+async def keyed_host(plane, worker):
+    """A full worker, while another one holds all places of the key ``busy``."""
+    await plane.limits.set(NAMESPACE, "api", LimitRule(concurrency=4))
+    await submit(plane, 4, spec=keyed("busy", 1))
+    await worker.claim(4)
+    return await fill(plane, "b", keyed("small", 1))
+
+
+async def test_a_full_key_does_not_let_other_keys_overtake(plane, keyed_host):
+    await submit(plane, spec=keyed("busy", 1), priority=9)
+    ids = await submit(plane, spec=LARGE, priority=9)
+    assert [await keyed_host.end(1) + await keyed_host.end() for _ in range(4)] == [[], [], [], ids]
+
+
+async def test_no_reservation_for_a_full_key(plane, keyed_host):
+    await submit(plane, spec=keyed("busy", 4), priority=9)
+    await submit(plane, spec=keyed("free", 4))
+    assert await keyed_host.end(1) + await keyed_host.end()
+    (large,) = await submit(plane, spec=keyed("free", 4), priority=5)
+    assert not await keyed_host.end(1) + await keyed_host.end()
+    assert "is holding back" in await why(plane, large)
+
+
 async def test_descendants_are_exempt(plane, clock):
     host = await fill(plane)
     await submit(plane, spec=LARGE, priority=9)
@@ -182,11 +227,12 @@ async def test_another_job_does_not_extend_the_time(plane, clock):
 
 async def test_why_explains_both_sides(plane):
     host = await fill(plane)
-    (small,) = await submit(plane, spec=SMALL)
+    (small,) = await submit(plane, spec=SMALL, priority=1)
     (large,) = await submit(plane, spec=LARGE, priority=9)
     await host.end(1)
     assert "worker-session_a is holding back smaller jobs" in await why(plane, large)
-    assert f"for job {large}" in await why(plane, small)
+    (reason,) = (await why(plane, small)).splitlines()
+    assert f"for job {large}" in reason
     await plane.commands.cancel_job(NAMESPACE, large)
     assert large not in await why(plane, small)
     assert await host.end()

@@ -12,6 +12,7 @@ from blixard.core.storage.repositories.placement import Lane
 from blixard.core.storage.repositories.reservations import DueJob, Reservation, SizedLease
 from blixard.domain.job_limits import PRIORITY_SECONDS
 from blixard.domain.lease import SyncRequest
+from blixard.domain.quota import Use, find_exceeded, job_usage
 from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.placement import FreeCapacity, PlacementClass
 from blixard.domain.state_machine import JobState
@@ -37,6 +38,9 @@ class ReservationService:
         self._reservations = core.repositories.reservations
         self._leases = core.repositories.leases
         self._batches = core.repositories.batches
+        self._quotas = core.repositories.quotas
+        self._placement = core.placement
+        self._unsized_mb = core.config.unsized_mb
         self._waiters = core.waiters
         self._clock = core.clock
 
@@ -46,11 +50,12 @@ class ReservationService:
         """Reserve for a job of ``too_large``, and return the lanes of ``fitting`` that must yield to it.
 
         Each lane maps to the sequence number of a job that may start anyway, if it has one. All lanes belong to one
-        namespace.
+        namespace, and one of ``fitting`` is sized.
         """
-        last_rank = max((ranks[lane.id] for lane in fitting if lane.needs.is_sized), default=None)
-        if last_rank is None:
-            return {}
+        sized = [lane for lane in fitting if lane.needs.is_sized]
+        keyed = [lane.id for lane in (*sized, *too_large) if lane.has_keys]
+        ranks = {**ranks, **await self._rank_claimable(request.session, keyed)}
+        last_rank = max(ranks[lane.id] for lane in sized)
         overtaken = {lane.id: lane.needs for lane in too_large if last_rank > ranks[lane.id] + RANK_PER_PRIORITY}
         namespace = fitting[0].needs.namespace
         large = await self._reserve(request, namespace, overtaken) if overtaken else None
@@ -61,9 +66,15 @@ class ReservationService:
         exempt = {job.lane: job.seq for job in needed}
         return {
             lane.id: exempt.get(lane.id)
-            for lane in fitting
+            for lane in sized
             if must_yield(lane.needs, ranks[lane.id], overtaken[large.lane], large.rank)
         }
+
+    async def _rank_claimable(self, session: str, lanes: Sequence[int]) -> dict[int, int]:
+        """Map each lane whose limits allow a claim to the place of its next claimable class in the claim order."""
+        picks = [Pick(lane, 1, is_sized=True) for lane in lanes]
+        states = await self._leases.find_lane_states(session, picks, 1, self._clock.now()) if picks else []
+        return {state.lane: state.rank for state in states if state.rank is not None}
 
     async def _list_awaited(self, namespace: str) -> list[str]:
         """Return the ids that running jobs wait for, with the next pending jobs of each batch among them."""
@@ -88,9 +99,10 @@ class ReservationService:
         reservation = _apply_lapse(stored, running, now)
 
         capacity = _add_capacity(request, [lease for lease in running if lease.id not in reservation.outlasting])
-        picks = [Pick(lane, 1, is_sized=True) for lane, needs in lanes.items() if capacity.count_fitting(needs)]
-        states = await self._leases.find_lane_states(session, picks, 1, now) if picks else []
-        within_limits = [state.lane for state in states if state.rank is not None]
+        fitting = {lane: needs for lane, needs in lanes.items() if capacity.count_fitting(needs)}
+        ending = [lease for lease in leases if lease.id not in reservation.outlasting]
+        within_quota = await self._list_within_quota(namespace, fitting, ending)
+        within_limits = await self._rank_claimable(session, within_quota)
         large = await self._reservations.find_job_to_reserve(session, within_limits, since) if within_limits else None
 
         if large is None:
@@ -101,6 +113,27 @@ class ReservationService:
             )
         is_stored = reservation == stored or await self._reservations.put(session, namespace, reservation, since)
         return large if is_stored else None
+
+    async def _list_within_quota(
+        self, namespace: str, lanes: Mapping[int, PlacementClass], ending: Sequence[SizedLease]
+    ) -> list[int]:
+        """Return the lanes whose next job fits in the namespace's quota once the leases in ``ending`` have ended."""
+        has_quota = self._placement.has_quota(namespace)
+        states = await self._quotas.list_states(self._unsized_mb, namespace) if has_quota else []
+        if not states:
+            return list(lanes)
+        (state,) = states
+        freed = [job_usage(lease.cpus, lease.memory_mb, self._unsized_mb) for lease in ending]
+        used = Use(
+            cpus=state.used.cpus - sum(usage.cpus for usage in freed),
+            memory_mb=state.used.memory_mb - sum(usage.memory_mb for usage in freed),
+            running=state.used.running - len(freed),
+        )
+        return [
+            lane
+            for lane, needs in lanes.items()
+            if not find_exceeded(state.quota, used, job_usage(needs.cpus, needs.memory_mb, self._unsized_mb))
+        ]
 
 
 def _apply_lapse(reservation: Reservation, running: Sequence[SizedLease], now: int) -> Reservation:

@@ -282,11 +282,14 @@ class WhyService:
             return _unavailable_worker_reasons(eligible)
         if is_held:
             return []
+        reserved, closed = await explain_reservations(self._core, job, placement_class, available)
+        others = [w for w in available if w.id not in closed]
+        backlog = await self._backlog_reasons(job, placement_class, others) if others else []
         return [
             *_avoidance_reasons(job, placement_class, available),
             *await self._affinity_reasons(placement_class, available),
-            *await self._backlog_reasons(job, placement_class, available),
-            *await explain_reservations(self._core, job, placement_class, available),
+            *backlog,
+            *reserved,
             *await explain_other_queue(self._core, job, available),
         ]
 

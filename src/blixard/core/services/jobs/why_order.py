@@ -54,27 +54,33 @@ async def explain_other_queue(core: Core, job: Job, workers: list[WorkerSession]
 
 async def explain_reservations(
     core: Core, job: Job, needs: PlacementClass, workers: list[WorkerSession]
-) -> list[Reason]:
-    """Explain a reservation on one of these workers that is for the job, holds it back, or has lapsed."""
+) -> tuple[list[Reason], set[str]]:
+    """Explain a reservation on one of these workers that is for the job, holds it back, or has lapsed.
+
+    Also return the ids of the workers that hold the job back, and whose capacity therefore does not matter.
+    """
     if not needs.is_sized:
-        return []
+        return [], set()
     reservations = core.repositories.reservations
     names = {worker.id: worker.name for worker in workers}
     reserved = await reservations.list_reserved(list(names), job.namespace, core.clock.now() - RESERVATION_LENGTH)
-    for large in sorted(reserved, key=lambda large: large.id != job.id):
-        worker = names[large.session]
-        if large.id == job.id:
-            text = f"{worker} is holding back smaller jobs until it fits, for up to {_LENGTH}"
-            return [Reason(code="no_room", text=text, unblock="wait for that worker's jobs to finish, or add a worker")]
+    ahead = []
+    for large in reserved:
         large_needs = await core.placement.find_class(large.class_id)
         if large_needs is not None and must_yield(needs, _get_rank(job), large_needs, large.rank):
-            text = f"{worker} is reserving CPUs and memory for job {large.id}, which is ahead of it"
-            unblock = f"wait until that job starts or the reservation lapses after {_LENGTH}, or add a worker"
-            return [Reason(code="no_room", text=text, unblock=unblock)]
-    if outlasting := await reservations.list_outlasting(list(names), job.namespace, MAX_JOBS_SHOWN):
+            ahead.append(large)
+    if own := [large for large in reserved if large.id == job.id]:
+        text = f"{names[own[0].session]} is holding back smaller jobs until it fits, for up to {_LENGTH}"
+        unblock = "wait for that worker's jobs to finish, or add a worker"
+    elif ahead:
+        text = f"{names[ahead[0].session]} is reserving CPUs and memory for job {ahead[0].id}, which is ahead of it"
+        unblock = f"wait until that job starts or the reservation lapses after {_LENGTH}, or add a worker"
+    elif outlasting := await reservations.list_outlasting(list(names), job.namespace, MAX_JOBS_SHOWN):
         text = f"smaller jobs may overtake it, because a reservation lapsed while waiting for {', '.join(outlasting)}"
-        return [Reason(code="no_room", text=text, unblock="wait for one to finish, cancel one, or add a worker")]
-    return []
+        unblock = "wait for one to finish, cancel one, or add a worker"
+    else:
+        return [], set()
+    return [Reason(code="no_room", text=text, unblock=unblock)], {large.session for large in ahead}
 
 
 def _get_rank(job: Job) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -77,9 +77,12 @@ class ReservationRepository(Repository):
         rows = await self._database.read(self._sql["list_sized_leases"], {"session": session, "namespace": namespace})
         return msgspec.convert(rows, list[SizedLease])
 
-    async def find_job_to_reserve(self, session: str, lanes: Sequence[int], since: int) -> DueJob | None:
-        """Return the first of the lanes' next jobs for which no other worker has reserved after ``since``."""
-        params: Params = {"session": session, "lanes": encode(lanes), "since": since}
+    async def find_job_to_reserve(self, session: str, lanes: Mapping[int, int], since: int) -> DueJob | None:
+        """Return the first of the lanes' next jobs for which no other worker has reserved after ``since``.
+
+        ``lanes`` maps each lane to the place of its next claimable class.
+        """
+        params: Params = {"session": session, "lanes": encode(list(lanes.items())), "since": since}
         rows = await self._database.read(self._sql["find_job_to_reserve"], params)
         return DueJob(*map(as_int, rows[0])) if rows else None
 

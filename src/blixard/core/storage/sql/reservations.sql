@@ -30,12 +30,12 @@ WHERE j.session = :session AND j.claim_number >= 0 AND j.state IN ('claimed', 'i
     AND p.namespace = :namespace AND (p.cpus > 0 OR p.memory_mb > 0);
 
 -- name: find_job_to_reserve
--- Of the next jobs of the lanes [lane, …], the first that the session may reserve for: its lane, its seq and its rank.
+-- Of the next jobs of the classes at [[lane, place], …], the first that the session may reserve for: its lane, its seq and its rank.
 -- local
 WITH head AS MATERIALIZED (
-    SELECT value AS w_lane, (
+    SELECT value ->> 0 AS w_lane, (
         SELECT seq FROM jobs WHERE is_ready = 1
-            AND class_id = (SELECT class_id FROM due_classes WHERE lane = value ORDER BY wake_at, share, place, head LIMIT 1)
+            AND class_id = (SELECT class_id FROM due_classes WHERE lane = value ->> 0 AND place = value ->> 1 ORDER BY wake_at, share, place, head LIMIT 1)
         ORDER BY run_at - priority * 600000000, seq LIMIT 1
     ) AS w_job
     FROM json_each(:lanes)

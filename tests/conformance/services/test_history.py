@@ -5,12 +5,14 @@ from __future__ import annotations
 import random
 from collections import Counter
 from itertools import pairwise
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.services.jobs.dependency_resolver import DependencyResolver
+from blixard.core.services.maintenance import history_aggregator
 from blixard.core.services.maintenance.history_aggregator import (
     MAX_MINUTES,
     MAX_NAMES,
@@ -98,6 +100,20 @@ async def test_sums_are_those_of_a_naive_count(
         assert sum(kind.failed for kind in view.failing) == seen["failed"]
         queues = [await plane.history.history(NAMESPACE, over, queue=f"queue-{name}") for name in "abcd"]
         assert sum((Counter(counts(queue.total)) for queue in queues), Counter()) == seen
+
+
+async def test_many_queues_are_counted_and_pruned_in_small_commits(plane, clock, historian, monkeypatch):
+    monkeypatch.setattr(history_aggregator, "MAX_GROUPS", 4)
+    monkeypatch.setattr(history_aggregator, "MAX_PRUNED_ROWS", 2)
+    add = AsyncMock(wraps=historian._history.add)
+    monkeypatch.setattr(historian._history, "add", add)
+    for number in range(16):
+        await submit(plane, 3, spec=make_spec(queue=f"q{number}"))
+    assert await historian.run_once() == {"events_counted": 48}
+    assert add.await_count == 4
+    assert counts((await plane.history.history(NAMESPACE, HistoryRange.DAY)).total) == {"submitted": 48}
+    clock.advance(2 * historian._config.hours_retention)
+    assert await historian.prune() == {"history": 3 * 33}
 
 
 @pytest.mark.parametrize("writes", [False, True])
@@ -188,7 +204,7 @@ async def test_a_name_for_each_job_does_not_fill_the_disk(
     await submit(plane, 5, spec=make_spec("own-0"))
     await historian.run_once()
     minute = clock.now() // 60_000_000
-    names = await historian._history.list_series([minute])
+    names = await historian._history.list_series([minute], ["default"])
     assert len([name for period, _, name in names if period == 1]) == MAX_NAMES
     assert len([name for period, _, name in names if period == 60]) == MAX_NAMES
     assert counts((await plane.history.history(NAMESPACE, HistoryRange.HOUR)).total) == {"submitted": MAX_NAMES + 25}

@@ -111,7 +111,7 @@ async def test_a_problem_goes_with_its_jobs_and_comes_back_with_them(
     clock.advance(31 * DAY)
     await plane.maintenance.prune_now()
     assert await find(plane) == []
-    assert await plane._core.repositories.job_problems.list_keys() == []
+    assert await plane._core.repositories.job_problems.list_keys([NAMESPACE]) == []
 
 
 async def test_an_ignored_problem_is_hidden_until_its_time_has_passed(

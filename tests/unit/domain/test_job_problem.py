@@ -55,6 +55,7 @@ def test_a_long_message_takes_no_long_time() -> None:
         assert len(find_first_line(text)) <= MAX_LINE
         normalize_message(find_first_line(text))
     assert find_first_line("\n\n  end\n") == "end"
+    assert normalize_message("a:" * size) == "a:" * size
 
 
 def test_too_many_problems_become_one() -> None:

@@ -17,8 +17,11 @@ MAX_LINE = 300
 """Maximum number of characters of an error's first line to compare and display."""
 ELLIPSIS = "…"
 _QUOTED = re.compile(r"(?<!\w)(?:'[^']*'|\"[^\"]*\"|`[^`]*`)(?!\w)")
-_NUMBER = re.compile(r"((?:exit (?:code|status)|signal) \d+)|[\w.:+-]*\d[\w.:+-]*")
-"""Matches words that contain digits. Group 1 captures exit codes and signal numbers, which are significant."""
+_NUMBER = re.compile(r"((?:exit (?:code|status)|signal) \d+)|(?<![^\W\d]|[.:+-])[\w.:+-]*\d[\w.:+-]*")
+"""Matches words that contain digits. Group 1 captures exit codes and signal numbers, which are significant.
+
+Without the lookbehind, a word that has no digit would be searched again from each of its characters.
+"""
 INTERPRETERS = frozenset({"bash", "dash", "node", "perl", "python", "python3", "ruby", "sh", "zsh"})
 """Interpreters, whose names do not indicate what a job does."""
 

@@ -5,6 +5,7 @@ import itertools
 
 import pytest
 
+from blixard.core.services.maintenance import problem_finder
 from blixard.core.services.maintenance.scheduler import Scheduler
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.slices import ITEMS_PER_TURN, PASS_SECONDS, in_turns, map_in_turns
@@ -12,7 +13,7 @@ from blixard.domain.job_limits import Share
 from blixard.domain.rules.limits import MAX_SLICE_BYTES
 from tests.conformance.services.budgets import loads
 from tests.conformance.services.budgets.rig import Rig
-from tests.conformance.services.worker import NAMESPACE
+from tests.conformance.services.worker import NAMESPACE, failed
 
 TEXT = "x" * 60_000
 FITTING = MAX_SLICE_BYTES // len(TEXT) + 1
@@ -89,6 +90,17 @@ async def test_a_slow_scheduler_lets_other_passes_run(rig, monkeypatch):
     slow_down(rig.clock, monkeypatch)
     scheduler = rig.plane.maintenance.find(Scheduler)
     assert [(await scheduler.run_once())["ticks_fired"] for _ in range(3)] == [1, 1, 0]
+
+
+async def test_a_slow_problem_finder_catches_up_on_request(rig, monkeypatch):
+    monkeypatch.setattr(problem_finder, "BATCH_SIZE", 2)
+    await rig.submit([{}] * 7)
+    await rig.run_all(failed(retryable=False))
+    slow_down(rig.clock, monkeypatch)
+    finder = rig.plane.maintenance.find(problem_finder.ProblemFinder)
+    assert await finder.run_once() == {"failures_grouped": 2}
+    await rig.plane.maintenance.update_history()
+    assert await finder.run_once() == {"failures_grouped": 0}
 
 
 async def test_unsettled_dependencies_are_due_at_once(rig, monkeypatch):

@@ -23,6 +23,9 @@ A client may give every job a different name. The queue's counters always includ
 """
 MAX_MINUTES = 60
 """Maximum number of minutes covered by one step. This matters on the first run and after long downtime."""
+MAX_GROUPS = 1_000
+"""Maximum number of groups of similar events in one commit. Each group changes up to 16 counters."""
+MAX_PRUNED_ROWS = 5_000
 CountRows = list[tuple[int | str, int, int, int]]
 """Rows of (spec id, minute, measure, count). For deleted jobs, the namespace replaces the spec id."""
 SeriesCounts = dict[Series, Counter[tuple[int, int]]]
@@ -76,21 +79,25 @@ class HistoryAggregator:
         """Delete counters past their retention and return the number deleted."""
         config, now, removed = self._config, self._clock.now() / 1e6, 0
         minutes, hours = now - config.minutes_retention, now - config.hours_retention
-        for _ in range(config.max_steps):
-            step = await self._history.delete_old(int(minutes // 60), int(hours // 3600), config.step)
+        while True:
+            step = await self._history.delete_old(int(minutes // 60), int(hours // 3600), MAX_PRUNED_ROWS)
             removed += step
-            if step < config.step:
-                break
-        return {"history": removed}
+            if step < MAX_PRUNED_ROWS:
+                return {"history": removed}
 
     async def _count(self, after: int, last: int) -> bool:
         """Store the counters of (after, last], and return whether that was possible."""
-        rows = await self._history.count(after, last)
+        rows = await self._history.count(after, last, MAX_GROUPS)
+        if rows is None:
+            stored = await self._history.get_event_range()
+            middle = stored.move(after, stored.count(after, last) // 2)
+            return await self._count(after, middle) and await self._count(middle, last)
         specs = {source for source, *_ in rows if isinstance(source, int)}
         spec_series = await self._history.series_by_spec(specs)
         if len(spec_series) < len(specs):
             return False  # The spec was just deleted along with its last job, so the next step skips both.
-        names = await self._history.list_series({minute for _, minute, *_ in rows})
+        queues = {queue for _, queue, _ in spec_series.values()}
+        names = await self._history.list_series({minute for _, minute, *_ in rows}, queues)
         minutes, hours = _group_by_series(rows, spec_series, 1, names), _group_by_series(rows, spec_series, HOUR, names)
         await self._history.add(after, last, _flatten(minutes), _flatten(hours))
         return True

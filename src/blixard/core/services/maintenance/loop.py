@@ -280,7 +280,7 @@ class Maintenance:
     async def update_history(self) -> None:
         """Update the history and the problem groups now, without waiting for their passes."""
         await self._aggregator.run_once()
-        await self._finder.run_once()
+        await self._finder.catch_up()
 
     async def prune_now(self, *, unused: bool = False, periods: PrunerConfig | None = None) -> dict[str, int]:
         """Delete everything past its retention, including blobs. Return counts by type, and blob sizes.

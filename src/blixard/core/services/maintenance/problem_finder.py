@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from blixard.core.storage.repositories.job_problems import JobProblemRepository, UngroupedFailure
+from blixard.core.storage.slices import in_turns, take_steps
 from blixard.domain.clock import Clock
 from blixard.domain.rules.job_problem import INTERPRETERS, KnownProblems, ProblemKey, find_first_line, normalize_message
 
@@ -21,7 +22,7 @@ class ProblemFinder:
     async def run_once(self) -> dict[str, int]:
         """Assign ungrouped failures to problems and return their count."""
         grouped = 0
-        for _ in range(MAX_STEPS):
+        for _ in take_steps(self._clock, MAX_STEPS):
             failures = await self._problems.list_ungrouped(BATCH_SIZE)
             if failures:
                 await self._group(failures)
@@ -30,12 +31,19 @@ class ProblemFinder:
                 break
         return {"failures_grouped": grouped}
 
+    async def catch_up(self) -> None:
+        """Run up to ``MAX_STEPS`` passes, for a caller that is about to list the problems."""
+        for _ in range(MAX_STEPS):
+            counts = await self.run_once()
+            if counts["failures_grouped"] < BATCH_SIZE:
+                break
+
     async def _group(self, failures: list[UngroupedFailure]) -> None:
-        known = KnownProblems(await self._problems.list_keys())
+        known = KnownProblems(await self._problems.list_keys({failure.namespace for failure in failures}))
         groups: dict[ProblemKey, tuple[str, list[UngroupedFailure]]] = {}
         hidden = [failure for failure in failures if failure.is_hidden]
         # Failures are ordered by finish time, so the last message is the newest.
-        for failure in (failure for failure in failures if not failure.is_hidden):
+        async for failure in in_turns(failure for failure in failures if not failure.is_hidden):
             line = _summarize_error(failure)
             key = known.register(
                 ProblemKey(failure.namespace, failure.name, failure.error_type, normalize_message(line))

@@ -47,9 +47,15 @@ class HistoryRepository(Repository):
         """Return the minute of an event, or of the next stored one."""
         return as_int((await self._database.read(self._sql["find_event_minute"], {"seq": event}))[0][0])
 
-    async def count(self, after: int, last: int) -> list[tuple[int | str, int, int, int]]:
-        """Count the events in (after, last]. Rows are spec (namespace for deleted jobs), minute, measure, count."""
-        rows = await self._database.read(self._sql["count_events"], {"after": after, "last": last})
+    async def count(self, after: int, last: int, max_groups: int) -> list[tuple[int | str, int, int, int]] | None:
+        """Count the events in (after, last], or return None if they form more than ``max_groups`` groups.
+
+        Rows are spec (namespace for deleted jobs), minute, measure, count.
+        """
+        params: Params = {"after": after, "last": last, "limit": max_groups + 1}
+        rows = await self._database.read(self._sql["count_events"], params)
+        if len(rows) > max_groups:
+            return None
         result = []
         for source, minute, packed, n in rows:
             ran, rest = divmod(as_int(packed), 10_000)
@@ -67,10 +73,10 @@ class HistoryRepository(Repository):
         rows = await self._database.read(self._sql["list_kinds_of_specs"], {"specs": encode(sorted(specs))})
         return {as_int(row[0]): (as_text(row[1]), as_text(row[2]), as_text(row[3])) for row in rows}
 
-    async def list_series(self, minutes: Collection[int]) -> set[tuple[int, int, Series]]:
-        """Return the series with counts in these minutes or their hours, as (period length, period, series)."""
+    async def list_series(self, minutes: Collection[int], queues: Collection[str]) -> set[tuple[int, int, Series]]:
+        """Return the queues' series with counts in these minutes or their hours, as (period length, period, series)."""
         hours = {minute // HOUR for minute in minutes}
-        params = {"minutes": encode(sorted(minutes)), "hours": encode(sorted(hours))}
+        params = {"minutes": encode(sorted(minutes)), "hours": encode(sorted(hours)), "queues": encode(sorted(queues))}
         rows = await self._database.read(self._sql["list_history_names"], params)
         return {(as_int(row[0]), as_int(row[1]), (as_text(row[2]), as_text(row[3]), as_text(row[4]))) for row in rows}
 

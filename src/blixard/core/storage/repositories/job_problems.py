@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -64,9 +64,9 @@ class JobProblemRepository(Repository):
             for r in rows
         ]
 
-    async def list_keys(self) -> list[ProblemKey]:
-        """Return the grouping keys of all known problems."""
-        rows = await self._database.read(self._sql["list_known_problems"])
+    async def list_keys(self, namespaces: Iterable[str]) -> list[ProblemKey]:
+        """Return the grouping keys of the known problems in these namespaces."""
+        rows = await self._database.read(self._sql["list_known_problems"], {"namespaces": encode(sorted(namespaces))})
         return [ProblemKey(*map(as_text, row)) for row in rows]
 
     async def group(

@@ -14,7 +14,7 @@ SELECT at / 60000000 FROM events WHERE seq >= :seq ORDER BY seq LIMIT 1;
 -- name: count_events
 -- How often what happened in the events of (:after, :last], by spec (of removed jobs: by namespace) and minute. What happened is one number, since
 -- grouping by three columns more costs as much as all the rest: the measure, 10 * (bucket of the time waited + 1), 10000 * (bucket of the time run + 1).
--- A job that waited for others was due when the last of them had ended. The LIMIT keeps the inner query one of its own: otherwise each row is sorted
+-- A job that waited for others was due when the last of them had ended. LIMIT -1 keeps the inner query one of its own: otherwise each row is sorted
 -- with all columns that the number is made of. The two most frequent types are left out first, which spares the join. Where thousands of jobs end
 -- in a second, most have run for less than a millisecond: they need no look at the bounds.
 -- local
@@ -49,7 +49,7 @@ FROM (
     LIMIT -1
 )
 WHERE happened IS NOT NULL
-GROUP BY 1, 2, 3;
+GROUP BY 1, 2, 3 LIMIT :limit;
 
 -- name: list_kinds_of_specs
 -- Namespace, queue and name of some specs.
@@ -60,15 +60,15 @@ CROSS JOIN specs ON specs.id = wanted.value
 CROSS JOIN placement_classes AS c ON c.id = specs.class_id;
 
 -- name: list_history_names
--- The names that are counted already in some minutes and hours.
+-- The names in :queues that are counted already in some minutes and hours.
 -- local
 SELECT 1, m.minute, s.namespace, s.queue, s.name
 FROM json_each(:minutes) AS wanted CROSS JOIN history_minutes AS m ON m.minute = wanted.value CROSS JOIN history_series AS s ON s.id = m.series
-WHERE s.name <> ''
+WHERE s.name <> '' AND +s.queue IN (SELECT value FROM json_each(:queues))
 UNION
 SELECT 60, h.hour, s.namespace, s.queue, s.name
 FROM json_each(:hours) AS wanted CROSS JOIN history_hours AS h ON h.hour = wanted.value CROSS JOIN history_series AS s ON s.id = h.series
-WHERE s.name <> '';
+WHERE s.name <> '' AND +s.queue IN (SELECT value FROM json_each(:queues));
 
 -- name: move_history_place
 -- Fail, and with it the transaction, if another process has counted these events.

@@ -13,8 +13,8 @@ CROSS JOIN specs AS s ON s.id = j.spec_id
 WHERE f.problem = 0 ORDER BY f.failed_at, f.job LIMIT :limit;
 
 -- name: list_known_problems
--- What the problems of all namespaces are known by.
-SELECT namespace, name, error_type, pattern FROM job_problems;
+-- What the problems of some namespaces are known by.
+SELECT namespace, name, error_type, pattern FROM job_problems WHERE namespace IN (SELECT value FROM json_each(:namespaces));
 
 -- name: add_job_problems
 -- Add the problems that do not exist, and note their newest messages: [[namespace, name, type, pattern, message, first_at, last_at, [[job, failed_at], …]], …].

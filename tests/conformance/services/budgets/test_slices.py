@@ -2,18 +2,23 @@
 
 import asyncio
 import itertools
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 
+from blixard.core.services.jobs.new_jobs import BYTES_PER_TURN, check_jobs
 from blixard.core.services.maintenance import problem_finder
 from blixard.core.services.maintenance.scheduler import Scheduler
 from blixard.core.storage.repositories.all import STATEMENTS
 from blixard.core.storage.slices import ITEMS_PER_TURN, PASS_SECONDS, in_turns, map_in_turns
-from blixard.domain.job_limits import Share
+from blixard.domain.job import NewJob
+from blixard.domain.job_limits import LimitRule, Share, WhenOver
 from blixard.domain.rules.limits import MAX_SLICE_BYTES
+from blixard.protocol.jobs import SubmitRequest
 from tests.conformance.services.budgets import loads
 from tests.conformance.services.budgets.rig import Rig
-from tests.conformance.services.worker import NAMESPACE, failed
+from tests.conformance.services.worker import NAMESPACE, failed, make_spec, submit
 
 TEXT = "x" * 60_000
 FITTING = MAX_SLICE_BYTES // len(TEXT) + 1
@@ -121,6 +126,29 @@ async def test_long_quick_reads_take_turns(plane):
         return asyncio.gather(*(plane.database.read(STATEMENTS["find_states"], params) for _ in range(10)))
 
     assert await count_turns(read(1)) < 10 <= await count_turns(read(1000))
+
+
+async def test_checking_large_arguments_yields():
+    job = NewJob(arguments=msgspec.Raw(msgspec.json.encode(["x" * BYTES_PER_TURN])))
+    assert await count_turns(check_jobs(SubmitRequest(spec=make_spec(), jobs=[job] * 5))) == 5
+
+
+@pytest.mark.parametrize("plane", ["sqlite-memory"], indirect=True)
+async def test_a_strict_limit_with_room_ranks_no_jobs(rig, plane):
+    await plane.limits.set_queue(NAMESPACE, "default", LimitRule(concurrency=1000, when_over=WhenOver.DROP_NEWEST))
+    await submit(plane)
+    few = await rig.measure(submit(plane))
+    await submit(plane, 200)
+    many = await rig.measure(submit(plane))
+    assert many.steps < 2 * few.steps
+
+
+@pytest.mark.parametrize("plane", ["sqlite-memory"], indirect=True)
+async def test_storing_a_spec_wakes_no_waiter(plane, monkeypatch):
+    write = AsyncMock(wraps=plane.database.write)
+    monkeypatch.setattr(plane.database, "write", write)
+    await plane._core.placement.store(NAMESPACE, make_spec(), "")
+    assert {call.args[0].is_silent for call in write.await_args_list} == {True}
 
 
 async def test_long_loops_yield():

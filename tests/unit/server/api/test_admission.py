@@ -6,8 +6,10 @@ import asyncio
 import random
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
+from blixard.protocol.jobs import SubmitRequest
 from blixard.server.api import admission
 from tests.support.live_api import live_api
 from tests.unit.server.api.harness import SPEC
@@ -51,6 +53,13 @@ async def test_submissions_queue_in_order_and_renewals_pass(slow):
     slow.go.set()
     assert [response.status_code for response in await asyncio.gather(*posts)] == [201] * 3
     assert slow.entered == [1, 100, 2]
+
+
+def test_dependencies_weigh_like_jobs():
+    def weigh(jobs):
+        return admission.weigh_submission(msgspec.convert({"spec": SPEC, "jobs": jobs}, SubmitRequest), 0)
+
+    assert weigh([{"after": [{"job": "parent"}] * 99}]) == weigh([{}] * 100) > 1
 
 
 async def test_a_client_that_leaves_gives_up_its_place(slow):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Sequence
 
@@ -30,6 +31,8 @@ from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.protocol.jobs import SubmitRequest
 
 MAX_RUN_AT = 1 << 53
+BYTES_PER_TURN = 256 * 1024
+"""Bytes of arguments after which validation lets other tasks run. Finding their depth takes up to 10 ms."""
 _GENERATED = re.compile(r"job_[0-9a-z]{26}|map_[0-9a-f]{24}_\d+\.\d{8,}|sch_[0-9a-z]{26}\.[0-9a-zA-Z:_-]+")
 """Matches generated ids. If such an id already exists, the submission is a repeat."""
 NamedJob = tuple[str, NewJob]
@@ -45,7 +48,7 @@ def _is_short(arguments: msgspec.Raw) -> bool:
     return len(arguments) <= MAX_JSON_DEPTH
 
 
-def check_jobs(request: SubmitRequest) -> bool:
+async def check_jobs(request: SubmitRequest) -> bool:
     """Validate the jobs of a request, and return whether all are plain (set nothing but their arguments)."""
     jobs = request.jobs
     if not 1 <= len(jobs) <= MAX_BATCH_JOBS:
@@ -53,7 +56,12 @@ def check_jobs(request: SubmitRequest) -> bool:
     is_plain = all_arguments_only(jobs)
     if is_plain and all(_is_short(job.arguments) for job in jobs):
         return True
+    checked_bytes = 0
     for index, job in enumerate(jobs):
+        if checked_bytes >= BYTES_PER_TURN:
+            await asyncio.sleep(0)
+            checked_bytes = 0
+        checked_bytes += len(job.arguments)
         _check_job(job, index)
         if request.spec.requirements.app and (job.inputs or any(INPUT_FILES in each.path[:1] for each in job.results)):
             raise app_option_error("input", f"jobs[{index}].inputs")

@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from obstore.store import MemoryStore
 
-from blixard.core.storage.files.blobs import LocalBlobStore, verify_chunks
+from blixard.core.storage.files.blobs import READ_BYTES, LocalBlobStore, verify_chunks
 from blixard.core.storage.files.logs import MAX_OPEN_LOGS, MAX_RECORD_BYTES, LocalLogStore, LogAppend, _has_frame
 from blixard.core.storage.files.object_blobs import ObjectBlobStore
 from blixard.domain.job_io.log import LogRecord
@@ -62,10 +62,10 @@ async def test_a_damaged_blob_is_set_aside_and_can_be_uploaded_again(tmp_path: P
 
 async def test_a_slow_reader_of_a_damaged_blob_leaves_the_one_that_was_uploaded_again(tmp_path: Path) -> None:
     blobs = LocalBlobStore(tmp_path)
-    content = os.urandom(1_000_000)
+    content = os.urandom(3 * READ_BYTES)
     digest = await blobs.put(content)
     (tmp_path / digest[:2] / digest).chmod(0o600)
-    (tmp_path / digest[:2] / digest).write_bytes(bytes(1_000_000))
+    (tmp_path / digest[:2] / digest).write_bytes(bytes(len(content)))
     slow = blobs.read(digest)
     await anext(slow)
     with pytest.raises(StoreUnavailable, match="does not match"):

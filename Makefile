@@ -3,7 +3,7 @@
 SHELL := /bin/bash -euo pipefail
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-host demo check format test test-integration test-browser test-vm test-kvm test-cluster test-faults \
-	counterparts test-deploy test-engines test-slow test-all test-release coverage stress soak soak-apps bench docs site reference dist lock clean
+	counterparts test-deploy test-engines test-slow test-all test-release coverage mutate stress soak soak-apps bench docs site reference dist lock clean
 MAKEFLAGS += --no-print-directory
 DEV = venv="$$(scripts/venv dev)"; export PATH="$$venv/bin:$$PATH";
 SEED ?= random
@@ -83,6 +83,9 @@ coverage: ## Measure branch coverage with subprocesses into build/coverage; TIER
 	@rm -rf build/coverage; scripts/test --coverage $(or $(TIERS),default+integration) -- $(ARGS) || failed=1; \
 		PATH="$$(scripts/venv coverage)/bin:$$PATH"; coverage combine --quiet; coverage report; coverage html; \
 		exit $${failed:-0}
+
+mutate: ## Check that the tests notice 40 random omissions in the code; see ARGS=--help; needs bubblewrap; not in CI
+	@$(DEV) exec python -m tests.mutation $(if $(filter-out random,$(SEED)),--seed $(SEED)) $(ARGS)
 
 stress: ## Repeat the changed test files ten times beside two busy loops; BASE=… selects the commit to compare with
 	@scripts/stress $(ARGS)

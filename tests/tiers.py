@@ -94,7 +94,7 @@ TIERS = {
         "all other programs, the examples in the docs, and earlier releases",
         ("integration", "year", "conformance/sandboxes"),
         marked_in=("conformance", "dashboard", "integration", "unit"),
-        packages=("git", "iproute2", "linux-libc-dev", "procps", "strace", "systemd"),
+        packages=("bubblewrap", "git", "iproute2", "linux-libc-dev", "procps", "strace", "systemd"),
         prepare=(_WASM, _PREVIOUS, "tests.support.bytecode"),
     ),
     "browser": Tier("the dashboard in Chromium", marked_in=("dashboard",), packages=("chromium",)),

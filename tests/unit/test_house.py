@@ -36,6 +36,7 @@ STARTERS = {
 }
 TEST_PROGRAMS = {
     "bash",
+    "bwrap",
     "cp",
     "make",
     "micromamba",

@@ -1,0 +1,1 @@
+"""Mutation testing of the code behind the guarantees: ``make mutate``."""

@@ -21,23 +21,29 @@ from tests.mutation.probes import instrument
 from tests.mutation.scratch import ROOT, SOURCE, Report, Scratch, copy_checkout
 from tests.mutation.trial import Verdict, judge
 
-TESTS = (
-    "conformance/client/test_*.py",
-    "conformance/services/**/test_*.py",
-    "conformance/storage/test_*.py",
-    "dashboard/test_incidents.py",
-    "unit/client/test_input_directories.py",
-    "unit/core/services/**/test_*.py",
-    "unit/core/storage/test_*.py",
-    "unit/execution/worker/test_*.py",
-    "unit/sdk/test_step_*.py",
-    "unit/server/api/test_*.py",
-    "unit/testing/test_*.py",
-)
+TESTS = {
+    "conformance/client": "*",
+    "conformance/services/**": "*",
+    "conformance/storage": "blobs",
+    "dashboard": "incidents",
+    "unit/client": "input_directories",
+    "unit/core/services/**": "*",
+    "unit/core/storage": "backup file_guard large_blobs local_files repairer replication rotation statements",
+    "unit/execution/worker": "deferred fast_path health limits odd_moments outages prefetch refused_reports worker",
+    "unit/sdk": "step_*",
+    "unit/server/api": "access audit caller leaks namespaces people routes topics",
+    "unit/testing": "*",
+}
+"""The test files that concern the areas, by folder."""
 FILES_PER_SURVEY = 10
 MAX_SURVEY_SECONDS = 1200
 
 T = TypeVar("T")
+
+
+def list_test_files(tree: Path) -> list[str]:
+    patterns = [f"tests/{folder}/test_{name}.py" for folder, names in TESTS.items() for name in names.split()]
+    return sorted(str(path.relative_to(tree)) for pattern in patterns for path in tree.glob(pattern))
 
 
 class Run:
@@ -54,8 +60,7 @@ class Run:
 
     def execute(self) -> Iterator[str]:
         """Yield a message after each step."""
-        paths = [path for pattern in TESTS for path in self._tree.glob(f"tests/{pattern}")]
-        survey_files = self._once("files", list[str], lambda: sorted(str(p.relative_to(self._tree)) for p in paths))
+        survey_files = self._once("files", list[str], partial(list_test_files, self._tree))
         surveys = []
         for start in range(0, len(survey_files), FILES_PER_SURVEY):
             files = survey_files[start : start + FILES_PER_SURVEY]

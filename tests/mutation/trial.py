@@ -35,6 +35,8 @@ def find_stems(text: str) -> set[str]:
 def rank_tests(mutant: Mutant, durations: dict[str, float]) -> list[str]:
     """Prefer tests that are quick, whose names share rare words with the mutant, and that are not further cases."""
     wanted = find_stems(f"{mutant.file.rpartition('/')[2]} {mutant.scope} {mutant.old}")
+    if mutant.statements:
+        wanted |= find_stems("statement plans")  # These tests check every statement, and name none.
     shared = {test: wanted & find_stems(test) for test in sorted(durations)}
     frequency = Counter(stem for stems in shared.values() for stem in stems)
     cases: Counter[str] = Counter()

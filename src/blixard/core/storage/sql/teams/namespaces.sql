@@ -135,7 +135,7 @@ WHERE NOT EXISTS (SELECT 1 FROM blob_refs AS r WHERE r.digest = d.value AND r.na
     AND (
         :namespace <> 'default'
         OR EXISTS (SELECT 1 FROM blob_refs AS r WHERE r.digest = d.value AND r.namespace NOT IN ('default', ''))
-        OR EXISTS (SELECT 1 FROM uploads AS u WHERE u.digest = d.value AND u.namespace <> 'default')
+        OR EXISTS (SELECT 1 FROM uploads AS u WHERE u.digest = d.value)
     );
 
 -- name: delete_old_uploads

@@ -257,3 +257,15 @@ async def test_a_retry_follows_the_final_outcome_of_a_deleted_dependency(plane, 
     assert (await plane.commands.retry_job(NAMESPACE, "report")).state is JobState.PENDING
     with pytest.raises(InvalidTransition):
         await plane.commands.retry_job(NAMESPACE, "alert")
+
+
+async def test_a_batch_is_needed_until_its_dependent_has_finished(plane, worker):
+    batch = await open_batch(plane, 1)
+    await fill(plane, batch, 1)
+    await wait_for(plane, batch)
+    member = await worker.claim_one()
+    await worker.finish(member)
+    request = RemoveJobsRequest(ids=[member.job_id])
+    assert (await plane.removal.remove(NAMESPACE, request)).removed == []
+    await worker.finish(await worker.claim_one())
+    assert (await plane.removal.remove(NAMESPACE, request)).removed == [member.job_id]

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from unittest import mock
 
 import pytest
 
@@ -201,3 +202,12 @@ async def test_pending_job_without_attempts_gets_one_more(plane, worker, kind):
     await plane.commands.retry_job(NAMESPACE, job_id)
     await worker.finish(await worker.claim_one())
     assert (await plane.queries.job(NAMESPACE, job_id)).state == "completed"
+
+
+async def test_a_plain_plan_reads_no_quotas_and_no_avoidance(plane, worker):
+    await submit(plane)
+    with (
+        mock.patch.object(plane._core.repositories.quotas, "list_states", side_effect=AssertionError),
+        mock.patch.object(plane.workers._planner._avoidance, "find_withheld", side_effect=AssertionError),
+    ):
+        await worker.claim_one()

@@ -66,3 +66,12 @@ async def test_schedule_recovers_and_repeats_no_tick(plane, worker, clock):
         for job in claimed:
             await worker.finish(job.ref)
     assert counts == [1, 1, 1, 1, 1, 0, 1]
+
+
+async def test_a_limit_that_is_overdrawn_only_by_skew_is_not_refilled(plane, worker, clock):
+    await plane.limits.set_queue(NAMESPACE, "default", LimitRule(rate="1/h"))
+    await submit(plane, 2)
+    await worker.claim_one()
+    await plane._core.repositories.clock.clamp_buckets(now=clock.now() - 60_000_000, latest=clock.now())
+    clock.advance(3599)
+    assert await worker.claim() == []

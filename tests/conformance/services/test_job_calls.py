@@ -9,7 +9,7 @@ from blixard.core.services.control_plane import ControlPlane
 from blixard.domain.lease import AttemptRef
 from blixard.errors import InvalidRequest, LeaseLost, SessionExpired
 from blixard.protocol.workers import JobCallRequest
-from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, submit
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, call, submit
 
 
 def request(ref: AttemptRef, kind: str = "nothing") -> JobCallRequest:
@@ -39,3 +39,13 @@ async def test_who_does_not_hold_the_attempt_is_refused(plane: ControlPlane, wor
         await plane.workers.call(NAMESPACE, worker.session, request(ref))
     with pytest.raises(SessionExpired):
         await plane.workers.call(NAMESPACE, "session_none", request(ref))
+
+
+async def test_a_page_of_short_results_is_bounded(plane, worker):
+    await submit(plane)
+    ref = await worker.claim_one()
+    for position, value in enumerate([0, 1, "too long", 3, 4]):
+        step = {"position": position, "name": "a", "started_at": 1, "value": value}
+        await call(plane, worker, ref, "step_done", step)
+    page = await plane._core.repositories.steps.list_short_results(ref, position=1, limit=3, size=4)
+    assert [step.position for step in page] == [1, 3]

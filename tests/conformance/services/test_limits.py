@@ -449,3 +449,21 @@ async def test_queue_limit_survives_pruning(plane: ControlPlane, worker: Scripte
     await plane.maintenance.prune_now()
     await submit(plane, 4, spec=make_spec(queue="mail"))
     assert len(await worker.claim(want=4)) == 1
+
+
+async def test_the_rate_of_one_key_does_not_cap_its_lane(plane, worker):
+    await set_limit(plane, rate="1/h", burst=3)
+    await submit(plane, 2, spec=limited("api:a"))
+    assert len(await worker.claim(4)) == 2
+    for key in "ab":
+        await submit(plane, 3, spec=limited(f"api:{key}"))
+    assert len(await worker.claim(9)) == 4
+
+
+async def test_the_oldest_sized_job_is_planned_first_with_or_without_a_key(plane, worker, clock):
+    await set_limit(plane, concurrency=9)
+    sized = JobRequirements(cpus=3)
+    (oldest,) = await submit(plane, spec=make_spec(requirements=sized))
+    clock.advance(1)
+    await submit(plane, spec=limited("api:a", requirements=sized))
+    assert (await worker.claim_one()).job_id == oldest

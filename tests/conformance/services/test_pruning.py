@@ -13,6 +13,7 @@ from blixard.domain.job_io.log import LogRecord
 from blixard.domain.job_limits import Limit, LimitRule, Share
 from blixard.protocol.jobs import SubmitRequest
 from blixard.protocol.route import Scope
+from blixard.protocol.system import RemoveJobsRequest
 from blixard.protocol.tokens import CreateTokenRequest
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
 
@@ -97,3 +98,36 @@ async def test_old_tokens_and_their_actors(plane, clock, monkeypatch):
     clock.advance(31 * DAY)
     await plane.maintenance.prune_now()
     assert await token_pruner.run_once() == {"tokens": 0, "actors": 1}
+
+
+async def test_a_sweep_spares_what_a_submission_may_still_use(plane, clock):
+    maintenance = plane._core.repositories.maintenance
+    (job,) = await submit(plane)
+    await plane.commands.cancel_job(NAMESPACE, job)
+    await maintenance.delete_named(NAMESPACE, [job])
+    for delete in (maintenance.delete_unused_specs, maintenance.delete_unused_classes):
+        assert await delete(clock.now(), 10) == 0
+        assert await delete(clock.now() + 1, 10) == 1
+
+
+async def test_a_kept_job_is_rechecked_after_the_shorter_retention(plane, worker, clock, pruner):
+    (parent,) = await submit(plane)
+    (dependent,) = await submit(plane, after=[{"job": parent}], delay=20 * DAY)
+    await worker.finish(await worker.claim_one())
+    clock.advance(8 * DAY)
+    assert (await pruner.run_once())["jobs"] == 0
+    await plane.commands.cancel_job(NAMESPACE, dependent)
+    assert (await pruner.run_once())["jobs"] == 1
+
+
+@pytest.mark.parametrize("children", [False, True])
+async def test_removal_deletes_only_finished_jobs_and_their_logs(plane, children):
+    jobs = await submit(plane, 2)
+    records = [LogRecord(1, "stdin", b"input")]
+    for job in jobs:
+        await plane.log_store.append([LogAppend(namespace=NAMESPACE, job_id=job, attempt=0, records=records)])
+    await plane.commands.cancel_job(NAMESPACE, jobs[0])
+    for dry_run in (True, False):
+        reply = await plane.removal.remove(NAMESPACE, RemoveJobsRequest(ids=jobs, children=children, dry_run=dry_run))
+        assert reply.removed == jobs[:1]
+        assert [bool((await plane.log_store.read(NAMESPACE, job, 0)).entries) for job in jobs] == [dry_run, True]

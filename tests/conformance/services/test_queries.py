@@ -410,3 +410,13 @@ async def test_words_of_a_filter_are_suggested(plane: ControlPlane, worker: Scri
     assert await suggested("queues", "queue-o") == ["queue-other"]
     assert await suggested("errors", "value") == ["ValueError"]
     assert await suggested("schedules", "") == []
+
+
+async def test_demanding_specs_count_the_recent_jobs_of_shared_workers(plane, clock):
+    await submit(plane)
+    clock.advance(1)
+    await submit(plane, 2)
+    await submit(plane, 4, submitter="embedded")
+    list_specs = plane._core.repositories.namespaces.list_privileged_specs
+    assert sum(spec.jobs for spec in await list_specs(NAMESPACE, clock.now(), 0, 10)) == 2
+    assert await list_specs("other", 0, 0, 10) == []

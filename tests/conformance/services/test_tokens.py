@@ -96,3 +96,31 @@ async def test_a_token_needs_a_name_and_a_scope(plane, name, scopes, field):
 async def test_an_e2b_key_is_refused_as_a_token(plane):
     with pytest.raises(Unauthenticated, match="only on the E2B port"):
         await plane.tokens.authenticate(E2B_PREFIX + "0" * 64)
+
+
+async def test_only_its_namespace_lists_and_revokes_a_token(plane):
+    made = await create(plane)
+    assert await plane.tokens.tokens("other") == []
+    with pytest.raises(TokenNotFound):
+        await plane.tokens.revoke("other", made.token.id)
+    await plane.tokens.authenticate(made.secret)
+
+
+async def test_signing_out_ends_only_that_login(plane):
+    made = await create(plane)
+    first, second = [await plane.tokens.sign_in(made.token.id, "browser", 60) for _ in range(2)]
+    await plane.tokens.sign_out((await plane.tokens.authenticate(first)).token_id)
+    await plane.tokens.sign_out(made.token.id)
+    await plane.tokens.authenticate(second)
+    with pytest.raises(Unauthenticated):
+        await plane.tokens.authenticate(first)
+
+
+async def test_an_actor_lists_the_valid_tokens_that_it_made(plane, clock):
+    actor = (await plane.tokens.authenticate((await create(plane)).secret)).actor
+    valid = await create(plane, actor)
+    await create(plane, actor, expires_in=1)
+    await plane.tokens.revoke(NAMESPACE, (await create(plane, actor)).token.id)
+    clock.advance(1)
+    made = await plane._core.repositories.tokens.list_by_creator(actor, clock.now())
+    assert [token.id for token in made] == [valid.token.id]

@@ -2,7 +2,6 @@
 
 from unittest import mock
 
-import msgspec
 import pytest
 
 from blixard.core.services.guards.delay_rewinder import REPEAT_SECONDS
@@ -16,8 +15,7 @@ from blixard.domain.retry import RetryPolicy
 from blixard.errors import Conflict, StoreFull, Unavailable
 from blixard.protocol.bulk import BulkAction, BulkRequest
 from blixard.protocol.jobs import JobFilter
-from blixard.protocol.workers import JobCallRequest
-from tests.conformance.services.worker import NAMESPACE, failed, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, call, failed, make_spec, submit
 from tests.support import webhooks
 from tests.unit.core.services.clock_host import HOUR, YEAR, compare, host
 
@@ -37,9 +35,7 @@ async def start_waits(host, seconds):
     (sleeping,) = await submit(host.plane)
     worker = await host.connect()
     ref = await worker.claim_one()
-    pause = msgspec.Raw(msgspec.json.encode({"position": 0, "name": "sleep", "seconds": seconds}))
-    call = JobCallRequest(ref=ref, number=1, kind="sleep", payload=pause)
-    await host.plane.workers.call(NAMESPACE, worker.session, call)
+    await call(host.plane, worker, ref, "sleep", {"position": 0, "name": "sleep", "seconds": seconds})
     await worker.finish(ref, Outcome(kind=OutcomeKind.SUSPENDED, started_at=1, finished_at=2, exit_code=0))
     single = await submit(host.plane, delay=seconds + 0.25, spec=make_spec(expires=60))
     return {retried, sleeping, *single, *await submit(host.plane, 2, delay=seconds)}
@@ -251,3 +247,24 @@ async def test_why_names_the_guard(host):
         assert not await is_named(plane, due)
     await host.jump(-3 * DAY)
     assert not await is_named(host.plane, held)
+
+
+async def test_a_rewind_reads_all_jobs_only_twice(host):
+    with mock.patch.object(host.plane._core.repositories.clock, "rewind_delays") as rewind:
+        await host.jump(-HOUR)
+        for seconds in (1, REPEAT_SECONDS, REPEAT_SECONDS):
+            await host.wait(seconds)
+    assert rewind.call_count == 2
+
+
+async def test_a_step_moves_a_suspended_job_only_with_the_sleep_that_wakes_it(host):
+    (job,) = await submit(host.plane)
+    worker = await host.connect()
+    ref = await worker.claim_one()
+    await call(host.plane, worker, ref, "sleep", {"position": 0, "name": "earlier", "seconds": 10 * DAY})
+    await host.wait(1)
+    await host.jump(2 * DAY)
+    await call(host.plane, worker, ref, "sleep", {"position": 1, "name": "in doubt", "seconds": 20 * DAY})
+    await worker.finish(ref, Outcome(kind=OutcomeKind.SUSPENDED, started_at=1, finished_at=2, exit_code=0))
+    await host.wait(DOUBT_SECONDS)
+    assert await get_wait(host, job) == pytest.approx(8 * DAY, abs=HOUR)

@@ -10,6 +10,7 @@ from blixard.client.links.local_link import LocalLink
 from blixard.config import AppConfig
 from blixard.core.services.automation.webhook_transport import HttpWebhookTransport
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
+from blixard.core.services.guards import guarded_clock
 from blixard.core.services.guards.clock_guard import EARLIEST_TIME
 from blixard.core.services.guards.clock_skew import ClockComparison, PeerClock
 from blixard.core.services.guards.guarded_clock import DOUBT_SECONDS, SECOND, GuardedClock
@@ -342,3 +343,20 @@ def test_an_ambiguous_retention_warns(tmp_path, value, advice):
 def test_only_a_node_with_the_same_time_confirms_a_jump(skew, is_confirmed):
     peers = (PeerClock(node=2, skew=0, is_in_doubt=True), PeerClock(node=3, skew=skew))
     assert ClockComparison(node=1, quorum=2, peers=peers).is_confirmed is is_confirmed
+
+
+async def test_a_step_stays_in_doubt_without_a_majority(host):
+    assert not guarded_clock.is_in_doubt(host.plane.clock)
+    host.cluster.clocks = compare()
+    await host.jump(2 * DAY)
+    await host.wait(2 * DOUBT_SECONDS)
+    assert guarded_clock.is_in_doubt(host.plane.clock)
+
+
+async def test_a_node_saves_the_record_only_as_leader_and_keeps_no_copy(host):
+    delay = host.build(failed_retention=DAY).clock_guard.delay
+    with mock.patch.object(host.database, "staleness", return_value=0):
+        await delay.start(is_server=True)
+        with mock.patch.object(StoreFactRepository, "put", side_effect=StoreFull("full")), pytest.raises(StoreFull):
+            await delay.update()
+    assert not await delay.is_active()

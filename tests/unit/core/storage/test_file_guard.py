@@ -9,6 +9,7 @@ import pytest
 from blixard.core.storage.database import Statement
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.core.storage.sqlite.lost_wal import has_lost_writes
+from blixard.core.storage.sqlite.presence import UsageLock
 from blixard.errors import StoreUnavailable
 from tests.migrated_store import prepare_data_dir
 
@@ -120,3 +121,19 @@ async def test_emptied_wal_stays_out_of_the_database(database, path):
     await database.close()
     assert list_names(path) == []
     assert has_lost_writes(path)
+
+
+async def test_checkpoint_during_a_check_is_no_emptied_wal(database, path, monkeypatch):
+    read_index_header = UsageLock.read_index_header
+
+    def read_before_a_checkpoint(usage):
+        header = read_index_header(usage)
+        monkeypatch.undo()
+        with contextlib.closing(apsw.Connection(str(path))) as connection:
+            connection.set_busy_timeout(30_000)
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        return header
+
+    monkeypatch.setattr(UsageLock, "read_index_header", read_before_a_checkpoint)
+    database.check_files()
+    assert not has_lost_writes(path)

@@ -141,6 +141,9 @@ async def test_leftovers_of_a_crash_are_removed_when_they_are_old(tmp_path: Path
     leftover = tmp_path / "tmp" / "tmph4lf_000"
     leftover.write_bytes(b"x")
     assert await blobs.remove_leftovers(older_than=3_600) == 0
+    foreign = leftover.with_name("notes.txt")
+    foreign.touch()
+    os.utime(foreign, (0, 0))
     os.utime(leftover, (0, 0))
     assert await blobs.remove_leftovers(older_than=3_600) == 1
     assert not leftover.exists()
@@ -173,6 +176,7 @@ async def test_damaged_blobs_are_kept_aside_for_a_time(tmp_path: Path) -> None:
     aside = tmp_path / "quarantine" / digest
     await blobs.remove_leftovers(older_than=0)
     assert aside.exists()
+    assert [each async for each in blobs.list_digests()] == []
     os.utime(aside, (time.time() - MAX_QUARANTINE_SECONDS - 1,) * 2)
     await blobs.remove_leftovers(older_than=0)
     assert not aside.exists()

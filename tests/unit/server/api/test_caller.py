@@ -89,3 +89,9 @@ async def test_an_unidentified_caller_needs_a_token(api, user, peer, on_socket, 
     sender = Mock(find_user=AsyncMock(return_value=user), find_peer=AsyncMock(return_value=peer))
     with pytest.raises(Unauthenticated, match=reason):
         await api.context.authenticator.identify({"headers": [(b"host", b"127.0.0.1")]}, sender, trusted=on_socket)
+
+
+async def test_a_socket_that_the_kernel_has_named_is_not_searched_in_proc(monkeypatch):
+    monkeypatch.setattr(caller, "query_sock_diag", Mock(return_value=caller.ClientSocket(12345, 1)))
+    monkeypatch.setattr(caller, "search_proc_net", Mock(return_value=None))
+    assert await Caller(("127.0.0.1", 1), ("127.0.0.1", 2)).find_user() == 12345

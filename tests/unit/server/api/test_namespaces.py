@@ -356,3 +356,8 @@ async def test_only_owners_set_quotas_and_others_see_their_own(api: Api) -> None
     assert (await api.client.post("/namespaces/data/quota", json={"running": 9}, headers=admin)).status_code == 403
     assert [each["namespace"] for each in (await api.client.get("/quotas", headers=admin)).json()] == ["data"]
     assert [each["namespace"] for each in (await api.trusted.get("/quotas")).json()] == ["data", "default"]
+
+
+async def test_the_token_of_a_shared_worker_enters_any_namespace(api):
+    made = await api.trusted.post("/tokens", json={"name": "w", "scopes": ["worker"]}, headers=ALL)
+    await register(api, "worker_1", {"Authorization": f"Bearer {made.json()['secret']}", **DATA})

@@ -409,3 +409,14 @@ async def test_dry_run_and_alerts_write_nothing(site, upgraded):
     assert await list_codes(upgraded) == ["blobs_claim_pending"]
     assert not site.marker.exists()
     assert await Repositories(upgraded.database).store_facts.find("blob_claim", dict) is None
+
+
+async def test_a_dry_run_does_not_count_as_the_advance_for_an_upload(site, owner):
+    with patch.object(guard.BlobGuard, "_poll", lambda _: asyncio.Event().wait()):
+        plane = await site.open(process_of=owner)
+        await plane.blobs.put(b"input")
+    before = site.marker.read_bytes()
+    await plane.blob_guard.refresh_alert()
+    assert site.marker.read_bytes() == before
+    await plane.blob_guard.close()
+    assert site.marker.read_bytes() != before

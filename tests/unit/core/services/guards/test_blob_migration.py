@@ -1,6 +1,7 @@
 """Moving blobs to a new URL."""
 
 import errno
+import hashlib
 from pathlib import Path
 from unittest.mock import patch
 
@@ -46,3 +47,26 @@ async def test_incomplete_copy_is_refused(tmp_path, bucket, monkeypatch):
         await blob_location.check_new_url(tmp_path, bucket.shared_url, bucket)
     monkeypatch.setattr(blob_location, "LISTING_SECONDS", 0)
     await blob_location.check_new_url(tmp_path, bucket.shared_url, bucket)
+
+
+async def test_the_old_url_is_needed_until_the_blobs_are_local(tmp_path, bucket, monkeypatch):
+    digest = hashlib.sha256(b"code").hexdigest()
+    monkeypatch.setattr("blixard.core.storage.recovery.backup.list_blob_references", lambda _: [digest])
+    local = open_store_blobs(tmp_path, "")
+    (tmp_path / "blixard.db").touch()
+
+    async def check(url):
+        blob_location.check_url_not_missing(tmp_path, url)
+        await blob_location.check_new_url(tmp_path, url, bucket)
+
+    others = ("", bucket.shared_url)
+    for url in others:
+        await check(url)
+    (tmp_path / RECORD_NAME).write_text('{"blob_url": "file:///old"}')
+    await check("file:///old")
+    for url in others:
+        with pytest.raises(ConfigError, match="are in file:///old"):
+            await check(url)
+    await local.put(b"code")
+    for url in others:
+        await check(url)

@@ -27,3 +27,13 @@ async def test_same_job_is_due_again(plane, clock, monkeypatch, by_other_node):
     assert (await plane.queries.job("team", reply.ids[0])).state == "pending"
     assert len(await plane._core.placement.list_due_lanes()) == 1
     assert not await plane.database.read(Statement("served", "SELECT 1 FROM shares WHERE served > 0"))
+
+
+async def test_removal_keeps_the_events_of_another_namespace(plane):
+    request = SubmitRequest(spec=make_spec(requirements=JobRequirements()), jobs=[NewJob()])
+    for name in ("other", "team"):
+        await plane.namespaces.add(NAMESPACE, name)
+        await plane.submissions.submit(name, request)
+    while not (await plane.namespaces.remove(NAMESPACE, "team", cancel=True)).done:
+        pass
+    assert await plane.database.read(Statement("events", "SELECT 1 FROM events WHERE namespace = 'other'"))

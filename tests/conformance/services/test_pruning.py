@@ -1,6 +1,7 @@
 """Retention keeps up with any backlog."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -11,6 +12,8 @@ from blixard.core.storage.files.logs import LogAppend
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.log import LogRecord
 from blixard.domain.job_limits import Limit, LimitRule, Share
+from blixard.domain.rules.limits import MAX_BATCH_JOBS
+from blixard.errors import LimitExceeded
 from blixard.protocol.jobs import SubmitRequest
 from blixard.protocol.route import Scope
 from blixard.protocol.system import RemoveJobsRequest
@@ -131,3 +134,18 @@ async def test_removal_deletes_only_finished_jobs_and_their_logs(plane, children
         reply = await plane.removal.remove(NAMESPACE, RemoveJobsRequest(ids=jobs, children=children, dry_run=dry_run))
         assert reply.removed == jobs[:1]
         assert [bool((await plane.log_store.read(NAMESPACE, job, 0)).entries) for job in jobs] == [dry_run, True]
+
+
+async def test_a_removal_has_a_limit(plane):
+    ids = [f"job{number}" for number in range(MAX_BATCH_JOBS + 1)]
+    with pytest.raises(LimitExceeded, match="MAX_BATCH_JOBS"):
+        await plane.removal.remove(NAMESPACE, RemoveJobsRequest(ids=ids))
+
+
+async def test_blobs_are_pruned_in_batches(plane, pruner, monkeypatch):
+    monkeypatch.setattr("blixard.core.services.maintenance.pruner.BLOB_BATCH_SIZE", 2)
+    for number in range(5):
+        await plane.blobs.put(bytes([number]))
+    with mock.patch.object(pruner, "_prune_blob_step") as step:
+        await pruner.prune_blobs()
+    assert [len(call.args[0]) for call in step.call_args_list] == [2, 2, 1]

@@ -176,3 +176,9 @@ async def test_who_may_not_read_webhooks_learns_no_name_of_one_from_troubles(
     assert ("name0" in str(reader), "name" in str(reader[1:])) == (True, False)
     admin = (await api.client.get("/troubles", headers=await api.token("admin"))).json()
     assert "name3" in str(admin[3])
+
+
+@pytest.mark.parametrize("header", ["Forwarded", "X-Forwarded-For"])
+async def test_a_forwarded_request_needs_a_token(api, header):
+    assert (await api.client.get("/jobs")).status_code == 200
+    assert (await api.client.get("/jobs", headers={header: "127.0.0.1"})).status_code == 401

@@ -95,3 +95,7 @@ async def test_a_socket_that_the_kernel_has_named_is_not_searched_in_proc(monkey
     monkeypatch.setattr(caller, "query_sock_diag", Mock(return_value=caller.ClientSocket(12345, 1)))
     monkeypatch.setattr(caller, "search_proc_net", Mock(return_value=None))
     assert await Caller(("127.0.0.1", 1), ("127.0.0.1", 2)).find_user() == 12345
+
+
+async def test_a_caller_without_a_socket_is_unknown():
+    assert await Caller().find_peer() is PeerKind.UNKNOWN

@@ -420,3 +420,14 @@ async def test_a_dry_run_does_not_count_as_the_advance_for_an_upload(site, owner
     assert site.marker.read_bytes() == before
     await plane.blob_guard.close()
     assert site.marker.read_bytes() != before
+
+
+async def test_polls_pause_between_checks(site):
+    plane = await site.open()
+    with (
+        patch.object(plane.blob_guard, "_check", side_effect=[True, True, asyncio.CancelledError]),
+        patch.object(guard, "asyncio", sleep=AsyncMock()) as patched,
+        pytest.raises(asyncio.CancelledError),
+    ):
+        await plane.blob_guard._poll()
+    assert [call.args for call in patched.sleep.await_args_list] == [(guard.POLL_SECONDS,)] * 2

@@ -1,6 +1,7 @@
 """Downloads that are slow, stuck or too large, and a cache that breaks."""
 
 import asyncio
+import contextlib
 import errno
 import os
 import shutil
@@ -58,7 +59,11 @@ def gateway(monkeypatch):
 
 
 def count_files(directory):
-    return sum(path.stat().st_size == 1000 for path in directory.glob("*"))
+    count = 0
+    for path in directory.glob("*"):
+        with contextlib.suppress(FileNotFoundError):  # A thread deletes evicted files.
+            count += path.stat().st_size == 1000
+    return count
 
 
 async def test_a_stuck_download_is_released_after_the_others_end(tmp_path, gateway, monkeypatch):

@@ -99,17 +99,6 @@ async def test_a_slow_reader_of_a_damaged_object_leaves_the_one_that_was_uploade
     assert await blobs.get(digest) == b"content"
 
 
-async def test_a_large_blob_is_synced_while_it_arrives(tmp_path, monkeypatch):
-    module = "blixard.core.storage.files.temp_blob"
-    sizes = []
-    monkeypatch.setattr(f"{module}.STEP_BYTES", 1)
-    monkeypatch.setattr(f"{module}.LARGE_ARTIFACT_BYTES", 10)
-    monkeypatch.setattr(f"{module}.MAX_UNSYNCED_BYTES", 3)
-    monkeypatch.setattr(f"{module}.sync_file", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
-    await LocalBlobStore(tmp_path).put(bytes(20))
-    assert sizes == [11, 15, 19, 20]
-
-
 async def test_a_blob_cut_short_is_replaced_by_the_next_put(tmp_path: Path) -> None:
     blobs = LocalBlobStore(tmp_path)
     digest = await blobs.put(b"content")

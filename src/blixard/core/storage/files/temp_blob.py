@@ -22,8 +22,6 @@ from blixard.protocol.transport.threaded import STEP_BYTES, Steps, ThreadedSink,
 from blixard.system.storage import start_writing, sync_file
 
 WRITE_BACK_BYTES = 8 * MIB
-MAX_UNSYNCED_BYTES = 32 * MIB
-"""A large blob that arrives faster than the disk writes would fill its queue, and delay the database's commits."""
 
 
 class TempBlob:
@@ -110,7 +108,6 @@ class DurableBlob(TempBlob):
         self._locate = locate
         self._path: Path | None = None
         self._written_back = 0
-        self._next_sync = LARGE_ARTIFACT_BYTES
 
     def _discard(self) -> None:
         super()._discard()
@@ -127,9 +124,6 @@ class DurableBlob(TempBlob):
         if self.size - self._written_back >= WRITE_BACK_BYTES:
             start_writing(self.file.fileno(), self._written_back, self.size - self._written_back)
             self._written_back = self.size
-        if self.size > self._next_sync:
-            sync_file(self.file.fileno())
-            self._next_sync = self.size + MAX_UNSYNCED_BYTES
 
     def _complete(self, digest: str) -> None:
         target = self._locate(digest)

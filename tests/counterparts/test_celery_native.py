@@ -136,6 +136,15 @@ def test_a_sigterm_handler_runs_first(shared, trap, code):
     until(lambda: f"{script} ended with {code}" in shared.events)
 
 
+def test_crash_after_a_survived_terminate(shared, tmp_path_factory):
+    with open_native_project(tmp_path_factory, packages=shared.packages) as project:
+        project.start_worker("-c1", *QUICK)
+        task = project.evaluate("block.delay('first')")
+        until(lambda: "first" in project.events)
+        project.evaluate(f"app.control.revoke({task!r}, terminate=True, signal='SIGUSR1')")
+        assert project.evaluate("get(crash_requeued.delay('second'))") == "survived"
+
+
 @pytest.mark.release
 def test_another_store_does_not_shorten_a_lease(shared, tmp_path_factory):
     with open_native_project(tmp_path_factory, "&lease=25", packages=shared.packages) as project:

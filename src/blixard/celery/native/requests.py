@@ -143,13 +143,21 @@ class Observer:
         self._worker.client.call(lambda _: delivery.session.admit(delivery))
         return delivery.outcome is None
 
-    def _on_accepted(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
-        if not self._worker.is_prefork and not self._wait_for_admission():
+    def _on_accepted(self, original: Callable[..., None], pid: int, *args: object, **kwargs: object) -> None:
+        if self._worker.is_prefork:
+            self._clear_termination(pid)
+        elif not self._wait_for_admission():
             raise self._skip()
         self._delivery.start()
-        original(*args, **kwargs)
+        original(pid, *args, **kwargs)
         if self._interruption is not None:
             self._kill()
+
+    def _clear_termination(self, pid: int) -> None:
+        """Unmark a process that has survived a ``terminate``, or Celery would revoke a later task that crashes it."""
+        with contextlib.suppress(AttributeError):  # The process may have exited.
+            process, _ = self._pool._pool._process_by_pid(pid)  # noqa: SLF001 -- Billiard has no interface for this
+            process._job_terminated = False  # noqa: SLF001 -- nor for this
 
     def _skip(self) -> TaskRevokedError:
         """Make Celery forget the request, and return the error that keeps the task from running."""

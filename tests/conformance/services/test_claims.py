@@ -80,6 +80,15 @@ async def test_sticky_job_behind_those_of_other_workers(plane, worker):
     assert await claim_names(worker, 2) == {"k40": 1}
 
 
+async def test_key_with_a_token_but_no_place_is_not_planned(plane, worker, clock):
+    await plane.limits.set(NAMESPACE, "api", LimitRule(concurrency=1, rate="1/s"))
+    await submit(plane, 2, spec=make_spec(**KINDS["limited"]))
+    await worker.claim_one()
+    clock.advance(1)
+    plan = await plane.workers._planner.plan(NAMESPACE, worker.offer, worker.request(want=1))
+    assert not plan.picks
+
+
 @pytest.mark.parametrize("change", ["time", "refund", "burst", "no rate", "removed"])
 async def test_key_without_tokens_wakes(plane, worker, clock, change):
     await plane.limits.set(NAMESPACE, "api", LimitRule(rate="1/h"))

@@ -9,6 +9,7 @@ from benches.celery_apps import REFERENCE
 from benches.maps import BWRAP
 from benches.results import Results, format_table
 from benches.runs import RUNS_OF_STEPS
+from benches.transfers import BASELINE, CHECKPOINT
 
 
 class Comparison(NamedTuple):
@@ -25,6 +26,7 @@ STEADY = Comparison("steady", "Blixard", "PGQueuer", "PGQueuer")
 CELERY = Comparison("celery", "Blixard default", f"{REFERENCE} default", "Redis")
 RUNS = Comparison("runs", "Blixard", "Temporal", "Temporal")
 SANDBOXES = Comparison("sandboxes", "No grants", BWRAP, "`bwrap` without a queue")
+TRANSFERS = Comparison("transfers", CHECKPOINT, CHECKPOINT + BASELINE, "Hashing, copying and syncing")
 ROWS = {
     "Jobs that one client submits singly": (QUEUES, "single/s"),
     "Jobs that one client submits in batches": (QUEUES, "batch/s"),
@@ -34,6 +36,7 @@ ROWS = {
     "Celery tasks drained from a backlog": (CELERY, "drain/s"),
     "Workflows of three steps": (RUNS, RUNS_OF_STEPS),
     "Jobs in a fresh sandbox each": (SANDBOXES, "jobs/s"),
+    "MiB of files saved in a checkpoint": (TRANSFERS, "MiB/s"),
 }
 HEADLINE_SECTIONS = {comparison.section for comparison, _ in ROWS.values()}
 

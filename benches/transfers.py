@@ -82,6 +82,9 @@ def measure_transfers(bench: Bench) -> str:
         cases[DOWNLOAD + suffix] = partial(run_job, bench, venv, "download", mebibytes)
         cases[INPUT + suffix] = partial(run_job, bench, venv, "input", small_files)
     results = bench.measure(cases, turns=5, seconds=120)
+    for turn in results.turns:  # The README's table shows rates.
+        for name in turn.keys() & {CHECKPOINT, CHECKPOINT + BASELINE}:
+            turn[name]["MiB/s"] = mebibytes / turn[name]["s"]
 
     time_rows = []
     for title, name, figure in ROWS:

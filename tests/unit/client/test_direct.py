@@ -328,6 +328,27 @@ def test_a_client_that_is_closed_just_before_a_call_begins_ends_it(monkeypatch: 
         calls.run(wait)
 
 
+LEFT_OPEN = """
+import sys, threading
+from blixard.client.blocking import Client
+from blixard.client.http import HttpClient
+from blixard.client.links.http_link import ServerAddress
+from blixard.domain.payload import CommandPayload
+from blixard.domain.spec import JobSpec
+
+client = Client(lambda: HttpClient(ServerAddress(url=sys.argv[1]))).__enter__()
+client.submit(JobSpec(name="greet", payload=CommandPayload(argv=("true",))))
+threading.Thread.start = None  # Python 3.12.1 starts no threads at exit.
+"""
+
+
+def test_an_open_client_closes_at_exit():
+    with counterpart(STORED) as (_, url):
+        command = [sys.executable, "-W", "error", "-c", LEFT_OPEN, url]
+        done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.integration
 def test_signal_handlers_that_use_the_client_never_hold_up_the_call_that_they_interrupt() -> None:
     # Other threads of a test could take the signal: a program of its own.

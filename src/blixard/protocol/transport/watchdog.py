@@ -175,9 +175,7 @@ class WatchdogTransport:
         try:
             done, _ = await asyncio.wait(probes, timeout=limit.try_seconds(), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for probe in probes:
-                probe.cancel()
-            await asyncio.wait(probes)
+            await _cancel_all(probes)
         responders = [probe.result() for probe in done]
         return server if server in responders else next(iter(responders), None)
 
@@ -203,9 +201,7 @@ class WatchdogTransport:
                 if done:
                     return any(probe.result() for probe in done)
         finally:
-            for probe in probes:
-                probe.cancel()
-            await asyncio.wait(probes)
+            await _cancel_all(probes)
 
     async def _send_probe(self, server: str) -> bool:
         self._prober = self._prober or self._create_prober()
@@ -227,11 +223,22 @@ class WatchdogTransport:
         return next(server for server in self._urls if url.startswith(server + PREFIX))
 
 
+async def _cancel_all(tasks: Sequence[asyncio.Task[object]]) -> None:
+    """Cancel tasks, and wait until they have ended."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+    for task in tasks:
+        # A task keeps its cancellation until it is raised. Since Python 3.14, the two form a reference cycle.
+        if task.cancelled():
+            with contextlib.suppress(asyncio.CancelledError):
+                task.result()
+
+
 async def _stop(supervisor: asyncio.Task[None], response: HttpResponse | None) -> None:
     """Cancel a supervisor and wait for it. If the caller is cancelled meanwhile, close the response."""
-    supervisor.cancel()
     try:
-        await asyncio.wait([supervisor])
+        await _cancel_all([supervisor])
     except asyncio.CancelledError:
         if response is not None:
             await response.close()

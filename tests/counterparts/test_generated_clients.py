@@ -37,7 +37,7 @@ def render_example_bodies() -> str:
     lines = ['import type { paths } from "./blixard.js";']
     for route in ROUTES:
         if route.example is not None and route is not DELIVER:
-            kind = f'paths["{PREFIX}{route.path}"]["{route.method.lower()}"]["requestBody"]["content"]'
+            kind = f'NonNullable<paths["{PREFIX}{route.path}"]["{route.method.lower()}"]["requestBody"]>["content"]'
             lines.append(f'({json.dumps(route.example)}) satisfies {kind}["application/json"];')
     assert len(lines) > 40
     return "\n".join(lines)

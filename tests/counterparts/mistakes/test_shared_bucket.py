@@ -25,14 +25,19 @@ pytestmark = pytest.mark.timeout(300)
 
 LATER = "FAKETIME=+2m"
 """Makes every blob old enough for ``prune --unused``."""
+MAIN = """
+import runpy, select, time
+time.sleep = lambda seconds: select.select([], [], [], seconds)
+runpy.run_module("blixard", run_name="__main__")
+"""
+"""Under libfaketime, ``time.sleep`` fails with EINVAL, and a command calls it while another has the write lock."""
 AS_SNAPSHOT = """
-import pathlib, runpy, sys
+import pathlib, sys
 from blixard import filesystem
 identity = filesystem.identify_file(pathlib.Path(sys.argv.pop(1)))
 filesystem.identify_file = lambda path: identity
-runpy.run_module("blixard", run_name="__main__")
 """
-"""Runs Blixard on a copy whose database has the original's inode, as it has on a cloned disk."""
+"""Gives a copy's database the original's inode, as it has on a cloned disk."""
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +92,7 @@ async def submit(machine, text):
 
 async def prune(machine, *options, snapshot_of=None):
     """Return the number of deleted blobs, and the notes."""
-    main = ("-c", AS_SNAPSHOT, snapshot_of.data_dir / "blixard.db") if snapshot_of else ("-m", "blixard")
+    main = ("-c", AS_SNAPSHOT + MAIN, snapshot_of.data_dir / "blixard.db") if snapshot_of else ("-c", MAIN)
     arguments = ("--data-dir", machine.data_dir, "prune", "--unused", "--json", *options)
     code, output, notes = await run([*preload_faketime(LATER), sys.executable, *main, *arguments])
     assert code == 0, notes

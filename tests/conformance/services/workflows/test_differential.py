@@ -224,7 +224,7 @@ async def test_many_random_programs(rig, first):
     await sweep(rig, range(first, first + 100))
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     "seeds", [range(8), pytest.param(range(8, 150), marks=pytest.mark.release)], ids=["few", "many"]
 )

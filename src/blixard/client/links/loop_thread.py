@@ -57,8 +57,8 @@ class _LoopHider:
 
     def __init__(self, previous: Callable[..., object] | None) -> None:
         self._previous = previous
-        self.states: dict[object, tuple[asyncio.AbstractEventLoop | None, Any]] = {}
-        """By greenlet, the running loop and the hooks for asynchronous generators that are not in effect."""
+        self.states: dict[object, tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None, Any]] = {}
+        """By greenlet, the running loop, its task and the hooks for asynchronous generators that are not in effect."""
 
     def __call__(self, event: str, greenlets: tuple[object, object]) -> None:
         for greenlet in greenlets:
@@ -69,10 +69,15 @@ class _LoopHider:
 
     def swap(self, greenlet: object) -> None:
         """Exchange the thread's state with the stored one, when the greenlet starts or stops running."""
-        loop, hooks = self.states[greenlet]
+        loop, task, hooks = self.states[greenlet]
         running = asyncio._get_running_loop()  # noqa: SLF001 -- exported for event loops
-        self.states[greenlet] = (running, sys.get_asyncgen_hooks())
+        current = None if running is None else asyncio.current_task()
+        self.states[greenlet] = (running, current, sys.get_asyncgen_hooks())
+        if current is not None:  # Since Python 3.14, the current task belongs to the thread instead of the loop.
+            asyncio._leave_task(current.get_loop(), current)  # noqa: SLF001 -- exported for event loops
         asyncio._set_running_loop(loop)  # noqa: SLF001 -- exported for event loops
+        if task is not None:
+            asyncio._enter_task(task.get_loop(), task)  # noqa: SLF001 -- exported for event loops
         sys.set_asyncgen_hooks(*hooks)
 
 
@@ -88,7 +93,7 @@ class _GreenLoopThread(LoopThread):
             hider = _LoopHider(hider)
             greenlet.settrace(hider)
         self._greenlet = greenlet.getcurrent()
-        hider.states[self._greenlet] = (None, (None, None))
+        hider.states[self._greenlet] = (None, None, (None, None))
         hider.swap(self._greenlet)  # Another greenlet may be running a loop already.
         try:
             super()._run()

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import IO
 
 from blixard.filesystem import write_all
-from blixard.platforms import IS_LINUX
 from blixard.protocol.transport.file_bodies import hash_file
 from blixard.server.mcp.copying.record import ABSENT, DIRECTORY, OBSTACLE, Version
 
@@ -92,7 +91,7 @@ def _open_parent(path: Path) -> Iterator[tuple[int | None, str]]:
 
     On Linux, this fails at a link, which a sandbox with a write grant may have created since the path was checked.
     """
-    if IS_LINUX:
+    if sys.platform == "linux":
         flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW
         with contextlib.ExitStack() as opened:
             parent = None

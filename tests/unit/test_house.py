@@ -60,6 +60,7 @@ TEST_LIBRARIES = {
     "attrs",
     "certifi",
     "flask",
+    "greenlet",  # the client imports it by name
     "httpx",
     "hypothesis",
     "numpy",

@@ -11,6 +11,7 @@ from tests.conformance.services.life_cycle.machine import MAX_ACTIONS, LifeCycle
 from tests.seeds import choose_seed
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("number", "histories"),
     [

@@ -21,6 +21,7 @@ from blixard.core.storage.hiqlite.batching import MAX_BATCH, MAX_QUEUED, Request
 from blixard.core.storage.hiqlite.contact import LEADER_TIMEOUT, LeaderMonitor
 from blixard.core.storage.hiqlite.crash_marker import CrashMarker
 from blixard.core.storage.hiqlite.database import HiqliteDatabase, _RunningNode, to_engine_settings
+from blixard.core.storage.hiqlite.history import MEMORY_COMMITS
 from blixard.core.storage.hiqlite.log import ReplicatedLog
 from blixard.core.storage.hiqlite.operations import Outcome, translate_engine_error
 from blixard.core.storage.hiqlite.settings import Member, NodeSettings, check_settings
@@ -54,6 +55,21 @@ async def test_a_repeated_request_gets_its_first_answer_and_is_not_carried_out_a
         await write(node, 1, insert)
     _, outcomes = await node.read([Operation.rows("SELECT count(*) FROM t", {})], True, 0, SECONDS)
     assert outcomes == [[(1,)]]
+
+
+async def test_idle_origins_expire(node):
+    sweep = MEMORY_COMMITS + 10_000
+    skip_commits = f"""
+        CREATE TRIGGER skip AFTER INSERT ON _blixard_commits
+        BEGIN UPDATE _blixard_commits SET commit_number = max(commit_number, {sweep - 2}); END
+    """
+    await write(node, 1, Operation.script(skip_commits), origin=b"idle")
+    for origin in (b"recent", b"sweeping"):
+        await node.write([], origin, 1, sweep - 2, SECONDS)
+    _, [origins] = await node.read([Operation.rows("SELECT origin FROM _blixard_origins", {})], True, 0, SECONDS)
+    assert sorted(origins) == [(b"recent",), (b"sweeping",)]
+    with pytest.raises(blixard_hiqlite.Stale):
+        await node.write([], b"idle", 1, 0, SECONDS)
 
 
 async def test_a_large_request_is_carried_out_once_however_often_its_parts_arrive(node: Node) -> None:

@@ -13,9 +13,12 @@ from tests.counterparts.soak.records import Records, read_lines
 
 MIN_LEVELING_SECONDS = 30 * 60
 """A shorter run is still warming up, so its levels are printed but not judged."""
-SLOW_TABLES = ("audit", "batches", "batch_counts", "history_hours", "history_minutes", "job_signals", "sandboxes")
-"""Their rows are kept for hours or days, and a workflow's latest 10,000 signals for its whole run. They are judged only
-as part of the database's size.
+SLOW_TABLES = (
+    *("_blixard_origins", "audit", "batches", "batch_counts"),
+    *("history_hours", "history_minutes", "job_signals", "sandboxes"),
+)
+"""Their rows are kept for hours or days, origins for a million commits, and a workflow's latest 10,000 signals for its
+whole run. They are judged only as part of the database's size.
 """
 
 

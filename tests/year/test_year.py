@@ -16,7 +16,7 @@ import pytest
 
 from blixard.core.services.dispatch.placement import MAX_CACHE_SIZE
 from blixard.core.storage.repositories.rows import SpecDecoder
-from blixard.core.storage.sqlite.statement_keeper import PERIOD
+from blixard.core.storage.sqlite.statement_keeper import MAX_HELD, PERIOD
 from tests.conformance.services.receiver import Receiver
 from tests.support.environments import ROOT
 from tests.year.census import Census
@@ -34,6 +34,7 @@ MAY_GROW = {
     "PlacementService._bodies": MAX_CACHE_SIZE,
     "PlacementService._allowances": MAX_CACHE_SIZE,
     "SpecDecoder._cache": SpecDecoder.MAX_CACHED,
+    "StatementKeeper._held": MAX_HELD * CONNECTIONS,
     "StatementKeeper._used": PERIOD * CONNECTIONS,
     "StatementKeeper._used_before": PERIOD * CONNECTIONS,
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import pickle
+import tempfile
 import threading
 import traceback
 import warnings
@@ -318,10 +319,9 @@ def test_threads_share_an_app(app: App) -> None:
 
 
 @pytest.mark.sandboxed
-def test_a_grant_that_is_missing_is_named(app: App, tmp_path_factory: pytest.TempPathFactory) -> None:
-    directory = Path("/var/tmp") / tmp_path_factory.mktemp("shop").name
-    directory.mkdir()
-    try:
+def test_a_grant_that_is_missing_is_named(app: App) -> None:
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as name:
+        directory = Path(name)
         file = directory / "data.txt"
         file.write_text("bread")
         directory.chmod(0o755)
@@ -330,9 +330,6 @@ def test_a_grant_that_is_missing_is_named(app: App, tmp_path_factory: pytest.Tem
             read.submit(str(file)).result(PATIENCE)
         assert "--allow-read" in (caught.value.hint or "")
         assert read.options(allow_read=[directory]).submit(str(file)).result(PATIENCE) == "bread"
-    finally:
-        (directory / "data.txt").unlink()
-        directory.rmdir()
 
 
 @pytest.mark.integration

@@ -221,10 +221,6 @@ class Authenticator:
         """
         return self._open and (IS_MACOS or not await self.token_exists())
 
-    def is_open(self) -> bool:
-        """Return whether the cached check still shows that no token exists."""
-        return not self._token_seen and time.monotonic() - self._checked_at < TOKENS_CHECK_SECONDS
-
     def require_token(self) -> None:
         """Require a token from now on."""
         self._token_seen = True

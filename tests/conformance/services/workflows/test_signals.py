@@ -36,6 +36,21 @@ async def test_timeout(rig, method):
     assert (await rig.advance(waiting.id, 6)).error.type == "WaitTimedOut"
 
 
+async def test_async_wait_inside_a_step(rig):
+    async def ask():
+        return await job().wait_for_any_async("a")
+
+    async def body():
+        first = await job().step_async("ask", ask)
+        return list(first), await ask()
+
+    waiting = await rig.run(body)
+    await rig.signal(waiting.id, "a", "inside")
+    assert (await rig.finish(waiting.id)).state == "pending"
+    await rig.signal(waiting.id, "a", "outside")
+    assert value_of(await rig.finish(waiting.id)) == [["a", "inside"], ["a", "outside"]]
+
+
 async def test_cancelled_wait_keeps_its_signal(both):
     async def body():
         tasks = [asyncio.create_task(job().wait_for_any_async(name)) for name in "ab"]

@@ -419,3 +419,18 @@ async def test_a_retry_restarts_an_asyncio_timeout(rig):
     await rig.retry(waiting.id)
     await rig.signal(waiting.id, "note", "late")
     assert value_of(await rig.finish(waiting.id)) == ["note", "late"]
+
+
+async def test_a_retry_restarts_an_asyncio_timeout_before_a_step(rig):
+    async def body():
+        try:
+            async with asyncio.timeout(60):
+                return await blixard.current_job().wait_for_any_async("note")
+        finally:
+            blixard.current_job().step("log", echo, "ended")
+
+    waiting = await rig.run(body)
+    assert (await rig.advance(waiting.id, 61)).error.type == "TimeoutError"
+    assert (await rig.retry(waiting.id)).state == "pending"
+    await rig.signal(waiting.id, "note", "late")
+    assert value_of(await rig.finish(waiting.id)) == ["note", "late"]

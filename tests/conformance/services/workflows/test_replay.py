@@ -431,3 +431,17 @@ async def test_the_timeout_of_a_subprocess_does_not_suspend(rig):
             return await process.wait()
 
     assert await rig.result(body) == 7
+
+
+async def test_a_diverged_thread_submits_nothing(rig, monkeypatch):
+    monkeypatch.setattr(scheduler, "DIVERGED_SECONDS", 0.0)
+    values = iter(["first", "second"])
+
+    def body():
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(contextvars.copy_context().run, echo.submit, next(values)).result()
+        blixard.current_job().sleep(10)
+
+    ended = await rig.advance((await rig.run(body)).id, 11)
+    assert ended.error.type == "StepChanged"
+    assert len(await rig.named("echo")) == 1

@@ -22,6 +22,7 @@ from blixard.core.services.maintenance.history_aggregator import (
 from blixard.core.services.maintenance.promoter import Promoter
 from blixard.core.storage.database import Statement
 from blixard.core.storage.repositories.history import Counts, HistoryRepository
+from blixard.domain.job_limits import Share
 from blixard.domain.lease import FinishedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
@@ -114,6 +115,17 @@ async def test_many_queues_are_counted_and_pruned_in_small_commits(plane, clock,
     assert counts((await plane.history.history(NAMESPACE, HistoryRange.DAY)).total) == {"submitted": 48}
     clock.advance(2 * historian._config.hours_retention)
     assert await historian.prune() == {"history": 3 * 33}
+
+
+async def test_tenants_share_one_commit(plane, historian, monkeypatch):
+    monkeypatch.setattr(history_aggregator, "MAX_GROUPS", 4)
+    add = AsyncMock(wraps=historian._history.add)
+    monkeypatch.setattr(historian._history, "add", add)
+    for number in range(16):
+        await submit(plane, 3, spec=make_spec(share=Share(f"tenant-{number}")))
+    assert await historian.run_once() == {"events_counted": 48}
+    assert add.await_count == 1
+    assert counts((await plane.history.history(NAMESPACE, HistoryRange.DAY)).total) == {"submitted": 48}
 
 
 @pytest.mark.parametrize("writes", [False, True])

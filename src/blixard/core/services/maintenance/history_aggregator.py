@@ -10,7 +10,7 @@ from collections import Counter
 
 import msgspec
 
-from blixard.core.storage.repositories.history import HOUR, HistoryRepository, Series
+from blixard.core.storage.repositories.history import HOUR, CountRows, HistoryRepository, Series
 from blixard.domain.clock import Clock
 from blixard.domain.rules.event_range import EventRange
 from blixard.domain.rules.history import HOURS_KEPT, MINUTES_KEPT, Measure
@@ -26,8 +26,6 @@ MAX_MINUTES = 60
 MAX_GROUPS = 1_000
 """Maximum number of groups of similar events in one commit. Each group changes up to 16 counters."""
 MAX_PRUNED_ROWS = 5_000
-CountRows = list[tuple[int | str, int, int, int]]
-"""Rows of (spec id, minute, measure, count). For deleted jobs, the namespace replaces the spec id."""
 SeriesCounts = dict[Series, Counter[tuple[int, int]]]
 """Counts by series, then by (minute or hour, measure)."""
 
@@ -59,12 +57,12 @@ class HistoryAggregator:
             start = max(after, stored.oldest - 1)  # The pruned events may have included a gap.
             last = await self._find_step_end(stored, start)
             try:
-                if await self._count(after, last):
-                    processed += stored.count(start, last)
-                    if last >= newest:  # Under load, each further step would commit for only a few new events.
-                        break
+                await self._count(after, last)
             except ConstraintFailed:  # Another process has already aggregated these jobs.
                 continue
+            processed += stored.count(start, last)
+            if last >= newest:  # Under load, each further step would commit for only a few new events.
+                break
         return {"events_counted": processed}
 
     async def _find_step_end(self, stored: EventRange, after: int) -> int:
@@ -85,40 +83,34 @@ class HistoryAggregator:
             if step < MAX_PRUNED_ROWS:
                 return {"history": removed}
 
-    async def _count(self, after: int, last: int) -> bool:
-        """Store the counters of (after, last], and return whether that was possible."""
+    async def _count(self, after: int, last: int) -> None:
+        """Store the counters of (after, last]."""
         rows = await self._history.count(after, last, MAX_GROUPS)
         if rows is None:
             stored = await self._history.get_event_range()
             middle = stored.move(after, stored.count(after, last) // 2)
-            return await self._count(after, middle) and await self._count(middle, last)
-        specs = {source for source, *_ in rows if isinstance(source, int)}
-        spec_series = await self._history.series_by_spec(specs)
-        if len(spec_series) < len(specs):
-            return False  # The spec was just deleted along with its last job, so the next step skips both.
-        queues = {queue for _, queue, _ in spec_series.values()}
+            await self._count(after, middle)
+            await self._count(middle, last)
+            return
+        queues = {queue for (_, queue, _), *_ in rows}
         names = await self._history.list_series({minute for _, minute, *_ in rows}, queues)
-        minutes, hours = _group_by_series(rows, spec_series, 1, names), _group_by_series(rows, spec_series, HOUR, names)
+        minutes = _group_by_series(rows, 1, names)
+        hours = _group_by_series(rows, HOUR, names)
         await self._history.add(after, last, _flatten(minutes), _flatten(hours))
-        return True
 
 
-def _group_by_series(
-    rows: CountRows, spec_series: dict[int, Series], period: int, known: set[tuple[int, int, Series]]
-) -> SeriesCounts:
+def _group_by_series(rows: CountRows, period: int, known: set[tuple[int, int, Series]]) -> SeriesCounts:
     """Group counts by series. ``period`` is in minutes; ``known`` holds the names that already have counters."""
     grouped: SeriesCounts = {}
     names: dict[tuple[int, str, str], set[str]] = {}
     for minutes, number, (namespace, queue, name) in known:
         if minutes == period:
             names.setdefault((number, namespace, queue), set()).add(name)
-    for source, minute, measure, n in rows:
+    for (namespace, queue, name), minute, measure, n in rows:
         number = minute // period
-        if isinstance(source, str):
-            series: list[Series] = [(source, "", "")]
-        else:
-            namespace, queue, name = spec_series[source]
-            series = [(namespace, "", ""), (namespace, queue, "")]
+        series: list[Series] = [(namespace, "", "")]
+        if queue:
+            series.append((namespace, queue, ""))
             if not Measure.WAITING <= measure < Measure.RUNNING:
                 tracked = names.setdefault((number, namespace, queue), set())
                 if len(tracked) < MAX_NAMES or name in tracked:

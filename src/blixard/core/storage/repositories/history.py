@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import cast
 
 import msgspec
 
@@ -22,6 +21,8 @@ Series = tuple[str, str, str]
 """Namespace, queue and job name. The last two are empty for totals."""
 Counts = Mapping[Series, Sequence[tuple[int, int, int]]]
 """Maps each series to tuples of minute or hour, measure and count."""
+CountRows = list[tuple[Series, int, int, int]]
+"""Rows of series, minute, measure and count. The series of a deleted job has only a namespace."""
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,17 +48,15 @@ class HistoryRepository(Repository):
         """Return the minute of an event, or of the next stored one."""
         return as_int((await self._database.read(self._sql["find_event_minute"], {"seq": event}))[0][0])
 
-    async def count(self, after: int, last: int, max_groups: int) -> list[tuple[int | str, int, int, int]] | None:
-        """Count the events in (after, last], or return None if they form more than ``max_groups`` groups.
-
-        Rows are spec (namespace for deleted jobs), minute, measure, count.
-        """
+    async def count(self, after: int, last: int, max_groups: int) -> CountRows | None:
+        """Count the events in (after, last], or return None if they form more than ``max_groups`` groups."""
         params: Params = {"after": after, "last": last, "limit": max_groups + 1}
         rows = await self._database.read(self._sql["count_events"], params)
         if len(rows) > max_groups:
             return None
-        result = []
-        for source, minute, packed, n in rows:
+        result: CountRows = []
+        for namespace, queue, name, minute, packed, n in rows:
+            series = (as_text(namespace), as_text(queue), as_text(name))
             ran, rest = divmod(as_int(packed), 10_000)
             waited, measure = divmod(rest, 10)
             measures = [measure]
@@ -65,13 +64,8 @@ class HistoryRepository(Repository):
                 measures.append(Measure.WAITING + waited - 1)
             if ran:
                 measures.append(Measure.RUNNING + ran - 1)
-            result += [(cast("int | str", source), as_int(minute), each, as_int(n)) for each in measures]
+            result += [(series, as_int(minute), each, as_int(n)) for each in measures]
         return result
-
-    async def series_by_spec(self, specs: Collection[int]) -> dict[int, Series]:
-        """Return the series of each spec's jobs."""
-        rows = await self._database.read(self._sql["list_kinds_of_specs"], {"specs": encode(sorted(specs))})
-        return {as_int(row[0]): (as_text(row[1]), as_text(row[2]), as_text(row[3])) for row in rows}
 
     async def list_series(self, minutes: Collection[int], queues: Collection[str]) -> set[tuple[int, int, Series]]:
         """Return the queues' series with counts in these minutes or their hours, as (period length, period, series)."""

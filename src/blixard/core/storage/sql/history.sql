@@ -12,14 +12,14 @@ SELECT place, (SELECT max(seq) FROM events) FROM history_place;
 SELECT at / 60000000 FROM events WHERE seq >= :seq ORDER BY seq LIMIT 1;
 
 -- name: count_events
--- How often what happened in the events of (:after, :last], by spec (of removed jobs: by namespace) and minute. What happened is one number, since
+-- How often what happened in the events of (:after, :last], by series (of removed jobs: by namespace) and minute. What happened is one number, since
 -- grouping by three columns more costs as much as all the rest: the measure, 10 * (bucket of the time waited + 1), 10000 * (bucket of the time run + 1).
 -- A job that waited for others was due when the last of them had ended. LIMIT -1 keeps the inner query one of its own: otherwise each row is sorted
 -- with all columns that the number is made of. The two most frequent types are left out first, which spares the join. Where thousands of jobs end
 -- in a second, most have run for less than a millisecond: they need no look at the bounds.
+-- Tenants each have a spec, but share a series, so the limit applies after their counts are merged. The oldest specs come first.
 -- local
-SELECT source, minute, happened, count(*)
-FROM (
+WITH occurrences AS (
     SELECT coalesce(j.spec_id, e.namespace) AS source, e.at / 60000000 AS minute, CASE e.type
         WHEN 'submitted' THEN 0
         WHEN 'completed' THEN 1 + coalesce(10 + 10 * (
@@ -47,17 +47,13 @@ FROM (
     FROM events AS e LEFT JOIN jobs AS j ON j.seq = e.job
     WHERE e.seq > :after AND e.seq <= :last AND e.type <> 'claimed' AND e.type <> 'started'
     LIMIT -1
-)
-WHERE happened IS NOT NULL
-GROUP BY 1, 2, 3 LIMIT :limit;
-
--- name: list_kinds_of_specs
--- Namespace, queue and name of some specs.
--- local
-SELECT specs.id, specs.namespace, c.queue, specs.name
-FROM json_each(:specs) AS wanted
-CROSS JOIN specs ON specs.id = wanted.value
-CROSS JOIN placement_classes AS c ON c.id = specs.class_id;
+),
+by_spec AS (SELECT source, minute, happened, count(*) AS n FROM occurrences WHERE happened IS NOT NULL GROUP BY 1, 2, 3)
+SELECT coalesce(specs.namespace, source), coalesce(c.queue, ''), coalesce(specs.name, ''), minute, happened, sum(n)
+FROM by_spec
+LEFT JOIN specs ON specs.id = source AND typeof(source) = 'integer'
+LEFT JOIN placement_classes AS c ON c.id = specs.class_id
+GROUP BY 1, 2, 3, 4, 5 ORDER BY min(specs.id) LIMIT :limit;
 
 -- name: list_history_names
 -- The names in :queues that are counted already in some minutes and hours.

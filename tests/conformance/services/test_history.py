@@ -22,12 +22,16 @@ from blixard.core.services.maintenance.history_aggregator import (
 from blixard.core.services.maintenance.promoter import Promoter
 from blixard.core.storage.database import Statement
 from blixard.core.storage.repositories.history import Counts, HistoryRepository
+from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Share
 from blixard.domain.lease import FinishedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.domain.requirements import JobRequirements
 from blixard.domain.retry import RetryPolicy
 from blixard.errors import ConstraintFailed
 from blixard.protocol.history import HistoryPoint, HistoryRange
+from blixard.protocol.jobs import SubmitRequest
+from blixard.protocol.system import RemoveJobsRequest
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, completed, failed, make_spec, submit
 from tests.seeds import seeded
@@ -172,6 +176,18 @@ async def test_jobs_that_were_removed_before_they_were_counted_count(
     await historian.run_once()
     view = await plane.history.history(NAMESPACE, HistoryRange.MONTH)
     assert counts(view.total) == {"submitted": 3, "completed": 1}
+
+
+async def test_numeric_namespace_is_not_a_spec(plane, historian):
+    await submit(plane)  # This job keeps spec 1 stored.
+    await plane.namespaces.add(NAMESPACE, "1")
+    request = SubmitRequest(spec=make_spec(requirements=JobRequirements()), jobs=[NewJob()])
+    reply = await plane.submissions.submit("1", request)
+    await plane.commands.cancel_job("1", reply.ids[0])
+    await plane.removal.remove("1", RemoveJobsRequest(ids=reply.ids))
+    await historian.run_once()
+    assert counts((await plane.history.history("1", HistoryRange.MONTH)).total) == {"submitted": 1, "cancelled": 1}
+    assert counts((await plane.history.history(NAMESPACE, HistoryRange.MONTH)).total) == {"submitted": 1}
 
 
 async def test_times_are_those_of_last_attempts(

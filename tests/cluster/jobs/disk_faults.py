@@ -46,19 +46,14 @@ class DiskFaults:
             await others[0].kill()
         await write()
         recoveries = await self._disturb(loss, victims, others)
-        needs_new_peer = loss.interruption or loss.damage == "directory" or victims[0].node_id == 1
-        has_old_peers = all(node.previous_release for node in others)
         for node in victims:
-            if loss.damage not in {"database", "rollback"} and (needs_new_peer or not has_old_peers):
+            if loss.damage not in {"database", "rollback"}:
                 node.forbid(f"engine starts as {node.node_id}.")
             if node in copies:
                 _roll_back(node, copies[node])
             if DAMAGES[loss.damage]:
                 node.erase(DAMAGES[loss.damage])
             node.previous_release = None
-        if needs_new_peer and has_old_peers:
-            await others[1].kill()
-            others[1].previous_release = None
         stopped = [node for node in self._site.nodes if not node.is_running]
         recoveries += [functools.partial(self._launch, node, rebuilds=loss.rebuilds) for node in stopped]
         self._chance.shuffle(recoveries)
@@ -85,10 +80,6 @@ class DiskFaults:
         return two if kind == "two" else [single[kind]]
 
     async def _readmit(self, node: Machine, *, stays_learner: bool) -> None:
-        for each in self._site.nodes:
-            if each.previous_release and each is not node:
-                await self.upgrade(each)
-                break
         if stays_learner:
             (self._site.switches / "no promotion").touch()
         await node.kill()

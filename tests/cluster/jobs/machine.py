@@ -51,7 +51,7 @@ class Machine(PipedProcess):
         return (self.store / "diverged").exists()
 
     def _command(self) -> list[str]:
-        options = msgspec.json.encode({**self.options, "is_previous_release": bool(self.previous_release)})
+        options = msgspec.json.encode(self.options)
         release = ["env", f"PYTHONPATH={self.previous_release}"] if self.previous_release else []
         program = [sys.executable, "-m", "tests.cluster.jobs.node_program", options.decode()]
         return [*self._network.command(self.host), *release, *program]

@@ -18,6 +18,7 @@ import msgspec
 
 from blixard.cli.commands.system.serve import _idle_worker
 from blixard.config.app_config import AppConfig
+from blixard.core.cluster import readmission
 from blixard.core.cluster.formation import Formation
 from blixard.core.cluster.service import NodeClusterService
 from blixard.core.services.clock import SystemClock
@@ -42,7 +43,6 @@ class Options(msgspec.Struct, kw_only=True):
     clock_offset: float
     entries_until_snapshot: int
     founds: bool = False
-    is_previous_release: bool = False
 
 
 class OffsetClock(SystemClock):
@@ -159,16 +159,15 @@ def set_traps(options: Options) -> None:
 
         return awaited if inspect.iscoroutinefunction(function) else called
 
-    functions = {"promoted": (HiqliteDatabase, "set_voters")}
+    functions = {
+        "removed": (HiqliteDatabase, "remove_member"),
+        "renumbered": (ClusterRepository, "replace"),
+        "moved aside": (readmission, "move_remains"),
+        "saved": (readmission, "save_identity"),
+        "promoted": (HiqliteDatabase, "set_voters"),
+    }
     if not Path(options.settings["storage.data_dir"], "store/logs").exists():
         functions["joined"] = (HiqliteDatabase, "_start")
-    if not options.is_previous_release:
-        from blixard.core.cluster import readmission
-
-        functions["removed"] = (HiqliteDatabase, "remove_member")
-        functions["renumbered"] = (ClusterRepository, "replace")
-        functions["moved aside"] = (readmission, "move_remains")
-        functions["saved"] = (readmission, "save_identity")
     for step, (owner, name) in functions.items():
         setattr(owner, name, trap(step, getattr(owner, name)))
 

@@ -14,13 +14,12 @@ from pathlib import Path
 import msgspec
 
 from blixard import __version__
-from blixard.core.cluster.identity import FIRST_NODE, ClusterIdentity, save_identity, store_settings
+from blixard.core.cluster.identity import ClusterIdentity, save_identity, store_settings
 from blixard.core.cluster.peers import call_peer
 from blixard.core.cluster.start_checks import check_not_running, check_peer, fetch_greetings
 from blixard.core.storage.hiqlite.engine_http import open_client
 from blixard.core.storage.hiqlite.member_files import clear_membership, move_remains
 from blixard.core.storage.hiqlite.membership import CHANGE_TIMEOUT
-from blixard.domain.rules.features import Feature, has_feature
 from blixard.errors import BlixardError, Conflict, StoreUnavailable
 from blixard.protocol.cluster import NewNode, NodeAddresses, Readmission
 from blixard.protocol.transport.problems import Problem, error_from_problem
@@ -43,11 +42,10 @@ async def readmit(identity: ClusterIdentity, data_dir: Path, seconds: float) -> 
     settings = store_settings(identity, data_dir)
     if remains := await asyncio.to_thread(move_remains, settings):
         _log.warning("moved the rest of the store aside; delete it once the cluster is healthy", path=str(remains))
-    if admitted.node_id != identity.node_id:
-        # In this order, no interruption leaves an old number that looks unused.
-        await asyncio.to_thread(save_identity, data_dir, admitted, replace=True)
-        await asyncio.to_thread(clear_membership, settings.data_dir)
-        _log.warning("this node had lost its data, and has a new number", was=identity.node_id, node=admitted.node_id)
+    # In this order, no interruption leaves an old number that looks unused.
+    await asyncio.to_thread(save_identity, data_dir, admitted, replace=True)
+    await asyncio.to_thread(clear_membership, settings.data_dir)
+    _log.warning("this node had lost its data, and has a new number", was=identity.node_id, node=admitted.node_id)
     return admitted
 
 
@@ -74,13 +72,8 @@ async def _wait_for_majority(identity: ClusterIdentity, data_dir: Path, seconds:
 async def _try_peers(identity: ClusterIdentity, data_dir: Path, request: NewNode) -> ClusterIdentity | str:
     """Return the identity to start with, or the reason for waiting."""
     reasons = {node.id: "it is not running, or has no majority" for node in identity.peers}
-    outdated = 0
     for node, greeting in await fetch_greetings(identity, data_dir):
         check_peer(identity, node, greeting, __version__)
-        if not has_feature(greeting.version, Feature.READMISSION):
-            reasons[node.id] = f"it runs Blixard {greeting.version}, so upgrade it"
-            outdated += 1
-            continue
         try:
             reply = await _request_number(identity, data_dir, node, request)
         except Conflict:
@@ -89,9 +82,6 @@ async def _try_peers(identity: ClusterIdentity, data_dir: Path, request: NewNode
             reasons[node.id] = error.message
         else:
             return msgspec.structs.replace(identity, node_id=reply.node_id, nodes=reply.nodes)
-    # Peers of 0.7 assign no numbers. Since all respond, the engine has itself removed before it takes part.
-    if outdated == len(identity.peers) and identity.node_id != FIRST_NODE:
-        return identity
     return "; ".join(f"node {number}: {reason}" for number, reason in reasons.items())
 
 

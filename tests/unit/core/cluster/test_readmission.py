@@ -17,8 +17,8 @@ from blixard.protocol.transport.short_http import HttpReply
 from tests.unit.core.cluster.identities import make_identity
 
 DATABASE = "state_machine/db/hiqlite.db"
-OLD = "0.7.0"
-NEW = "0.8.0"
+OLD = "0.8.0"
+NEW = "0.9.0"
 
 
 def make_store(directory, number=2):
@@ -43,10 +43,10 @@ def admission():
 def restart(tmp_path, monkeypatch):
     """Return a function that starts a node without its log, beside running peers of the given versions."""
 
-    async def run(versions, replies=(), *, number=2, seconds=0, cluster="cluster_0123"):
-        identity = make_identity(number, nodes=3)
+    async def run(versions, replies=(), *, seconds=0, cluster="cluster_0123"):
+        identity = make_identity(2, nodes=3)
         save_identity(tmp_path, identity)
-        shutil.rmtree(make_store(tmp_path, number).data_dir / "logs")
+        shutil.rmtree(make_store(tmp_path).data_dir / "logs")
         common = {"cluster_id": cluster, "cluster_name": "test", "now": identity.made_at, "authority": ""}
         running = zip(identity.peers, versions, strict=False)
         greetings = [(node, Greeting(node_id=node.id, version=version, **common)) for node, version in running]
@@ -93,7 +93,7 @@ def test_only_the_latest_remains_are_kept(tmp_path):
     assert (remains / DATABASE).read_text() == "3"
 
 
-@pytest.mark.parametrize("versions", [[NEW], [OLD, NEW]])
+@pytest.mark.parametrize("versions", [[NEW], [OLD, OLD]])
 async def test_new_number(restart, tmp_path, versions):
     identity = await restart(versions, [admission()])
     assert identity.node_id == 4
@@ -108,22 +108,18 @@ async def test_retries_use_one_key(restart):
     assert len({call.args[-1].key for call in restart.call_peer.call_args_list}) == 1
 
 
-@pytest.mark.parametrize(
-    ("number", "versions", "reason"),
-    [(2, [], "not running"), (2, [NEW], "no leader"), (2, [OLD], "upgrade it"), (1, [OLD, OLD], "upgrade it")],
-)
-async def test_waiting_changes_nothing(restart, tmp_path, number, versions, reason):
+@pytest.mark.parametrize(("versions", "reason"), [([], "not running"), ([NEW], "no leader")])
+async def test_waiting_changes_nothing(restart, tmp_path, versions, reason):
     with pytest.raises(StoreUnavailable, match=reason):
-        await restart(versions, [refusal(StoreUnavailable("no leader"))], number=number)
+        await restart(versions, [refusal(StoreUnavailable("no leader"))])
     assert has_lost_log(store_settings(load_identity(tmp_path), tmp_path))
     assert (tmp_path / "store" / DATABASE).exists()
 
 
-async def test_older_peers_keep_the_number(restart, tmp_path):
-    identity = await restart([OLD, OLD])
-    assert identity.node_id == 2
-    assert has_lost_log(store_settings(identity, tmp_path)), "an interrupted start must ask again"
-    assert not (tmp_path / "store" / DATABASE).exists()
+async def test_peer_without_readmission_is_refused(restart, tmp_path):
+    with pytest.raises(Conflict, match="more than one release apart"):
+        await restart(["0.7.0", "0.7.0"])
+    assert (tmp_path / "store" / DATABASE).exists()
 
 
 async def test_refusal_is_final(restart):

@@ -16,6 +16,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach a majority of its cluster"
           description: "It cannot store or start jobs. `blixard cluster status` names the missing nodes."
+      - alert: BlixardStoreFails
+        expr: blixard_troubles{code="store_fails"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to its disk"
+          description: "Jobs or their output cannot be stored. `blixard status` names the path and the error."
       - alert: BlixardNoWorker
         expr: sum(blixard_workers{state="online"} or vector(0)) == 0 and sum(blixard_queue_jobs{state="pending"}) > 0
         for: 2m

@@ -79,6 +79,15 @@ async def test_without_a_leader_pages_show_what_the_node_has(api: Api, monkeypat
     assert "greet" in (await api.client.get(f"{UI}jobs")).text
 
 
+async def test_failing_store_is_shown_once(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(*_: object) -> None:
+        raise StoreUnavailable("the database cannot be used")
+
+    monkeypatch.setattr(health, "check_store", refuse)
+    api.plane.log_store.write_monitor.record_failure("Read-only file system")
+    assert (await headline(api)).endswith("cannot be written: Read-only file system")
+
+
 async def test_rows_say_why_each_job_waits_as_the_api_does(api: Api) -> None:
     await api.register()
     (stuck,) = await api.submit(1, requirements={"labels": {"gpu": "a100"}})

@@ -26,6 +26,8 @@ KEY_MISSING = "key_missing"
 WRITES_LOST = "writes_lost"
 DISK_LOW = "disk_low"
 DISK_FULL = "disk_full"
+STORE_FAILS = "store_fails"
+"""The code of the alert for failing writes, and of the reason why a job's output cannot be stored."""
 SANDBOX_STRANDED = "sandbox_stranded"
 SANDBOX_OUTDATED = "sandbox_outdated"
 JOB_WARNING = "job_warns"
@@ -60,6 +62,7 @@ FAILURES = (
     STORE_PAUSED,
     DISK_LOW,
     DISK_FULL,
+    STORE_FAILS,
     KEY_MISSING,
     WRITES_LOST,
     CERTIFICATE_EXPIRES,

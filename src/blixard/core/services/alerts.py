@@ -23,6 +23,7 @@ from blixard.core.services.history import HistoryService
 from blixard.core.services.jobs.job_problems import JobProblemService
 from blixard.core.services.jobs.job_queries import MAX_BACKLOGS, BacklogView, JobQueryService
 from blixard.core.services.jobs.why import get_worker_remedy, paused_function_reason
+from blixard.core.services.store_failures import StoreFailures
 from blixard.core.services.transfer_status import TransferStatus
 from blixard.core.storage.repositories.all import Repositories
 from blixard.core.storage.repositories.listings import Selection
@@ -87,6 +88,7 @@ class AlertService:
         problems: JobProblemService,
         schedules: ScheduleService,
         disk: DiskSpaceService,
+        store_failures: StoreFailures,
         transfers: TransferStatus,
         clock: Clock,
         cluster: ClusterService,
@@ -99,6 +101,7 @@ class AlertService:
         self._problems = problems
         self._schedules = schedules
         self._disk = disk
+        self._store_failures = store_failures
         self._transfers = transfers
         self._clock = clock
         self._cluster = cluster
@@ -112,10 +115,13 @@ class AlertService:
             found = await self._find_in_store(namespace)
         except StoreUnavailable:
             found = await self._cluster.find_alerts()
-            if not any(alert.code == NO_MAJORITY for alert in found):
+            if not _lacks_majority(found):
                 raise
             return [*found, *self._guard_alerts.list_active()]
-        return [*found, *await self._cluster.find_alerts()]
+        cluster_alerts = await self._cluster.find_alerts()
+        # Disks that hang on most nodes would raise both alerts.
+        failures = [] if _lacks_majority(cluster_alerts) else self._store_failures.find_alerts()
+        return [*failures, *found, *cluster_alerts]
 
     async def _find_in_store(self, namespace: str) -> list[Trouble]:
         await self._check_guards()
@@ -343,6 +349,10 @@ def primary_reason(reasons: Sequence[Reason]) -> Reason:
     """Return the most informative reason. With a single unsuitable worker, that is what the worker lacks."""
     is_one_worker = len(reasons) == 2 and reasons[0].code == "no_fitting_worker"
     return reasons[1] if is_one_worker else reasons[0]
+
+
+def _lacks_majority(alerts: Sequence[Trouble]) -> bool:
+    return any(alert.code == NO_MAJORITY for alert in alerts)
 
 
 def _describe_jobs(group: Sequence[BacklogView], known: int) -> str:

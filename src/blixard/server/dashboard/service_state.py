@@ -15,9 +15,11 @@ from blixard.protocol.cluster import ClusterView
 from blixard.protocol.jobs import StatsView
 from blixard.protocol.troubles import (
     CLUSTER_FAILURES,
+    STORE_FAILS,
     TRIGGER_FAILURE,
     WEBHOOK_FAILURES,
     WORKER_UNHEALTHY,
+    Trouble,
     summarize_status,
 )
 from blixard.protocol.workers import WorkerView
@@ -66,14 +68,19 @@ async def check_service(
     request: PageRequest, stats: StatsView, workers: Sequence[WorkerView], cluster: ClusterView
 ) -> ServiceState:
     """Check the store and the cluster, and fetch all other alerts."""
-    alerts = [*await _store_alerts(request), *_cluster_alerts(cluster)]
+    troubles: list[Trouble] = []
     with contextlib.suppress(Unavailable):  # alerts need a leader, and its absence is reported anyway
-        for each in await request.call(routes.TROUBLES):
-            if each.code in CLUSTER_FAILURES and cluster.is_degraded and cluster.advice:
-                continue  # The advice is more detailed.
-            remedy = find_remedy(request, each.code, queue=each.queue or "")
-            short_text = _TITLES.get(each.code, "").format(queue=f"queue {each.queue!r}")
-            alerts.append(Alert(text=each.text, unblock=each.unblock, remedy=remedy, short_text=short_text))
+        troubles = await request.call(routes.TROUBLES)
+    # The health check would repeat that alert, and wait for a disk that hangs.
+    is_known_to_fail = any(each.code == STORE_FAILS for each in troubles)
+    alerts = [] if is_known_to_fail else await _store_alerts(request)
+    alerts += _cluster_alerts(cluster)
+    for each in troubles:
+        if each.code in CLUSTER_FAILURES and cluster.is_degraded and cluster.advice:
+            continue  # The advice is more detailed.
+        remedy = find_remedy(request, each.code, queue=each.queue or "")
+        short_text = _TITLES.get(each.code, "").format(queue=f"queue {each.queue!r}")
+        alerts.append(Alert(text=each.text, unblock=each.unblock, remedy=remedy, short_text=short_text))
     ready = sum(worker.state is SessionState.ONLINE and not worker.cordoned for worker in workers)
     return ServiceState(
         is_well=not alerts,

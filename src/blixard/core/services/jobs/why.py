@@ -14,6 +14,7 @@ from blixard.core.services.jobs.why_order import (
     explain_other_queue,
     explain_reservations,
 )
+from blixard.core.services.store_failures import StoreFailures
 from blixard.core.services.transfer_status import DOWNLOAD_REMEDY, TransferStatus
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.repositories.dependencies import ParentJob
@@ -81,6 +82,7 @@ class WhyService:
         self._hold = core.hold
         self._waiters = core.waiters
         self._transfers = TransferStatus(core)
+        self._store_failures = StoreFailures(core)
         self._is_worker_starting = is_worker_starting
         self._quotas = core.repositories.quotas
         self._unsized_mb = core.config.unsized_mb
@@ -92,7 +94,10 @@ class WhyService:
             reasons = await self._dependency_reasons(job)
             return WhyView(id=job.id, state=job.state, summary=_summarize(job), reasons=reasons)
         if job.state.is_leased:
-            if reasons := await self._transfers.explain(job):
+            reasons = await self._transfers.explain(job)
+            if job.state is JobState.IN_PROGRESS:
+                reasons += self._store_failures.explain_output()
+            if reasons:
                 return WhyView(id=job.id, state=job.state, summary=reasons[0].text, reasons=reasons)
             reasons = await self._lease_reasons(job)
             return WhyView(id=job.id, state=job.state, summary=_summarize(job), reasons=reasons)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from blixard.core.storage.files.free_space import DATABASE_BYTES, measure_free
+from blixard.core.storage.write_monitor import WriteMonitor
 from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, MIB
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.filesystem import make_private_directory, sync_path, translate_os_errors, write_all
@@ -103,8 +104,9 @@ class TempBlob:
 class DurableBlob(TempBlob):
     """A ``TempBlob`` that is synced when it is complete, and renamed to the path that ``locate`` gives its digest."""
 
-    def __init__(self, directory: Path, max_bytes: int, locate: Callable[[str], Path]) -> None:
+    def __init__(self, directory: Path, max_bytes: int, monitor: WriteMonitor, locate: Callable[[str], Path]) -> None:
         super().__init__(directory, max_bytes)
+        self._monitor = monitor
         self._locate = locate
         self._path: Path | None = None
         self._written_back = 0
@@ -120,13 +122,17 @@ class DurableBlob(TempBlob):
         return os.fdopen(descriptor, "wb", buffering=0)
 
     def _write(self, chunk: bytes) -> None:
-        super()._write(chunk)
-        if self.size - self._written_back >= WRITE_BACK_BYTES:
-            start_writing(self.file.fileno(), self._written_back, self.size - self._written_back)
-            self._written_back = self.size
+        with self._monitor.time(), self._monitor.check():
+            super()._write(chunk)
+            if self.size - self._written_back >= WRITE_BACK_BYTES:
+                start_writing(self.file.fileno(), self._written_back, self.size - self._written_back)
+                self._written_back = self.size
 
     def _complete(self, digest: str) -> None:
-        target = self._locate(digest)
+        with self._monitor.time(), self._monitor.check("sync"):
+            self._move_to(self._locate(digest))
+
+    def _move_to(self, target: Path) -> None:
         if not _renew(target, self.size):
             os.fchmod(self.file.fileno(), 0o444)
             sync_file(self.file.fileno())

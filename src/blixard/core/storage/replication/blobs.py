@@ -38,6 +38,7 @@ class ReplicatedBlobStore:
 
     def __init__(self, local: LocalBlobStore, replicas: Replicas) -> None:
         self.local = local
+        self.write_monitor = local.write_monitor
         self.temporary_directory = local.temporary_directory
         self._replicas = replicas
         self._fetches = SharedTransfers()

@@ -49,6 +49,7 @@ class ReplicatedLogStore(LogStore):
 
     def __init__(self, local: LocalLogStore, replicas: Replicas) -> None:
         self.local = local
+        self.write_monitor = local.write_monitor
         self._replicas = replicas
         self._polls: OrderedDict[LogKey, _PollState] = OrderedDict()
         self._polling: asyncio.Task[None] | None = None

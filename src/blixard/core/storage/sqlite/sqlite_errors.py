@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import apsw
@@ -45,7 +46,7 @@ def translate_error(error: BaseException, *, path: str, statement: str) -> Blixa
         return error
     if isinstance(error, apsw.ConstraintError):
         return ConstraintFailed(f"{statement}: {error}")
-    if isinstance(error, apsw.FullError) or (isinstance(error, STORE_BROKEN) and is_full(Path(path).parent)):
+    if is_out_of_space(error, path):
         return StoreFull(
             f"the disk is full: {path} could not be written",
             hint="free up disk space or inodes; no acknowledged write is lost",
@@ -53,6 +54,20 @@ def translate_error(error: BaseException, *, path: str, statement: str) -> Blixa
     if isinstance(error, STORE_BROKEN):
         return _unavailable_error(error, path)
     return InternalError(f"the statement {statement!r} failed: {type(error).__name__}: {error}")
+
+
+def is_out_of_space(error: BaseException, path: str) -> bool:
+    """Return whether a full disk has caused an error of the database at ``path``."""
+    return isinstance(error, apsw.FullError) or (isinstance(error, STORE_BROKEN) and is_full(Path(path).parent))
+
+
+def add_system_error(error: BaseException, connection: apsw.Connection) -> None:
+    """Add the system's error to the message of an I/O error that ``connection`` has just raised.
+
+    SQLite has one message for all of them, whether the disk is broken, read-only or over its quota.
+    """
+    if isinstance(error, apsw.IOError | apsw.CantOpenError) and connection.system_errno:
+        error.args = (f"{error} ({os.strerror(connection.system_errno)})",)
 
 
 def translate_commit_error(error: BaseException, *, path: str) -> BlixardError:

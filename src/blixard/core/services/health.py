@@ -23,7 +23,7 @@ class StoreHealth:
 
     def __init__(self, database: Database, data_dir: Path | None) -> None:
         self._database = database
-        self._data_dir = data_dir
+        self._probe = None if data_dir is None else FileProbe(data_dir)
         self._healthy_at = -math.inf
 
     async def check(self, *, max_age: float = 0.0) -> None:
@@ -35,12 +35,41 @@ class StoreHealth:
             raise corruption
         if time.monotonic() - self._healthy_at >= max_age:
             self._healthy_at = -math.inf
-            await check_store(self._database, self._data_dir)
+            await check_store(self._database, self._probe)
             self._healthy_at = time.monotonic()
 
 
-async def check_store(database: Database, data_dir: Path | None = None) -> None:
-    """Test a read, a write that is undone, and a file write in ``data_dir``, which blobs and logs require.
+class FileProbe:
+    """Writes a file in the data directory. Checks share one write, since each would block a thread on a hung disk."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self._data_dir = data_dir
+        self._write: asyncio.Future[StoreUnavailable | None] | None = None
+        self._started_at = 0.0
+
+    async def check(self) -> None:
+        """Raise ``StoreUnavailable`` if the write fails. If it has already taken too long, do so immediately."""
+        if self._write is None or self._write.done():
+            self._started_at = time.monotonic()
+            self._write = asyncio.get_running_loop().run_in_executor(None, self._try_writing)
+        elif time.monotonic() - self._started_at > CHECK_SECONDS:
+            raise StoreUnavailable(f"the disk of {self._data_dir} does not respond", hint="check the disk")
+        if (error := await asyncio.shield(self._write)) is not None:
+            raise error
+
+    def _try_writing(self) -> StoreUnavailable | None:
+        probe = self._data_dir / PROBE_NAME
+        try:
+            with translate_os_errors(self._data_dir, "the files"):
+                write_private(probe, bytes(PROBE_BYTES))
+                probe.unlink(missing_ok=True)
+        except StoreUnavailable as error:  # All callers may have left, and asyncio would then log it.
+            return error
+        return None
+
+
+async def check_store(database: Database, probe: FileProbe | None = None) -> None:
+    """Test a read, a write that is undone, and a write of a file, which blobs and logs require.
 
     Raises ``StoreUnavailable`` on failure or after five seconds.
     """
@@ -48,14 +77,7 @@ async def check_store(database: Database, data_dir: Path | None = None) -> None:
         async with asyncio.timeout(CHECK_SECONDS):
             await database.read(STATEMENTS["health_read"])
             await database.transaction([(STATEMENTS["health_write"], {}), (STATEMENTS["health_undo"], {})])
-            if data_dir is not None:
-                await asyncio.to_thread(_check_free_space, data_dir)
+            if probe is not None:
+                await probe.check()
     except TimeoutError:
         raise StoreUnavailable(f"the store did not respond within {CHECK_SECONDS:g} s") from None
-
-
-def _check_free_space(data_dir: Path) -> None:
-    probe = data_dir / PROBE_NAME
-    with translate_os_errors(data_dir, "the files"):
-        write_private(probe, bytes(PROBE_BYTES))
-        probe.unlink(missing_ok=True)

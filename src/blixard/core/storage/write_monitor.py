@@ -25,7 +25,7 @@ class WriteMonitor:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path = path
         self._started_at: dict[int, float] = {}
         """When each thread started the write that it is waiting for."""
         self._errors: dict[str, str] = {}
@@ -57,7 +57,7 @@ class WriteMonitor:
 
     def record_failure(self, reason: str, operation: str = WRITE, *, is_space: bool = False) -> None:
         """Record a failed write. A lack of space on the data directory's own disk is ignored, since it has an alert."""
-        if not (is_space and _is_nearly_full(self._path.parent)):
+        if not (is_space and _is_nearly_full(self.path.parent)):
             self._errors[operation] = reason
 
     def record_success(self, operation: str = WRITE) -> None:
@@ -72,9 +72,9 @@ class WriteMonitor:
         """Return a clause that names the path and the error, or None if writes are working."""
         waited = self.measure_wait()
         if waited >= STALL_SECONDS:
-            return f"a write to {self._path} has been waiting for {waited:.0f} s"
+            return f"a write to {self.path} has been waiting for {waited:.0f} s"
         reason = next(iter(self._errors.copy().values()), None)
-        return None if reason is None else f"{self._path} cannot be written: {reason}"
+        return None if reason is None else f"{self.path} cannot be written: {reason}"
 
 
 def _is_nearly_full(directory: Path) -> bool:

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import time
-import weakref
 from collections.abc import Sequence
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -21,7 +20,7 @@ from blixard.core.storage.hiqlite.contact import POLL_SECONDS, LeaderMonitor
 from blixard.core.storage.hiqlite.crash_marker import CrashMarker
 from blixard.core.storage.hiqlite.disk import LOG_BYTES, DiskSpace, NodeFiles, delete_stale_snapshots, measure_disk
 from blixard.core.storage.hiqlite.history import History, divergence_error, mark_diverged
-from blixard.core.storage.hiqlite.log import ReplicatedLog
+from blixard.core.storage.hiqlite.log import LAG_SECONDS, ReplicatedLog
 from blixard.core.storage.hiqlite.member_files import has_log, record_membership
 from blixard.core.storage.hiqlite.membership import discover_members, remove_member, set_voters
 from blixard.core.storage.hiqlite.operations import (
@@ -34,6 +33,7 @@ from blixard.core.storage.hiqlite.operations import (
 )
 from blixard.core.storage.hiqlite.schema import migrate
 from blixard.core.storage.hiqlite.settings import LOG_FILE_BYTES, NodeSettings, check_settings
+from blixard.core.storage.hiqlite.watches import WatchRegistry
 from blixard.core.storage.sqlite.migrator import load_migrations
 from blixard.core.storage.watch import ChangeWatch
 from blixard.domain.text.quantities import format_sizes
@@ -50,6 +50,8 @@ START_RETRY_SECONDS = 1.0
 CLOSE_SECONDS = 25.0
 """Timeout for a graceful shutdown, which takes the engine up to 20 s."""
 END_SECONDS = 5.0
+LEFT_BEHIND_SECONDS = 3.0
+"""How long the replica lacks a commit before the node counts as left behind."""
 BINDING_REVISION = 3
 """The revision of ``native/hiqlite``. An earlier binding works, but is slower and needs a fast network."""
 _CONNECT_ERROR_PREFIX = "Connect:"
@@ -134,7 +136,7 @@ class HiqliteDatabase:
 
         The read sees this object's acknowledged writes, except that a local read without a leader may miss the latest.
         """
-        running = self._require_running()
+        running = self._require_serving()
         batcher = running.local_reads if statement.is_local else await running.require_leader(running.leader_reads)
         return _extract_rows(await batcher.call(build_statement(statement, params or {}), statement.name))
 
@@ -143,20 +145,20 @@ class HiqliteDatabase:
 
         A cancelled write may still be applied.
         """
-        running = self._require_running()
+        running = self._require_serving()
         batcher = await running.require_leader(running.writes)
         return _extract_rows(await batcher.call(build_statement(statement, params or {}), statement.name))
 
     async def transaction(self, statements: Sequence[tuple[Statement, Params]]) -> list[int]:
         """Execute the statements atomically and return the number of rows that each changed, excluding triggers."""
-        running = self._require_running()
+        running = self._require_serving()
         batcher = await running.require_leader(running.writes)
         outcome = await batcher.call(build_transaction(statements), transaction_name(statements))
         return cast("list[int]", outcome)
 
     async def is_leader(self) -> bool:
         """Return whether this node is the leader, as recently confirmed by a majority. False if it is not running."""
-        if self._running is None:
+        if self._running is None or self._running.log.stall.is_stalled:
             return False
         try:
             return (await self._running.contact.poll()).is_leader
@@ -172,6 +174,13 @@ class HiqliteDatabase:
         without_leader = self._require_running().contact.seconds_without_leader()
         return without_leader + detection if without_leader else detection / self._settings.timeout_factor
 
+    def is_left_behind(self) -> bool:
+        """Return whether the other nodes have been proceeding without this one."""
+        if self._running is None:
+            return True
+        log = self._running.log
+        return log.stall.is_stalled or log.lag.measure() > LEFT_BEHIND_SECONDS * self._settings.timeout_factor
+
     def check_files(self) -> None:
         if self._has_lost_log:
             raise lost_file_error(self._settings.data_dir / "logs", "deleted or replaced")
@@ -183,7 +192,8 @@ class HiqliteDatabase:
 
     def watch(self) -> ChangeWatch:
         """Return an iterator that yields after this node applies a change; ``close`` makes it raise an error."""
-        self._require_running()
+        if self._monitor_task is None:  # A node that has only left the cluster keeps its watches.
+            self._require_running()
         return self._watches.add()
 
     async def status(self) -> Status:
@@ -234,6 +244,18 @@ class HiqliteDatabase:
             error = self._unavailable_reason or StoreUnavailable(f"the database {self._settings.data_dir} is not open")
             raise error.with_traceback(None)  # Its traceback would otherwise keep the frames of every call.
         return self._running
+
+    def _require_serving(self) -> _RunningNode:
+        running = self._require_running()
+        running.log.stall.check()  # Even its replica is of no use, because the engine still believes it is current.
+        return running
+
+    def _report_stall(self, error: StoreUnavailable | None) -> None:
+        if error is None:
+            _log.warning("node %d has rejoined the cluster", self._settings.node_id)
+        else:
+            _log.warning("node %d has temporarily left the cluster: %s", self._settings.node_id, error.message)
+        self._watches.notify()  # Calls that wait for a change read again, and get the error.
 
     async def _stop_monitor(self) -> None:
         task, self._monitor_task = self._monitor_task, None
@@ -314,8 +336,9 @@ class HiqliteDatabase:
         running = _RunningNode(await self._start(), self._settings)
         try:
             await asyncio.to_thread(self._mark.mark_reusable)
+            running.log.stall.on_change = self._report_stall
             running.start()
-            self._watches.follow(running.node)
+            self._watches.follow(running.node, running.is_lagging)
             await _wait_for_leader(running)
             await migrate(running.read_from_leader, running.write_one, load_migrations(self._migrations))
             await asyncio.to_thread(record_membership, self._settings)
@@ -384,6 +407,7 @@ class _RunningNode:
     def start(self) -> None:
         self.contact.start()
         self.log.forwarding.start()
+        self.log.stall.start()
         for batcher in (self.writes, self.leader_reads, self.local_reads):
             batcher.start()
 
@@ -392,15 +416,20 @@ class _RunningNode:
         for batcher in (self.writes, self.leader_reads, self.local_reads):
             await batcher.stop()
         await self.log.forwarding.stop()
+        await self.log.stall.stop()
 
     async def require_leader(self, batcher: RequestBatcher) -> RequestBatcher:
         """Return ``batcher``, or fail fast with ``StoreUnavailable`` if there has been no leader for too long."""
         await self.contact.check()
         return batcher
 
+    def is_lagging(self) -> bool:
+        """Return whether the replica has lacked a commit for longer than a read waits, and there is a leader."""
+        return self.log.lag.measure() > LAG_SECONDS and not self.contact.seconds_without_leader()
+
     async def read_local(self, operations: Sequence[Operation]) -> Sequence[Outcome]:
         """Read the local replica. If it lags, read from the leader; without a leader, accept the stale replica."""
-        outcomes = await self.log.read_local(operations)
+        outcomes = None if self.is_lagging() else await self.log.read_local(operations)
         if outcomes is not None:
             return outcomes
         try:
@@ -491,45 +520,3 @@ def to_engine_settings(settings: NodeSettings) -> Settings:
         "is_learner": settings.is_learner,
         "start_seconds": START_SECONDS,
     }
-
-
-class WatchRegistry:
-    """A node's watches, which persist across restarts. Every node applies every change, so detection is local."""
-
-    def __init__(self) -> None:
-        self._watches: weakref.WeakSet[ChangeWatch] = weakref.WeakSet()
-        self._task: asyncio.Task[None] | None = None
-
-    def follow(self, node: Node) -> None:
-        """Notify the watches of each change that ``node`` applies, and once now in case any were missed."""
-        _, changed = node.progress()
-        self._task = asyncio.create_task(self._run(node, changed), name="blixard-cluster-watch")
-        self._notify()
-
-    async def leave(self) -> None:
-        """Pause notifications until ``follow`` is called again. Idempotent."""
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
-
-    def close(self) -> None:
-        for watch in self._watches:
-            watch.close()
-
-    def add(self) -> ChangeWatch:
-        watch = ChangeWatch(ChangeWatch.close)
-        self._watches.add(watch)
-        return watch
-
-    def _notify(self) -> None:
-        for watch in self._watches:
-            watch.notify()
-
-    async def _run(self, node: Node, seen: int) -> None:
-        try:
-            while True:
-                seen = await node.next_change(seen)
-                self._notify()
-        except blixard_hiqlite.Closed:
-            return  # The caller that stopped the node decides whether to close the watches.

@@ -6,6 +6,7 @@ The timeouts are those for the default heartbeat. ``NodeSettings.timeout_factor`
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import time
 from collections.abc import Sequence
@@ -17,8 +18,10 @@ from blixard_hiqlite import Failure, Node, Operation
 from blixard.core.storage.database import Row
 from blixard.core.storage.hiqlite.forwarding import ForwardingMonitor
 from blixard.core.storage.hiqlite.history import LIST_WRITERS, MAX_WRITERS, History, build_history
+from blixard.core.storage.hiqlite.lag import ReplicaLag
 from blixard.core.storage.hiqlite.operations import Outcome, build_statement, translate_engine_error, translate_failure
 from blixard.core.storage.hiqlite.settings import NodeSettings
+from blixard.core.storage.hiqlite.stall import StallMonitor
 from blixard.errors import BlixardError, InternalError, OutcomeUnknown, StoreUnavailable
 
 WRITE_SECONDS = 15.0
@@ -74,8 +77,12 @@ class ReplicatedLog:
         self._node = node
         self._factor = settings.timeout_factor
         self.forwarding = ForwardingMonitor(node, settings)
+        self.stall = StallMonitor(node, settings, self._write_nothing)
+        self.lag = ReplicaLag(node)
         self._origin = os.urandom(ORIGIN_BYTES)
         self._number = 0
+        self._empty_origin = os.urandom(ORIGIN_BYTES)
+        self._empty_numbers = itertools.count(1)
         self._acknowledged = 0
         self._initial_commit = 0
         """The leader's last commit as of this object's first read from the leader."""
@@ -90,6 +97,10 @@ class ReplicatedLog:
 
         Raises ``StoreUnavailable`` (not applied), ``OutcomeUnknown`` (possibly applied) or ``InternalError``.
         """
+        async with self.stall.watch(is_write=True):
+            return await self._write(operations)
+
+    async def _write(self, operations: Sequence[Operation]) -> Sequence[Outcome]:
         self._number += 1
         base, _ = self._node.progress()
         budget = RetryBudget(WRITE_SECONDS, self._factor)
@@ -111,6 +122,7 @@ class ReplicatedLog:
                 if commit == 0:
                     raise InternalError(f"the cluster could not execute a request: {_first_message(outcomes)}")
                 self._adopt(commit)
+                self.lag.record(commit)
                 return outcomes
             if self._node.trouble() is not None or not await budget.back_off():
                 raise self._final_error(cause, is_sent=is_sent) from cause
@@ -120,10 +132,17 @@ class ReplicatedLog:
 
         No later request overwrites its record. Unlike ``write``, this may be called while a write is in flight.
         """
+        return await self._try_empty_request(os.urandom(ORIGIN_BYTES), 1)
+
+    async def _write_nothing(self) -> bool:
+        """Like ``write_mark``, but overwrite the record of the previous call, so that a long fault adds only one."""
+        return await self._try_empty_request(self._empty_origin, next(self._empty_numbers))
+
+    async def _try_empty_request(self, origin: bytes, number: int) -> bool:
         acknowledged = self._acknowledged
         base, _ = self._node.progress()
         try:
-            commit, _ = await self._node.write([], os.urandom(ORIGIN_BYTES), 1, base, ATTEMPT_SECONDS * self._factor)
+            commit, _ = await self._node.write([], origin, number, base, ATTEMPT_SECONDS * self._factor)
         except blixard_hiqlite.HiqliteError:
             return False
         if commit and self._acknowledged == acknowledged:  # Otherwise, a write may have got a later commit.
@@ -137,6 +156,10 @@ class ReplicatedLog:
 
     async def read_from_leader(self, operations: Sequence[Operation]) -> Sequence[Outcome]:
         """Read current data from the leader. Raises ``StoreUnavailable`` if there is none."""
+        async with self.stall.watch(is_write=False):
+            return await self._read_from_leader(operations)
+
+    async def _read_from_leader(self, operations: Sequence[Operation]) -> Sequence[Outcome]:
         budget = RetryBudget(READ_SECONDS, self._factor)
         while True:
             self._begin_attempt(is_sent=False)
@@ -155,6 +178,7 @@ class ReplicatedLog:
                 # After startup this node may still be replaying its log. Local reads must not predate this commit.
                 self._initial_commit = self._initial_commit or commit
                 self._acknowledged = self._acknowledged or commit
+                self.lag.record(commit)
                 return outcomes
 
     async def read_local(self, operations: Sequence[Operation], *, may_lag: bool = False) -> Sequence[Outcome] | None:

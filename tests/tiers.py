@@ -141,14 +141,14 @@ TIERS = {
     ),
     "alone": Tier(
         "tests that need idle cores: a cluster under full load, CPU shares and latencies",
-        ("cluster/jobs/test_job_faults.py", "cluster/jobs/test_lost_disks.py"),
+        ("cluster/jobs/test_job_faults.py", "cluster/jobs/test_lost_disks.py", "cluster/test_bad_disks.py"),
         marked_in=(
             "conformance/backends/test_nice.py",
             "faults/test_long_runs.py",
             "integration/test_embedded.py",
             "unit/cli/test_care.py",
         ),
-        packages=("iproute2", "nftables"),
+        packages=("iproute2", "nftables", "strace"),
         prepare=(_WASM, _BINDING, _PREVIOUS),
         needs_cargo=True,
         needs_root=True,

@@ -56,8 +56,8 @@ class History:
     were committed.
     """
 
-    def __init__(self, data_dir: Path) -> None:
-        connection = apsw.Connection(str(data_dir / "blixard.db"), flags=apsw.SQLITE_OPEN_READWRITE)
+    def __init__(self, data_dir: Path, database: Path | str = "blixard.db") -> None:
+        connection = apsw.Connection(str(data_dir / database), flags=apsw.SQLITE_OPEN_READWRITE)
         try:
             connection.set_busy_timeout(30_000)
             self.integrity = [row[0] for row in connection.execute("PRAGMA integrity_check")]

@@ -54,6 +54,7 @@ TEST_PROGRAMS = {
     "rm",
     "sh",
     "sleep",
+    "strace",
     "systemd-analyze",
 }
 TEST_LIBRARIES = {

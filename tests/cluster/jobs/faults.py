@@ -7,7 +7,7 @@ import contextlib
 import random
 import shutil
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -17,6 +17,7 @@ from tests.cluster.jobs.door import Gone, Refused
 from tests.cluster.jobs.load import Load
 from tests.cluster.jobs.machine import DOOR_SECONDS, Machine
 from tests.cluster.jobs.plant import Plant
+from tests.support.bad_disk import ERRORS, FAULTS, bad_disk
 from tests.waiting import PATIENCE, until_async
 
 CALM = 150
@@ -54,6 +55,9 @@ class Mischief:
             "leader replaced": self.replace_leader,
             "grow and shrink": self.grow_and_shrink,
             "disk full": self.fill_disk,
+            "leader's disk": self.break_leaders_disk,
+            "follower's disk": self.break_followers_disk,
+            "all disks": self.break_all_disks,
             "data lost": self.lose_data,
             "old rows dropped": self.drop_old_rows,
         }
@@ -228,6 +232,35 @@ class Mischief:
                 if told == code:
                     return
                 await asyncio.sleep(0.1)
+
+    async def break_leaders_disk(self) -> None:
+        await self._break_disk(await self._site.find_leader())
+
+    async def break_followers_disk(self) -> None:
+        leader = await self._site.find_leader()
+        await self._break_disk(self._chance.choice([node for node in self._site.nodes if node is not leader]))
+
+    async def _break_disk(self, node: Machine) -> None:
+        """Let one node's disk stall, slow down or fail. The load must proceed meanwhile."""
+        async with self._breaking_disks([node]):
+            await self._away(LONGEST_PAUSE)
+            await self._load.wait_for(CALM)
+
+    async def break_all_disks(self) -> None:
+        async with self._breaking_disks(self._site.nodes):
+            await asyncio.sleep(self._chance.uniform(2, LONGEST_PAUSE))  # sleep: how long a fault lasts is chance
+
+    @contextlib.asynccontextmanager
+    async def _breaking_disks(self, nodes: Sequence[Machine]) -> AsyncIterator[None]:
+        fault = self._chance.choice(list(FAULTS))
+        print(f"the disk of {', '.join(node.name for node in nodes)}: {fault}")
+        assert not self._site.find_forbidden()
+        with bad_disk(fault, [node.process.pid for node in nodes], self._site.directory):
+            yield
+        for node in nodes:
+            await self._wait_for(node, "")
+            if fault in ERRORS:  # The log's writer panics at a failed sync, and the node logs each failed restart.
+                node.forbidden |= dict.fromkeys(("panicked", "Traceback"), len(node.log))
 
     async def lose_data(self) -> None:
         node = self._pick()

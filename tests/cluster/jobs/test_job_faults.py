@@ -1,5 +1,5 @@
-"""Jobs on a cluster whose nodes are killed, paused, parted, filled and replaced: nothing acknowledged is lost, nothing
-stale is accepted.
+"""Jobs on a cluster whose nodes are killed, paused, parted, filled and replaced, and whose disks stall or fail: nothing
+acknowledged is lost, nothing stale is accepted.
 
 CI runs three faults, and the release tier the short form. ``make soak`` runs the long one:
 ``BLIXARD_TEST_CLUSTER_FAULTS=long``; it may also name some faults, with commas between. ``BLIXARD_TEST_SEED`` repeats
@@ -29,6 +29,7 @@ from tests.seeds import choose_seed
 CHOSEN = os.environ.get("BLIXARD_TEST_CLUSTER_FAULTS", "")
 IS_LONG = CHOSEN == "long"
 IN_CI = {"kill leader": 1, "leader alone": 1, "disk full": 1}
+DISKS = {"leader's disk": 3, "follower's disk": 3, "all disks": 2}
 MEMBERSHIP = {"oldest replaced": 1, "leader replaced": 1, "grow and shrink": 1, "replaced under cut": 1, "data lost": 1}
 SHORT = {
     "kill": 1,
@@ -58,6 +59,7 @@ LONG = {
     "disk full": 1,
     "old rows dropped": 1,
     **MEMBERSHIP,
+    **DISKS,
 }
 FAULTS = LONG if IS_LONG else Counter(CHOSEN.split(",")) if CHOSEN else SHORT
 LEAST_RATE = 200.0
@@ -86,7 +88,9 @@ def tell(load: Load, mischief: Mischief, seconds: float) -> None:
 
 
 @pytest.mark.timeout(3600 if IS_LONG else 600)
-@pytest.mark.parametrize("faults", cells([IN_CI, MEMBERSHIP, FAULTS], ci=[IN_CI]), ids=["three", "membership", "all"])
+@pytest.mark.parametrize(
+    "faults", cells([IN_CI, MEMBERSHIP, DISKS, FAULTS], ci=[IN_CI]), ids=["three", "membership", "disks", "all"]
+)
 async def test_faults_of_all_kinds_break_no_promise(tmp_path: Path, faults: dict[str, int]) -> None:
     seed = choose_seed()
     chance = random.Random(seed)

@@ -164,7 +164,7 @@ class ClusterSettings(Section):
         Duration(0.1, 1),
         default=0.25,
         description="Interval of the leader's heartbeats, the same on all nodes. Use at least 2.5 times the round-trip "
-        "time between them. A failover takes about nine heartbeats.",
+        "time between them, and the sync time of their disks. A failover takes about nine heartbeats.",
     )
 
     def find_conflict(self) -> str:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 LAG_WARNING_THRESHOLD = 10_000
 """Replication lag, in log entries, above which a node is reported as catching up."""
 _CHECK_NETWORK = "check that the cluster's ports are open between all nodes in both directions"
+_CHECK_DISKS = "check the nodes' disks, and that cluster.heartbeat is at least 2.5 times their sync time"
 _STATES = {
     "leader": NodeState.LEADER,
     "follower": NodeState.FOLLOWER,
@@ -102,7 +103,8 @@ def list_alerts(view: ClusterView) -> list[Trouble]:
     alerts = []
     if view.leader is None:
         text = f"Node {view.answered_by} has no leader with a majority, so it cannot store or start jobs"
-        alerts.append(Trouble(code=NO_MAJORITY, text=text, unblock=unblock))
+        remedy = f"{unblock}; if all nodes are running, {_CHECK_DISKS}"
+        alerts.append(Trouble(code=NO_MAJORITY, text=text, unblock=remedy))
     for node in view.nodes:
         if node.is_diverged:
             text = f"The data of node {node.id} differs from that of node {view.answered_by}"
@@ -233,6 +235,8 @@ def _leader_advice(
     if followed := [node for node in down if node.id == snapshot.status["leader"]]:
         message += f". If none starts, {_join_names(followed)} still leads, but node {own} cannot connect to it: "
         message += _CHECK_NETWORK
+    else:
+        message += f". If none succeeds, {_CHECK_DISKS}"
     return [message]
 
 

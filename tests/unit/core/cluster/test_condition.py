@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from blixard.core.cluster.status import LAG_WARNING_THRESHOLD, ClusterSnapshot, NodeReport, build_cluster_view
+from blixard.core.cluster.status import (
+    LAG_WARNING_THRESHOLD,
+    ClusterSnapshot,
+    NodeReport,
+    build_cluster_view,
+    list_alerts,
+)
 from blixard.core.storage.repositories.cluster import StoredNode
 from blixard.protocol.cluster import ClusterView, NodeState
 from tests.unit.core.cluster.identities import make_node
@@ -155,6 +161,8 @@ def test_an_election_is_called_so() -> None:
     view = look(3, leader=None)
     assert view.is_degraded
     assert "an election takes a few seconds" in view.advice[0]
+    assert "their sync time" in view.advice[0]
+    assert "their sync time" in list_alerts(view)[0].unblock
     assert view.nodes[0].state is NodeState.ELECTING
 
 

@@ -31,7 +31,9 @@ class Engine:
         self.term = 1
         self.peers_term = 1
         self.commit = 5
+        self.last_log = 5
         self.leaders_commit = 5
+        self.polls = 0
         self.ticks = 0
         self.is_ticking = True
         self.queries = 0
@@ -43,10 +45,12 @@ class Engine:
         self.is_ticking = False
 
     async def status(self):
+        self.polls += 1
         self.ticks += self.is_ticking
         members = [(number, "", f"node-{number}", True) for number in (1, 2, 3)]
-        leadership = {"state": self.state, "term": self.term, "leader": 1, "quorum_ms": 0, "last_log": self.ticks}
-        return {**leadership, "members": members, "failure": None}
+        leadership = {"state": self.state, "term": self.term, "leader": 1, "quorum_ms": 0}
+        log = {"last_log": self.last_log, "last_applied": self.commit}
+        return {**leadership, **log, "members": members, "failure": None, "ticks": self.ticks}
 
     async def query_term(self, address):
         self.queries += 1
@@ -141,7 +145,9 @@ async def test_running_engine_is_not_blamed_on_its_disk(store, engine, node):
     engine.state = "leader" if node == "cut off" else "learner"
     engine.peers_term = 2
     read = asyncio.create_task(store.read(QUERY))
-    await until_async(lambda: len(engine.empty_writes) > 5)
+    await until_async(lambda: engine.empty_writes)
+    polls = engine.polls
+    await until_async(lambda: engine.polls > polls + 20)
     engine.disk.set()
     assert await read == [("leader",)]
 
@@ -155,23 +161,28 @@ async def test_healthy_node_sends_nothing(store, engine):
 
 
 async def test_overdue_read_makes_the_leader_write(store, engine):
-    engine.hang()
-    read = asyncio.create_task(store.read(QUERY))
-    await until_async(lambda: len(engine.empty_writes) > 2)
+    for count in (1, 2):
+        engine.hang()
+        read = asyncio.create_task(store.read(QUERY))
+        await until_async(lambda count=count: len(engine.empty_writes) == count)
+        await wait_for_rounds(engine, 10)
+        assert len(engine.empty_writes) == count
+        engine.disk.set()
+        await read
     assert len(set(engine.empty_writes)) == 1, "each origin adds a record"
-    engine.disk.set()
-    await read
 
 
-@pytest.mark.parametrize("activity", ["write in flight", "commits"])
+@pytest.mark.parametrize("activity", ["own write", "other node's write", "commits"])
 async def test_busy_cluster_gets_no_empty_write(store, engine, monkeypatch, activity):
     engine.hang()
     calls = [asyncio.create_task(store.read(QUERY))]
     if activity == "commits":
         commits = iter(range(5, 1 << 30))
         monkeypatch.setattr(engine, "progress", lambda: (next(commits), 0))
-    else:
+    elif activity == "own write":
         calls.append(asyncio.create_task(store.write(QUERY)))
+    else:
+        engine.last_log += 1
     await wait_for_rounds(engine, 10)
     assert engine.empty_writes == []
     engine.disk.set()

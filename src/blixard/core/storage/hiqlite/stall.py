@@ -110,16 +110,20 @@ class StallMonitor:
     async def _test_leader(self) -> None:
         """Make the leader append to its log. If its disk hangs, that stops its heartbeats and starts an election.
 
-        This is only for a cluster that commits nothing. On slow disks, additional entries would delay the heartbeats
-        until a healthy leader is deposed.
+        This is only for a cluster in which no node writes. On slow disks, additional entries would delay the other
+        writes, and the heartbeats.
         """
         waiting = set(self._requests)
         commit, _ = self._node.progress()
         await asyncio.sleep(QUIET_SECONDS * self._settings.timeout_factor)
-        is_still_waiting = not waiting.isdisjoint(self._requests)
-        is_writing = any(request.is_write for request in self._requests.values())
-        if is_still_waiting and not is_writing and self._node.progress()[0] == commit:
-            await self._write_nothing()
+        status = await self._node.status()
+        has_own_write = any(request.is_write for request in self._requests.values())
+        is_writing = has_own_write or status["last_log"] != status["last_applied"]
+        if waiting.isdisjoint(self._requests) or is_writing or self._node.progress()[0] != commit:
+            return
+        await self._write_nothing()
+        while not waiting.isdisjoint(self._requests):  # noqa: ASYNC110 -- only during a fault; one write is enough
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _check_engine(self) -> None:
         """Stop serving while the engine is frozen in a term that the other nodes have left."""

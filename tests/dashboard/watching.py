@@ -42,6 +42,8 @@ def open_tab(
         has_touch=width < 760,
     )
     wrong: list[str] = []
+    if allowed and re.search(allowed, "401"):  # When a page loses its login, the server also resets its stream.
+        allowed += "|ERR_CONNECTION_RESET|ERR_INCOMPLETE_CHUNKED_ENCODING|htmx:sse:error"
 
     def note_message(message: ConsoleMessage) -> None:
         if message.type in {"error", "warning"} and not (allowed and re.search(allowed, message.text)):

@@ -4,6 +4,7 @@ import asyncio
 import datetime as dt
 import os
 import shutil
+import socket
 import time
 from unittest import mock
 
@@ -16,6 +17,7 @@ from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
 from blixard.protocol import boxes
 from blixard.sandboxes.copies import describe_compatibility
+from blixard.sandboxes.fleet import node_links
 from blixard.sandboxes.fleet import worker as fleet_worker
 from blixard.sandboxes.fleet.rows import MAX_RETIRED
 from blixard.sandboxes.fleet.service import RECONNECT_SECONDS
@@ -286,6 +288,15 @@ async def test_a_stopping_worker_names_what_it_could_not_upload(fleet, box, hold
         assert f"sandbox {saved} " not in text
     await holder.connect()
     assert await fleet.plane.alerts.find(NAMESPACE) == []
+
+
+async def test_a_link_outlasts_a_store_that_cannot_answer(fleet, monkeypatch):
+    monkeypatch.setattr(node_links, "HEARTBEAT_SECONDS", 0)
+    check = mock.AsyncMock(side_effect=[errors.StoreUnavailable("busy"), "one", errors.SessionExpired("closed")])
+    near, far = socket.socketpair()
+    with near:
+        await fleet.router.accept_worker(NAMESPACE, "session", check)(*await asyncio.open_unix_connection(sock=far))
+    assert check.await_count == 3
 
 
 async def test_a_revoked_worker_gets_no_call_and_no_sandbox(fleet, box, holder, other):

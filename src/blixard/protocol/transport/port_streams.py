@@ -34,6 +34,8 @@ class TcpClient(ClientStream):
         return await self._reader.read(CHUNK_BYTES)
 
     async def write(self, data: bytes) -> None:
+        if self._writer.is_closing():  # uvloop would raise RuntimeError.
+            raise ConnectionResetError("the connection is closed")
         if data:
             self._writer.write(data)
             await self._writer.drain()

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from blixard.core.cluster.identity import load_identity
-from blixard.errors import BlixardError, ServerUnreachable, SessionExpired
+from blixard.errors import BlixardError, ServerUnreachable, SessionExpired, Unavailable
 from blixard.protocol.transport.connections import make_ssl_context
 from blixard.sandboxes.fleet.dialing import Dialer
 from blixard.sandboxes.fleet.link import HEARTBEAT_SECONDS, Link, Tasks, race
@@ -74,9 +74,11 @@ class NodeLinks:
                     del self._direct[session]
 
         async def watch_session() -> None:
-            """Return when the session ends, so that a worker whose token was revoked receives no more calls."""
+            """Return when the session ends, which may happen on another node. The HTTP server watches the token."""
             with contextlib.suppress(BlixardError):
-                while await check_worker():  # noqa: ASYNC110 -- expiry may happen on another node
+                while True:
+                    with contextlib.suppress(Unavailable):
+                        await check_session()
                     await asyncio.sleep(HEARTBEAT_SECONDS)
 
         return serve

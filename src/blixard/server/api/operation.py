@@ -106,6 +106,12 @@ class ClientConnection(Protocol):
     def abort(self) -> None:
         """Close the connection without completing the response."""
 
+    def interrupt(self, scope: HTTPScope, error: BlixardError) -> None:
+        """Close the connection, even if it is detached. Send ``error`` first if the response has not started.
+
+        To the request's handler, the client seems to have disconnected.
+        """
+
     def detach(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Detach the connection for use by another protocol. The response must not have started."""
 

@@ -77,6 +77,7 @@ class Dashboard:
             home = access.namespace
             if namespace:
                 access = await self._context.authenticator.resolve_namespace(access, check_namespace(namespace))
+            self._context.authenticator.watch(scope, access)
             request = self._new_request(
                 access, scope, receive, path=path, parameters={}, is_logged_in=cookie is not None
             )
@@ -128,13 +129,13 @@ class Dashboard:
         key = (request.url, request.access.namespace, request.is_in_namespace, request.access.scopes, path, query)
         seconds = JOB_SECONDS if "job_id" in parameters else SECONDS
         source = ViewSource(render, request.access.namespace, parameters.get("job_id"), seconds, page.poll_seconds)
-        return LiveResponse(self._live_views, key, source, request.scope, lambda: self._identify(request.scope))
+        return LiveResponse(self._live_views, key, source, request.scope)
 
     async def _identify(self, scope: HTTPScope) -> tuple[Access, str | None]:
         """Return the user's permissions and the renewed login cookie: empty if unchanged, None if there is none."""
         check_origin(find_header(scope, b"origin"))
         if (value := get_cookie(scope, login_cookie_name(scope))) is not None:
-            access, renewed = await self._logins.resume(value)
+            access, renewed = await self._logins.resume(scope, value)
             return access, renewed or ""
         exchange = get_exchange(scope)
         return await self._context.authenticator.identify(scope, exchange.caller, trusted=exchange.trusted), None

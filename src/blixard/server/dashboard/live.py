@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from blixard.errors import BlixardError
@@ -16,35 +15,25 @@ if TYPE_CHECKING:
     from blixard.server.dashboard.live_views import LiveViews, View, ViewSource
 
 HEARTBEAT_SECONDS = 5.0
-"""Interval at which an idle stream sends a heartbeat and rechecks the user's permissions."""
+"""Interval at which an idle stream sends a heartbeat."""
 _HEADERS = [
     (b"content-type", EVENTS_TYPE.encode()),
     (b"cache-control", b"no-store"),
     (b"x-accel-buffering", b"no"),
 ]
-Check = Callable[[], Awaitable[object]]
 
 
 class LiveResponse(Response):
-    """A streaming response that lasts until the client disconnects or loses permission, or the server stops."""
+    """A streaming response that lasts until the client disconnects or the server stops."""
 
-    __slots__ = ("_check", "_key", "_scope", "_source", "_views")
+    __slots__ = ("_key", "_scope", "_source", "_views")
 
-    def __init__(
-        self,
-        views: LiveViews,
-        key: tuple[object, ...],
-        source: ViewSource,
-        scope: HTTPScope,
-        check: Check,
-    ) -> None:
-        """``check`` raises if the user may no longer read the view."""
+    def __init__(self, views: LiveViews, key: tuple[object, ...], source: ViewSource, scope: HTTPScope) -> None:
         super().__init__(200)
         self._views = views
         self._key = key
         self._source = source
         self._scope = scope
-        self._check = check
 
     async def __call__(self, scope: HTTPScope, receive: Receive, send: Send) -> None:
         del scope  # self._scope is used instead
@@ -68,7 +57,6 @@ class LiveResponse(Response):
                 return await view.wait_for_update(known, seconds)
 
             has_changed = await waits.run(receive, poll, HEARTBEAT_SECONDS)
-            await self._check()
             chunk = b": still here\n\n"
             if has_changed:
                 version = view.version

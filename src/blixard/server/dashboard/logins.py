@@ -12,6 +12,7 @@ import msgspec
 
 from blixard.errors import Unauthenticated
 from blixard.server.api.auth.access import Access, access_from_permissions
+from blixard.server.api.auth.authority import Lookups, register_check
 from blixard.server.api.auth.sealed import seal, unseal
 
 if TYPE_CHECKING:
@@ -44,18 +45,27 @@ class Logins:
         now = self._plane.system_clock.now()
         return access, await seal(self._plane, LoginRecord(self._plane.tokens.hash_token(secret), now, now), _PURPOSE)
 
-    async def resume(self, value: str) -> tuple[Access, str | None]:
+    async def resume(self, scope: HTTPScope, value: str) -> tuple[Access, str | None]:
         """Return a cookie's permissions, and a new value if it is due for renewal. Raises ``Unauthenticated``."""
         record, now = await unseal(self._plane, value, LoginRecord, _PURPOSE), self._plane.system_clock.now()
         if record is None:
             raise Unauthenticated("the login is no longer valid", hint="log in again with a token")
-        if now - record.began > MAX_SECONDS * 1e6 or now - record.seen > IDLE_SECONDS * 1e6:
-            raise Unauthenticated("the login has expired", hint="log in again with a token")
+        _check_age(record, now)
+        register_check(scope, self._check_again, record)
         identity = await self._plane.tokens.identify(record.digest)
         access = access_from_permissions(identity)
         if now - record.seen < RENEW_AFTER_SECONDS * 1e6:
             return access, None
         return access, await seal(self._plane, msgspec.structs.replace(record, seen=now), _PURPOSE)
+
+    async def _check_again(self, lookups: Lookups, record: LoginRecord) -> None:
+        del lookups
+        _check_age(record, self._plane.system_clock.now())
+
+
+def _check_age(record: LoginRecord, now: int) -> None:
+    if now - record.began > MAX_SECONDS * 1e6 or now - record.seen > IDLE_SECONDS * 1e6:
+        raise Unauthenticated("the login has expired", hint="log in again with a token")
 
 
 def get_cookie(scope: HTTPScope, name: str) -> str | None:

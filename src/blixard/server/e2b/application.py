@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -21,7 +22,7 @@ from blixard.errors import (
 )
 from blixard.protocol.boxes import SandboxState
 from blixard.protocol.ports import parse_host, parse_port
-from blixard.server.api.auth.access import Access
+from blixard.server.api.auth.access import Access, access_from_permissions
 from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.client_address import client_address
 from blixard.server.api.http.response import Response, json_response
@@ -77,10 +78,11 @@ class E2bApplication:
             if is_inside:
                 response = await self._serve_sandbox(scope, receive, sandbox, port)
             elif scope["path"].startswith(templates.UPLOAD_PATH):
-                response = await self._builds.upload(scope, receive)
+                response = await self._builds.upload(scope, receive, functools.partial(self._admit_upload, scope))
             else:
-                access, digest = await self._tokens.authenticate(scope)
-                request = E2bRequest(scope, receive, self._make_link(scope, access), digest=digest)
+                access = await self._tokens.authenticate(scope)
+                self._context.authenticator.watch(scope, access)
+                request = E2bRequest(scope, receive, self._make_link(scope, access), digest=access.digest)
                 response = await _dispatch(self._control, request)
         except ClientDisconnected:
             response = Response(CLIENT_CLOSED_REQUEST)
@@ -88,6 +90,15 @@ class E2bApplication:
             response = _handle_error(error, scope, in_sandbox=is_inside)
         self._context.metrics.count_request("e2b", response.status, time.perf_counter() - begin)
         return response
+
+    async def _admit_upload(self, scope: HTTPScope, digest: str) -> None:
+        rights = await self._context.plane.tokens.identify(digest)
+        self._context.authenticator.watch(scope, access_from_permissions(rights))
+
+    async def _open_token(self, scope: HTTPScope, token: str, kind: TokenKind, sandbox: str) -> Access:
+        access = await self._tokens.open(token, kind, sandbox)
+        self._context.authenticator.watch(scope, access)
+        return access
 
     def _make_link(self, scope: HTTPScope, access: Access) -> ApiKeyLink:
         return ApiKeyLink(
@@ -101,7 +112,7 @@ class E2bApplication:
         token = get_header(scope, header)
         if not token and scope["path"] == "/files":
             token, sandbox = self._open_link(scope)
-        access = await self._tokens.open(token, kind, sandbox)
+        access = await self._open_token(scope, token, kind, sandbox)
         directory = await self._host_filter.apply(access.namespace, sandbox)
         request = E2bRequest(scope, receive, self._make_link(scope, access), sandbox, directory=directory)
         check_user(request, is_root=self._isolation is Isolation.MAXIMUM)
@@ -112,7 +123,7 @@ class E2bApplication:
         from blixard.server.api.ports.port_forwarding import forward
 
         token = get_header(scope, TRAFFIC_HEADER)
-        namespace = (await self._tokens.open(token, TokenKind.CODE, sandbox)).namespace if token else None
+        namespace = (await self._open_token(scope, token, TokenKind.CODE, sandbox)).namespace if token else None
         sandboxes, number = self._context.plane.sandboxes, parse_port(port)
         _, view = await sandboxes.find_by_id(sandbox) or (None, None)
         if view is None or lifecycle.TAG not in view.tags or view.state is SandboxState.ENDED:

@@ -10,7 +10,7 @@ import secrets
 import uuid
 import weakref
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Annotated, Any
 
 import msgspec
@@ -60,6 +60,8 @@ class StartBuildRequest(msgspec.Struct, frozen=True, rename="camel"):
 
 @dataclasses.dataclass
 class _Upload:
+    digest: str
+    """The API key that requested the URL."""
     data: bytes | None = None
     secret: str = dataclasses.field(default_factory=secrets.token_hex)
 
@@ -143,7 +145,7 @@ class TemplateBuilds:
 
     async def link_upload(self, request: E2bRequest, name: str, files_hash: str) -> Response:
         """Return the URL for a ``copy`` step's archive. The request does not say which build of the name it is for."""
-        upload = _Upload()
+        upload = _Upload(request.digest)
         for build in self._builds[request.digest].values():
             if build.name == name and build.task is None and len(build.uploads) < MAX_COPIES:
                 upload = build.uploads.setdefault(files_hash, upload)
@@ -154,9 +156,11 @@ class TemplateBuilds:
         url = f"{scheme}://{request.header('host')}{UPLOAD_PATH}{upload.secret}"
         return json_response({"present": False, "url": url}, 201)
 
-    async def upload(self, scope: HTTPScope, receive: Receive) -> Response:
+    async def upload(self, scope: HTTPScope, receive: Receive, admit: Callable[[str], Awaitable[None]]) -> Response:
+        """Receive an archive. ``admit`` checks the API key that requested the URL, by its digest."""
         if (upload := self._uploads.pop(scope["path"].removeprefix(UPLOAD_PATH), None)) is None:
             raise NotFound("the upload URL has expired")
+        await admit(upload.digest)
         with contextlib.suppress(LimitExceeded):  # reported by ``start``, because clients do not show this response
             upload.data = await read_body(scope, receive, MAX_COPY_BYTES)
         return Response(200)

@@ -54,14 +54,13 @@ class AccessTokens:
         self._recent: OrderedDict[str, str] = OrderedDict()
         """Maps tokens to sandboxes, least recently used first."""
 
-    async def authenticate(self, scope: HeaderScope) -> tuple[Access, str]:
-        """Authenticate a request's API key, and return its permissions and token digest. Raises ``Unauthenticated``."""
+    async def authenticate(self, scope: HeaderScope) -> Access:
+        """Authenticate a request's API key, and return its permissions. Raises ``Unauthenticated``."""
         key = find_header(scope, b"x-api-key").decode("latin-1")
         bearer = find_header(scope, b"authorization").decode("latin-1").partition(" ")[2]
         if not (api_key := (key or bearer).strip()):
             raise Unauthenticated("an API key is required", hint="create one with `blixard token create NAME --e2b`")
-        rights, digest = await self._plane.tokens.authenticate_e2b(api_key, key_to_token(api_key))
-        return access_from_permissions(rights), digest
+        return access_from_permissions(await self._plane.tokens.authenticate_e2b(api_key, key_to_token(api_key)))
 
     async def issue(self, digest: str, sandbox: str) -> dict[TokenKind, str]:
         """Return new tokens for a sandbox."""

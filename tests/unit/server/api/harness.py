@@ -16,6 +16,7 @@ from blixard.core.storage.files.logs import LocalLogStore
 from blixard.local_peers import PeerKind
 from blixard.server.api.application import create_application
 from blixard.server.api.auth.access import Authenticator
+from blixard.server.api.auth.authority import AuthorityWatch
 from blixard.server.api.auth.caller import Caller
 from blixard.server.api.auth.identity_provider import IdentityProvider
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
@@ -89,13 +90,16 @@ async def open_api(
         provider=provider,
     )
     application = create_application(context)
-    public, local = ServerMiddleware(application, trusted=False), ServerMiddleware(application, trusted=True)
+    watch = AuthorityWatch()
+    public = ServerMiddleware(application, trusted=False, watch=watch)
+    local = ServerMiddleware(application, trusted=True, watch=watch)
     try:
         async with _client(public, caller or SameUser()) as client, _client(local, SameUser()) as trusted:
             yield Api(plane, context, public, local, client, trusted)
     finally:
         await public.waits.stop()
         await local.waits.stop()
+        await watch.close()
         await plane.close()
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from blixard.core.services.guards.guarded_clock import get_earliest_time, get_system_clock
-from blixard.core.services.views import token_view
+from blixard.core.services.views import to_datetime, token_view
 from blixard.core.storage.repositories.teams.tokens import StoredToken, TokenRepository
 from blixard.domain.clock import Clock
 from blixard.domain.identifiers.ids import new_id
@@ -39,6 +39,7 @@ SESSION_SECONDS = 12 * 3600.0
 MAX_LIFETIME_SECONDS = 10 * 365 * 24 * 3600.0
 WORKING_SCOPES = frozenset({Scope.WORKER, Scope.ADMIN, Scope.OWNER})
 """The scopes with which a worker can run."""
+_REPLACE_HINT = "create a new one with `blixard token create`"
 _log = Logger("blixard.tokens")
 
 
@@ -48,6 +49,8 @@ class CallerPermissions(msgspec.Struct, frozen=True, kw_only=True):
     namespace: str
     scopes: frozenset[Scope]
     token_id: str
+    digest: str
+    """The hash of the presented secret."""
     name: str
     actor: int | None
     namespace_scopes: Mapping[str, frozenset[Scope]] = {}
@@ -161,8 +164,8 @@ class TokenService:
     async def authenticate(self, secret: str) -> CallerPermissions:
         """Return the permissions of the token with this secret.
 
-        Raises ``Unauthenticated``, with the same message for every cause except expiry. The lookup compares hashes of a
-        256-bit secret, so its timing reveals nothing about the secret.
+        Raises ``Unauthenticated``, which names a revoked or expired token. The lookup compares hashes of a 256-bit
+        secret, so its timing reveals nothing about the secret.
         """
         if secret.startswith(E2B_PREFIX):
             raise Unauthenticated(
@@ -180,8 +183,8 @@ class TokenService:
                 ) from None
             raise
 
-    async def authenticate_e2b(self, key: str, as_token: str) -> tuple[CallerPermissions, str]:
-        """Return the permissions and hash of an E2B API key. Raises ``Unauthenticated``.
+    async def authenticate_e2b(self, key: str, as_token: str) -> CallerPermissions:
+        """Return the permissions of an E2B API key. Raises ``Unauthenticated``.
 
         An ordinary token, ``as_token``, is accepted too. Its use is recorded, so that ``blixard doctor`` reports it.
         """
@@ -190,7 +193,7 @@ class TokenService:
         if token.e2b in {E2bUse.UNKNOWN, E2bUse.NO}:
             with contextlib.suppress(Unavailable):
                 await self._tokens.record_e2b_use(token.id)
-        return await self.identify(token.hash), token.hash
+        return await self.identify(token.hash)
 
     @staticmethod
     def hash_token(secret: str) -> str:
@@ -208,13 +211,14 @@ class TokenService:
             return _token_permissions(token)
         if not token.login_of.startswith(PERSON):
             parent = self._check(await self._tokens.find(token.login_of))
-            return msgspec.structs.replace(_token_permissions(parent), token_id=token.id)
+            return msgspec.structs.replace(_token_permissions(parent), token_id=token.id, digest=digest)
         assert self._people is not None
         person = await self._people().get_permissions(token.login_of)
         return CallerPermissions(
             namespace=person.namespace,
             scopes=person.namespace_scopes.get(person.namespace, frozenset()),
             token_id=token.id,
+            digest=digest,
             name=person.name,
             actor=person.actor,
             namespace_scopes=person.namespace_scopes,
@@ -222,8 +226,10 @@ class TokenService:
 
     def _check(self, token: StoredToken | None) -> StoredToken:
         """Return the token if it is valid, or raise ``Unauthenticated``."""
-        if token is None or token.revoked_at is not None:
-            raise Unauthenticated("the token is not valid", hint="create a new one with `blixard token create`")
+        if token is None:
+            raise Unauthenticated("the token is not valid", hint=_REPLACE_HINT)
+        if token.revoked_at is not None:
+            raise Unauthenticated(f"the token is not valid: {token.name!r} was revoked", hint=_REPLACE_HINT)
         if token.expires_at is not None and token.expires_at <= self._clock.now():
             if token.login_of is not None:
                 raise Unauthenticated("the sign-in has expired", hint="sign in again")
@@ -233,7 +239,8 @@ class TokenService:
                     "the token has expired by the server's clock, which has just jumped ahead",
                     hint="correct that clock; if it is right, create a new token with `blixard token create`",
                 )
-            raise Unauthenticated("the token has expired", hint="create a new one with `blixard token create`")
+            end = f"{to_datetime(token.expires_at):%Y-%m-%d at %H:%M} UTC"
+            raise Unauthenticated(f"the token has expired: {token.name!r} ended on {end}", hint=_REPLACE_HINT)
         return token
 
     async def has_valid_token(self) -> bool:
@@ -254,7 +261,12 @@ def _token_permissions(token: StoredToken) -> CallerPermissions:
     if Scope.ADMIN in scopes and is_default(token.namespace):  # for backward compatibility
         scopes |= {Scope.OWNER}
     return CallerPermissions(
-        namespace=token.namespace, scopes=scopes, token_id=token.id, name=token.name, actor=token.actor
+        namespace=token.namespace,
+        scopes=scopes,
+        token_id=token.id,
+        digest=token.hash,
+        name=token.name,
+        actor=token.actor,
     )
 
 

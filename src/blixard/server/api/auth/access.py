@@ -8,6 +8,8 @@
    the host name, so that web pages in a local browser cannot call it. macOS identifies no TCP client, so
    there this rule only refers clients to the Unix socket.
 5. Everything else needs a token.
+
+A request that lasts is checked again (authority.py), and ends when its caller has lost any of its permissions.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from __future__ import annotations
 import functools
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -32,8 +34,9 @@ from blixard.protocol.ports import parse_host
 from blixard.protocol.route import NAMESPACE_HEADER, OWNER_SCOPE, Route, Scope
 from blixard.protocol.sign_ins import SIGN_OUT
 from blixard.protocol.tokens import WHOAMI
+from blixard.server.api.auth.authority import Lookups, register_check
 from blixard.server.api.auth.caller import Caller
-from blixard.server.api.http.asgi import HeaderScope
+from blixard.server.api.http.asgi import HeaderScope, HTTPScope
 
 if TYPE_CHECKING:
     from blixard.core.services.teams.tokens import CallerPermissions, TokenService
@@ -75,6 +78,8 @@ class Access(msgspec.Struct, frozen=True):
     """Number that identifies the token or user on the jobs they submit."""
     places: Mapping[str, frozenset[Scope]] = {}
     """A user's scopes by namespace; empty for tokens. If the user must choose one, ``namespace`` is empty."""
+    digest: str = ""
+    """The hash of the token's secret, or empty if the request needed no token."""
 
 
 TRUSTED = Access(DEFAULT_NAMESPACE, _ALL_SCOPES)
@@ -82,7 +87,15 @@ NOBODY = Access(DEFAULT_NAMESPACE, frozenset())
 
 
 def access_from_permissions(rights: CallerPermissions) -> Access:
-    return Access(rights.namespace, rights.scopes, rights.token_id, rights.name, rights.actor, rights.namespace_scopes)
+    return Access(
+        rights.namespace,
+        rights.scopes,
+        rights.token_id,
+        rights.name,
+        rights.actor,
+        rights.namespace_scopes,
+        rights.digest,
+    )
 
 
 class SocketNeedsNoToken(Unauthenticated):
@@ -101,7 +114,7 @@ class Authenticator:
         tokens: TokenService,
         host: str,
         socket: Path,
-        check_open: Callable[[str], Awaitable[None]],
+        check_open: Callable[[str], Coroutine[None, None, None]],
         *,
         has_provider: bool = False,
     ) -> None:
@@ -118,7 +131,7 @@ class Authenticator:
         self._token_seen = has_provider
         self._checked_at = -TOKENS_CHECK_SECONDS
 
-    async def admit(self, scope: HeaderScope, route: Route[Any, Any], caller: Caller, *, trusted: bool) -> Access:
+    async def admit(self, scope: HTTPScope, route: Route[Any, Any], caller: Caller, *, trusted: bool) -> Access:
         """Authenticate a request, check that it may use the route, and return its permissions."""
         if not route.scopes:
             return TRUSTED
@@ -136,33 +149,43 @@ class Authenticator:
             )
         check_scopes(route, access)
         route.check_namespace(access.namespace)
+        self.watch(scope, access)
         return access
+
+    async def admit_derived(self, scope: HTTPScope, digest: str, route: Route[Any, Any], namespace: str) -> None:
+        """Admit a request with a link, if the token that created the link may still use ``route`` in ``namespace``."""
+        access = await self.resolve_namespace(access_from_permissions(await self._tokens.identify(digest)), namespace)
+        check_scopes(route, access)
+        self.watch(scope, access)
+
+    def watch(self, scope: HTTPScope, access: Access) -> None:
+        """End the request when its caller no longer has these permissions."""
+        register_check(scope, self._check_again, access.digest, access.namespace, access.scopes)
+
+    async def _check_again(self, lookups: Lookups, digest: str, namespace: str, scopes: frozenset[Scope]) -> None:
+        home = access_from_permissions(await lookups.get(self._tokens.identify, digest)) if digest else TRUSTED
+        current = _select_namespace(home, namespace)
+        if _may_be_closed(home, namespace):
+            await lookups.get(self._check_open, namespace)
+        # The route's scopes are not enough, because a handler keeps using the permissions that it started with.
+        if not _includes(current.scopes, scopes):
+            raise Forbidden("your role has changed", hint="send the request again")
+
+    async def _check_still_open(self, lookups: Lookups) -> None:
+        if await lookups.get(self.token_exists):
+            raise Unauthenticated(_AUTH_REQUIRED, hint=_AUTH_HINT)
 
     async def resolve_namespace(self, access: Access, name: str) -> Access:
         """Return the permissions in the requested namespace.
 
         Raises ``Forbidden``, or ``NamespaceNotFound`` if the caller has access to all namespaces.
         """
-        if name == access.namespace:
-            return access
-        if Scope.OWNER not in access.scopes and access.namespace != ALL_NAMESPACES:
-            if name in access.places:
-                return msgspec.structs.replace(access, namespace=name, scopes=access.places[name])
-            # The error must not reveal whether the namespace exists.
-            if access.places:
-                raise Forbidden(
-                    f"you have no role in the namespace {name[:80]!r}",
-                    hint="ask a namespace admin to assign you a role",
-                )
-            raise Forbidden(
-                f"this token is not valid for the namespace {name[:80]!r}",
-                hint="ask an owner for a token for that namespace",
-            )
-        if name != ALL_NAMESPACES:
+        selected = _select_namespace(access, name)
+        if _may_be_closed(access, name):
             await self._check_open(name)
-        return msgspec.structs.replace(access, namespace=name)
+        return selected
 
-    async def identify(self, scope: HeaderScope, caller: Caller, *, trusted: bool) -> Access:
+    async def identify(self, scope: HTTPScope, caller: Caller, *, trusted: bool) -> Access:
         """Return the permissions of a request, based on its token or, without one, on where it came from."""
         headers = dict(scope["headers"])
         check_origin(headers.get(b"origin", b""))
@@ -170,6 +193,7 @@ class Authenticator:
             return access_from_permissions(await self._tokens.authenticate(secret))
         if not trusted:
             await self._check_loopback(headers, caller)
+            register_check(scope, self._check_still_open)
         elif (peer := await caller.find_peer()) is not PeerKind.HOST:
             if IS_MACOS:
                 raise Unauthenticated(f"{_AUTH_REQUIRED}: {_UNKNOWN_USER}", hint=_MACOS_SOCKET_HINT)
@@ -240,6 +264,38 @@ class Authenticator:
 
     def _is_own_hostname(self, name: str) -> bool:
         return name in {"localhost", self._host} or is_loopback(name)
+
+
+def _spans_namespaces(access: Access) -> bool:
+    return Scope.OWNER in access.scopes or access.namespace == ALL_NAMESPACES
+
+
+def _may_be_closed(access: Access, name: str) -> bool:
+    """Return whether a selected namespace must be looked up. Closing one ends only its own tokens and roles."""
+    return name not in {access.namespace, ALL_NAMESPACES} and _spans_namespaces(access)
+
+
+def _select_namespace(access: Access, name: str) -> Access:
+    """Return the permissions in a namespace, whether or not it exists. Raises ``Forbidden``."""
+    if name == access.namespace:
+        return access
+    if _spans_namespaces(access):
+        return msgspec.structs.replace(access, namespace=name)
+    if name in access.places:
+        return msgspec.structs.replace(access, namespace=name, scopes=access.places[name])
+    # The error must not reveal whether the namespace exists.
+    if access.places:
+        raise Forbidden(
+            f"you have no role in the namespace {name[:80]!r}", hint="ask a namespace admin to assign you a role"
+        )
+    raise Forbidden(
+        f"this token is not valid for the namespace {name[:80]!r}", hint="ask an owner for a token for that namespace"
+    )
+
+
+def _includes(held: frozenset[Scope], wanted: frozenset[Scope]) -> bool:
+    """Return whether the scopes ``held`` permit everything that ``wanted`` do."""
+    return wanted <= held or Scope.OWNER in held or (Scope.ADMIN in held and Scope.OWNER not in wanted)
 
 
 def has_foreign_origin(headers: Mapping[bytes, bytes]) -> bool:

@@ -50,18 +50,15 @@ class PortLinks:
         self._is_local = is_local
         self._has_tls = has_tls
 
-    async def link(
-        self, namespace: str, target: SandboxPort, seconds: float, host: str, secret: str | None
-    ) -> PortLink:
+    async def link(self, namespace: str, target: SandboxPort, seconds: float, host: str, digest: str) -> PortLink:
         """Create a link that expires after ``seconds``.
 
         ``host`` is the request's ``Host`` header, which is needed because the server's port may be forwarded.
-        ``secret`` is the caller's API token.
+        ``digest`` identifies the caller's API token.
         """
         until = time.time() + seconds
-        token = self._plane.tokens.hash_token(secret) if secret else ""
         ring = await asyncio.to_thread(self._plane.keys.ring)
-        proof = ring.seal(msgspec.json.encode(LinkRecord(namespace, target, until, token)), _PURPOSE)
+        proof = ring.seal(msgspec.json.encode(LinkRecord(namespace, target, until, digest)), _PURPOSE)
         return PortLink(
             url=f"{self._origin(target, host)}/?{PARAMETER}={quote(proof, safe='')}",
             expires_at=dt.datetime.fromtimestamp(until, dt.UTC),
@@ -83,7 +80,7 @@ class PortLinks:
     async def open(self, proof: str, target: SandboxPort) -> LinkRecord:
         """Validate a proof and return its record.
 
-        Raises ``Unauthenticated`` if it is invalid, expired, revoked or for another target.
+        Raises ``Unauthenticated`` if it is invalid, expired or for another target. The caller checks its token.
         """
         try:
             content = await asyncio.to_thread(self._plane.keys.open, proof, _PURPOSE)
@@ -94,9 +91,4 @@ class PortLinks:
             raise Unauthenticated("the link is not valid for this address", hint=LINK_HINT)
         if record.until < time.time():
             raise Unauthenticated("the link has expired", hint=LINK_HINT)
-        if record.token:
-            try:
-                await self._plane.tokens.identify(record.token)
-            except Unauthenticated:
-                raise Unauthenticated("the token that created this link is no longer valid", hint=LINK_HINT) from None
         return record

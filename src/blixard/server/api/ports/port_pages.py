@@ -6,8 +6,8 @@ import re
 import time
 from urllib.parse import unquote
 
-from blixard.errors import BlixardError, Unauthenticated
-from blixard.protocol.ports import SandboxPort
+from blixard.errors import BlixardError, CallerError, Unauthenticated
+from blixard.protocol.ports import LINK_PORT, SandboxPort
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.bodies import find_header, is_encrypted
@@ -38,6 +38,11 @@ async def _proxy(context: ApiContext, scope: HTTPScope, receive: Receive, target
     if context.ports is None or not proof:
         raise Unauthenticated("this address requires a link", hint=LINK_HINT)
     record = await context.ports.open(proof, target)
+    if record.token:
+        try:
+            await context.authenticator.admit_derived(scope, record.token, LINK_PORT, record.namespace)
+        except CallerError:
+            raise Unauthenticated("the token that created this link is no longer valid", hint=LINK_HINT) from None
     from blixard.server.api.ports.port_forwarding import forward
 
     headers = [(name, value) for name, value in scope["headers"] if name != b"cookie"]

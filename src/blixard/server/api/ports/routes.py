@@ -10,7 +10,6 @@ from blixard.errors import NotSupportedHere
 from blixard.protocol import routes
 from blixard.protocol.ports import PortLink, PortLinkRequest, SandboxPort, parse_port
 from blixard.protocol.transport.port_streams import ClientStream, relay
-from blixard.server.api.auth.access import bearer_token
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
 from blixard.server.api.http.bodies import find_header
 from blixard.server.api.http.response import Response
@@ -32,8 +31,8 @@ async def link(call: HttpCall[PortLinkRequest]) -> PortLink:
     if call.context.ports is None:
         raise NotSupportedHere("this server does not support links to sandbox ports")
     host = find_header(call.scope, b"host").decode("latin-1")
-    secret = bearer_token(dict(call.scope["headers"]))
-    return await call.context.ports.link(call.namespace, SandboxPort(view.id, port), call.body.seconds, host, secret)
+    target = SandboxPort(view.id, port)
+    return await call.context.ports.link(call.namespace, target, call.body.seconds, host, call.access.digest)
 
 
 async def connect(call: HttpCall[bytes]) -> Response:

@@ -125,6 +125,33 @@ async def test_renew_certificate_and_revoke_token(site, server, port):
     assert "the token is not valid" in (await server.attempt(whoami))[2]
 
 
+async def test_replace_worker_token(site, host, port):
+    await host.start(options="--no-worker")
+    (create,), (export, start), (drain, wait, revoke) = Section("tokens-and-tls.md", "Replace a worker's token").blocks
+    first, second = await site.add(), await site.add()
+    first.variables["BLIXARD_TOKEN"] = (await host.run("blixard token create farm --role worker")).strip()
+    for worker in (first, second):
+        worker.variables["BLIXARD_SERVER"] = f"http://127.0.0.1:{port}"
+    await first.start(start.replace("second", "first"))
+    script = f"cd {host.home}; echo run >>started; until [ -e go ]; do sleep 0.1; done"
+    await host.run(f"blixard submit --id long --isolation minimal -- sh -c '{script}'")
+    await until_async((host.home / "started").exists)
+
+    await host.run(create)
+    shutil.copy(host.home / "farm-2.token", second.home)
+    await second.run(export)
+    await second.start(start)
+    await host.run(drain)
+    await host.run("blixard run --isolation minimal -- true")
+    assert first.is_running
+    await host.run(f"touch go; {wait}")
+    await host.run(revoke)
+    assert await first.process.wait() == 0
+    assert "completed" in await host.run("blixard wait long")
+    assert (host.home / "started").read_text() == "run\n"
+    await host.run("blixard run --isolation minimal -- true")
+
+
 @pytest.mark.release
 async def test_free_disk_space(site, server):
     await server.follow(*Section("production.md", "Free disk space").blocks)

@@ -20,6 +20,7 @@ FUNCTION_PAUSED = "function_paused"
 """The code of a paused function's alert, and of the reason why its jobs wait."""
 CERTIFICATE_EXPIRES = "certificate_expires"
 CERTIFICATE_EXPIRED = "certificate_expired"
+TOKEN_EXPIRES = "token_expires"  # noqa: S105 -- the code of an alert
 STORE_PAUSED = StorePaused.code
 KEY_MISSING = "key_missing"
 """The code of the alert for a missing encryption key, and of the reason why jobs wait for it."""
@@ -67,6 +68,7 @@ FAILURES = (
     WRITES_LOST,
     CERTIFICATE_EXPIRES,
     CERTIFICATE_EXPIRED,
+    TOKEN_EXPIRES,
     WORKER_UNHEALTHY,
     OBJECT_STORE_SILENT,
     OBJECT_STORE_REFUSES,

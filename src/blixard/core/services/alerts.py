@@ -19,17 +19,20 @@ from blixard.core.services.disk_space import (
     describe_low_space,
 )
 from blixard.core.services.guards.alerts import GuardAlerts
+from blixard.core.services.guards.guarded_clock import get_system_clock
 from blixard.core.services.history import HistoryService
 from blixard.core.services.jobs.job_problems import JobProblemService
 from blixard.core.services.jobs.job_queries import MAX_BACKLOGS, BacklogView, JobQueryService
 from blixard.core.services.jobs.why import get_worker_remedy, paused_function_reason
 from blixard.core.services.store_failures import StoreFailures
 from blixard.core.services.transfer_status import TransferStatus
+from blixard.core.services.views import to_datetime
 from blixard.core.storage.repositories.all import Repositories
 from blixard.core.storage.repositories.listings import Selection
 from blixard.core.storage.repositories.webhooks import StoredWebhook
 from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_warning import MISTAKE_TOPICS, WarningTopic
+from blixard.domain.rules.expiry import describe_expiry
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import StoreUnavailable
@@ -43,6 +46,7 @@ from blixard.protocol.troubles import (
     NO_MAJORITY,
     SANDBOX_OUTDATED,
     SANDBOX_STRANDED,
+    TOKEN_EXPIRES,
     TRIGGER_FAILURE,
     WORKER_UNHEALTHY,
     Trouble,
@@ -76,6 +80,10 @@ WARNING_SECONDS = 24 * 3600
 MAX_NAMES_SHOWN = 3
 MAX_FAILING = 100
 """Maximum number of failing schedules or job names examined."""
+_REPLACE_WORKER = (
+    "start a second worker with a new token, run `blixard workers drain NAME` for the first, and revoke the old token "
+    "when that worker has exited"
+)
 _SEE_PROBLEMS = "run `blixard problems` to group them by error"
 
 
@@ -129,6 +137,7 @@ class AlertService:
             *await self._find_low_space(),
             *self._guard_alerts.list_active(),
             *await self._find_unhealthy_workers(namespace),
+            *await self._find_expiring_tokens(namespace),
             *await self._transfers.find_alerts(namespace),
             *await self._find_blocked_jobs(namespace),
             *await self._find_paused_functions(namespace),
@@ -161,6 +170,17 @@ class AlertService:
             Trouble(code=WORKER_UNHEALTHY, text=text, unblock=get_worker_remedy(worker.problem))
             for text, worker in zip(texts, unhealthy, strict=False)
         ]
+
+    async def _find_expiring_tokens(self, namespace: str) -> list[Trouble]:
+        now = to_datetime(get_system_clock(self._clock).now())
+        texts = []
+        for token in await self._repositories.tokens.list_expiring_of_workers(namespace):
+            if expiry := describe_expiry(to_datetime(token.created_at), to_datetime(token.expires_at), now):
+                others = f" and {plural(token.workers - 1, 'other')}" if token.workers > 1 else ""
+                texts.append(f"The token {token.name!r} of worker {token.worker}{others} {expiry}")
+        if len(texts) > MAX_NAMES_SHOWN:
+            texts[MAX_NAMES_SHOWN:] = [f"{len(texts):,} tokens of workers expire soon in total"]
+        return [Trouble(code=TOKEN_EXPIRES, text=text, unblock=_REPLACE_WORKER) for text in texts]
 
     async def _find_blocked_jobs(self, namespace: str) -> list[Trouble]:
         """Return one alert for each cause that blocks jobs, however many placement classes it affects."""

@@ -7,13 +7,11 @@ import datetime as dt
 from collections.abc import Mapping
 
 from blixard.core.services.guards.alerts import GuardAlerts
+from blixard.domain.rules.expiry import describe_expiry
 from blixard.protocol.troubles import CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRES, Trouble
 from blixard.server.api.http.certificate import Certificate, Validity
 
 CHECK_SECONDS = 10.0
-MAX_NOTICE = dt.timedelta(days=30)
-NOTICE_FRACTION = 4
-"""The alert covers at most the lifetime divided by this, because ACME clients renew when a third remains."""
 _REMEDIES = {
     "server": "renew the files of server.tls_certificate and server.tls_key; the server reloads them by itself",
     "cluster": "create a cluster with a new CA from this one's data, with `blixard cluster init --from`; see "
@@ -36,9 +34,7 @@ async def watch_expiry(certificates: Mapping[str, Certificate], alerts: GuardAle
 
 
 def find_alert(name: str, validity: Validity, now: dt.datetime) -> Trouble | None:
-    notice = min(MAX_NOTICE, (validity.end - validity.start) / NOTICE_FRACTION)
-    if now < validity.end - notice:
+    if (expiry := describe_expiry(validity.start, validity.end, now)) is None:
         return None
-    code, verb = (CERTIFICATE_EXPIRES, "expires") if now <= validity.end else (CERTIFICATE_EXPIRED, "expired")
-    text = f"The {name}'s TLS certificate {verb} on {validity.end:%Y-%m-%d at %H:%M} UTC"
-    return Trouble(code=code, text=text, unblock=_REMEDIES[name])
+    code = CERTIFICATE_EXPIRES if now <= validity.end else CERTIFICATE_EXPIRED
+    return Trouble(code=code, text=f"The {name}'s TLS certificate {expiry}", unblock=_REMEDIES[name])

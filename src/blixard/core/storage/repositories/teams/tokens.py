@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -35,6 +36,16 @@ class StoredToken(msgspec.Struct, frozen=True, kw_only=True):
     made_by: int | None = None
     """The actor that created the token. Stored, but not read back."""
     e2b: E2bUse = E2bUse.NO
+
+
+class WorkerToken(NamedTuple):
+    """A token with an expiry. ``worker`` is the name of one of the ``workers`` that use it."""
+
+    name: str
+    created_at: int
+    expires_at: int
+    worker: str
+    workers: int
 
 
 def _token_from_row(row: Row) -> StoredToken:
@@ -157,6 +168,14 @@ class TokenRepository(Repository):
                 unfinished_jobs=as_int(jobs),
             )
             for kind, home, key, name, count, jobs in rows
+        ]
+
+    async def list_expiring_of_workers(self, namespace: str) -> list[WorkerToken]:
+        """Return the tokens with an expiry that the namespace's connected workers use, the first to expire first."""
+        rows = await self._database.read(self._sql["list_expiring_worker_tokens"], {"namespace": namespace})
+        return [
+            WorkerToken(as_text(name), as_int(created_at), as_int(expires_at), as_text(worker), as_int(workers))
+            for name, created_at, expires_at, worker, workers in rows
         ]
 
     async def revoke(self, namespace: str, token_id: str, now: int) -> StoredToken | None:

@@ -117,6 +117,17 @@ SELECT kind, namespace, id, name, n, (
 ) AS unfinished
 FROM created WHERE (:namespace IS NULL OR namespace = :namespace) AND (n OR unfinished) ORDER BY place, namespace, id LIMIT :limit;
 
+-- name: list_expiring_worker_tokens
+-- The tokens with an expiry that a namespace's living sessions use, directly or through a sign-in, the first to expire first.
+-- local
+SELECT t.name, t.created_at, t.expires_at, used.worker, used.workers
+FROM (
+    SELECT token, min(name) AS worker, count(*) AS workers FROM sessions INDEXED BY sessions_live
+    WHERE namespace = :namespace AND state IN ('online', 'draining') GROUP BY token
+) AS used CROSS JOIN tokens AS own ON own.id = used.token CROSS JOIN tokens AS t ON t.id IN (own.id, own.login_of)
+WHERE t.expires_at IS NOT NULL AND t.revoked_at IS NULL
+ORDER BY t.expires_at, t.id;
+
 -- name: revoke_token
 -- Revoke a token for good.
 UPDATE tokens SET revoked_at = coalesce(revoked_at, :now), declared = iif(declared IS NULL, NULL, 'yes')

@@ -195,8 +195,11 @@ def class_key(
 
 def find_job_labels(jobs: Sequence[NewJob]) -> tuple[str, ...]:
     """Return those of ``JOB_LABELS`` that a worker needs for these jobs."""
-    labels = (_HEADERS,) if any(job.headers for job in jobs) else ()
-    return (*labels, _DIRECTORIES) if any(item.is_directory for job in jobs for item in job.inputs) else labels
+    special = [job for job in jobs if job.headers or job.inputs]
+    if not special:  # Every submission calls this, and most have neither.
+        return ()
+    labels = (_HEADERS,) if any(job.headers for job in special) else ()
+    return (*labels, _DIRECTORIES) if any(item.is_directory for job in special for item in job.inputs) else labels
 
 
 def _required_features(spec: JobSpec) -> dict[str, str]:

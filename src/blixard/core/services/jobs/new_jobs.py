@@ -72,12 +72,13 @@ async def check_jobs(request: SubmitRequest) -> bool:
 
 def describe_ignored(request: SubmitRequest, now: int, *, is_plain: bool) -> list[str]:
     """Return a warning for each field of the request that has no effect, or keeps a job from running."""
-    special = () if is_plain else request.jobs
-    warnings = describe_ineffective(request.spec, has_inputs=any(job.inputs for job in special))
-    warnings += describe_late_start(request.spec, max((job.run_at or 0 for job in special), default=None), now)
+    has_inputs = not is_plain and any(job.inputs for job in request.jobs)
+    latest_start = None if is_plain else max(job.run_at or 0 for job in request.jobs)
+    warnings = describe_ineffective(request.spec, has_inputs=has_inputs)
+    warnings += describe_late_start(request.spec, latest_start, now)
     if request.batch is not None and any(job.id is not None for job in request.jobs):
         warnings.append("id is ignored: job ids in a batch are derived from batch and first_index")
-    if any(job.arguments_blob is not None and bytes(job.arguments) != b"[]" for job in special):
+    if not is_plain and any(job.arguments_blob is not None and bytes(job.arguments) != b"[]" for job in request.jobs):
         warnings.append("arguments is ignored: arguments_blob replaces it")
     return warnings
 

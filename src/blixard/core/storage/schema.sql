@@ -754,6 +754,10 @@ CREATE TABLE job_histories (
     staged_arguments TEXT
 ) STRICT;
 
+-- From 0090_spec_guard.sql
+-- No job refers to the spec with which a workflow is about to continue, so the pruner looks for it here.
+CREATE INDEX job_histories_by_staged_spec ON job_histories (staged_spec) WHERE staged_spec IS NOT NULL;
+
 -- From 0066_long_runs.sql
 CREATE INDEX job_histories_with_old_logs ON job_histories (job) WHERE prune_logs_to IS NOT NULL;
 
@@ -1193,6 +1197,12 @@ END BEGIN
     UPDATE jobs SET unique_key = NULL WHERE seq = NEW.seq;
 END;
 
+-- From 0090_spec_guard.sql
+CREATE TRIGGER jobs_moved_without_spec AFTER UPDATE OF spec_id ON jobs
+WHEN NEW.spec_id <> OLD.spec_id AND NOT EXISTS (SELECT 1 FROM specs WHERE id = NEW.spec_id) BEGIN
+    SELECT RAISE(ABORT, 'the spec of the job was pruned');
+END;
+
 -- From 0001_jobs.sql
 CREATE TRIGGER jobs_removed AFTER DELETE ON jobs BEGIN
     UPDATE class_counts SET n = n - 1 WHERE class_id = OLD.class_id AND state = OLD.state;
@@ -1365,6 +1375,11 @@ WHEN NEW.arguments_blob IS NOT NULL OR NEW.inputs IS NOT NULL BEGIN
     SELECT DISTINCT digest, NEW.namespace, 'job:' || NEW.id
     FROM (SELECT NEW.arguments_blob AS digest UNION SELECT value ->> '$.digest' FROM json_each(coalesce(NEW.inputs, '[]')))
     WHERE digest IS NOT NULL;
+END;
+
+-- From 0090_spec_guard.sql
+CREATE TRIGGER jobs_submitted_without_spec AFTER INSERT ON jobs WHEN NOT EXISTS (SELECT 1 FROM specs WHERE id = NEW.spec_id) BEGIN
+    SELECT RAISE(ABORT, 'the spec of the job was pruned');
 END;
 
 -- From 0066_long_runs.sql

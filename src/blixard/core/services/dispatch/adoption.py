@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from blixard.core.services.dispatch.placement import PlacementService
+from blixard.core.services.dispatch.placement import PlacementService, repeat_if_pruned
 from blixard.core.storage.repositories.adoption import AdoptionRepository, UnclaimedJob
 from blixard.core.storage.repositories.sessions import SessionRepository
 from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.rules.placement import JOB_LABELS, LONG_RUNS_LABEL, PlacementClass, list_mismatches
+from blixard.domain.spec import JobSpec
 from blixard.domain.worker import WorkerSession
 
 BATCH_SIZE = 1_000
@@ -86,17 +87,20 @@ class AdoptionService:
             groups[job.spec_id, job.class_id].append(job.seq)
         count = 0
         for (spec_id, class_id), seqs in groups.items():
-            spec = specs[spec_id]
-            old_class = await self._placement.find_class(class_id)
-            labels = {} if old_class is None else old_class.labels
-            is_long_run = LONG_RUNS_LABEL in labels
-            job_labels = tuple(label for label in JOB_LABELS if label in labels)
-            cached = await self._placement.cached_spec(namespace, spec, submitter, job_labels=job_labels)
-            stored = (None if is_long_run else cached) or await self._placement.store(
-                namespace, spec, submitter, job_labels=job_labels, is_long_run=is_long_run, is_capped=False
-            )
-            count += await self._adoption.adopt(seqs, class_id, stored)
+            count += await self._move_group(namespace, seqs, specs[spec_id], class_id, submitter)
         return count
+
+    @repeat_if_pruned
+    async def _move_group(self, namespace: str, seqs: list[int], spec: JobSpec, class_id: int, submitter: str) -> int:
+        old_class = await self._placement.find_class(class_id)
+        labels = {} if old_class is None else old_class.labels
+        is_long_run = LONG_RUNS_LABEL in labels
+        job_labels = tuple(label for label in JOB_LABELS if label in labels)
+        cached = await self._placement.cached_spec(namespace, spec, submitter, job_labels=job_labels)
+        stored = (None if is_long_run else cached) or await self._placement.store(
+            namespace, spec, submitter, job_labels=job_labels, is_long_run=is_long_run, is_capped=False
+        )
+        return await self._adoption.adopt(seqs, class_id, stored)
 
 
 def _can_claim(worker: WorkerSession, placement_class: PlacementClass) -> bool:

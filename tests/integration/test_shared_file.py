@@ -1,15 +1,24 @@
-"""This release opens a store while a server of release 0.4, which stages single jobs in ``intake``, still uses it."""
+"""This release opens a store while a server of an earlier release still uses it."""
 
 import asyncio
+import subprocess
+import sys
+from contextlib import closing
+
+import apsw
+import pytest
 
 from blixard.core.storage.database import Statement
 from blixard.core.storage.sqlite.database import SqliteDatabase
+from blixard.errors import ConstraintFailed
 from tests.conformance.services.worker import make_spec
 from tests.faults.plant import plant
 from tests.support import previous_release
-from tests.waiting import until
+from tests.support.erasure.search import WITHOUT_GRACE
+from tests.waiting import PATIENCE, until
 
-# The server would avoid the table after a slow commit, and for a minute after another process has written.
+# Release 0.4 stages single jobs in ``intake``. It would avoid the table after a slow commit, and for a minute after
+# another process has written.
 SERVER = """
 from blixard.cli.main import main
 from blixard.core.storage.sqlite import writer
@@ -38,3 +47,51 @@ async def test_jobs_of_an_old_server_are_visible_immediately(tmp_path):
         finally:
             await database.close()
         site.check_no_traceback()
+
+
+def hide_server(site):
+    """Make commands open the database file themselves."""
+    socket = site.data_dir / "server.sock"
+    until(socket.exists, "the server has its socket")
+    socket.unlink()
+
+
+def erase(site, job_id, program=WITHOUT_GRACE):
+    """Delete a job with this release's command, and return its notes."""
+    for words in (["cancel", job_id], ["prune", job_id, "--unused"]):
+        options = {"cwd": site.directory, "env": site.environment, "timeout": PATIENCE}
+        done = subprocess.run([sys.executable, "-c", program, *words], capture_output=True, check=True, **options)
+    return done.stderr.decode()
+
+
+def list_specs(site):
+    with closing(apsw.Connection(str(site.data_dir / "blixard.db"), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
+        connection.set_busy_timeout(int(PATIENCE * 1000))
+        return [name for (name,) in connection.execute("SELECT name FROM specs ORDER BY id")]
+
+
+def test_erasure_beside_an_old_server(tmp_path):
+    with plant(tmp_path) as site:
+        command = [previous_release.blixard("0.8.0"), "serve", "--no-worker", "--port", str(site.port)]
+        old = site.launch(command, "serve")
+        until(site.answers, "the server answers")
+        client = site.client(patience=0)
+        assert "six hours" in erase(site, client.submit(make_spec("cached")))  # The old server prunes.
+        hide_server(site)
+        for _ in range(2):  # The server takes the spec's id from its cache.
+            assert "six hours" in erase(site, client.submit(make_spec("cached")))
+            assert list_specs(site) == ["cached"]
+
+        # To the store, a server that was frozen for those six hours looks like this.
+        without_hours = "from blixard.core.services.dispatch import placement\nplacement.PRUNE_AGE_SECONDS = 0"
+        erase(site, client.submit(make_spec("cached")), without_hours + WITHOUT_GRACE)
+        with pytest.raises(ConstraintFailed):
+            client.submit(make_spec("cached"))
+        assert "the spec of the job was pruned" in site.said()
+
+        last = client.submit(make_spec("last"))
+        site.stop(old)
+        site.serve("--no-worker")  # It finds itself alone, and later processes no longer need to.
+        hide_server(site)
+        assert "six hours" not in erase(site, last)
+        assert list_specs(site) == []

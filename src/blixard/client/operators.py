@@ -234,8 +234,9 @@ class OperatorCalls(Calls):
     async def prune(self, *, unused: bool = False, dry_run: bool = False, unless_held: bool = False) -> dict[str, int]:
         """Delete all data whose retention period has expired, and return counts by type and the blob bytes freed.
 
-        ``unused`` also deletes unreferenced blobs that are less than a day old. ``dry_run`` only counts. With
-        ``unless_held``, only unreferenced blobs are deleted while a guard holds back automatic pruning.
+        ``unused`` also deletes the text that deleted jobs have left, and unreferenced blobs that are less than a day
+        old. ``dry_run`` only counts. With ``unless_held``, no record expires while a guard holds back automatic
+        pruning.
         """
         # A dry run has its own route, so that an older server cannot ignore the flag and delete data.
         route = routes.PLAN_PRUNE if dry_run else routes.PRUNE

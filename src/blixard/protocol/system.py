@@ -62,9 +62,9 @@ SERVER_FEATURES = Route(
 
 
 class PruneQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """``unused`` also deletes unreferenced blobs that are less than a day old.
+    """``unused`` also deletes the text that deleted jobs have left, and unreferenced blobs less than a day old.
 
-    With ``unless_held``, only unreferenced blobs are deleted while a guard holds back automatic pruning.
+    With ``unless_held``, no record expires while a guard holds back automatic pruning.
     """
 
     unused: bool = False

@@ -26,6 +26,7 @@ ON_EVERY_STORE = {
     "test_slices.py",
     "test_job_life.py",
     "test_leases.py",
+    "test_pruned_specs.py",
     "test_races.py",
     "test_unique.py",
     "test_waiting.py",

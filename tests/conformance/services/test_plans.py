@@ -15,6 +15,7 @@ pytestmark = pytest.mark.integration
 MAY_SCAN = {
     "actors": "list_retired_actors search_jobs",
     "audit": "delete_old_audit list_token_creations",
+    "batches": "count_young_leftovers",
     "blob_sizes": "find_unused_sizes",
     "cancelling": "cancel_children forget_cancelled_parents has_settling",
     "class_limits": "list_classes_over_limit",
@@ -24,7 +25,8 @@ MAY_SCAN = {
     "function_pauses": "cancel_jobs_over_limit find_interrupted_sessions hold_inheriting_children "
     "list_classes_over_limit list_other_names list_recalled list_unsettled_pauses",
     "history_place": "find_history_place move_history_place",
-    "job_problems": "delete_solved_problems",
+    "homes": "list_unused_homes",
+    "job_problems": "clear_examples_of_empty_problems delete_solved_problems",
     "jobs": "find_last_submission is_slot_needed list_needed_jobs list_token_creations next_run_at",
     "join_tokens": "add_join_token",
     "keyed_counts": "list_namespaces",
@@ -34,7 +36,7 @@ MAY_SCAN = {
     "list_token_creations",
     "nodes": "admit_node find_nodes list_nodes list_removed_nodes readmit_node",
     "people": "end_logins_of list_people note_person set_person_disabled",
-    "placement_classes": "list_closed_submitters list_namespaces",
+    "placement_classes": "list_closed_submitters list_namespaces list_unused_homes",
     "queues": "find_interrupted_sessions list_recalled reset_virtual_times",
     "quotas": "claim_limited_jobs find_claim_rules list_quotas list_storage_quotas list_submission_buckets",
     "sandbox_workers": "list_sandbox_workers",
@@ -43,6 +45,7 @@ MAY_SCAN = {
     "sessions": "list_taken_jobs_of_submitter list_watched_sessions",
     "settling": "has_settling settle_dependencies",
     "sign_ins": "begin_sign_in delete_old_sign_ins",
+    "specs": "count_young_leftovers",
     "tokens": "add_token delete_ended_tokens delete_old_tokens delete_tokens_of_namespace end_undeclared_logins "
     "has_token list_declared_tokens list_retired_actors list_token_creations list_tokens "
     "list_tokens_made_by rotate_declared_tokens withdraw_tokens",

@@ -14,6 +14,7 @@ SOCKET_BUFFER_BYTES = 8192
 SUN_PATH_BYTES = 104
 F_GETPATH = 50
 F_FULLFSYNC = 51
+F_GETLK = 7
 F_OFD_SETLK = 90
 LOCK_TYPES = {"F_RDLCK": 1, "F_UNLCK": 2, "F_WRLCK": 3}
 FIONREAD = 0x4004667F
@@ -160,8 +161,10 @@ def adapt_fcntl(module):
     linux_fcntl = module.fcntl
     linux_ioctl = module.ioctl
     linux_fionread = 0x541B
+    linux_getlk = 5
     linux_ofd_setlk = 37
     linux_lock_types = {number: getattr(module, name) for name, number in LOCK_TYPES.items()}
+    darwin_lock_types = {linux: darwin for darwin, linux in linux_lock_types.items()}
     shared_commands = {module.F_DUPFD, module.F_DUPFD_CLOEXEC, *range(module.F_GETFD, module.F_SETFL + 1)}
 
     def fcntl(descriptor, command, argument=0):
@@ -175,6 +178,13 @@ def adapt_fcntl(module):
             lock = struct.pack("hhqqi4x", linux_lock_types[kind], whence, start, length, process)
             linux_fcntl(descriptor, linux_ofd_setlk, lock)
             return argument
+        if command == F_GETLK:
+            import struct
+
+            start, length, process, kind, whence = struct.unpack("qqihh", argument)
+            lock = struct.pack("hhqqi4x", linux_lock_types[kind], whence, start, length, process)
+            kind, whence, start, length, process = struct.unpack("hhqqi4x", linux_fcntl(descriptor, linux_getlk, lock))
+            return struct.pack("qqihh", start, length, process, darwin_lock_types[kind], whence)
         if command == F_GETPATH:
             return posix.readlink(f"{PROC}/self/fd/{descriptor}".encode()).ljust(len(argument), b"\0")
         if command not in shared_commands:
@@ -187,7 +197,13 @@ def adapt_fcntl(module):
         return linux_ioctl(descriptor, linux_fionread if request == FIONREAD else request, *arguments)
 
     vars(module).update(
-        LOCK_TYPES, F_OFD_SETLK=F_OFD_SETLK, fcntl=fcntl, ioctl=ioctl, F_FULLFSYNC=F_FULLFSYNC, F_GETPATH=F_GETPATH
+        LOCK_TYPES,
+        F_GETLK=F_GETLK,
+        F_OFD_SETLK=F_OFD_SETLK,
+        fcntl=fcntl,
+        ioctl=ioctl,
+        F_FULLFSYNC=F_FULLFSYNC,
+        F_GETPATH=F_GETPATH,
     )
 
 

@@ -506,7 +506,8 @@ class FakeClient(AsyncClient):
     async def prune(self, *, unused: bool = False, dry_run: bool = False, unless_held: bool = False) -> dict[str, int]:
         del dry_run
         young = 0 if unused else 5 << 20
-        return {"jobs": 3, "blobs": 0, "blob_bytes": 0, "young_blobs": int(young > 0), "young_blob_bytes": young}
+        counts = {"jobs": 3, "blobs": 0, "blob_bytes": 0, "young_blobs": int(young > 0), "young_blob_bytes": young}
+        return counts | ({"young_records": 0} if unused else {})
 
     async def remove_jobs(self, job_ids: Sequence[str], *, dry_run: bool = False) -> list[str]:
         ended = [job_id for job_id in job_ids if self.store.jobs[job_id].state.is_terminal]

@@ -63,7 +63,7 @@ async def prune(call: Call[routes.PruneRequest]) -> dict[str, int]:
     query = call.parse_query(routes.PruneQuery)
     await call.plane.disk.release_ballast()
     if query.unless_held and await _is_pruning_held(call):
-        counts = await call.plane.maintenance.prune_only_blobs(unused=query.unused)
+        counts = await call.plane.maintenance.prune_only_unused(unused=query.unused)
     else:
         periods = await call.plane.load_prune_periods()
         counts = await call.plane.maintenance.prune_now(unused=query.unused, periods=periods)
@@ -76,7 +76,7 @@ async def prune(call: Call[routes.PruneRequest]) -> dict[str, int]:
 async def plan_prune(call: Call[Q]) -> dict[str, int]:
     query = call.parse_query(routes.PruneQuery)
     if query.unless_held and await _is_pruning_held(call):
-        return await call.plane.maintenance.prune_only_blobs(unused=query.unused, dry_run=True)
+        return await call.plane.maintenance.prune_only_unused(unused=query.unused, dry_run=True)
     periods = await call.plane.load_prune_periods()
     return await call.plane.maintenance.plan_pruning(unused=query.unused, periods=periods)
 

@@ -40,6 +40,8 @@ class Feature(enum.StrEnum):
     """A node gives a new number to a peer that has lost its log."""
     LARGE_FILES = "large_files"
     """Files can exceed ``LARGE_BLOB_BYTES`` and ``LARGE_ARTIFACT_BYTES``. An older node would reject them."""
+    ERASURE = "erasure"
+    """``prune --unused`` deletes the specs of deleted jobs. An older node would not store a cached one again."""
 
 
 FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
@@ -59,6 +61,7 @@ FIRST_RELEASES: dict[Feature, tuple[int, int]] = {
     Feature.TASK_JOBS: (0, 7),
     Feature.READMISSION: (0, 8),
     Feature.LARGE_FILES: (0, 8),
+    Feature.ERASURE: (0, 9),
 }
 """The major and minor version that introduced each feature."""
 

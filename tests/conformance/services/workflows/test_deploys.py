@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 import blixard
+from blixard.core.services.maintenance.pruner import UNUSED_GRACE_SECONDS
 from blixard.domain.image import Image
 from blixard.domain.payload import Encoding
 from blixard.protocol.bulk import NewCodeRequest
@@ -59,6 +60,18 @@ async def test_incompatible_deploy_warns(rig, change):
     await deploy(rig, b"code", **change)
     assert (await next_spec(rig, job_id)).payload.bundle is None
     assert "keeps its code" in (await rig.detail(job_id)).warnings[0]
+
+
+async def test_staged_code_survives_pruning(rig):
+    job_id = await rig.start(loop)
+    await rig.drain()
+    deployed = await deploy(rig, b"code")
+    await rig.signal(job_id, "go")
+    outcome = await rig.execute(await rig.claim())
+    rig.clock.advance(UNUSED_GRACE_SECONDS + 1)
+    await rig.plane.maintenance.prune_now(unused=True)
+    await rig.report(outcome)
+    assert (await rig.job(job_id)).spec.payload.bundle == deployed
 
 
 async def test_new_code_for_another_run_does_not_hide_a_deploy(rig):

@@ -26,6 +26,18 @@ if TYPE_CHECKING:
 app = CommandGroup()
 MAX_NAMED = 5
 KEPT = "not removed because they are unfinished or other jobs depend on them"
+TOO_YOUNG = (
+    "the names, tags, options and keys of some deleted jobs can be removed a minute after submission; "
+    "run `blixard prune --unused` again then"
+)
+EARLIER_RELEASE = (
+    "the names, tags, options and keys of deleted jobs stay for six hours after submission, because a release before "
+    "0.9 may be using this store; upgrade every server and node, stop the other processes that use the data "
+    "directory, and run `blixard prune --unused` again"
+)
+OWNERS_ONLY = (
+    "--unused was not applied, because it affects all namespaces; ask an owner to run `blixard prune --unused`"
+)
 _SHOWN = ("job", "event", "blob")
 """The record types named in the output. ``--json`` also counts the store's internal records."""
 
@@ -37,6 +49,8 @@ class _Removal(msgspec.Struct, frozen=True):
     problems: list[str]
     samples: list[JobView]
     alerts: list[Trouble] = []
+    limitation: str | None = None
+    """Why ``--unused`` does not remove everything that deleted jobs have left."""
 
 
 @app.command(
@@ -44,7 +58,8 @@ class _Removal(msgspec.Struct, frozen=True):
     "retention periods. For a period that is not set, a longer one that the store last used applies.\n\n"
     "With ids or filters, delete those jobs or maps early, provided that they have finished and no other job needs "
     "them. In a terminal, deleting by filter requires confirmation. Unreferenced blobs (large results, code and files) "
-    "are kept for one day, because a submission in progress may need them.",
+    "are kept for one day, because a submission in progress may need them. The names, tags, options, keys and "
+    "error messages of deleted jobs stay for a while too. --unused removes both, once they are a minute old.",
     epilog=examples(
         "prune",
         "prune --unused",
@@ -64,7 +79,9 @@ def prune(
             metavar="[ID...]", help="Ids of the jobs or maps to delete, or `last`.", autocompletion=complete_job_ids
         ),
     ] = None,
-    unused: Annotated[bool, option("--unused", help="Delete unreferenced blobs now instead of after one day.")] = False,
+    unused: Annotated[
+        bool, option("--unused", help="Delete unreferenced blobs, and the text that deleted jobs have left, now.")
+    ] = False,
     children: Annotated[
         bool, option("--children", help="Also delete the jobs' children and later descendants.")
     ] = False,
@@ -92,11 +109,12 @@ def prune(
         except Forbidden:  # A namespace admin may remove its jobs, but not prune the whole server.
             if not is_selective:
                 raise
-            return removal
+            return msgspec.structs.replace(removal, limitation=OWNERS_ONLY if unused else None)
         counts = {**pruned, **removal.counts, "jobs": pruned["jobs"] + removal.counts["jobs"]}
         # An embedded store has already logged why it keeps them.
         alerts = await client.troubles() if counts.get("kept_blobs") and ctx.obj.is_served else []
-        return msgspec.structs.replace(removal, counts=counts, alerts=alerts)
+        limitation = _explain_leftovers(counts) if unused and not dry_run else None
+        return msgspec.structs.replace(removal, counts=counts, alerts=alerts, limitation=limitation)
 
     ctx.obj.warn_about_settings()
     removal = ctx.obj.call(run_with_client)
@@ -114,14 +132,28 @@ def prune(
             "finished jobs are kept until their retention period expires; "
             "use `blixard prune ID` to remove a job or map now"
         )
-    if counts.get("young_blobs") and not ctx.obj.quiet:
-        when = "a minute after upload" if unused else "a day after upload, or after a minute with --unused"
-        note(f"{format_size(counts['young_blob_bytes'])} of unused blobs can be removed {when}")
+    if not ctx.obj.quiet:
+        _print_kept_data(removal, unused=unused)
     if counts.get("kept_blobs"):
         _explain_kept_blobs(counts["kept_blobs"], removal.alerts, dry_run=dry_run)
     for problem in problems:
         note(problem)
     return 1 if problems else 0
+
+
+def _explain_leftovers(counts: dict[str, int]) -> str | None:
+    """Return why ``--unused`` has kept some text of deleted jobs. A server before 0.9 neither removes nor counts it."""
+    if counts.get("earlier_release") or "young_records" not in counts:
+        return EARLIER_RELEASE
+    return TOO_YOUNG if counts["young_records"] else None
+
+
+def _print_kept_data(removal: _Removal, *, unused: bool) -> None:
+    if removal.counts.get("young_blobs"):
+        when = "a minute after upload" if unused else "a day after upload, or after a minute with --unused"
+        note(f"{format_size(removal.counts['young_blob_bytes'])} of unused blobs can be removed {when}")
+    if removal.limitation:
+        note(removal.limitation)
 
 
 def _print_removal(removal: _Removal, contains: str | None, *, dry_run: bool) -> None:

@@ -83,6 +83,10 @@ class HistoryAggregator:
             if step < MAX_PRUNED_ROWS:
                 return {"history": removed}
 
+    async def erase(self) -> dict[str, int]:
+        """Delete the job names whose specs were pruned, and return the number deleted. The queues keep their totals."""
+        return {"history": await self._history.delete_unused_names(MAX_PRUNED_ROWS)}
+
     async def _count(self, after: int, last: int) -> None:
         """Store the counters of (after, last]."""
         rows = await self._history.count(after, last, MAX_GROUPS)

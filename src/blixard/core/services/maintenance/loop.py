@@ -285,8 +285,8 @@ class Maintenance:
     async def prune_now(self, *, unused: bool = False, periods: PrunerConfig | None = None) -> dict[str, int]:
         """Delete everything past its retention, including blobs. Return counts by type, and blob sizes.
 
-        ``unused`` also deletes unreferenced blobs that are less than a day old. ``periods`` replaces the retention
-        periods of automatic pruning.
+        ``unused`` also deletes the text that deleted jobs have left, and unreferenced blobs that are less than a day
+        old. ``periods`` replaces the retention periods of automatic pruning.
         """
         self._pruner.reset()
         counts = {
@@ -294,7 +294,8 @@ class Maintenance:
             **await self._aggregator.prune(),
             **await self._finder.prune(),
         }
-        return counts | _summarize_blobs(await self._pruner.prune_blobs(_get_grace_period(unused)))
+        rest = await self.prune_only_unused(unused=unused)
+        return counts | {kind: counts.get(kind, 0) + count for kind, count in rest.items()}
 
     async def plan_pruning(self, *, unused: bool = False, periods: PrunerConfig | None = None) -> dict[str, int]:
         """Return what ``prune_now`` would report for jobs, events and blobs, without deleting anything."""
@@ -304,10 +305,15 @@ class Maintenance:
     async def count_expired_jobs(self, periods: PrunerConfig) -> int:
         return await self._pruner.count_expired_jobs(periods)
 
-    async def prune_only_blobs(self, *, unused: bool, dry_run: bool = False) -> dict[str, int]:
-        """Delete unreferenced blobs but no expired records, and return the same counts as ``plan_pruning``."""
+    async def prune_only_unused(self, *, unused: bool, dry_run: bool = False) -> dict[str, int]:
+        """Like ``prune_now``, or ``plan_pruning`` for a dry run, but delete no record for having expired."""
+        counts = {"jobs": 0, "events": 0}
+        if unused and not dry_run:  # In this order: a spec keeps its name in the history, and its code.
+            counts |= await self._pruner.erase()
+            counts |= await self._aggregator.erase()
+            counts |= await self._finder.erase()
         blobs = await self._pruner.prune_blobs(_get_grace_period(unused), dry_run=dry_run)
-        return {"jobs": 0, "events": 0} | _summarize_blobs(blobs)
+        return counts | _summarize_blobs(blobs)
 
 
 async def _run_unless_held(task_pass: Pass, run_once: Callable[[], Awaitable[dict[str, int]]]) -> dict[str, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from blixard.core.storage.repositories.job_problems import JobProblemRepository, UngroupedFailure
+from blixard.core.storage.repositories.jobs import FAR_FUTURE
 from blixard.core.storage.slices import in_turns, take_steps
 from blixard.domain.clock import Clock
 from blixard.domain.rules.job_problem import INTERPRETERS, KnownProblems, ProblemKey, find_first_line, normalize_message
@@ -57,6 +58,22 @@ class ProblemFinder:
         """Delete problems that have had no failed jobs for ``RESOLVED_RETENTION_SECONDS``, and return their count."""
         now = self._clock.now()
         return {"problems": await self._problems.delete_resolved(now - int(RESOLVED_RETENTION_SECONDS * 1e6), now)}
+
+    async def erase(self) -> dict[str, int]:
+        """Delete the problems without failed jobs, and return their count. Ignored ones only lose their examples.
+
+        Each other problem gets the example of the newest job that it still has.
+        """
+        now = self._clock.now()
+        removed = await self._problems.delete_resolved(FAR_FUTURE, now)
+        await self._problems.clear_examples_of_empty()
+        after = 0
+        while examples := await self._problems.list_examples(after, BATCH_SIZE):
+            summaries = [(example, _summarize_error(example.newest)) for example in examples]
+            if changes := [(example, line) for example, line in summaries if line != example.message]:
+                await self._problems.replace_examples(changes)
+            after = examples[-1].problem
+        return {"problems": removed}
 
 
 def _summarize_error(failure: UngroupedFailure) -> str:

@@ -29,7 +29,7 @@ REPLACED_GRACE_SECONDS = 2 * 3600.0
 """Grace period for the files of a replaced large checkpoint, during which a running backup can still copy them."""
 SESSION_RETENTION_SECONDS = 1 * DAY
 UNUSED_GRACE_SECONDS = 60.0
-"""Shorter grace period for when a user wants the space now.
+"""Shorter grace period for when a user wants the space now, or wants to erase what deleted jobs have left.
 
 A client whose blob was deleted uploads it again or reports an error.
 """
@@ -62,10 +62,12 @@ class Pruner:
         logs: LogStore,
         clock: Clock,
         config: PrunerConfig,
+        may_have_earlier_release: Callable[[], Awaitable[bool]],
         blob_guard: BlobGuard | None = None,
         owns_directory: Callable[[], bool] = lambda: True,
     ) -> None:
         self._owns_directory = owns_directory
+        self._may_have_earlier_release = may_have_earlier_release
         self._maintenance = maintenance
         self._blobs = blobs
         self._blob_guard = blob_guard
@@ -198,18 +200,34 @@ class Pruner:
         """Delete the rows that no job uses. This reads the used rows too, so a large store is swept less often."""
         started = self._clock.monotonic()
         before = self._ago(PRUNE_AGE_SECONDS)
-        step = self._config.step
-        counts = {
-            "specs": await self._maintenance.delete_unused_specs(before, step),
-            "classes": await self._maintenance.delete_unused_classes(before, step),
-            "keys": await self._maintenance.delete_unused_keys(self._clock.now(), step),
-            "batches": await self._maintenance.delete_empty_batches(before, step),
-        }
+        counts = await self._delete_unused(before)
         counts["keys"] += await self._delete_all(self._maintenance.delete_old_homes, before)
         await self._delete_all(self._maintenance.delete_replaced_blobs, self._ago(BLOB_GRACE_SECONDS))
         rest = REST_FACTOR * (self._clock.monotonic() - started)
         self._next_sweep = started + min(rest, MAX_SWEEP_REST_SECONDS)
         return counts
+
+    async def erase(self) -> dict[str, int]:
+        """Delete the specs, classes, keys and batches of deleted jobs, once they are ``UNUSED_GRACE_SECONDS`` old.
+
+        Return counts by type. ``young_records`` counts those that are too young. ``earlier_release`` is set if they
+        need the age of an ordinary sweep, because a process of such a release may share the store.
+        """
+        is_shared = await self._may_have_earlier_release()
+        before = self._ago(PRUNE_AGE_SECONDS if is_shared else UNUSED_GRACE_SECONDS)
+        counts = await self._delete_unused(before)
+        counts["keys"] += await self._maintenance.delete_unused_homes(self._config.step)
+        counts["young_records"] = await self._maintenance.count_young_leftovers(before)
+        return counts | ({"earlier_release": 1} if is_shared else {})
+
+    async def _delete_unused(self, before: int) -> dict[str, int]:
+        step = self._config.step
+        return {
+            "specs": await self._maintenance.delete_unused_specs(before, step),
+            "classes": await self._maintenance.delete_unused_classes(before, step),
+            "keys": await self._maintenance.delete_unused_keys(self._clock.now(), step),
+            "batches": await self._maintenance.delete_empty_batches(before, self._ago(PRUNE_AGE_SECONDS), step),
+        }
 
     async def prune_blobs(self, grace: float = BLOB_GRACE_SECONDS, *, dry_run: bool = False) -> UnusedBlobs:
         """Delete unreferenced blobs older than ``grace`` seconds. Scans the whole blob store.

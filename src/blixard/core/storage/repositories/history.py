@@ -143,6 +143,17 @@ class HistoryRepository(Repository):
             removed += len(await self._database.write(self._sql[name], {"before": before, "limit": limit}))
         return removed
 
+    async def delete_unused_names(self, step: int) -> int:
+        """Delete the series of all job names that no spec has, ``step`` per write, and return how many."""
+        listing = self._sql["list_unused_history_series"]
+        removed = 0
+        after = 0
+        while rows := await self._database.read(listing, {"after": after, "limit": step}):
+            ids = [as_int(row[0]) for row in rows]
+            removed += len(await self._database.write(self._sql["delete_unused_history_series"], {"ids": encode(ids)}))
+            after = ids[-1]
+        return removed
+
 
 def _range_params(span: Span, **others: str | int) -> Params:
     return {"since": span.since, "until": span.until, **others}

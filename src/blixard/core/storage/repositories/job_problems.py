@@ -41,6 +41,28 @@ class StoredProblem(msgspec.Struct, frozen=True, array_like=True):
     ignored_until: int
 
 
+class ProblemExample(msgspec.Struct, frozen=True):
+    """The message that a problem shows, and the newest of its failed jobs."""
+
+    problem: int
+    message: str
+    newest: UngroupedFailure
+
+
+def _failure_from_row(row: Row) -> UngroupedFailure:
+    return UngroupedFailure(
+        as_int(row[0]),
+        as_int(row[1]),
+        as_text(row[2]),
+        as_text(row[3]),
+        as_text(row[4]),
+        as_text(row[5] or ""),
+        as_optional_int(row[6]),
+        bool(row[7]),
+        as_text(row[8] or ""),
+    )
+
+
 def _problem_from_row(row: Row) -> StoredProblem:
     return msgspec.convert(row, StoredProblem)
 
@@ -49,20 +71,7 @@ class JobProblemRepository(Repository):
     async def list_ungrouped(self, limit: int) -> list[UngroupedFailure]:
         """Return the oldest failed jobs that have not been grouped yet."""
         rows = await self._database.read(self._sql["list_ungrouped_failures"], {"limit": limit, "hidden": TURN_TAG})
-        return [
-            UngroupedFailure(
-                as_int(r[0]),
-                as_int(r[1]),
-                as_text(r[2]),
-                as_text(r[3]),
-                as_text(r[4]),
-                as_text(r[5] or ""),
-                as_optional_int(r[6]),
-                bool(r[7]),
-                as_text(r[8] or ""),
-            )
-            for r in rows
-        ]
+        return [_failure_from_row(row) for row in rows]
 
     async def list_keys(self, namespaces: Iterable[str]) -> list[ProblemKey]:
         """Return the grouping keys of the known problems in these namespaces."""
@@ -139,3 +148,20 @@ class JobProblemRepository(Repository):
     async def delete_resolved(self, before: int, now: int) -> int:
         """Delete problems that have no failed jobs and last occurred before ``before``; return how many."""
         return len(await self._database.write(self._sql["delete_solved_problems"], {"before": before, "now": now}))
+
+    async def list_examples(self, after: int, limit: int) -> list[ProblemExample]:
+        """Return the examples of the next problems with failed jobs, in the order of their ids."""
+        params: Params = {"after": after, "limit": limit, "hidden": TURN_TAG}
+        rows = await self._database.read(self._sql["list_problem_examples"], params)
+        return [ProblemExample(as_int(row[-2]), as_text(row[-1]), _failure_from_row(row)) for row in rows]
+
+    async def replace_examples(self, changes: Sequence[tuple[ProblemExample, str]]) -> None:
+        """Give problems new messages, unless they have changed since they were read."""
+        statement = self._sql["replace_problem_example"]
+        await self._database.transaction(
+            [(statement, {"id": old.problem, "old": old.message, "new": new}) for old, new in changes]
+        )
+
+    async def clear_examples_of_empty(self) -> None:
+        """Replace the message of each problem without failed jobs by its pattern."""
+        await self._database.write(self._sql["clear_examples_of_empty_problems"])

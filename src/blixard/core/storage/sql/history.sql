@@ -228,3 +228,16 @@ DELETE FROM history_series WHERE id IN (
     SELECT id FROM history_series WHERE last_hour < :before ORDER BY last_hour, id LIMIT :limit
 )
 RETURNING id;
+
+-- list: is_name_unused
+-- Whether the series `s` belongs to a job name that no spec has.
+s.name <> '' AND NOT EXISTS (SELECT 1 FROM specs WHERE specs.namespace = s.namespace AND specs.name = s.name)
+
+-- name: list_unused_history_series
+-- The next :limit of those series after the id :after.
+SELECT id FROM history_series AS s WHERE id > :after AND {is_name_unused} ORDER BY id LIMIT :limit;
+
+-- name: delete_unused_history_series
+-- Remove those of the series :ids that are still unused. No query finds their counters, which expire as usual.
+DELETE FROM history_series AS s WHERE id IN (SELECT value FROM json_each(:ids)) AND {is_name_unused}
+RETURNING id;

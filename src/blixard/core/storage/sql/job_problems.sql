@@ -1,12 +1,16 @@
--- name: list_ungrouped_failures
--- Failed jobs that belong to no problem yet, oldest first, with the beginning of their errors. Of a command that ended with an exit code
+-- list: failure
+-- The failure `f` of the job `j` with the spec `s`, with the beginning of its error. Of a command that ended with an exit code
 -- also its first word that is no option: what an interpreter ran.
--- local
-SELECT f.job, f.failed_at, j.namespace, s.name, f.error_type, substr(j.error ->> '$.message', 1, 2000), j.exit_code,
+f.job, f.failed_at, j.namespace, s.name, f.error_type, substr(j.error ->> '$.message', 1, 2000), j.exit_code,
     EXISTS (SELECT 1 FROM spec_tags AS t WHERE t.namespace = j.namespace AND t.tag = :hidden AND t.spec_id = j.spec_id),
     iif(f.error_type = 'ExitCode', (
         SELECT substr(value, 1, 2000) FROM json_each(s.body, '$.payload.argv') WHERE key > 0 AND substr(value, 1, 1) <> '-' ORDER BY key LIMIT 1
     ), NULL)
+
+-- name: list_ungrouped_failures
+-- Failed jobs that belong to no problem yet, oldest first.
+-- local
+SELECT {failure}
 FROM job_failures AS f INDEXED BY job_failures_by_problem
 CROSS JOIN jobs AS j ON j.seq = f.job
 CROSS JOIN specs AS s ON s.id = j.spec_id
@@ -80,3 +84,20 @@ RETURNING id, name, error_type, pattern, message, jobs, first_at, last_at, ignor
 -- name: delete_solved_problems
 -- Remove problems without failed jobs that have not occurred for long and are not ignored.
 DELETE FROM job_problems WHERE jobs = 0 AND last_at < :before AND ignored_until < :now RETURNING id;
+
+-- name: list_problem_examples
+-- The next :limit problems with failed jobs after the id :after, each with its newest failure and its message.
+SELECT {failure}, p.id, p.message
+FROM job_problems AS p
+CROSS JOIN job_failures AS f ON f.job = (SELECT job FROM job_failures WHERE problem = p.id ORDER BY failed_at DESC, job DESC LIMIT 1)
+CROSS JOIN jobs AS j ON j.seq = f.job
+CROSS JOIN specs AS s ON s.id = j.spec_id
+WHERE p.id > :after ORDER BY p.id LIMIT :limit;
+
+-- name: replace_problem_example
+-- Replace the message of a problem, unless a newer failure has done so.
+UPDATE job_problems SET message = :new WHERE id = :id AND message = :old;
+
+-- name: clear_examples_of_empty_problems
+-- Show the pattern in place of the message, for problems without failed jobs.
+UPDATE job_problems SET message = pattern WHERE jobs = 0 AND message <> pattern;

@@ -8,9 +8,12 @@ import msgspec
 
 from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_text, encode, first_column
+from blixard.core.storage.slices import split
 from blixard.core.storage.statements import Repository
 from blixard.domain.rules.limits import MAX_SLICE_BYTES
 
+HOME_STEPS_PER_READ = 50
+"""Finding unused sticky keys reads all placement classes, so one read serves this many writes."""
 DeletedJob = tuple[str, str, range]
 """Namespace, id and attempt numbers, which identify the job's logs."""
 FinishCursor = tuple[int, int]
@@ -130,6 +133,16 @@ class MaintenanceRepository(Repository):
         """Delete up to ``limit`` sticky keys that were last used before a time, and return how many."""
         return len(await self._database.write(self._sql["delete_old_homes"], {"before": before, "limit": limit}))
 
+    async def delete_unused_homes(self, step: int) -> int:
+        """Delete all sticky keys that no placement class names, ``step`` per write, and return how many."""
+        removed = 0
+        while unused := await self._database.read(
+            self._sql["list_unused_homes"], {"limit": step * HOME_STEPS_PER_READ}
+        ):
+            for keys in split(unused, step):
+                removed += len(await self._database.write(self._sql["delete_homes"], {"keys": encode(keys)}))
+        return removed
+
     async def delete_ended_sessions(self, before: int, limit: int) -> int:
         params = {"before": before, "limit": limit}
         return len(await self._database.write(self._sql["delete_ended_sessions"], params))
@@ -150,10 +163,17 @@ class MaintenanceRepository(Repository):
         deletions = {"delete_unused_limit_keys": {"now": now}}
         return shares + await self._sweep("end_of_limit_key_stretch", {"id": 0}, step, deletions)
 
-    async def delete_empty_batches(self, before: int, step: int) -> int:
-        """Delete all batches without jobs, checking ``step`` per write, and return how many."""
-        deletions = {"delete_empty_batches": {"before": before}}
+    async def delete_empty_batches(self, before: int, unfilled_before: int, step: int) -> int:
+        """Delete all batches without jobs, checking ``step`` per write, and return how many.
+
+        ``unfilled_before`` replaces ``before`` for a batch from which no job was deleted.
+        """
+        deletions = {"delete_empty_batches": {"before": before, "unfilled_before": unfilled_before}}
         return await self._sweep("end_of_batch_stretch", {"namespace": "", "id": ""}, step, deletions)
+
+    async def count_young_leftovers(self, before: int) -> int:
+        """Return the number of unused specs and emptied batches that were stored at the time ``before`` or later."""
+        return as_int((await self._database.read(self._sql["count_young_leftovers"], {"before": before}))[0][0])
 
     async def _sweep(self, find_end: str, key: Params, step: int, deletions: Mapping[str, Params]) -> int:
         """Run ``deletions`` on each range of a table after the primary key ``key``. Return the first one's row count.

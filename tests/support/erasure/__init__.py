@@ -1,0 +1,1 @@
+"""A customer whose jobs have a marker in every field, and the search for those markers."""

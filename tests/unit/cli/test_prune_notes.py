@@ -1,0 +1,26 @@
+"""``prune --unused`` says why it has left some text of deleted jobs."""
+
+from unittest import mock
+
+import pytest
+
+from blixard.errors import Forbidden
+from tests.unit.cli.fake_client import FakeClient
+
+
+@pytest.mark.parametrize(
+    ("reply", "reason"),
+    [
+        ({"jobs": 0, "young_records": 2}, "a minute after submission"),
+        ({"jobs": 0, "young_records": 2, "earlier_release": 1}, "six hours"),
+        ({"jobs": 0}, "six hours"),
+        (Forbidden("only for owners"), "ask an owner"),
+    ],
+)
+def test_note(shell, monkeypatch, reply, reason):
+    monkeypatch.setattr(FakeClient, "prune", mock.AsyncMock(side_effect=[reply, reply]))
+    shell.run("submit", "--id", "ended", "--", "true")
+    shell.run("cancel", "ended")
+    assert reason not in shell.run("prune", "ended", "--dry-run").err
+    done = shell.run("prune", "ended", "--unused")
+    assert (done.code, reason in done.err) == (0, True)

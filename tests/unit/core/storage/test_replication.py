@@ -7,7 +7,7 @@ import hashlib
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -243,6 +243,17 @@ async def test_a_log_is_read_and_followed_at_a_node_that_has_nothing_of_it(nodes
     page = await asyncio.wait_for(anext(following), PATIENCE)
     assert [entry.data for entry in page.entries] == [b"two"]
     assert page.ended
+
+
+async def test_node_that_cannot_write_serves_no_truncated_log(nodes, monkeypatch):
+    nodes[2].is_cut = True
+    await nodes[0].logs.append([piece(0, b"one")])
+    monkeypatch.setattr(nodes[2].logs.local, "append_frames", AsyncMock(side_effect=StoreUnavailable("bad disk")))
+    page = await nodes[2].logs.read(*KEY)
+    assert [entry.data for entry in page.entries] == [b"one"]
+    assert (await nodes[2].logs.read(*KEY, page.next_offset)).next_offset == page.next_offset
+    with pytest.raises(StoreUnavailable, match="bad disk"):
+        await nodes[2].logs.inspect(KEY, lambda _, size: size)
 
 
 async def test_idle_followers_share_one_request_to_each_peer(nodes, monkeypatch):

@@ -44,6 +44,20 @@ class _PollState:
         self.polled_at = float("-inf")
 
 
+class _LocalFailure(Exception):
+    """An error of this node's own disk. If it counted as a peer's, an incomplete copy would pass for the whole log."""
+
+    def __init__(self, error: StoreUnavailable) -> None:
+        self.error = error
+
+
+async def _mark_local(call: Awaitable[T]) -> T:
+    try:
+        return await call
+    except StoreUnavailable as error:
+        raise _LocalFailure(error) from error
+
+
 class ReplicatedLogStore(LogStore):
     """A replicated ``LogStore``. Bound to one event loop."""
 
@@ -72,9 +86,15 @@ class ReplicatedLogStore(LogStore):
 
         The page is empty only if no reachable node had more output at the time of the call.
         """
+        try:
+            return await self._read_and_copy((namespace, job_id, attempt), after_offset, limit_bytes)
+        except StoreUnavailable:  # This node cannot write its copy.
+            page = await self._read_from_peer((namespace, job_id, attempt), after_offset)
+            return page or LogPage(entries=(), next_offset=after_offset)
+
+    async def _read_and_copy(self, key: LogKey, after_offset: int, limit_bytes: int) -> LogPage:
         started_at = asyncio.get_running_loop().time()
-        page = await self.local.read(namespace, job_id, attempt, after_offset, limit_bytes)
-        key = (namespace, job_id, attempt)
+        page = await self.local.read(*key, after_offset, limit_bytes)
         if page.dropped and not page.ended:
             return await self._read_from_peer(key, after_offset) or page
         if page.next_offset > after_offset or page.ended:
@@ -84,12 +104,13 @@ class ReplicatedLogStore(LogStore):
             if poll.polled_at < started_at and not (delay > 0 and await self.local.wait(*key, after_offset, delay)):
                 poll.polled_at = asyncio.get_running_loop().time()
                 await self.copy(key)
-        return await self.local.read(namespace, job_id, attempt, after_offset, limit_bytes)
+        return await self.local.read(*key, after_offset, limit_bytes)
 
     async def inspect(self, key: LogKey, find: Callable[[Read, int], T]) -> T:
         """Bring the local copy up to date from the peers, then call ``find`` on it."""
         if not await self.local.inspect(key, has_end_marker):
-            await self.read(*key, await self.local.inspect(key, lambda _, size: size))
+            size = await self.local.inspect(key, lambda _, size: size)
+            await self._read_and_copy(key, size, DEFAULT_PAGE_BYTES)
         return await self.local.inspect(key, find)
 
     async def wait(self, namespace: str, job_id: str, attempt: int, after_offset: int, seconds: float) -> bool:
@@ -153,23 +174,28 @@ class ReplicatedLogStore(LogStore):
         return await self._ask_peers(partial(self._copy_from, key=key))
 
     async def _ask_peers(self, ask: Callable[[Peer], Awaitable[None]]) -> int:
-        """Call ``ask`` with each peer, and return how many voters responded."""
+        """Call ``ask`` with each peer, and return how many voters responded.
+
+        Raises ``StoreUnavailable`` if the local copy cannot be written.
+        """
         responses = 0
         others = await self._replicas.others()
         for peer in others.all:
             try:
                 await ask(peer)
+            except _LocalFailure as failure:
+                raise failure.error from None
             except Unavailable:
                 continue  # a majority has the output, so another node can supply it
             responses += peer in others.voters
         return responses
 
     async def _copy_from(self, peer: Peer, key: LogKey) -> None:
-        while (offset := await self.local.find_corruption(key)) is not None:
-            if not await self.local.fill_gap(key, offset, await peer.read_log(key, offset)):
+        while (offset := await _mark_local(self.local.find_corruption(key))) is not None:
+            if not await _mark_local(self.local.fill_gap(key, offset, await peer.read_log(key, offset))):
                 break
-        while frames := await peer.read_log(key, start := await self.local.size(key)):
-            if not await self.local.append_frames(key, start, frames):
+        while frames := await peer.read_log(key, start := await _mark_local(self.local.size(key))):
+            if not await _mark_local(self.local.append_frames(key, start, frames)):
                 return
 
     async def _backfill(self, key: LogKey, appends: Sequence[LogAppend]) -> None:

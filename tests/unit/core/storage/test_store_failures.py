@@ -19,7 +19,7 @@ from blixard.core.storage.files.blobs import LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore, LogAppend
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job_io.log import LogRecord
-from blixard.errors import InvalidRequest, StoreFull, StoreUnavailable
+from blixard.errors import BlobNotFound, InvalidRequest, StoreFull, StoreUnavailable
 from blixard.protocol.troubles import Trouble
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, submit
@@ -108,6 +108,16 @@ async def test_database_failure_lasts_until_a_write(tmp_path, is_inline):
         assert not await find_alert(plane)
 
 
+async def test_failed_checkpoint_lasts_until_the_next_one(plane, tmp_path):
+    await submit(plane)
+    with unwritable(tmp_path / "blixard.db"):
+        await plane.database.checkpoint()
+        await submit(plane)
+        assert os.strerror(errno.EBADF) in await find_alert(plane)
+    await plane.database.checkpoint()
+    assert not await find_alert(plane)
+
+
 async def test_waiting_database_write(plane, tmp_path, monkeypatch):
     with contextlib.closing(apsw.Connection(str(tmp_path / "blixard.db"))) as other:
         other.execute("BEGIN IMMEDIATE")
@@ -171,15 +181,25 @@ async def test_failed_sync_outlasts_other_writes(plane, monkeypatch):
     assert os.strerror(errno.EIO) in await find_alert(plane)
 
 
-async def test_failed_renewal_of_a_blob(plane, monkeypatch):
+@pytest.mark.parametrize("write", ["renewal", "upload"])
+async def test_failed_renewal_of_a_blob(plane, monkeypatch, write):
     digest = await plane.blobs.put(b"content")
     with monkeypatch.context() as patch:
         patch.setattr(os, "utime", fail_with(errno.EROFS))
         with pytest.raises(StoreUnavailable):
             await plane.blobs.ensure(digest)
     assert os.strerror(errno.EROFS) in await find_alert(plane)
-    await plane.blobs.ensure(digest)
+    await (plane.blobs.ensure(digest) if write == "renewal" else plane.blobs.put(b"other"))
     assert not await find_alert(plane)
+
+
+async def test_renewal_leaves_the_event_loop_free(plane, monkeypatch):
+    digest = await plane.blobs.put(b"content")
+    threads = []
+    monkeypatch.setattr(os, "utime", lambda path: threads.append(threading.current_thread()) or path.unlink())
+    with pytest.raises(BlobNotFound):  # The pruner has deleted it meanwhile.
+        await plane.blobs.renew(digest)
+    assert threads != [threading.current_thread()]
 
 
 @pytest.mark.parametrize("store", ["blobs", "logs"])

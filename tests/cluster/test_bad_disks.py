@@ -130,7 +130,10 @@ class Load(contextlib.ExitStack):
     def run_with_upload(self):
         """Run a job whose arguments need a new blob."""
         began = time.monotonic()
-        digest = self._client.put_blob(msgspec.json.encode([os.urandom(8).hex()]))
+        digests = []
+        content = msgspec.json.encode([os.urandom(8).hex()])
+        threading.Thread(target=lambda: digests.append(self._client.put_blob(content)), daemon=True).start()
+        (digest,) = until(lambda: digests, "the upload has finished", patience=OUTLASTS_LEASE)
         self.latencies.append(time.monotonic() - began)
         job_id = self.submit(NewJob(arguments_blob=digest))
         assert self._client.result(job_id, timeout=SLOWEST_SUBMISSION).state is JobState.COMPLETED

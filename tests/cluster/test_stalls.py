@@ -130,11 +130,11 @@ async def test_deposed_leader_ends_calls_and_recovers(store, engine, tmp_path):
             await call
     await anext(watch)
     assert not await store.is_leader()
-    assert store.is_left_behind()
+    assert store.check_left_behind()
 
     engine.term = 2
     engine.disk.set()
-    await until_async(lambda: not store.is_left_behind())
+    await until_async(lambda: not store.check_left_behind())
     assert await store.write(QUERY) == [(1,)]
 
 
@@ -198,23 +198,29 @@ async def test_lagging_replica_is_skipped_until_it_catches_up(store, engine, mon
     watch = store.watch()
     for _ in range(3):  # The replica applies nothing, so waiting calls must poll.
         await anext(watch)
-    assert not store.is_left_behind()
+    assert not store.check_left_behind()
     monkeypatch.setattr(database, "LEFT_BEHIND_SECONDS", 0)
-    assert store.is_left_behind()
+    assert store.check_left_behind()
 
     engine.commit = 6
     assert await store.read(QUERY.local_read()) == [("replica",)]
-    assert not store.is_left_behind()
+    assert not store.check_left_behind()
 
 
 async def test_lower_commit_of_a_new_leader_ends_the_lag(store, engine, monkeypatch):
     monkeypatch.setattr(database, "LEFT_BEHIND_SECONDS", 0)
     engine.leaders_commit = 100
     await store.read(QUERY)
-    assert store.is_left_behind()
+    assert store.check_left_behind()
     engine.leaders_commit = engine.commit
     await store.read(QUERY)
-    assert not store.is_left_behind()
+    assert not store.check_left_behind()
+
+
+async def test_idle_node_writes_to_learn_that_it_is_behind(store, engine, monkeypatch):
+    monkeypatch.setattr(database, "LEFT_BEHIND_SECONDS", 0.01)
+    engine.leaders_commit = 6
+    await until_async(store.check_left_behind)
 
 
 @pytest.fixture

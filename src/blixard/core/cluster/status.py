@@ -219,7 +219,8 @@ def _leader_advice(
         return [
             (
                 f"a majority responds, but node {own} cannot read from the leader ({snapshot.read_error}); "
-                f"{_CHECK_NETWORK}, and that cluster.heartbeat is at least 2.5 times their round-trip time"
+                f"{_CHECK_NETWORK}, and that cluster.heartbeat is at least 2.5 times their round-trip time. "
+                f"Also {_CHECK_DISKS}"
             )
         ]
     elsewhere = [node for node in voters if node.state is NodeState.LEADER and node.id != own]

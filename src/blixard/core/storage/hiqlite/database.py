@@ -174,12 +174,19 @@ class HiqliteDatabase:
         without_leader = self._require_running().contact.seconds_without_leader()
         return without_leader + detection if without_leader else detection / self._settings.timeout_factor
 
-    def is_left_behind(self) -> bool:
-        """Return whether the other nodes have been proceeding without this one."""
-        if self._running is None:
+    def check_left_behind(self) -> bool:
+        """Return whether the other nodes have been proceeding without this one. Call this while its disk is overdue.
+
+        An idle cluster would never reveal that, so this also starts a write now and then.
+        """
+        running = self._running
+        if running is None:
             return True
-        log = self._running.log
-        return log.stall.is_stalled or log.lag.measure() > LEFT_BEHIND_SECONDS * self._settings.timeout_factor
+        seconds = LEFT_BEHIND_SECONDS * self._settings.timeout_factor
+        if running.log.stall.is_stalled or running.log.lag.measure() > seconds:
+            return True
+        running.start_test_write(seconds)
+        return False
 
     def check_files(self) -> None:
         if self._has_lost_log:
@@ -403,6 +410,7 @@ class _RunningNode:
         self.leader_reads = RequestBatcher(self.log.read_from_leader, name="blixard-cluster-leader-reads")
         self.local_reads = RequestBatcher(self.read_local, name="blixard-cluster-local-reads")
         self.contact = LeaderMonitor(node.status, self.log.probe_leader, settings)
+        self._test_write: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         self.contact.start()
@@ -412,6 +420,9 @@ class _RunningNode:
             batcher.start()
 
     async def stop(self) -> None:
+        if self._test_write is not None:
+            self._test_write.cancel()
+            await asyncio.wait([self._test_write])
         await self.contact.stop()
         for batcher in (self.writes, self.leader_reads, self.local_reads):
             await batcher.stop()
@@ -422,6 +433,18 @@ class _RunningNode:
         """Return ``batcher``, or fail fast with ``StoreUnavailable`` if there has been no leader for too long."""
         await self.contact.check()
         return batcher
+
+    def start_test_write(self, interval: float) -> None:
+        """Commit a write without an effect in the background, unless that was done in the last ``interval`` seconds."""
+
+        async def write() -> None:
+            with contextlib.suppress(BlixardError):  # Only its consequences for the monitors matter.
+                await self.require_leader(self.writes)
+                await self.writes.call(build_statement(_PING, {}), _PING.name)
+            await asyncio.sleep(interval)
+
+        if self._test_write is None or self._test_write.done():
+            self._test_write = asyncio.create_task(write(), name="blixard-cluster-test-write")
 
     def is_lagging(self) -> bool:
         """Return whether the replica has lacked a commit for longer than a read waits, and there is a leader."""

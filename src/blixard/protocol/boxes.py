@@ -224,6 +224,8 @@ class ProgramView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 
     ``exit_code`` is 128+N if it was killed by signal N, and ``problem`` explains why it was terminated.
     ``missing_bytes`` is the amount of discarded output. For a cell, ``code`` is the start of its source.
+    ``directory`` and ``environment`` are set only in listings, for the running commands of E2B's clients, and only if
+    the caller has the ``submit`` scope.
     """
 
     id: str
@@ -235,6 +237,9 @@ class ProgramView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     missing_bytes: int
     started_at: dt.datetime
     code: str | None = None
+    ended_at: dt.datetime | None = None
+    directory: str | None = None
+    environment: dict[str, str] | None = None
 
     @property
     def title(self) -> str:

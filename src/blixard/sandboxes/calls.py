@@ -19,8 +19,10 @@ from blixard.protocol import boxes as protocol
 from blixard.protocol import cells
 from blixard.protocol.cells import ContextView, RunCellRequest
 from blixard.protocol.route import Route
+from blixard.sandboxes import e2b
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.host_calls import HostCall, PortCall
+from blixard.sandboxes.programs import SandboxProgram
 from blixard.sandboxes.records import SandboxRecord, not_listening_error, sandbox_ended_error
 
 Q = TypeVar("Q")
@@ -117,7 +119,16 @@ async def start_program(call: SandboxCall[protocol.StartProgramRequest]) -> prot
 
 async def list_programs(call: SandboxCall[None]) -> list[protocol.ProgramView]:
     run = call.host.last_run(call.record)
-    return [] if run is None else [program.view() for program in reversed(run.programs.values())]
+    return [] if run is None else [_list_program(call, program) for program in reversed(run.programs.values())]
+
+
+def _list_program(call: SandboxCall[None], program: SandboxProgram) -> protocol.ProgramView:
+    view = program.view()
+    request = program.request
+    # Variables may hold secrets, so only a caller that could also read them from /proc gets them.
+    if program.is_running and request.id.startswith(e2b.PREFIX) and call.request.may_wake:
+        return msgspec.structs.replace(view, directory=request.directory, environment=request.environment)
+    return view
 
 
 async def read_output(call: SandboxCall[None]) -> protocol.ProgramOutput:

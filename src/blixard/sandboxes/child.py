@@ -78,9 +78,16 @@ class Child:
         self._pending_input = bytearray()
         self._is_input_closed = False
         self._has_exited = False
-        self._pid, self._input, self._outputs = (
-            _start_with_pty(command, command.terminal) if command.terminal is not None else _start_with_pipes(command)
-        )
+        self._leader = None if command.leads_group or self._has_terminal else _create_group()
+        """The leader of the program's process group, unless that is the program itself."""
+        try:
+            if command.terminal is not None:
+                self._pid, self._input, self._outputs = _start_with_pty(command, command.terminal)
+            else:
+                self._pid, self._input, self._outputs = _start_with_pipes(command, self._leader or 0)
+        except BaseException:
+            self._reap_leader()
+            raise
         with contextlib.suppress(OSError):  # The process has already exited.
             raise_oom_score(self._pid)
         for stream, pipe in self._outputs.items():
@@ -135,9 +142,14 @@ class Child:
             drain_pipe(functools.partial(self._read, stream))
         self._close_input()
         code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
+        self._reap_leader()
         self._exit_callback()
         self._has_exited = True
         self._notify(ProgramEnded(self._number, code if code >= 0 else 128 - code, bool(self._outputs)))
+
+    def _reap_leader(self) -> None:
+        if self._leader is not None:
+            os.waitpid(self._leader, 0)
 
     # -- input -------------------------------------------------------------------------------------------------------
 
@@ -183,9 +195,10 @@ class Child:
     # -- signals -----------------------------------------------------------------------------------------------------
 
     def signal(self, number: int) -> None:
-        """Send a signal to the program's process group."""
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._pid, number)
+        """Send a signal to the process group in which the program started, and to one that it has created."""
+        for group in filter(None, (self._leader, self._pid)):
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(group, number)
 
     def terminate(self) -> None:
         """Send SIGTERM, or SIGHUP on a terminal, because interactive shells ignore SIGTERM."""
@@ -200,13 +213,27 @@ Started = tuple[int, int | None, dict[int, int]]
 """The PID, the write end of its input, and the read ends of its output by stream number."""
 
 
-def _start_with_pipes(command: StartProgram) -> Started:
+def _create_group() -> int:
+    """Create a process group, and return its leader, which exits immediately.
+
+    A leader cannot start a session, so ``setsid COMMAND`` would fork and exit with 0. The group and its id remain
+    reserved until the caller reaps the leader.
+    """
+    leader = os.fork()
+    if leader == 0:
+        os._exit(0)
+    os.setpgid(leader, leader)
+    os.waitid(os.P_PID, leader, os.WEXITED | os.WNOWAIT)  # Otherwise, a signal to the group could stop it.
+    return leader
+
+
+def _start_with_pipes(command: StartProgram, group: int) -> Started:
     fds: list[int] = []  # alternating between the parent's and the child's ends
     try:
         fds += os.pipe()
         fds += os.pipe()
         fds += _open_input(command)
-        pid = _spawn(command, (fds[5], fds[1], fds[3]))
+        pid = _spawn(command, (fds[5], fds[1], fds[3]), group)
     except BaseException:
         _close(fds[::2])
         raise
@@ -234,8 +261,8 @@ def _close(fds: list[int]) -> None:
             os.close(fd)
 
 
-def _spawn(command: StartProgram, streams: tuple[int, int, int]) -> int:
-    """Start a program in its directory as a process group leader.
+def _spawn(command: StartProgram, streams: tuple[int, int, int], group: int) -> int:
+    """Start a program in its directory and in a process group. With group 0, it leads a new one.
 
     ``posix_spawn`` takes half as long as ``subprocess``. The signals that Python ignores are reset to their defaults.
     """
@@ -252,7 +279,7 @@ def _spawn(command: StartProgram, streams: tuple[int, int, int]) -> int:
             command.argv,
             get_environment() | command.environment,
             file_actions=[(os.POSIX_SPAWN_DUP2, fd, number) for number, fd in enumerate(streams)],
-            setpgroup=0,
+            setpgroup=group,
             setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),
         )
     finally:

@@ -68,7 +68,10 @@ class Uploads:
         elif command.at:
             return False
         else:
-            os.makedirs(os.path.dirname(target), exist_ok=True)
+            try:
+                os.makedirs(os.path.dirname(target), exist_ok=True)
+            except (FileExistsError, NotADirectoryError):
+                raise NotADirectoryError(f"{command.path!r}: a parent path is a file, not a directory") from None
             # A single-chunk upload needs no temporary file.
             file = io.BytesIO() if command.last else _open_unnamed(os.path.dirname(target))
         try:
@@ -148,6 +151,8 @@ def read_chunk(command: messages.ReadChunk) -> messages.FileChunk:
     fd = os.open(expand_home(command.path), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         status = os.fstat(fd)
+        if stat.S_ISDIR(status.st_mode):
+            raise ValueError(f"{command.path!r} is not a file: it is a directory")
         if not stat.S_ISREG(status.st_mode):
             raise ValueError(f"{command.path!r} is not a file")
         if not command.may_see_processes and status.st_dev == os.stat("/proc").st_dev:

@@ -50,7 +50,7 @@ class StartProgram(msgspec.Struct, frozen=True, tag="start", array_like=True):
     """Start a program.
 
     ``interactive`` allows more input to follow. ``terminal`` is the size in rows and columns. For ``follow``, see
-    ``RunCell``.
+    ``RunCell``. Without ``leads_group``, a program on pipes is an ordinary member of its new process group.
     """
 
     number: int
@@ -61,6 +61,7 @@ class StartProgram(msgspec.Struct, frozen=True, tag="start", array_like=True):
     interactive: bool = False
     terminal: tuple[int, int] | None = None
     follow: bool = False
+    leads_group: bool = True
 
 
 class WriteInput(msgspec.Struct, frozen=True, tag="input", array_like=True):

@@ -174,6 +174,7 @@ class SandboxProgram:
         self.read_at = time.monotonic()
         """When a client last read its output."""
         self._started_at = dt.datetime.now(dt.UTC)
+        self._ended_at: dt.datetime | None = None
         self._changed = asyncio.Event()
         self._unread = 0
         self._input_offset = 0
@@ -204,6 +205,7 @@ class SandboxProgram:
         view = saved.view
         self.state, self.exit_code, self.timed_out = view.state, view.exit_code, view.timed_out
         self.problem, self.code, self._started_at = view.problem, view.code, view.started_at
+        self._ended_at = view.ended_at
         self._unread, self._input_offset, self._window = saved.flow_control
         self.spool.restore(saved.spool, output)
         self.spool.missing = view.missing_bytes
@@ -298,6 +300,7 @@ class SandboxProgram:
             for number, stream in STREAMS.items():
                 self.spool.add(number, held.get(stream, b""))
             self.state, self.exit_code = state, exit_code
+            self._ended_at = dt.datetime.now(dt.UTC)
             self.problem = self.problem or problem
             self._window_open.set()
             self._notify()
@@ -322,6 +325,7 @@ class SandboxProgram:
             missing_bytes=self.spool.missing,
             started_at=self._started_at,
             code=self.code,
+            ended_at=self._ended_at,
         )
 
     async def output(self, after: int, wait: float) -> ProgramOutput:

@@ -41,7 +41,7 @@ from blixard.execution.backends.sandbox.plan import HOME as HOME_INSIDE
 from blixard.execution.backends.sandbox.plan import WORK as WORK_INSIDE
 from blixard.protocol.boxes import GiveInputRequest, ProgramOutput, ProgramState, StartProgramRequest, TerminalSize
 from blixard.protocol.cells import RunCellRequest
-from blixard.sandboxes import messages, saved_tmp
+from blixard.sandboxes import e2b, messages, saved_tmp
 from blixard.sandboxes.cells import CellContexts, to_program_request
 from blixard.sandboxes.images import PinnedImage
 from blixard.sandboxes.programs import SandboxProgram
@@ -224,7 +224,8 @@ class SandboxRun:
                 **{str(self._directory / name): mount_path for name, mount_path in extra.items()},
             },
         )
-        environment = {**fail_fast_environment(granted), **spec.environment, **self._secrets}
+        defaults = fail_fast_environment(granted) | e2b.get_e2b_environment(self.record)
+        environment = {**defaults, **spec.environment, **self._secrets}
         return msgspec.structs.replace(spec, grants=grants, environment=environment)
 
     async def _read_messages(self, reader: asyncio.StreamReader) -> None:
@@ -392,6 +393,7 @@ class SandboxRun:
             interactive=request.interactive,
             terminal=None if request.terminal is None else (request.terminal.rows, request.terminal.columns),
             follow=request.wait > 0,
+            leads_group=not request.id.startswith(e2b.PREFIX),
         )
         await self.begin(program, command)
         return program

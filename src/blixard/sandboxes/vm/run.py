@@ -31,7 +31,7 @@ from blixard.execution.vm.hypervisor.saved import is_suspended
 from blixard.execution.vm.manager import VmManager
 from blixard.filesystem import translate_os_errors, write_private
 from blixard.protocol.boxes import ProgramState
-from blixard.sandboxes import messages, records
+from blixard.sandboxes import e2b, messages, records
 from blixard.sandboxes.cells import CellContexts, SavedContexts
 from blixard.sandboxes.images import PinnedImage
 from blixard.sandboxes.programs import SandboxProgram, SavedProgram
@@ -199,7 +199,8 @@ class VmRun(SandboxRun):
             if (target := path or self.record.asked.work_mount)
         ]
         arguments = msgspec.json.encode([self.image and self.image.python, mounts, pip]).decode()
-        environment = {"HOME": HOME, **fail_fast_environment(grants), **spec.environment, **self._secrets}
+        defaults = fail_fast_environment(grants) | e2b.get_e2b_environment(self.record)
+        environment = {"HOME": HOME, **defaults, **spec.environment, **self._secrets}
         payload = CommandPayload(argv=("blixard.sandboxes.vm.agent:keep", arguments))
         spec = msgspec.structs.replace(spec, payload=payload, grants=grants, environment=environment)
         return Execution(ref=self._ref, spec=spec, image=self.image.mounted if self.image else None, keys=self._keys)

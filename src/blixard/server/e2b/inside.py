@@ -130,12 +130,21 @@ def entries(path: str, depth: int) -> dict[str, object]:
 def make(path: str) -> dict[str, object]:
     if os.path.isdir(path):
         raise HelperError("already_exists", f"{path} already exists")
-    os.makedirs(path)
+    if os.path.lexists(path):
+        raise HelperError("invalid_argument", f"{path} already exists, but is not a directory")
+    make_directories(path)
     return look(path)
 
 
+def make_directories(path: str) -> None:
+    try:
+        os.makedirs(path, exist_ok=True)
+    except (FileExistsError, NotADirectoryError):
+        raise HelperError("invalid_argument", f"{path}: a part of the path is a file, not a directory") from None
+
+
 def move(source: str, destination: str) -> dict[str, object]:
-    os.makedirs(os.path.dirname(destination), exist_ok=True)
+    make_directories(os.path.dirname(destination))
     try:
         os.rename(source, destination)
     except OSError as error:

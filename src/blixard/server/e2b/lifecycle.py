@@ -40,6 +40,8 @@ from blixard.protocol.boxes import (
     SandboxState,
     SandboxView,
 )
+from blixard.sandboxes import e2b
+from blixard.sandboxes.e2b import external_id
 from blixard.server.api.http.bodies import decode
 from blixard.server.api.http.response import Response, json_response
 from blixard.server.e2b import startup
@@ -51,7 +53,7 @@ from blixard.server.e2b.template_context import HOME, TemplateContext, has_saved
 from blixard.server.e2b.templates import BUILT_IN, describe_snapshot, find_template
 from blixard.server.e2b.tokens import AccessTokens, TokenKind
 
-TAG = "e2b"
+TAG = e2b.TAG
 PUBLIC_TAG = f"{TAG}.public"
 """Tag of sandboxes whose ports are open to anyone who knows the host name."""
 _TEMPLATE, _METADATA, _RETENTION = f"{TAG}.template=", f"{TAG}.metadata.", f"{TAG}.retention="
@@ -165,11 +167,6 @@ def retention_seconds(tags: tuple[str, ...], default: float) -> float:
     """Return how long the files of a paused sandbox are kept: its requested retention, or else ``default``."""
     values = (tag.removeprefix(_RETENTION) for tag in tags if tag.startswith(_RETENTION))
     return next((float(value) for value in values if value.isdecimal()), default)
-
-
-def external_id(sandbox: str) -> str:
-    """Return a sandbox id as clients see it. It becomes part of host names, where an underscore would break TLS."""
-    return sandbox.removeprefix(SANDBOX_ID_PREFIX)
 
 
 def full_id(shown: str) -> str:

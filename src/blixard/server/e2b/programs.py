@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import datetime as dt
 import posixpath
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -11,6 +12,7 @@ from typing import Annotated, Self, TypeVar
 
 import msgspec
 
+from blixard.domain.rules.error_reasons import ErrorReason, has_reason
 from blixard.domain.rules.limits import MAX_LOADED_BYTES, MAX_TIMEOUT_SECONDS
 from blixard.errors import BlixardError, Conflict, InvalidRequest, NotFound, SandboxEnded, SandboxNotFound
 from blixard.protocol.boxes import (
@@ -21,6 +23,7 @@ from blixard.protocol.boxes import (
     StartProgramRequest,
     TerminalSize,
 )
+from blixard.sandboxes.e2b import PREFIX
 from blixard.server.api.http.bodies import check_media_type, decode, read_body, read_chunks
 from blixard.server.api.http.response import Response, StreamingResponse, json_response
 from blixard.server.e2b.errors import end_of_stream
@@ -29,8 +32,6 @@ from blixard.server.e2b.request import BODY_HINT, MAX_BODY_BYTES, WAIT_SECONDS, 
 from blixard.server.e2b.template_context import HOME
 
 T = TypeVar("T")
-PREFIX = "e2b."
-"""The id of a program started by an E2B client is this prefix followed by its ``pid``."""
 FIRST_OUTPUT_SECONDS = 0.02
 """How long starting a program waits for output, so that a fast one completes in a single call.
 
@@ -38,6 +39,8 @@ A nonzero wait also means that it is not a background program, which would keep 
 """
 LINGER_SECONDS = 30.0
 """Longest wait for the output of ``command &`` after the shell has exited. E2B waits until the command times out."""
+STATUS_RETENTION = dt.timedelta(seconds=30)
+"""How long after a program's exit a client can still connect to it and get its status, as on E2B."""
 _STOPPED = encode_frame(
     {
         "error": {
@@ -155,33 +158,45 @@ async def start(request: E2bRequest) -> Response:
     process = ProcessSelector.make(is_terminal=params.pty is not None)
     terminal = None if params.pty is None else params.pty.size.size
     config = params.process
-    first = await request.sandboxes.start(
-        request.sandbox,
-        StartProgramRequest(
-            id=process.program,
-            argv=(config.cmd, *config.args),
-            directory=absolute_path(config.cwd or request.directory),
-            environment=config.envs if terminal is None else {"TERM": "xterm-256color", **config.envs},
-            interactive=params.stdin,
-            terminal=terminal,
-            timeout=_parse_timeout(request.header("connect-timeout-ms")),
-            wait=FIRST_OUTPUT_SECONDS,
-            linger=LINGER_SECONDS if terminal is None else None,
-        ),
+    command = StartProgramRequest(
+        id=process.program,
+        argv=(config.cmd, *config.args),
+        directory=absolute_path(config.cwd or request.directory),
+        environment=config.envs if terminal is None else {"TERM": "xterm-256color", **config.envs},
+        interactive=params.stdin,
+        terminal=terminal,
+        timeout=_parse_timeout(request.header("connect-timeout-ms")),
+        wait=FIRST_OUTPUT_SECONDS,
+        linger=LINGER_SECONDS if terminal is None else None,
     )
+    try:
+        first = await request.sandboxes.start(request.sandbox, command)
+    except InvalidRequest as error:
+        if has_reason(error, ErrorReason.MISSING_FILE) and error.field != "argv":
+            raise InvalidRequest(f"cwd '{command.directory}' does not exist", field="cwd") from None
+        raise
     return StreamingResponse(follow(request, process, first), STREAM_TYPE)
 
 
 async def connect(request: E2bRequest) -> Response:
-    """Attach to a running program, skipping its earlier output."""
+    """Attach to a program that is running or has just exited, skipping its earlier output."""
     params = await first_message(request, ProcessCall)
     program = params.process.program
     found = await request.sandboxes.output(request.sandbox, program)
     while found.parts and not found.is_last:
         found = await request.sandboxes.output(request.sandbox, program, after=found.next)
     if found.program.state is not ProgramState.RUNNING:
-        raise NotFound(f"process {params.process.pid} has exited")
+        if not _has_recent_status(found.program):
+            raise NotFound(f"process {params.process.pid} has exited")
+        status = msgspec.structs.replace(found.program, timed_out=False, missing_bytes=0)
+        found = msgspec.structs.replace(found, program=status, parts=[])
     return StreamingResponse(follow(request, params.process, found), STREAM_TYPE)
+
+
+def _has_recent_status(program: ProgramView) -> bool:
+    if program.exit_code is None or program.ended_at is None or was_stopped(program):
+        return False
+    return dt.datetime.now(dt.UTC) - program.ended_at < STATUS_RETENTION
 
 
 async def follow(request: E2bRequest, process: ProcessSelector, output: ProgramOutput) -> AsyncIterator[bytes]:
@@ -245,11 +260,15 @@ def _exit_events(program: ProgramView) -> bytes:
 async def list_running(request: E2bRequest) -> Response:
     await request.read(dict)
     found = [
-        {"pid": int(program.id.removeprefix(PREFIX)), "config": {"cmd": program.argv[0], "args": program.argv[1:]}}
+        {"pid": int(program.id.removeprefix(PREFIX)), "config": _describe_config(program)}
         for program in await request.sandboxes.programs(request.sandbox)
         if program.id.startswith(PREFIX) and program.state is ProgramState.RUNNING
     ]
     return json_response({"processes": found})
+
+
+def _describe_config(program: ProgramView) -> ProcessConfig:
+    return ProcessConfig(program.argv[0], program.argv[1:], program.environment or {}, program.directory)
 
 
 async def _write_input(request: E2bRequest, process: ProcessSelector, data: bytes, *, is_last: bool = False) -> None:

@@ -16,7 +16,7 @@ from blixard.django.framework import CONTEXT_CLASS, Task, base, make_result, nor
 from blixard.domain.values.signatures import get_signature
 from blixard.job.current import current_job
 from blixard.job.interruptions import JobInterrupted, get_interruption
-from blixard.job.steps import JobSuspended
+from blixard.job.steps import is_suspension
 
 
 class _Attempt:
@@ -32,7 +32,7 @@ class _Attempt:
         send_signal("task_started", self._result)
 
     def fail(self, error: BaseException) -> None:
-        if not isinstance(error, JobSuspended):
+        if not is_suspension(error):
             path, trace = f"{type(error).__module__}.{type(error).__qualname__}", traceback.format_exception(error)
             self._result.errors.append(base.TaskError(exception_class_path=path, traceback="".join(trace)))
             self.finish(None, base.TaskResultStatus.FAILED)

@@ -106,9 +106,9 @@ def _finish(job: object, error: BaseException | None, *, is_exiting: bool = Fals
 
 
 def _is_failure(error: BaseException) -> bool:
-    from blixard.job.steps import JobSuspended  # Imported lazily: submitters do not need it.
+    from blixard.job.steps import is_suspension  # Imported lazily: submitters do not need it.
 
-    return bool(error.code) if isinstance(error, SystemExit) else not isinstance(error, JobSuspended)
+    return bool(error.code) if isinstance(error, SystemExit) else not is_suspension(error)
 
 
 def _drop_unset(headers: Mapping[str, str | None]) -> dict[str, str]:

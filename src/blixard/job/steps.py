@@ -58,6 +58,13 @@ class JobSuspended(BaseException):
     """
 
 
+def is_suspension(error: BaseException) -> bool:
+    """Return whether an exception only suspends the job. A task group wraps those of its tasks in a group."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_suspension, error.exceptions))
+    return isinstance(error, JobSuspended)
+
+
 class Steps:
     """The durable calls of one attempt of the job ``job_id``. Workflows use a subclass."""
 
@@ -223,10 +230,9 @@ class Steps:
         """Mark a call as finished when it ends, unless the job is suspended and will make it again."""
         try:
             yield
-        except JobSuspended:
-            raise
-        except BaseException:
-            self._records.finish(record)
+        except BaseException as error:
+            if not is_suspension(error):
+                self._records.finish(record)
             raise
         self._records.finish(record)
 

@@ -38,7 +38,7 @@ from blixard.job.context import get_checkpoints
 from blixard.job.current import current_job, find_current_job
 from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
-from blixard.job.steps import JobSuspended
+from blixard.job.steps import is_suspension
 from blixard.job.stream import drain, drain_async, encode_yielded
 
 if sys.platform != "win32":  # There, only ``blixard.testing`` uses this module, and it runs no scripts.
@@ -363,7 +363,7 @@ def _classify_exception(error: BaseException, memory_mb: int | None, root: str |
         return CallOutcome(1, error=error.error)
     if isinstance(error, SystemExit):
         return _outcome_from_system_exit(error)
-    if isinstance(error, JobSuspended):
+    if is_suspension(error):
         return CallOutcome(0, error=AttemptError(type=SUSPENDED, message="waiting for a timer or a signal"))
     kind, message = type(error).__qualname__, safe_str(error)
     retryable = is_retryable(error)

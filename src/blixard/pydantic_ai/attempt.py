@@ -1,0 +1,152 @@
+"""Coordinates the concurrent agent runs, steps and waits of one attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+import weakref
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Any, TypeVar  # Step results are arbitrary JSON.
+
+from blixard.domain.job_io.checkpoint import UsedRecords
+from blixard.domain.rules.limits import MAX_NAME_LENGTH
+from blixard.domain.step import StepKind, StepRecord
+from blixard.errors import StepChanged
+from blixard.job.advice import STORED_ERROR_NOTE
+from blixard.job.context import JobContext
+from blixard.job.current import current_job
+from blixard.job.fingerprints import Fingerprint
+from blixard.job.steps import JobSuspended, Steps
+from blixard.sdk.connection import current_workflow
+
+T = TypeVar("T")
+POLL_SECONDS = 0.05
+"""Polling works across event loops, of which a job that calls ``run_sync`` in threads has several."""
+IDLE_SECONDS = 2.0
+"""How long a suspension waits for the next step of another run, which may itself be waiting for this one."""
+_ENCLOSING_KEY: ContextVar[object] = ContextVar("blixard key of the enclosing agent step", default=None)
+_ATTEMPTS: weakref.WeakKeyDictionary[JobContext, Attempt] = weakref.WeakKeyDictionary()
+
+
+def get_attempt() -> Attempt:
+    return _ATTEMPTS.setdefault(current_job(), Attempt())
+
+
+def get_steps() -> Steps:
+    return current_job()._steps  # noqa: SLF001 -- not part of the context's public interface
+
+
+class Attempt:
+    """The adapter's state for one attempt. It must not refer to the job's context, which keeps it alive."""
+
+    def __init__(self) -> None:
+        self.active_runs = 0
+        self.counts: Counter[object] = Counter()
+        self._run_keys: dict[str | None, str] = {}
+        self._running_steps = 0
+        self._waiting_runs = 0
+        self._last_step_at = 0.0
+        self._suspension: tuple[object, ...] | None = None
+        """The arguments of ``JobSuspended``, once it has been raised."""
+
+    async def identify_run(self, agent: str, run_id: str | None, inputs: Callable[[], object]) -> str:
+        """Return a key that the run has in every attempt. Its first step stores the key under the run's inputs."""
+        if run_id not in self._run_keys:
+            name = _make_name(f"{agent}: start")
+            arguments = (_ENCLOSING_KEY.get(), inputs())
+
+            async def draw_key() -> str:
+                return secrets.token_hex(16)
+
+            # Without another run, a different step at this position means that the job's code has changed.
+            key = await self._step(name, arguments, draw_key, retries=0, may_move=self.active_runs > 0)
+            self._run_keys.setdefault(run_id, key)
+        return self._run_keys[run_id]
+
+    async def step(self, label: str, key: object, body: Callable[[], Awaitable[object]], retries: int = 0) -> Any:
+        """Run a step that only an equal ``key`` can replay.
+
+        Its name ends in a digest of the key, because a step with other arguments may get the result of its namesake.
+        """
+        name = _make_name(label, f" [{Fingerprint(key).digest[:6]}]")
+        return await self._step(name, key, body, retries=retries, may_move=True)
+
+    async def _step(
+        self, name: str, key: object, body: Callable[[], Awaitable[object]], *, retries: int, may_move: bool
+    ) -> Any:
+        if self._suspension is not None:  # asyncio.gather leaves the other tasks running.
+            raise JobSuspended(*self._suspension)
+        has_started = False
+
+        async def run(_key: object) -> object:
+            nonlocal has_started
+            has_started = True
+            token = _ENCLOSING_KEY.set(key)
+            try:
+                return await body()
+            finally:
+                _ENCLOSING_KEY.reset(token)
+
+        options = current_job().step_options(retries=retries)
+        self._running_steps += 1
+        try:
+            return await options.step_async(name, run, key)
+        except StepChanged as error:
+            if has_started or not may_move or not _is_collision(error):
+                raise
+            _reserve_position(StepKind.STEP, name)
+            return await options.step_async(name, run, key)
+        finally:
+            self._running_steps -= 1
+            self._last_step_at = time.monotonic()
+
+    async def wait(self, kind: StepKind, name: str, wait: Callable[[], Awaitable[T]]) -> T:
+        """Await a durable sleep or signal. If that suspends an ordinary job, let the other steps finish first."""
+        if current_workflow() is not None:
+            return await wait()
+        try:
+            try:
+                return await wait()
+            except StepChanged:
+                _reserve_position(kind, name)
+                return await wait()
+        except JobSuspended as suspension:
+            await self._drain()
+            self._suspension = suspension.args
+            raise
+
+    async def _drain(self) -> None:
+        """Return once no step is running, and every other run has ended, is waiting too, or is idle."""
+        self._waiting_runs += 1
+        try:
+            while self._suspension is None:
+                await asyncio.sleep(POLL_SECONDS)
+                idle = 0 if self._running_steps else time.monotonic() - self._last_step_at
+                if idle >= (POLL_SECONDS if self._waiting_runs >= self.active_runs else IDLE_SECONDS):
+                    return
+        finally:
+            self._waiting_runs -= 1
+
+
+def _is_collision(error: StepChanged) -> bool:
+    """Return whether the error comes from matching a step, and is not the stored error of its body."""
+    return not any(note.startswith(STORED_ERROR_NOTE) for note in getattr(error, "__notes__", ()))
+
+
+def _reserve_position(kind: StepKind, name: str) -> None:
+    """Give the next new call of this name a position after the whole history.
+
+    An ordinary job gives a new call the first position that the replay has not used. With concurrent tasks, that may
+    hold a record that another task has yet to reach.
+    """
+    records = get_steps()._records  # noqa: SLF001 -- as in get_steps
+    position = max(records._end, records.list_used().end)  # noqa: SLF001 -- as above
+    records.skip(UsedRecords(unfinished=(StepRecord(position, kind, name, None),)))
+
+
+def _make_name(label: str, suffix: str = "") -> str:
+    printable = "".join(character if character.isprintable() else " " for character in label)
+    return printable[: MAX_NAME_LENGTH - len(suffix)] + suffix

@@ -1,0 +1,183 @@
+"""Runs the operations of an agent, such as model requests and tool calls, as durable steps."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Any, NamedTuple  # The types of dependencies and of an operation's values vary.
+
+from pydantic import ValidationError
+from pydantic_ai import RunContext, UserPromptPart, durable_exec, exceptions
+
+from blixard.domain.step import check_step_value
+from blixard.domain.values.json_text import require_json
+from blixard.errors import LimitExceeded, StepChanged
+from blixard.job.advice import NonRetryable
+from blixard.job.current import current_job
+from blixard.pydantic_ai.attempt import get_attempt
+
+MAX_PROVIDER_DELAY_SECONDS = 300.0
+"""The job keeps its slot during a delay, so a provider cannot extend it further."""
+_TEMPORARY_ERRORS = (
+    exceptions.ModelRateLimitError,
+    exceptions.ModelUnavailableError,
+    exceptions.ModelServerError,
+    exceptions.ModelConnectionError,
+    exceptions.ModelRequestTimeout,
+    exceptions.ModelEmptyResponseError,
+)
+_EXECUTION: ContextVar[int] = ContextVar("blixard execution of an agent step", default=1)
+
+
+class RetryRule(NamedTuple):
+    retries: int = 0
+    accepts: Callable[[Exception], bool] = lambda error: not durable_exec.is_non_retryable(error)
+
+
+class PermanentError(NonRetryable):
+    """Carries its cause past a step's retries. Stored errors refer to this class, so it must not move."""
+
+
+def is_temporary(error: Exception) -> bool:
+    """Return whether a failed model request may succeed later."""
+    if isinstance(error, exceptions.FallbackExceptionGroup):
+        return any(map(is_temporary, error.exceptions))
+    if type(error) is exceptions.ModelHTTPError:  # Custom models may not assign a category.
+        return error.status_code in (408, 429) or error.status_code >= 500
+    return isinstance(error, _TEMPORARY_ERRORS)
+
+
+def _find_delay(error: Exception) -> float | None:
+    if isinstance(error, exceptions.FallbackExceptionGroup):
+        return min((delay for delay in map(_find_delay, error.exceptions) if delay is not None), default=None)
+    return durable_exec.model_error_retry_after(error, maximum=MAX_PROVIDER_DELAY_SECONDS)
+
+
+async def identify_run(agent: str, context: RunContext[Any]) -> str:
+    """Return the key of a run. It does not depend on the instructions, the model or the tools."""
+
+    def list_inputs() -> object:
+        parts = (part for message in context.messages for part in message.parts)
+        return context.prompt, [part.content for part in parts if isinstance(part, UserPromptPart)], context.deps
+
+    return await get_attempt().identify_run(agent, context.run_id, list_inputs)
+
+
+class StepCodec(durable_exec.DurabilityCodec):
+    """Pydantic AI would take a ``ValidationError`` of a stored result for bad arguments, and call the tool again."""
+
+    def dump(self, tp: Any, value: Any) -> Any:
+        return durable_exec.JSON_CODEC.dump(tp, value)
+
+    def load(self, tp: Any, payload: Any) -> Any:
+        try:
+            return durable_exec.JSON_CODEC.load(tp, payload)
+        except ValidationError as error:
+            hint = "the agent's code has changed; restore it, or start a new job with `blixard rerun ID`"
+            raise StepChanged(f"a stored result does not have the expected type: {error}", hint=hint) from error
+
+
+class _Call(durable_exec.CacheIdentity[Any]):
+    """Passes an operation's run context and its subject, which is a tool's name or an event, to ``execute``."""
+
+    def __init__(self, get_tool_name: Callable[[Any], str] | None) -> None:
+        self._get_tool_name = get_tool_name
+
+    def project(self, params: Any) -> tuple[object, ...]:
+        context = params.run_context if hasattr(params, "run_context") else params.ctx
+        if isinstance(params, durable_exec.EventStreamHandlerParams):  # Parallel tools may end in another order.
+            return context, (params.event.event_kind, getattr(params.event, "tool_call_id", None))
+        return context, self._get_tool_name and self._get_tool_name(params)
+
+
+class StepBackend(durable_exec.JournalCallableOperationBackend[RetryRule]):
+    def __init__(self, agent: str, model_retries: int, tool_retries: int) -> None:
+        config = durable_exec.RoleBasedOperationConfig(
+            model=RetryRule(model_retries, is_temporary),
+            tool=RetryRule(tool_retries),
+            event=RetryRule(),
+            capability=RetryRule(),
+        )
+        super().__init__(agent_name=agent, config=config)
+        self._agent = agent
+
+    def bind(
+        self, operation: durable_exec.DurableOperation[Any, Any, Any]
+    ) -> durable_exec.BoundDurableOperation[Any, Any, Any]:
+        return super().bind(dataclasses.replace(operation, cache_identity=_Call(operation.invocation_label)))
+
+    def execution_attempt(self) -> int:
+        return _EXECUTION.get()
+
+    async def execute(
+        self,
+        *,
+        operation_id: durable_exec.DurableOperationId,
+        name: str,
+        body: Callable[[], Awaitable[object]],
+        cache_key: tuple[object, ...],
+        config: RetryRule,
+    ) -> object:
+        context, subject = cache_key
+        label = _describe(operation_id, subject) or name.removeprefix(f"{self._agent}__")
+        key: object = None
+        if isinstance(context, RunContext):
+            key = await identify_run(self._agent, context), context.run_step, context.tool_call_id, subject
+            if isinstance(operation_id, durable_exec.ModelRequestId):
+                label += f" {context.run_step}"
+        first_execution = execution = (current_job().attempt - 1) * (config.retries + 1)
+
+        async def run() -> object:
+            nonlocal execution
+            execution += 1
+            token = _EXECUTION.set(execution)
+            try:
+                return await _run_once(label, body, config)
+            finally:
+                _EXECUTION.reset(token)
+
+        try:
+            return await get_attempt().step(f"{self._agent}: {label}", key, run, config.retries)
+        except PermanentError as error:
+            failure = error.__cause__ or error
+        finally:
+            durable_exec.record_durable_unit(executed=execution > first_execution)
+        raise failure  # Outside the handler, so that its context stays as it was.
+
+
+async def _run_once(label: str, body: Callable[[], Awaitable[object]], rule: RetryRule) -> object:
+    try:
+        result = await body()
+    except Exception as error:
+        if rule.retries and not rule.accepts(error):
+            raise PermanentError(str(error)) from error
+        if (delay := _find_delay(error)) is not None:
+            vars(error)["__blixard_retry_after__"] = delay  # RetryAfter would hide the error's type from the agent.
+        raise
+    try:
+        check_step_value(len(require_json(result, f"the result of {label}")))
+    except LimitExceeded as error:
+        too_large = LimitExceeded(f"{label}: {error.message}", field=error.field, hint=error.hint)
+        raise PermanentError(too_large.message) from too_large
+    return result
+
+
+def _describe(operation: durable_exec.DurableOperationId, tool: object) -> str | None:
+    """Return a readable name for a common operation. Replays match these names, so they must not change."""
+    match operation:
+        case durable_exec.ModelRequestId():
+            return "model request"
+        case durable_exec.ToolsetCallToolId():
+            return f"tool {tool}"
+        case durable_exec.ToolsetValidateToolArgumentsId():
+            return f"validate arguments of {tool}"
+        case durable_exec.ToolsetGetToolsId():
+            return f"list tools of {operation.toolset_id}"
+        case durable_exec.ToolsetGetInstructionsId():
+            return f"get instructions of {operation.toolset_id}"
+        case durable_exec.CapabilityOperationId():
+            return f"{operation.capability_id}.{operation.operation}"
+        case durable_exec.EventStreamHandlerId():
+            return "event handler"
+    return None

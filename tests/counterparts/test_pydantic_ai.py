@@ -1,0 +1,512 @@
+"""The rules of ``BlixardDurability``, on the real queue in memory. A job's retry stands in for a crash."""
+
+import asyncio
+import datetime as dt
+import gc
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from pydantic_ai import (
+    Agent,
+    DeferredToolResults,
+    FunctionToolResultEvent,
+    ModelResponse,
+    RunContext,
+    TextPart,
+    ToolCallPart,
+    exceptions,
+)
+from pydantic_ai.capabilities import HandleDeferredToolCalls
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.models.instrumented import InstrumentationSettings
+from pydantic_ai.models.test import TestModel
+from pydantic_ai.toolsets import FunctionToolset
+
+import blixard
+from blixard.domain.rules.limits import MAX_STEP_BYTES
+from blixard.errors import InvalidRequest, JobFailed, StepChanged
+from blixard.pydantic_ai import BlixardDurability, attempt, resolve_external_event
+from blixard.testing import inline
+
+app = blixard.App("agents")
+bodies = []
+calls = Counter()
+tokens = []
+
+
+@app.job(retries=1)
+async def ordinary():
+    return await bodies[-1](blixard.current_job())
+
+
+@app.job(retries=1, workflow=True)
+async def workflow():
+    return await bodies[-1](blixard.current_job())
+
+
+@pytest.fixture(autouse=True)
+def jobs():
+    calls.clear()
+    tokens.clear()
+    with inline(app, replay=True, time_out_waits=True) as jobs:
+        yield jobs
+
+
+@pytest.fixture(params=[ordinary, workflow], ids=["job", "workflow"])
+def function(request):
+    return request.param
+
+
+def submit(body, function=ordinary, **options):
+    bodies.append(body)
+    return function.options(**options).submit()
+
+
+def answer(token, payload):
+    resolve_external_event(token, payload, client=app.client)
+
+
+def step_names(job):
+    return [step.name.partition(" [")[0] for step in job.detail().steps]
+
+
+def fail_first_attempt():
+    if blixard.current_job().attempt == 1:
+        raise ConnectionError("crash")
+
+
+async def respond(messages, info):
+    """Call the tools that the prompt lists as TOOL:ARGUMENT, with ; between turns. Then repeat the results."""
+    calls["model"] += 1
+    turns = messages[0].parts[-1].content.split(";")
+    parts = [part for message in messages for part in message.parts]
+    turn = len(messages) // 2
+    if turn >= len(turns):
+        return ModelResponse(
+            [TextPart(" ".join(str(part.content) for part in parts if part.part_kind == "tool-return"))]
+        )
+    wanted = [word.split(":") for word in turns[turn].split()]
+    return ModelResponse(
+        [ToolCallPart(tool, {"text": text}, f"call{index}") for index, (tool, text) in enumerate(wanted)]
+    )
+
+
+async def echo(text: str) -> str:
+    calls[text] += 1
+    return text
+
+
+def make_agent(*tools, name="agent", model=None, instructions=None, timeout=None, **options):
+    def ask(context, requests, token):
+        tokens.append(token)
+
+    capabilities = [HandleDeferredToolCalls(handler=ask, timeout=timeout), BlixardDurability(**options)]
+    agent = Agent(
+        model or FunctionModel(respond),
+        name=name,
+        instructions=instructions,
+        tools=[echo, *tools],
+        capabilities=capabilities,
+    )
+    agent.tool_plain(name="guarded", requires_approval=True)(echo)
+    return agent
+
+
+async def run(agent, prompt, **options):
+    return (await agent.run(prompt, **options)).output
+
+
+def make_failing_model(*errors):
+    remaining = list(errors)
+
+    async def fail(messages, info):
+        calls["model"] += 1
+        if remaining:
+            raise remaining.pop(0)
+        return ModelResponse([TextPart("done")])
+
+    return FunctionModel(fail)
+
+
+def test_importing_blixard_leaves_out_pydantic_ai():
+    code = "import sys, blixard, blixard.testing; blixard.App('a'); assert 'pydantic_ai' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_outside_a_job():
+    assert asyncio.run(run(make_agent(), "echo:a")) == "a"
+
+
+def test_step_names():
+    job = submit(lambda _: run(make_agent(), "echo:a"))
+    assert step_names(job) == ["agent: start", "agent: model request 1", "agent: tool echo", "agent: model request 2"]
+
+
+def test_parallel_tools_overlap_and_keep_their_results(function):
+    barrier = asyncio.Barrier(3)
+
+    async def meet(text: str) -> str:
+        await barrier.wait()
+        return await echo(text)
+
+    async def body(job):
+        output = await run(make_agent(meet), "meet:a meet:b meet:c")
+        await job.wait_for_any_async("replay")
+        return output
+
+    job = submit(body, function)
+    job.signal("replay")
+    assert (job.result(), calls) == ("a b c", {"model": 2, "a": 1, "b": 1, "c": 1})
+
+
+def test_new_instructions_and_model_replay(function):
+    agents = [make_agent(instructions="Be brief.")]
+    job = submit(lambda _: run(agents[-1], "echo:a; guarded:b"), function)
+    agents.append(make_agent(instructions="Be polite.", model=FunctionModel(respond, model_name="newer")))
+    answer(*tokens, {"approvals": {"call0": True}})
+    assert (job.result(), calls) == ("a b", {"model": 3, "a": 1, "b": 1})
+
+
+def test_changed_prompt_replays():
+    async def body(job):
+        output = await run(make_agent(), f"echo:{job.attempt}")
+        fail_first_attempt()
+        return output
+
+    assert (submit(body).result(), calls) == ("1", {"model": 2, "1": 1})
+
+
+def test_renamed_agent_stops():
+    async def body(job):
+        await run(make_agent(name=f"agent{job.attempt}"), "echo:a")
+        fail_first_attempt()
+
+    with pytest.raises(JobFailed, match="StepChanged"):
+        submit(body).result()
+    assert calls["a"] == 1
+
+
+def test_equal_runs_in_sequence(function):
+    async def count(text: str) -> int:
+        calls[text] += 1
+        return calls[text]
+
+    async def body(job):
+        agent = make_agent(count)
+        results = [await agent.run("count:a") for _ in range(2)]
+        outcome = [[result.output, result.run_id, result.conversation_id] for result in results]
+        first = job.step("first", lambda: outcome)
+        await job.wait_for_any_async("replay")
+        return first, outcome
+
+    job = submit(body, function)
+    job.signal("replay")
+    first, replayed = job.result()
+    assert replayed == first
+    assert [output for output, *_ in first] == ["1", "2"]
+    assert first[0][1] != first[1][1]
+
+
+@pytest.mark.parametrize("other_name", ["agent", "other"])
+def test_new_step_does_not_take_the_record_of_another_run(other_name):
+    """The first run's next step is new, and the replay reaches it before the second run's stored steps."""
+
+    async def body(job):
+        first_is_done = asyncio.Event()
+
+        async def first():
+            agent = make_agent()
+            async with agent.iter("echo:a; echo:b") as steps:
+                async for _ in steps:
+                    if calls["a"] and job.attempt == 1:
+                        first_is_done.set()
+                        await asyncio.Event().wait()
+            first_is_done.set()
+            return steps.result.output
+
+        async def second():
+            await first_is_done.wait()
+            output = await run(make_agent(name=other_name), "echo:c; echo:d")
+            fail_first_attempt()
+            return output
+
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(first()), group.create_task(second())]
+        return [task.result() for task in tasks]
+
+    assert submit(body).result() == ["a b", "c d"]
+    assert calls == {"model": 6, "a": 1, "b": 1, "c": 1, "d": 1}
+
+
+def test_runs_that_differ_in_dependencies_may_change_order():
+    async def read(context: RunContext, text: str) -> str:
+        return await echo(context.deps)
+
+    async def body(job):
+        agent = make_agent(read)
+        order = "ab" if job.attempt == 1 else "ba"
+        outputs = await asyncio.gather(*(run(agent, "read:x", deps=letter) for letter in order))
+        fail_first_attempt()
+        return outputs
+
+    assert (submit(body).result(), calls) == (["b", "a"], {"model": 4, "a": 1, "b": 1})
+
+
+def test_events_are_handled_once():
+    """The second tool ends first, and the first one ends only in the replay."""
+    results = []
+
+    async def handle(context, events):
+        results.extend([event.tool_call_id async for event in events if isinstance(event, FunctionToolResultEvent)])
+
+    async def late(text: str) -> str:
+        if blixard.current_job().attempt == 1:
+            await asyncio.Event().wait()
+        return text
+
+    async def stream(messages, info):
+        tool_calls = [DeltaToolCall(tool, '{"text": "a"}', tool_call_id=tool) for tool in ("late", "echo")]
+        yield "done" if len(messages) > 1 else dict(enumerate(tool_calls))
+
+    async def body(job):
+        agent = make_agent(late, model=FunctionModel(stream_function=stream), event_stream_handler=handle)
+        async with agent.run_stream_events("go") as events:
+            async for event in events:
+                if isinstance(event, FunctionToolResultEvent):
+                    fail_first_attempt()
+
+    submit(body).result()
+    assert results == ["echo", "late"]
+
+
+@pytest.mark.parametrize("streaming_attempt", [1, 2])
+def test_streaming_may_start_or_stop(streaming_attempt):
+    async def handle(context, events):
+        async for _ in events:
+            pass
+
+    async def body(job):
+        handler = handle if job.attempt == streaming_attempt else None
+        output = await run(make_agent(model=TestModel(call_tools=["echo"]), event_stream_handler=handler), "go")
+        fail_first_attempt()
+        return output
+
+    assert (submit(body).result(), calls) == ('{"echo":"a"}', {"a": 1})
+
+
+def test_unreadable_result_is_not_a_validation_error():
+    with pytest.raises(StepChanged, match="expected type"):
+        BlixardDurability().engine_spec.codec.load(int, "text")
+
+
+def test_replay_repeats_no_spans():
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    agent = make_agent()
+    agent.instrument = InstrumentationSettings(tracer_provider=provider)
+    submit(lambda _: run(agent, "guarded:a"))
+    answer(*tokens, {"approvals": {"call0": True}})
+    assert sum(span.name.startswith("chat") for span in exporter.get_finished_spans()) == calls["model"] == 2
+
+
+def test_agent_in_a_tool_keeps_its_steps():
+    async def delegate(text: str) -> str:
+        output = await run(make_agent(name="inner"), f"echo:{text}")
+        fail_first_attempt()
+        return output
+
+    assert submit(lambda _: run(make_agent(delegate), "delegate:a")).result() == "a"
+    assert calls == {"model": 4, "a": 1}
+
+
+@pytest.mark.parametrize(
+    ("error", "delay"),
+    [
+        (exceptions.ModelRateLimitError("m", "slow down", retry_after=7), 7),
+        (exceptions.ModelRateLimitError("m", "slow down", retry_after=86_400), 300),
+        (exceptions.ModelHTTPError(503, "m"), 1),
+        (exceptions.ModelConnectionError("m", "reset"), 1),
+    ],
+)
+def test_temporary_error_is_retried(error, delay, capsys):
+    job = submit(lambda _: run(make_agent(model=make_failing_model(error)), "go"), retries=0)
+    assert (job.result(), calls["model"]) == ("done", 2)
+    assert f"retry 1 of 5 in {delay} s" in capsys.readouterr().err
+
+
+def test_fallback_model_is_retried_after_the_shortest_delay(capsys):
+    models = [make_failing_model(exceptions.ModelRateLimitError("m", "", retry_after=delay)) for delay in (9, 4)]
+    assert submit(lambda _: run(make_agent(model=FallbackModel(*models)), "go"), retries=0).result() == "done"
+    assert "in 4 s" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("error", "count"),
+    [
+        (exceptions.ModelHTTPError(401, "m"), 1),
+        (exceptions.ModelQuotaExceededError("m", "pay"), 1),
+        (exceptions.ModelRateLimitError("m", "slow down", retry_after=1), 3),
+    ],
+)
+def test_final_error_keeps_its_type_in_a_replay(error, count, function):
+    async def body(job):
+        try:
+            await run(make_agent(model=make_failing_model(*[error] * 9), model_retries=2), "go")
+        except type(error):
+            await job.wait_for_any_async("replay")
+            return "caught"
+
+    job = submit(body, function, retries=0)
+    job.signal("replay")
+    assert (job.result(), calls["model"]) == ("caught", count)
+
+
+@pytest.mark.parametrize(("options", "count"), [({}, 1), ({"tool_retries": 2}, 3)])
+def test_tool_retries(options, count):
+    async def broken(text: str) -> str:
+        raise OSError(await echo(text))
+
+    with pytest.raises(JobFailed, match="OSError"):
+        submit(lambda _: run(make_agent(broken, **options), "broken:a"), retries=0).result()
+    assert calls["a"] == count
+
+
+@pytest.mark.parametrize("options", [{"model_retries": -1}, {"tool_retries": "3"}])
+def test_invalid_retries(options):
+    with pytest.raises(InvalidRequest, match="_retries must be"):
+        BlixardDurability(**options)
+
+
+def test_large_result_names_the_tool(function):
+    async def dump(text: str) -> str:
+        return await echo(text) * MAX_STEP_BYTES
+
+    with pytest.raises(JobFailed, match=r"LimitExceeded.*tool dump: .*MAX_STEP_BYTES"):
+        submit(lambda _: run(make_agent(dump, tool_retries=2), "dump:a"), function, retries=0).result()
+    assert calls["a"] == 1
+
+
+def test_toolset_of_one_run_is_refused():
+    with pytest.raises(JobFailed, match="UserError"):
+        submit(lambda _: run(make_agent(), "echo:a", toolsets=[FunctionToolset([run])]), retries=0).result()
+
+
+def test_each_wait_has_its_own_token(function):
+    job = submit(lambda _: run(make_agent(), "guarded:a; guarded:b"), function)
+    (first,) = tokens
+    assert job.state() == "pending"
+    answer(first, DeferredToolResults(approvals={"call0": True}))
+    answer(first, DeferredToolResults(approvals={"call0": True}))
+    assert calls["b"] == 0
+    answer(tokens[1], DeferredToolResults(approvals={"call0": False}))
+    assert (job.result(), len(tokens)) == ("a The tool call was denied.", 2)
+
+
+async def in_task_group(*coroutines):
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(coroutine) for coroutine in coroutines]
+    return [task.result() for task in tasks]
+
+
+@pytest.mark.parametrize("gather", [asyncio.gather, in_task_group])
+def test_concurrent_waits_are_answered_in_any_order(function, gather):
+    async def body(job):
+        agent = make_agent()
+        return await gather(run(agent, "guarded:a"), run(agent, "guarded:b"))
+
+    job = submit(body, function, retries=0)
+    for count, token in enumerate(reversed(tokens), 1):
+        answer(token, {"approvals": {"call0": True}})
+        assert calls["a"] + calls["b"] == count
+    assert (job.result(), len(tokens)) == (["a", "b"], 2)
+
+
+def test_wait_lets_running_steps_finish(monkeypatch):
+    is_draining = asyncio.Event()
+    drain = attempt.Attempt._drain
+    monkeypatch.setattr(attempt.Attempt, "_drain", lambda self: is_draining.set() or drain(self))
+
+    async def slow(text: str) -> str:
+        await echo(text)
+        await is_draining.wait()
+        await asyncio.sleep(4 * attempt.POLL_SECONDS)  # An idle job would be suspended meanwhile.
+        return await echo(text.upper())
+
+    async def body(job):
+        agent = make_agent(slow)
+        return await asyncio.gather(run(agent, "guarded:a"), run(agent, "slow:b"))
+
+    job = submit(body, retries=0)
+    assert (job.state(), calls["B"]) == ("pending", 1)
+    answer(*tokens, {"approvals": {"call0": True}})
+    assert (job.result(), calls) == (["a", "B"], {"model": 4, "a": 1, "b": 1, "B": 1})
+
+
+def test_wait_times_out(function):
+    job = submit(lambda _: run(make_agent(timeout=dt.timedelta(days=1)), "guarded:a"), function)
+    assert "no answer arrived within 1 day" in job.result()
+    assert calls["a"] == 0
+
+
+@pytest.mark.parametrize("value", [{"kind": "tool-return"}, exceptions.ModelRetry("again")], ids=["dict", "retry"])
+def test_external_result(value):
+    async def external(text: str) -> str:
+        raise exceptions.CallDeferred
+
+    job = submit(lambda _: run(make_agent(external), "external:a"), retries=0)
+    answer(*tokens, DeferredToolResults(calls={"call0": value}))
+    assert job.result() == str(value)
+
+
+@pytest.mark.parametrize(("token", "payload"), [("job_1", None), ("job_1:answer-" + "0" * 16, object())])
+def test_invalid_answer(token, payload):
+    with pytest.raises(InvalidRequest, match=r"invalid token|cannot be converted"):
+        answer(token, payload)
+
+
+def test_sleep_suspends_the_job(function, jobs):
+    class PollingModel(FunctionModel):
+        def continuation_delay(self, response):
+            return 3600
+
+        async def cancel_suspended_response(self, response):
+            calls["cancelled"] += 1
+
+    async def poll(messages, info):
+        calls["model"] += 1
+        state = "complete" if calls["model"] == 2 else "suspended"
+        return ModelResponse([TextPart("done")], state=state, provider_response_id="batch")
+
+    job = submit(lambda _: run(make_agent(model=PollingModel(poll)), "go"), function, retries=0)
+    assert (job.result(), calls) == ("done", {"model": 2})
+    assert (len(job.detail().attempts), jobs.clock.monotonic() >= 3600) == (2, True)
+
+
+def test_timeout_counts_from_the_first_attempt():
+    deadlines = []
+
+    async def body(job):
+        async with make_agent().iter("echo:a", timeout=3600) as steps:
+            async for _ in steps:
+                pass
+            deadlines.append(steps.ctx.deps.deadline)
+        fail_first_attempt()
+
+    submit(body).result()
+    assert deadlines[0] == deadlines[1] is not None
+
+
+def test_state_ends_with_the_attempt():
+    gc.collect()
+    before = len(attempt._ATTEMPTS)
+    for _ in range(10):
+        submit(lambda _: run(make_agent(), "guarded:a"))
+    gc.collect()
+    assert len(attempt._ATTEMPTS) < before + 5  # Idle threads may still refer to the latest contexts.

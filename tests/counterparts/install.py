@@ -198,6 +198,7 @@ INSTALLERS: dict[str, Callable[[Path], None]] = {
     "package_index": install_python_packages,
     "polars_wheels": download_wheels,
     "prometheus": install_prometheus,
+    "pydantic_ai_suites": install_python_packages,
     "seaweedfs": install_conda_packages,
     "wagtail_packages": install_conda_environment,
     "web_stack": install_python_packages,

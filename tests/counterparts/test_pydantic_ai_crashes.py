@@ -1,0 +1,141 @@
+"""Durable agents on a real server and worker, which are killed."""
+
+import contextlib
+import re
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import psutil
+import pytest
+
+from blixard.errors import ServerUnreachable
+from blixard.protocol.boxes import SandboxState
+from tests.compat.run_programs import users_environment
+from tests.ports import hold_ports
+from tests.support.app_project import open_project
+from tests.support.examples import EXAMPLES
+from tests.support.processes import answers, descendants
+from tests.waiting import PATIENCE, until
+
+SOURCE = (Path(__file__).with_name("pydantic_ai_programs") / "counted_agent.py").read_text()
+APPROVE = """
+import sys
+from blixard.pydantic_ai import resolve_external_event
+resolve_external_event(sys.argv[1], {"approvals": {sys.argv[2]: True}})
+"""
+
+
+class Site:
+    """A server with a worker for the project's app."""
+
+    def __init__(self, project, port):
+        self.project = project
+        self._port = port
+        self.variables = users_environment(project.home) | {
+            "BLIXARD_SERVER__URL": f"http://127.0.0.1:{port}",
+            "BLIXARD_SERVER__PATIENCE": str(PATIENCE),
+            "BLIXARD_STORAGE__DATA_DIR": str(project.home / "data"),
+        }
+        self.start()
+
+    def start(self):
+        self._server = self.project.work("--port", str(self._port), command=("serve",))
+        until(lambda: answers(self._port), "the server listens")
+        until(self._is_connected)
+
+    def _is_connected(self):
+        with contextlib.suppress(ServerUnreachable):
+            self.project.client.workers()
+            return True
+        return False
+
+    def crash(self):
+        """Kill the server, the worker and all their processes."""
+        children = descendants(self._server.pid)
+        self._server.kill()
+        for child in children:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                child.kill()
+        self._server.wait()
+        until(lambda: not set(children) & set(self.project._processes.alive()))
+
+    def python(self, *arguments):
+        return {"args": [sys.executable, *arguments], "env": self.variables, "cwd": self.project.home}
+
+
+@contextlib.contextmanager
+def open_site(home, source):
+    with hold_ports() as port, open_project(home, source) as project:
+        yield Site(project, port)
+
+
+def count_events(site):
+    return Counter(line.split()[0] for line in (site.project.home / "events").read_text().splitlines())
+
+
+def is_suspended(job):
+    return job.detail().attempts[-1].outcome == "suspended"
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("function", ["ordinary", pytest.param("workflow", marks=pytest.mark.release)])
+def test_only_the_interrupted_call_repeats(tmp_path, function):
+    for event in ("model1", "slow"):
+        (tmp_path / f"closed-{event}").touch()
+    with open_site(tmp_path, SOURCE) as site:
+        job = getattr(site.project.shop, function).submit("go")
+        until(lambda: count_events(site)["model1"], "the second model request runs")
+        site.crash()
+        (tmp_path / "closed-model1").unlink()
+        site.start()
+
+        until(lambda: sum("tool work" in step.name for step in job.detail().steps) == 2, "the fast tool is stored")
+        site.crash()
+        (tmp_path / "closed-slow").unlink()
+        site.start()
+
+        until(lambda: is_suspended(job), "the job waits without a slot")
+        site.crash()
+        site.start()
+        subprocess.run(**site.python("-c", APPROVE, *(tmp_path / "approval").read_text().split()), check=True)
+
+        assert job.result(timeout=PATIENCE) == "first slow fast refunded"
+        once = dict.fromkeys(["model0", "first", "fast", "model2", "ask", "refund", "model3"], 1)
+        assert count_events(site) == {**once, "model1": 2, "slow": 2}
+        shown = subprocess.check_output(**site.python("-m", "blixard", "job", job.id), text=True)
+        assert "clerk: tool refund" in shown
+
+
+def test_fifty_runs_overlap_in_one_process(tmp_path):
+    (tmp_path / "closed-think").touch()
+    with open_site(tmp_path, SOURCE) as site:
+        batch = site.project.shop.ordinary.submit_batch(["think"] * 50)
+        until(lambda: count_events(site)["think"] >= 50, "all model requests run at once")
+        (tmp_path / "closed-think").unlink()
+        assert list(batch.results()) == ["thought"] * 50
+        assert len(set(site.project.pids("think"))) == 1
+
+
+@pytest.mark.timeout(400)
+def test_the_example(tmp_path):
+    with (
+        open_site(tmp_path, (EXAMPLES / "analyst/analyst.py").read_text()) as site,
+        subprocess.Popen(
+            **site.python("shop.py", "ask", "Who sells most?"), stdout=subprocess.PIPE, text=True
+        ) as reader,
+    ):
+        try:
+            command = until(lambda: re.search(r"analyst\.py (approve (\S+):\S+ \w+)", site.project.log))
+            job = site.project.shop.app.handle(command[2])
+            until(lambda: is_suspended(job))
+            site.crash()
+            site.start()
+            subprocess.run(**site.python("shop.py", *command[1].split()), check=True)
+            lines = reader.communicate(timeout=PATIENCE)[0].splitlines()
+        finally:
+            reader.kill()
+        assert lines == ["calling run_python", "calling run_python", "calling publish", "published: south sells most"]
+        assert (tmp_path / f"reports/{job.id}.txt").read_text() == "south sells most"
+        assert [sandbox.state for sandbox in site.project.client.sandboxes.list()] in ([], [SandboxState.ENDED])

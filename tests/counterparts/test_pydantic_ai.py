@@ -215,30 +215,27 @@ def test_equal_runs_in_sequence(function):
 
 @pytest.mark.parametrize("other_name", ["agent", "other"])
 def test_new_step_does_not_take_the_record_of_another_run(other_name):
-    """The first run's next step is new, and the replay reaches it before the second run's stored steps."""
+    """Only the second run has stored its second model request, and the replay reaches that of the first run earlier."""
+
+    async def run_around(agent, prompt, other):
+        """Await the other run before this one's second model request."""
+        async with agent.iter(prompt) as nodes:
+            async for node in nodes:
+                if Agent.is_model_request_node(node) and nodes.usage.requests == 1:
+                    other_output = await other()
+        return [other_output, nodes.result.output]
 
     async def body(job):
-        first_is_done = asyncio.Event()
+        first = make_agent(), "echo:a; echo:b"
+        second = make_agent(name=other_name), "echo:c; echo:d"
+        outer, inner = (first, second) if job.attempt == 1 else (second, first)
 
-        async def first():
-            agent = make_agent()
-            async with agent.iter("echo:a; echo:b") as steps:
-                async for _ in steps:
-                    if calls["a"] and job.attempt == 1:
-                        first_is_done.set()
-                        await asyncio.Event().wait()
-            first_is_done.set()
-            return steps.result.output
-
-        async def second():
-            await first_is_done.wait()
-            output = await run(make_agent(name=other_name), "echo:c; echo:d")
+        async def run_inner():
+            output = await run(*inner)
             fail_first_attempt()
             return output
 
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(first()), group.create_task(second())]
-        return [task.result() for task in tasks]
+        return await run_around(*outer, run_inner)
 
     assert submit(body).result() == ["a b", "c d"]
     assert calls == {"model": 6, "a": 1, "b": 1, "c": 1, "d": 1}

@@ -249,8 +249,8 @@ async def test_node_that_cannot_write_serves_no_truncated_log(nodes, monkeypatch
     nodes[2].is_cut = True
     await nodes[0].logs.append([piece(0, b"one")])
     monkeypatch.setattr(nodes[2].logs.local, "append_frames", AsyncMock(side_effect=StoreUnavailable("bad disk")))
-    page = await nodes[2].logs.read(*KEY)
-    assert [entry.data for entry in page.entries] == [b"one"]
+    for page in await asyncio.gather(*(nodes[2].logs.read(*KEY) for _ in range(3))):
+        assert [entry.data for entry in page.entries] == [b"one"]
     assert (await nodes[2].logs.read(*KEY, page.next_offset)).next_offset == page.next_offset
     with pytest.raises(StoreUnavailable, match="bad disk"):
         await nodes[2].logs.inspect(KEY, lambda _, size: size)

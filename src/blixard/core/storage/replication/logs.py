@@ -102,8 +102,9 @@ class ReplicatedLogStore(LogStore):
         async with (poll := self._get_poll_state(key)).lock:
             delay = poll.polled_at + POLL_SECONDS - started_at
             if poll.polled_at < started_at and not (delay > 0 and await self.local.wait(*key, after_offset, delay)):
-                poll.polled_at = asyncio.get_running_loop().time()
+                copied_at = asyncio.get_running_loop().time()
                 await self.copy(key)
+                poll.polled_at = copied_at  # The readers that are waiting must not rely on a copy that has failed.
         return await self.local.read(*key, after_offset, limit_bytes)
 
     async def inspect(self, key: LogKey, find: Callable[[Read, int], T]) -> T:

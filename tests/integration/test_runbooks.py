@@ -127,20 +127,21 @@ async def test_renew_certificate_and_revoke_token(site, server, port):
 
 async def test_replace_worker_token(site, host, port):
     await host.start(options="--no-worker")
-    (create,), (export, start), (drain, wait, revoke) = Section("tokens-and-tls.md", "Replace a worker's token").blocks
+    (create,), (start,), (drain, wait, revoke) = Section("tokens-and-tls.md", "Replace a worker's token").blocks
     first, second = await site.add(), await site.add()
-    first.variables["BLIXARD_TOKEN"] = (await host.run("blixard token create farm --role worker")).strip()
+    old_token = (await host.run("blixard token create farm --role worker")).strip()
     for worker in (first, second):
+        worker.variables["BLIXARD_TOKEN"] = old_token
         worker.variables["BLIXARD_SERVER"] = f"http://127.0.0.1:{port}"
-    await first.start(start.replace("second", "first"))
+    await first.start("blixard worker --name first")
     script = f"cd {host.home}; echo run >>started; until [ -e go ]; do sleep 0.1; done"
     await host.run(f"blixard submit --id long --isolation minimal -- sh -c '{script}'")
     await until_async((host.home / "started").exists)
 
     await host.run(create)
     shutil.copy(host.home / "farm-2.token", second.home)
-    await second.run(export)
-    await second.start(start)
+    (second.home / "start.sh").write_text(f"exec env {start}")
+    await second.start("sh start.sh")
     await host.run(drain)
     await host.run("blixard run --isolation minimal -- true")
     assert first.is_running

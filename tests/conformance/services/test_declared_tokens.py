@@ -1,6 +1,7 @@
 """Tokens from ``server.declared_tokens``, on every store."""
 
 import pytest
+from msgspec.structs import replace
 
 from blixard.config.declared_tokens import DeclaredToken
 from blixard.core.services.teams.declared_tokens import apply_declared_tokens, read_declared_tokens
@@ -49,7 +50,7 @@ async def test_rotation_keeps_the_id_and_ends_logins(plane, declare):
     before = await plane.tokens.authenticate(FIRST)
     login = await plane.tokens.sign_in(before.token_id, "browser", 60)
     await declare(ci=SECOND)
-    assert await plane.tokens.authenticate(SECOND) == before
+    assert await plane.tokens.authenticate(SECOND) == replace(before, digest=plane.tokens.hash_token(SECOND))
     await assert_rejected(plane, FIRST, login)
 
 

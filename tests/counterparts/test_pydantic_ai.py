@@ -38,6 +38,7 @@ app = blixard.App("agents")
 bodies = []
 calls = Counter()
 tokens = []
+askers = []
 
 
 @app.job(retries=1)
@@ -54,6 +55,7 @@ async def workflow():
 def jobs():
     calls.clear()
     tokens.clear()
+    askers.clear()
     with inline(app, replay=True, time_out_waits=True) as jobs:
         yield jobs
 
@@ -105,6 +107,7 @@ async def echo(text: str) -> str:
 def make_agent(*tools, name="agent", model=None, instructions=None, timeout=None, **options):
     def ask(context, requests, token):
         tokens.append(token)
+        askers.append(context.prompt)
 
     capabilities = [HandleDeferredToolCalls(handler=ask, timeout=timeout), BlixardDurability(**options)]
     agent = Agent(
@@ -173,23 +176,58 @@ def test_new_instructions_and_model_replay(function):
     assert (job.result(), calls) == ("a b", {"model": 3, "a": 1, "b": 1})
 
 
-def test_changed_prompt_replays():
+@pytest.mark.parametrize(("name", "prompt"), [("agent{}", "echo:a"), ("agent", "echo:a{}")], ids=["name", "prompt"])
+def test_changed_run_stops(monkeypatch, name, prompt):
+    monkeypatch.setattr(attempt, "CLAIM_SECONDS", 0)
+
     async def body(job):
-        output = await run(make_agent(), f"echo:{job.attempt}")
-        fail_first_attempt()
-        return output
-
-    assert (submit(body).result(), calls) == ("1", {"model": 2, "1": 1})
-
-
-def test_renamed_agent_stops():
-    async def body(job):
-        await run(make_agent(name=f"agent{job.attempt}"), "echo:a")
+        await run(make_agent(name=name.format(job.attempt)), prompt.format(job.attempt))
         fail_first_attempt()
 
     with pytest.raises(JobFailed, match="StepChanged"):
         submit(body).result()
-    assert calls["a"] == 1
+    assert calls["model"] == 2
+
+
+def test_approvals_stay_with_their_runs():
+    """The dependencies differ in every attempt, and the replay starts the runs in the other order."""
+
+    async def body(job):
+        agent = make_agent()
+        order = "ab" if job.attempt == 1 else "ba"
+        outputs = await asyncio.gather(*(run(agent, f"guarded:{letter}", deps=job.attempt) for letter in order))
+        return dict(zip(order, outputs, strict=True))
+
+    job = submit(body, retries=0)
+    answer(tokens[0], {"approvals": {"call0": True}})
+    answer(tokens[1], {"approvals": {"call0": False}})
+    approved = askers[0].removeprefix("guarded:")
+    assert job.result()[approved] == approved
+    assert (calls, len(tokens)) == ({"model": 4, approved: 1}, 2)
+
+
+def test_new_run_waits_for_a_slower_task():
+    async def body(job):
+        if job.attempt == 1:
+            await run(make_agent(), "echo:old")
+            fail_first_attempt()
+
+        async def run_late():
+            await asyncio.sleep(2 * attempt.POLL_SECONDS)  # The new run must meet this one's record first.
+            return await run(make_agent(), "echo:old")
+
+        return await asyncio.gather(run(make_agent(), "echo:new"), run_late())
+
+    assert (submit(body).result(), calls) == (["new", "old"], {"model": 4, "old": 1, "new": 1})
+
+
+def test_equal_runs_must_not_overlap():
+    async def body(job):
+        agent = make_agent()
+        await asyncio.gather(*(run(agent, "guarded:a", deps=letter) for letter in "ab"))
+
+    with pytest.raises(JobFailed, match="same prompts overlap"):
+        submit(body, retries=0).result()
 
 
 def test_equal_runs_in_sequence(function):
@@ -241,14 +279,14 @@ def test_new_step_does_not_take_the_record_of_another_run(other_name):
     assert calls == {"model": 6, "a": 1, "b": 1, "c": 1, "d": 1}
 
 
-def test_runs_that_differ_in_dependencies_may_change_order():
+def test_runs_with_their_own_ids_may_change_order():
     async def read(context: RunContext, text: str) -> str:
         return await echo(context.deps)
 
     async def body(job):
         agent = make_agent(read)
         order = "ab" if job.attempt == 1 else "ba"
-        outputs = await asyncio.gather(*(run(agent, "read:x", deps=letter) for letter in order))
+        outputs = await asyncio.gather(*(run(agent, "read:x", deps=letter, run_id=letter) for letter in order))
         fail_first_attempt()
         return outputs
 

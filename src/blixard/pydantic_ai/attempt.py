@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import time
 import weakref
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
-from typing import Any, TypeVar  # Step results are arbitrary JSON.
+from typing import Any, NamedTuple, TypeVar  # Step results are arbitrary JSON.
 
 from blixard.domain.job_io.checkpoint import UsedRecords
 from blixard.domain.rules.limits import MAX_NAME_LENGTH
 from blixard.domain.step import StepKind, StepRecord
-from blixard.errors import StepChanged
+from blixard.errors import InvalidRequest, StepChanged
 from blixard.job.advice import STORED_ERROR_NOTE
 from blixard.job.context import JobContext
 from blixard.job.current import current_job
@@ -27,6 +28,8 @@ POLL_SECONDS = 0.05
 """Polling works across event loops, of which a job that calls ``run_sync`` in threads has several."""
 IDLE_SECONDS = 2.0
 """How long a suspension waits for the next step of another run, which may itself be waiting for this one."""
+CLAIM_SECONDS = 10.0
+"""How long a new run waits for another task to replay the step in its way. After that, the job's code has changed."""
 _ENCLOSING_KEY: ContextVar[object] = ContextVar("blixard key of the enclosing agent step", default=None)
 _ATTEMPTS: weakref.WeakKeyDictionary[JobContext, Attempt] = weakref.WeakKeyDictionary()
 
@@ -39,32 +42,74 @@ def get_steps() -> Steps:
     return current_job()._steps  # noqa: SLF001 -- not part of the context's public interface
 
 
+class _Run(NamedTuple):
+    identity: str
+    key: str
+
+
 class Attempt:
     """The adapter's state for one attempt. It must not refer to the job's context, which keeps it alive."""
 
     def __init__(self) -> None:
         self.active_runs = 0
         self.counts: Counter[object] = Counter()
-        self._run_keys: dict[str | None, str] = {}
+        self.default_run_ids: set[str] = set()
+        """The ids that the caller has not chosen. They follow the order in which runs start, so they identify none."""
+        self._runs: dict[str | None, _Run] = {}
+        self._active_identities: set[str] = set()
         self._running_steps = 0
         self._waiting_runs = 0
         self._last_step_at = 0.0
         self._suspension: tuple[object, ...] | None = None
         """The arguments of ``JobSuspended``, once it has been raised."""
 
-    async def identify_run(self, agent: str, run_id: str | None, inputs: Callable[[], object]) -> str:
-        """Return a key that the run has in every attempt. Its first step stores the key under the run's inputs."""
-        if run_id not in self._run_keys:
-            name = _make_name(f"{agent}: start")
-            arguments = (_ENCLOSING_KEY.get(), inputs())
+    async def identify_run(self, agent: str, run_id: str | None, list_prompts: Callable[[], object]) -> str:
+        """Return a key that the run has in every attempt.
 
-            async def draw_key() -> str:
-                return secrets.token_hex(16)
+        Its first step stores the key under the agent, the prompts and an explicit ``run_id``.
+        """
+        if run_id not in self._runs:
+            explicit_id = None if run_id in self.default_run_ids else run_id
+            identity = Fingerprint((_ENCLOSING_KEY.get(), agent, list_prompts(), explicit_id)).digest
+            key = await self._draw_key(_make_name(f"{agent}: start", f" [{identity[:12]}]"), identity)
+            self._runs.setdefault(run_id, _Run(identity, key))
+        return self._runs[run_id].key
 
-            # Without another run, a different step at this position means that the job's code has changed.
-            key = await self._step(name, arguments, draw_key, retries=0, may_move=self.active_runs > 0)
-            self._run_keys.setdefault(run_id, key)
-        return self._run_keys[run_id]
+    async def _draw_key(self, name: str, identity: str) -> str:
+        async def draw() -> str:
+            return secrets.token_hex(16)
+
+        deadline = time.monotonic() + CLAIM_SECONDS
+        while True:
+            try:
+                key: str = await self._step(name, identity, draw, retries=0, may_move=self.active_runs > 0)
+            except StepChanged as error:
+                if current_workflow() is not None:
+                    raise
+                if time.monotonic() > deadline:
+                    hint = "an agent's name, prompts and run_id must not change; compute a changing one inside a step"
+                    raise StepChanged(error.message, hint=hint) from None
+                await asyncio.sleep(POLL_SECONDS)
+            else:
+                return key
+
+    @contextlib.contextmanager
+    def track_run(self, run_id: str | None) -> Iterator[None]:
+        """Count an identified run as active. Raises ``InvalidRequest`` if a replay could take it for another one."""
+        identity = self._runs[run_id].identity
+        if identity in self._active_identities and current_workflow() is None:  # A workflow replays their order.
+            raise InvalidRequest(
+                "two runs of one agent with the same prompts overlap, so a replay could exchange their results",
+                field="run_id",
+                hint="pass each run its own run_id that is the same in every attempt, such as a customer's id",
+            )
+        self._active_identities.add(identity)
+        self.active_runs += 1
+        try:
+            yield
+        finally:
+            self.active_runs -= 1
+            self._active_identities.discard(identity)
 
     async def step(self, label: str, key: object, body: Callable[[], Awaitable[object]], retries: int = 0) -> Any:
         """Run a step that only an equal ``key`` can replay.

@@ -83,9 +83,16 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
         return StepBackend(self.name, self._model_retries, self._tool_retries)
 
     def get_default_run_id(self) -> str | None:
-        # A replay skips a run inside a step, so counting it would change the ids of later runs.
-        if not self.in_durable_context or get_steps().is_inside_step:
+        if not self.in_durable_context:
             return None
+        run_id = self._make_run_id()
+        get_attempt().default_run_ids.add(run_id)
+        return run_id
+
+    def _make_run_id(self) -> str:
+        # A replay skips a run inside a step, so counting it would change the ids of later runs.
+        if get_steps().is_inside_step:
+            return secrets.token_hex(16)
         job = current_job()
         if current_workflow() is not None:  # A counter would start again after continue_as_new.
             return job.step("agent run id", secrets.token_hex, 16)
@@ -108,14 +115,11 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
     async def wrap_run(self, ctx: RunContext[AgentDepsT], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
         if not self.in_durable_context:
             return await super().wrap_run(ctx, handler=handler)
-        attempt = get_attempt()
         token = _RUN_KEY.set(await identify_run(self.name, ctx))
-        attempt.active_runs += 1
         try:
-            with durable_exec.replay_scope():
+            with get_attempt().track_run(ctx.run_id), durable_exec.replay_scope():
                 return await super().wrap_run(ctx, handler=handler)
         finally:
-            attempt.active_runs -= 1
             _RUN_KEY.reset(token)
 
     def external_event_waiter(self) -> SignalWaiter:

@@ -55,13 +55,13 @@ def _find_delay(error: Exception) -> float | None:
 
 
 async def identify_run(agent: str, context: RunContext[Any]) -> str:
-    """Return the key of a run. It does not depend on the instructions, the model or the tools."""
+    """Return the key of a run. It does not depend on the instructions, the model, the tools or ``deps``."""
 
-    def list_inputs() -> object:
+    def list_prompts() -> object:
         parts = (part for message in context.messages for part in message.parts)
-        return context.prompt, [part.content for part in parts if isinstance(part, UserPromptPart)], context.deps
+        return context.prompt, [part.content for part in parts if isinstance(part, UserPromptPart)]
 
-    return await get_attempt().identify_run(agent, context.run_id, list_inputs)
+    return await get_attempt().identify_run(agent, context.run_id, list_prompts)
 
 
 class StepCodec(durable_exec.DurabilityCodec):

@@ -16,6 +16,10 @@ __all__ = ["port"]
 PROGRAMS = Path(__file__).with_name("pydantic_ai_programs")
 LINGERING = "test_background_child_does_not_hold_up_completed_command"
 """It takes the 30 seconds for which a command waits for its background processes."""
+CANCELLING = "test_cancellation_stops_foreground_work"
+"""On a busy host, E2B's client can be cancelled within a request, and then leaves an exception that fails the test."""
+INAPPLICABLE = "test_native_realpath_keeps_the_working_dir_and_missing_names"
+"""It is skipped, because the backend has no such method."""
 
 
 @pytest.fixture
@@ -60,13 +64,11 @@ def test_providers(run_suite):
 @pytest.mark.timeout(600)
 def test_workspace_suite(run_suite, e2b_variables):
     # A file without permissions can be replaced here. E2B fails that test too, since its daemon runs as root.
-    expected = {
-        "test_permission_denied_uses_builtin_error": "failure",
-        "test_native_realpath_keeps_the_working_dir_and_missing_names": "skipped",  # The backend has no such method.
-    }
-    assert run_suite("workspace_suite.py", f"not {LINGERING}", **e2b_variables) == (45, expected)
+    expected = {"test_permission_denied_uses_builtin_error": "failure"}
+    selection = f"not ({LINGERING} or {CANCELLING} or {INAPPLICABLE})"
+    assert run_suite("workspace_suite.py", selection, **e2b_variables) == (44, expected)
 
 
 @pytest.mark.release
-def test_workspace_suite_with_a_background_process(run_suite, e2b_variables):
-    assert run_suite("workspace_suite.py", LINGERING, **e2b_variables) == (1, {})
+def test_workspace_suite_with_timing(run_suite, e2b_variables):
+    assert run_suite("workspace_suite.py", f"{LINGERING} or {CANCELLING}", **e2b_variables) == (2, {})

@@ -151,7 +151,7 @@ def find_header(scope: HeaderScope, header_name: bytes) -> bytes:
 
 def raw_path(scope: HTTPScope) -> str:
     """Return the path without percent-decoding, since an encoded slash is part of a segment."""
-    return scope.get("raw_path", scope["path"].encode()).decode("latin-1")
+    return (scope.get("raw_path") or scope["path"].encode()).decode("latin-1")
 
 
 def is_encrypted(scope: HTTPScope) -> bool:

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import msgspec
 
 from blixard.core.storage.database import Params, Row, Statement
-from blixard.core.storage.repositories.rows import as_int, as_optional_int, as_optional_text, as_text, encode
+from blixard.core.storage.repositories.rows import as_int, as_text, encode
 from blixard.core.storage.statements import Repository
 from blixard.domain.rules.limits import MAX_LOGINS, MAX_TOKENS
 from blixard.protocol.route import Scope
 from blixard.protocol.tokens import MAX_LISTED, Creation, E2bUse
 
 _scopes_decoder = msgspec.json.Decoder(tuple[Scope, ...])
+_TokenRow = tuple[str, str, str, str, str, int, int | None, int | None, int | None, str | None, int | None, str]
 
 
 class StoredToken(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,19 +50,20 @@ class WorkerToken(NamedTuple):
 
 
 def _token_from_row(row: Row) -> StoredToken:
+    columns = cast("_TokenRow", row)  # Every request reads a token, and a cast for each column would take 24 calls.
     return StoredToken(
-        id=as_text(row[0]),
-        namespace=as_text(row[1]),
-        name=as_text(row[2]),
-        hash=as_text(row[3]),
-        scopes=_scopes_decoder.decode(as_text(row[4])),
-        created_at=as_int(row[5]),
-        expires_at=as_optional_int(row[6]),
-        revoked_at=as_optional_int(row[7]),
-        last_used_at=as_optional_int(row[8]),
-        login_of=as_optional_text(row[9]),
-        actor=as_optional_int(row[10]),
-        e2b=E2bUse(as_text(row[11])),
+        id=columns[0],
+        namespace=columns[1],
+        name=columns[2],
+        hash=columns[3],
+        scopes=_scopes_decoder.decode(columns[4]),
+        created_at=columns[5],
+        expires_at=columns[6],
+        revoked_at=columns[7],
+        last_used_at=columns[8],
+        login_of=columns[9],
+        actor=columns[10],
+        e2b=E2bUse(columns[11]),
     )
 
 

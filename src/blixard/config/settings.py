@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from blixard.config.declared_tokens import DeclaredToken, DeclaredTokens
 from blixard.config.locations import platform_data_dir
@@ -375,8 +375,7 @@ class SandboxSettings(Section):
     disk: int = setting(
         Size(MIB, 1024 * TIB),
         default=GIB,
-        description="Total disk space for a job's private directories. Unless you set it, a job whose memory limit is "
-        "larger gets that much.",
+        description="Total disk space for a job's private directories.",
     )
     open_files: int = setting(
         Integer(16, 1_048_576), default=1024, description="Maximum number of open files per job process."
@@ -403,13 +402,6 @@ class SandboxSettings(Section):
         "as https://8000-ID.DOMAIN. Use a dedicated domain. If empty, subdomains of `localhost` are used, which work "
         "only on the server's host.",
     )
-
-    def model_dump(self, *, exclude_none: bool = False) -> dict[str, Any]:
-        """With ``exclude_none``, also omit an unset ``disk``, which a child process would take for a fixed limit."""
-        values = super().model_dump(exclude_none=exclude_none)
-        if exclude_none and not self.is_explicit("disk"):
-            del values["disk"]
-        return values
 
 
 class SecretSettings(Section):

@@ -374,12 +374,6 @@ def test_settings_go_to_another_process_and_come_back_the_same(tmp_path: Path) -
     assert pickle.loads(pickle.dumps(settings)) == settings
 
 
-@pytest.mark.parametrize("values", [{}, {"disk": "1GiB"}])
-def test_another_process_knows_whether_the_disk_limit_is_set(values):
-    dumped = Settings.model_validate({"sandbox": values}).model_dump_json(exclude_none=True)
-    assert Settings.model_validate(json.loads(dumped)).sandbox.is_explicit("disk") == bool(values)
-
-
 def test_nobody_shares_a_table_of_the_defaults() -> None:
     Settings().worker.labels["zone"] = "a"
     assert Settings().worker.labels == {}

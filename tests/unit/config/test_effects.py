@@ -14,12 +14,9 @@ import pytest
 from blixard.config.schema import all_keys
 from blixard.config.settings import Settings
 from blixard.core.services.control_plane import ControlPlane, ControlPlaneConfig, build_control_plane
-from blixard.domain.lease import AttemptRef
-from blixard.domain.payload import CommandPayload
-from blixard.domain.requirements import Isolation, JobRequirements, WorkerType
+from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.rules.limits import MIB
-from blixard.domain.spec import JobSpec
-from blixard.execution.backends.contract import BackendSettings, Execution, ExecutionBackend
+from blixard.execution.backends.contract import BackendSettings, ExecutionBackend
 from blixard.execution.worker.gateways.local_gateway import LocalGateway
 from blixard.execution.worker.worker import WasmWorker, Worker
 from blixard.infrastructure import ProductionInfrastructureFactory
@@ -232,16 +229,6 @@ def test_the_time_guard_can_be_turned_off(factory: Recording) -> None:
     assert factory.create_control_plane().clock_guard is None
 
 
-def test_the_default_disk_limit_follows_the_memory(tmp_path):
-    factory = Recording(Settings.model_validate({"storage": {"data_dir": str(tmp_path)}}))
-    make_worker(factory)
-    spec = JobSpec(name="big", payload=CommandPayload(argv=("true",)), requirements=JobRequirements(memory_mb=2000))
-    job = Execution(ref=AttemptRef("default", "job_1", 1), spec=spec)
-    assert factory.told.get_disk_limit(job) == 2000
-    persistent = Execution(ref=job.ref, spec=spec, outlives_processes=True)
-    assert factory.told.get_disk_limit(persistent) == 1024
-
-
 def test_the_backends_are_told_slots_and_limits(factory: Recording, tmp_path: Path) -> None:
     make_worker(factory)
     told = factory.told
@@ -250,7 +237,6 @@ def test_the_backends_are_told_slots_and_limits(factory: Recording, tmp_path: Pa
     assert told.shared_slots.total == REACHED["worker.slots"]
     assert told.grace_seconds == REACHED["worker.grace"]
     assert (told.memory_mb, told.disk_mb) == (32, 2)
-    assert not told.disk_follows_memory
     assert told.limits_total_memory
     assert told.memory_counts == REACHED["sandbox.memory_counts"]
     assert told.processes == REACHED["sandbox.processes"]

@@ -129,7 +129,6 @@ def _create_backend(spec: JobSpec, settings: Settings, directory: Path) -> Execu
         memory_mb=sandbox.memory // MIB,
         processes=sandbox.processes,
         disk_mb=sandbox.disk // MIB,
-        disk_follows_memory=not sandbox.is_explicit("disk"),
         open_files=sandbox.open_files,
     )
     limits.scratch.mkdir(mode=0o700)

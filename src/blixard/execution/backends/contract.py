@@ -281,8 +281,6 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     processes: int = DEFAULT_PROCESSES
     disk_mb: int = 1024
     """Limit on the combined size of a job's private directories."""
-    disk_follows_memory: bool = False
-    """Whether a job's memory limit replaces ``disk_mb`` if it is larger."""
     open_files: int = 1024
     wasm_fuel: int | None = None
     wasm_cache: Path | None = None
@@ -311,9 +309,3 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     def get_memory_limit(self, execution: Execution) -> int:
         """Return the job's memory limit in MiB."""
         return execution.spec.requirements.memory_mb or min(self.memory_mb, execution.unsized_mb or self.memory_mb)
-
-    def get_disk_limit(self, execution: Execution) -> int:
-        """Return the capacity of the job's private directories in MiB. That of a persistent sandbox never grows."""
-        if self.disk_follows_memory and not execution.outlives_processes:
-            return max(self.disk_mb, self.get_memory_limit(execution))
-        return self.disk_mb

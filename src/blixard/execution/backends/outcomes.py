@@ -153,7 +153,7 @@ def to_memory_limit_error(error: AttemptError, memory_mb: int, *, counts_files: 
     if counts_files:
         hint += (
             "; files in the job's private directories count toward it, and must also fit into the worker's "
-            "sandbox.disk (BLIXARD_SANDBOX__DISK) if that is set"
+            "sandbox.disk (BLIXARD_SANDBOX__DISK)"
         )
     message = f"the job needs more than its memory limit of {memory_mb} MiB"
     return msgspec.structs.replace(error, type="MemoryLimit", message=message, hint=hint)

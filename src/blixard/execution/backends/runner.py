@@ -148,8 +148,8 @@ class Runner:
         self.has_output_files = False
         """Whether the supervisor found output files."""
         self.stray_files: tuple[str, ...] = ()
-        self.is_disk_full = False
         """Stray files: those that the job wrote outside its output directory."""
+        self.is_disk_full = False
         self.problem: str | None = None
         """Why the output files could not be saved."""
         self.suspect: Attempt | None = None

@@ -125,8 +125,7 @@ class TaskBackend(AttemptBackend[TaskAttempt]):
         if not self._is_started:
             observer.ended(not_started_outcome(StopReason.RELEASE))
             return
-        grace = self.settings.get_grace_period(execution)
-        attempt = TaskAttempt(execution, observer, grace, self.settings.get_disk_limit(execution))
+        attempt = TaskAttempt(execution, observer, self.settings.get_grace_period(execution), self.settings.disk_mb)
         self._attempts[execution.ref] = attempt
         task = asyncio.get_running_loop().create_task(self._run_attempt(attempt), name=execution.ref.job_id)
         self._tasks.add(task)

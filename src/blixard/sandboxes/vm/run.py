@@ -203,8 +203,7 @@ class VmRun(SandboxRun):
         environment = {"HOME": HOME, **defaults, **spec.environment, **self._secrets}
         payload = CommandPayload(argv=("blixard.sandboxes.vm.agent:keep", arguments))
         spec = msgspec.structs.replace(spec, payload=payload, grants=grants, environment=environment)
-        image = self.image.mounted if self.image else None
-        return Execution(ref=self._ref, spec=spec, image=image, keys=self._keys, outlives_processes=True)
+        return Execution(ref=self._ref, spec=spec, image=self.image.mounted if self.image else None, keys=self._keys)
 
     def adopt(self, previous: SandboxRun) -> None:
         if self._has_saved_programs or previous.running:

@@ -19,9 +19,8 @@ from blixard.domain.rules.limits import (
 )
 
 DISK_HINT = (
-    "sandbox.disk limits how much a job can write outside granted paths, including /dev/shm, and those files count "
-    "as memory; raise --memory (in Python: memory_mb), and also sandbox.disk (BLIXARD_SANDBOX__DISK) if the worker "
-    "sets it"
+    "the worker's sandbox.disk setting limits how much a job can write outside granted paths, including /dev/shm, and "
+    "those files count as memory; raise both sandbox.disk (BLIXARD_SANDBOX__DISK) and --memory (in Python: memory_mb)"
 )
 WRITE_LESS_HINT = "write less data to the output directory, or combine many files into one archive"
 _MAX_FULL_MARGIN = 8 << 20

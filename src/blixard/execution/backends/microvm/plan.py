@@ -161,7 +161,7 @@ def complete_plan(
         memory=memory * MIB,
         processes=settings.processes,
         group=get_cpu_limit(execution.spec).settings(2),
-        disk=settings.get_disk_limit(execution) * MIB,
+        disk=settings.disk_mb * MIB,
         open_files=settings.open_files,
     )
     return JobPlan(

@@ -15,6 +15,7 @@ from blixard.domain.job_io.job_call import JobReply, decode_call, encode
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import CommandPayload, WasmPayload
 from blixard.domain.requirements import VmMode
+from blixard.domain.rules.limits import MIB
 from blixard.errors import MachineLost
 from blixard.execution.backends.attempt import Attempt
 from blixard.execution.backends.contract import BackendSettings, Execution, OutputStream
@@ -87,7 +88,7 @@ class Run(TaskRunner):
         self._channel: GuestChannel | None = None
         self._replies: asyncio.Queue[bytes] = asyncio.Queue()
         self._abandoned: asyncio.Future[str] = self._loop.create_future()
-        self._disk = plan.order.limits.disk + plan.files.size
+        self._disk = settings.disk_mb * MIB + plan.files.size
         self._files = (
             ChangedFileWriter(plan.returned, plan.files.items, plan.hidden, self._disk) if plan.returned else None
         )

@@ -249,7 +249,6 @@ class WasmBackend(TaskBackend):
             sandbox, preopens = prepare_sandbox(execution, self.settings)
             request = msgspec.structs.replace(request, room=sandbox, preopens=preopens)
             return await self._run_request(attempt, module, request)
-        request = msgspec.structs.replace(request, file_bytes=self.settings.get_disk_limit(execution) * MIB)
         if needs_no_files(execution):
             return await self._run_shared(attempt, module, request)
         private = Path(tempfile.mkdtemp(dir=self._home, prefix="job-"))
@@ -362,7 +361,7 @@ class WasmBackend(TaskBackend):
         return child
 
     def _run_limits(self) -> ModuleLimits:
-        return ModuleLimits(open_files=self.settings.open_files)
+        return ModuleLimits(open_files=self.settings.open_files, file_bytes=self.settings.disk_mb * MIB)
 
     async def _release_child(self, child: WasmProcess, *, reuse: bool) -> None:
         child.runs += 1

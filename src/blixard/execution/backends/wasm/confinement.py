@@ -11,8 +11,8 @@ from pathlib import Path
 from blixard.domain.payload import Runtime
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MIB
-from blixard.execution.backends.contract import BackendInfo, BackendSettings, Execution
-from blixard.execution.backends.processors import get_cpu_limit
+from blixard.execution.backends.contract import BackendInfo, BackendSettings
+from blixard.execution.backends.processors import CpuLimit
 from blixard.execution.backends.sandbox import kernel, known_host, seccomp
 from blixard.execution.backends.sandbox.identity import gain_capabilities
 from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID, BindMount, ProcessLimits, SandboxPlan
@@ -38,10 +38,9 @@ def _build_seccomp_filter() -> bytes:
     return seccomp.compile_filter(seccomp.host_architecture())
 
 
-def plan_sandbox(settings: BackendSettings, binds: tuple[BindMount, ...], execution: Execution) -> SandboxPlan:
+def plan_sandbox(settings: BackendSettings, binds: tuple[BindMount, ...], processors: CpuLimit) -> SandboxPlan:
     """Return the plan of a job's sandbox, which exposes no host files other than ``binds``."""
-    disk = settings.get_disk_limit(execution) * MIB
-    processors = get_cpu_limit(execution.spec)
+    disk = settings.disk_mb * MIB
     limits = ProcessLimits(
         disk=disk, processes=settings.processes, open_files=settings.open_files, processors=processors
     )

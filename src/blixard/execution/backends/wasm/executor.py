@@ -89,8 +89,6 @@ class WasmExecutor:
             return
         request: RunRequest | CompileRequest | None = first
         while isinstance(request, RunRequest):
-            if request.file_bytes:
-                _limit_files(request.file_bytes)
             self._send(Tag.REPORT, encode(self._run(request)))
             request = self._receive()
 
@@ -216,13 +214,6 @@ def apply_limits(limits: ModuleLimits) -> None:
     for kind, value in wanted:
         if value is not None:
             _lower_limit(kind, value)
-
-
-def _limit_files(size: int) -> None:
-    """Set only the soft limit, which modules cannot change, so that the next run can have a larger one."""
-    hard = resource.getrlimit(resource.RLIMIT_FSIZE)[1]
-    soft = size if hard == resource.RLIM_INFINITY else min(size, hard)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 def _lower_limit(kind: int, value: int) -> None:

@@ -114,8 +114,6 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag="run"):
     function: str | None = None
     values: tuple[int | float, ...] = ()
     memory_bytes: int
-    file_bytes: int = 0
-    """The size limit of each file, for a run without a sandbox."""
     fuel: int | None = None
     max_output_bytes: int
     room: SandboxPlan | None = None

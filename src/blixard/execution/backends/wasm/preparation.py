@@ -148,7 +148,7 @@ def prepare_sandbox(execution: Execution, settings: BackendSettings) -> tuple[Sa
     for number, (parent, files) in enumerate(single.items()):
         preopens.append(Preopen(f"{MOUNT_ROOT}/files{number}", parent, any(files)))
     covered = mask_hidden_paths(binds, get_hidden_paths(settings, execution.spec.grants), settings.scratch)
-    return plan_sandbox(settings, covered, execution), _order_preopens(preopens, mounts)
+    return plan_sandbox(settings, covered, get_cpu_limit(execution.spec)), _order_preopens(preopens, mounts)
 
 
 def _parent_target(parents: list[str], path: str) -> str:

@@ -3,12 +3,14 @@
 import re
 import runpy
 import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from tests import tiers
+from tests.waiting import until
 
 ROOT = Path(__file__).parents[2]
 script = SimpleNamespace(**runpy.run_path(str(ROOT / "scripts/release-check")))
@@ -96,6 +98,58 @@ def test_only_a_failure_can_be_accepted(release):
     for name in ("first", "second"):
         with pytest.raises(SystemExit, match="has not failed"):
             release.at("a").accept(name, "no time")
+
+
+def test_failed_build_cannot_be_accepted(release):
+    release.errors["packages"] = OSError()
+    release.proceed("a")
+    with pytest.raises(SystemExit, match="must pass"):
+        release.at("a").accept("packages", "no time")
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    """Return a function that starts the script's steps in a repository whose ``.ci/run`` has the given commands."""
+
+    def start(commands, *steps):
+        files = {
+            ".ci/run": f"#!/bin/sh\n{commands}\n",
+            ".gitignore": "build\n__pycache__\n",
+            "pyproject.toml": 'project.version = "1.0"',
+            "scripts/release-check": (ROOT / "scripts/release-check").read_text(),
+            "tests/__init__.py": "",
+            "tests/support/previous_release.py": "",
+        }
+        for name, text in files.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+        (tmp_path / ".ci/run").chmod(0o755)
+        commit = "git init -q && git add . && git -c user.name=test -c user.email=test@localhost commit -qm test"
+        subprocess.run(["sh", "-c", commit], cwd=tmp_path, check=True)
+        command = [sys.executable, "scripts/release-check", *steps]
+        return subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+    return start
+
+
+def test_failed_target_is_listed(checkout):
+    output, _ = checkout("echo 'make check: FAILED in 1.0 min'; exit 1", "ci").communicate()
+    assert "    make check: FAILED in 1.0 min\n" in output
+
+
+def test_changed_checkout_is_not_built(checkout):
+    output, _ = checkout("echo >> pyproject.toml", "ci", "packages").communicate()
+    assert "The checkout differs" in output
+    assert "packages" not in output
+
+
+def test_termination_ends_the_step(checkout, tmp_path):
+    process = checkout("trap 'touch ended; exit' INT; touch started; for _ in $(seq 600); do sleep 0.1; done", "ci")
+    until((tmp_path / "started").exists)
+    process.terminate()
+    process.communicate()
+    assert process.returncode == 130
+    assert (tmp_path / "ended").exists()
 
 
 def test_steps_get_no_arguments_from_make(tmp_path, monkeypatch):

@@ -31,7 +31,7 @@ TESTS = {
     "unit/core/storage": "backup file_guard large_blobs local_files repairer replication rotation statements",
     "unit/execution/worker": "deferred fast_path health limits odd_moments outages prefetch refused_reports worker",
     "unit/sdk": "scheduler step_*",
-    "unit/server/api": "access audit caller leaks namespaces people routes token_creations topics",
+    "unit/server/api": "access audit authority caller leaks namespaces people routes token_creations topics",
     "unit/testing": "*",
 }
 """The test files that concern the areas, by folder."""

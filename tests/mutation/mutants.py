@@ -30,11 +30,11 @@ AREAS = {
         "execution/worker/session.py",
     ],
     "claims": [
-        *(f"{SQL}{name}.sql" for name in ("leases", "limits", "schedules", "teams/quotas")),
+        *(f"{SQL}{name}.sql" for name in ("leases", "limits", "schedules", "sequences", "teams/quotas")),
         f"{SERVICES}dispatch/claims.py",
     ],
     "access": [
-        *(f"server/api/auth/{name}.py" for name in ("access", "caller")),
+        *(f"server/api/auth/{name}.py" for name in ("access", "authority", "caller")),
         *(f"{SERVICES}{name}.py" for name in ("teams/tokens", "teams/secrets", "jobs/blob_access")),
         *(f"{SQL}teams/{name}.sql" for name in ("tokens", "secrets", "namespaces")),
     ],

@@ -85,6 +85,14 @@ async def test_own_batch_behind_a_job_of_another(plane, link):
     assert await claimed_by(await worker_of(plane, ME)) == ["head"]
 
 
+async def test_another_sequence_is_not_adopted(plane):
+    await submit(plane, id="head", sequence="account:7", submitter="gone")
+    await submit(plane, id="other", sequence="account:8", submitter="gone")
+    await submit(plane, id="own", sequence="account:7", submitter=ME)
+    assert await plane.adoption.adopt(NAMESPACE, ["own"], ME) == 1
+    assert await claimed_by(await worker_of(plane, ME)) == ["head"]
+
+
 async def test_what_somebody_else_runs_stays_there(plane: ControlPlane) -> None:
     (theirs,) = await submit(plane, submitter="alive")
     (servers,) = await submit(plane)

@@ -7,6 +7,7 @@ from blixard.core.services.maintenance import history_aggregator, problem_finder
 from blixard.core.services.maintenance.config import PrunerConfig
 from blixard.core.services.maintenance.pruner import UNUSED_GRACE_SECONDS
 from blixard.core.storage.database import Statement
+from blixard.core.storage.repositories.job_problems import JobProblemRepository
 from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Limit, LimitRule, Share
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
@@ -116,6 +117,29 @@ async def test_retention_leaves_history_and_problems(plane, worker):
     assert await read(plane, "SELECT message, jobs FROM job_problems") == [("no …", 0)]
 
 
+async def test_problem_of_another_name_stays(plane, worker):
+    repaired = await fail(plane, worker, "no 'bolt'", "kept")
+    await plane.commands.retry_job(NAMESPACE, repaired)
+    await worker.finish(await worker.claim_one())
+    await delete(plane, await fail(plane, worker, "no 'acme'"))
+    await plane.maintenance.prune_now(unused=True)
+    assert await read(plane, "SELECT name, jobs FROM job_problems") == [("kept", 0)]
+
+
+async def test_name_used_again_during_erasure_stays(plane, worker, monkeypatch):
+    await delete(plane, await run_for(plane, worker, "acme"))
+    write = plane.database.write
+
+    async def submit_first(statement, *arguments, **options):
+        if statement.name == "delete_unused_history_series":
+            await submit(plane, spec=make_spec("acme"))
+        return await write(statement, *arguments, **options)
+
+    monkeypatch.setattr(plane.database, "write", submit_first)
+    await plane.maintenance.prune_now(unused=True)
+    assert await find_tables(plane, "acme") == {"specs", "history_series"}
+
+
 async def test_young_spec_is_reported(plane, worker):
     job_id = await run_for(plane, worker, "acme")
     await plane.removal.remove(NAMESPACE, RemoveJobsRequest(ids=[job_id]))
@@ -168,6 +192,20 @@ async def test_problems(plane, worker, monkeypatch):
     assert (await plane.maintenance.prune_now(unused=True))["problems"] == 1
     rows = await read(plane, "SELECT name, message, jobs FROM job_problems ORDER BY name")
     assert rows == [("newest", "no 'kept'", 2), ("older", "no 'kept'", 1)]
+
+
+async def test_failure_during_erasure_keeps_its_example(plane, worker, monkeypatch):
+    await fail(plane, worker, "no 'older'")
+    await delete(plane, await fail(plane, worker, "no 'acme'"))
+    replace_examples = JobProblemRepository.replace_examples
+
+    async def fail_first(repository, changes):
+        await fail(plane, worker, "no 'newer'")
+        await replace_examples(repository, changes)
+
+    monkeypatch.setattr(JobProblemRepository, "replace_examples", fail_first)
+    await plane.maintenance.prune_now(unused=True)
+    assert await read(plane, "SELECT message FROM job_problems") == [("no 'newer'",)]
 
 
 async def test_ignored_problem_stays_ignored(plane, worker):

@@ -189,6 +189,16 @@ async def test_busy_cluster_gets_no_empty_write(store, engine, monkeypatch, acti
     await asyncio.gather(*calls)
 
 
+async def test_late_answer_prevents_the_empty_write(store, engine):
+    monitor = store._running.log.stall
+    await monitor.stop()
+    async with monitor.watch(is_write=False):
+        test = asyncio.create_task(monitor._test_leader())
+        await asyncio.sleep(0)
+    await test
+    assert engine.empty_writes == []
+
+
 async def test_lagging_replica_is_skipped_until_it_catches_up(store, engine, monkeypatch):
     monkeypatch.setattr(database, "LAG_SECONDS", 0)
     engine.leaders_commit = 6

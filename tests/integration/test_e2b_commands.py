@@ -172,3 +172,12 @@ def test_errors_have_the_words_that_clients_match(port, box):
     ):
         assert response.status_code == 400
         assert words in response.json()["message"]
+
+
+def test_file_moves_out_of_tmp(port, box):
+    port.run(box, "echo content > /tmp/moved")
+    response = port.http.post(
+        "/filesystem.Filesystem/Move", headers=box, json={"source": "/tmp/moved", "destination": "moved"}
+    )
+    assert response.status_code == 200, response.text
+    assert output(port, box, "cat moved /tmp/moved") == "content\n"

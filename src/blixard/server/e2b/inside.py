@@ -165,9 +165,10 @@ def move_across_mounts(source: str, destination: str) -> None:
         return
     if any(os.path.samestat(status, ancestor.stat()) for ancestor in (parent, *parent.parents)):
         raise HelperError("invalid_argument", f"{source} cannot be moved into itself")
-    if os.path.ismount(source) or not os.access(os.path.dirname(source), os.W_OK):
-        raise HelperError("invalid_argument", f"{source} cannot be moved: it cannot be removed from its directory")
     is_directory = stat.S_ISDIR(status.st_mode)
+    # On a VM's overlay, every file has another device number than its directory, and would count as a mount point.
+    if (is_directory and os.path.ismount(source)) or not os.access(os.path.dirname(source), os.W_OK):
+        raise HelperError("invalid_argument", f"{source} cannot be moved: it cannot be removed from its directory")
     remove = shutil.rmtree if is_directory else os.unlink
     part = str(parent / f".file_{os.urandom(8).hex()}.part")
     try:

@@ -36,11 +36,11 @@ class Signer:
         self._own = _load_key(json.dumps(own))
 
     def sign(self, claims: Claims, algorithm: str = "RS256", **header: str) -> str:
-        return jwt.encode(claims, self._own, algorithm, headers={"kid": self.name, **header})
+        return jwt.encode(claims, jwt.Key.load(self._own, algorithm), algorithm, headers={"kid": self.name, **header})
 
     def sign_as_stranger(self, claims: Claims) -> str:
         stranger = rsa.generate_private_key(public_exponent=65537, key_size=2048)
-        return jwt.encode(claims, stranger, "RS256", headers={"kid": self.name})
+        return jwt.encode(claims, jwt.Key.load(stranger, "RS256"), "RS256", headers={"kid": self.name})
 
 
 class RunningProvider:

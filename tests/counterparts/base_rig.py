@@ -142,7 +142,7 @@ def _token_service(certificate_file):
             ]
             at = int(time.time())
             claims = {"iss": "tokens", "aud": "registry", "nbf": at - 5, "exp": at + 300, "jti": str(uuid.uuid4())}
-            token = jwt.encode({**claims, "access": access}, key, "ES256", chain)
+            token = jwt.encode({**claims, "access": access}, jwt.Key.load(key, "ES256"), "ES256", chain)
             self.send_response(200)
             self.end_headers()
             self.wfile.write(json.dumps({"token": token}).encode())

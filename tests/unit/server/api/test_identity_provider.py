@@ -94,7 +94,8 @@ def _sign_with_public_key(claims: Claims, signer: object) -> str:
     """What a library accepts that lets the token choose how it is checked."""
     import jwt
 
-    return jwt.encode(claims, "the provider's public key, which everybody knows", "HS256", headers={"kid": signer.name})
+    key = jwt.Key.load("the provider's public key, which everybody knows", "HS256")
+    return jwt.encode(claims, key, "HS256", headers={"kid": signer.name})
 
 
 def _sign_not_at_all(claims: Claims, signer: object) -> str:

@@ -245,9 +245,11 @@ class IdentityProvider:
                 )
             key = await self._find_key(metadata, str(header.get("kid", "")), is_entra="tid" in unverified)
             algorithm = key.get("alg") or header["alg"]
+            jwk = jwt.PyJWK(key, algorithm)
             return jwt.decode(
                 token,
-                jwt.PyJWK(key, algorithm).key,
+                # PyJWT deprecated bare keys when it added `Key`. Before 2.9, it accepts nothing else.
+                jwk if hasattr(jwt, "Key") else jwk.key,
                 algorithms=[algorithm],  # The header must name the algorithm of the key.
                 audience=self._client if "aud" in unverified else None,
                 issuer=metadata.issuer if "iss" in unverified else None,

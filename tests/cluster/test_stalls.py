@@ -194,7 +194,7 @@ async def test_late_answer_prevents_the_empty_write(store, engine):
     await monitor.stop()
     async with monitor.watch(is_write=False):
         test = asyncio.create_task(monitor._test_leader())
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # sleep: the check must start while the read waits
     await test
     assert engine.empty_writes == []
 

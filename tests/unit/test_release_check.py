@@ -111,7 +111,7 @@ def test_failed_build_cannot_be_accepted(release):
 def checkout(tmp_path):
     """Return a function that starts the script's steps in a repository whose ``.ci/run`` has the given commands."""
 
-    def start(commands, *steps):
+    def start(commands, *steps, prefix=()):
         files = {
             ".ci/run": f"#!/bin/sh\n{commands}\n",
             ".gitignore": "build\n__pycache__\n",
@@ -126,7 +126,7 @@ def checkout(tmp_path):
         (tmp_path / ".ci/run").chmod(0o755)
         commit = "git init -q && git add . && git -c user.name=test -c user.email=test@localhost commit -qm test"
         subprocess.run(["sh", "-c", commit], cwd=tmp_path, check=True)
-        command = [sys.executable, "scripts/release-check", *steps]
+        command = [*prefix, sys.executable, "scripts/release-check", *steps]
         return subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
     return start
@@ -143,8 +143,15 @@ def test_changed_checkout_is_not_built(checkout):
     assert "packages" not in output
 
 
-def test_termination_ends_the_step(checkout, tmp_path):
-    process = checkout("trap 'touch ended; exit' INT; touch started; for _ in $(seq 600); do sleep 0.1; done", "ci")
+def test_hangup_under_nohup_is_ignored(checkout):
+    output, _ = checkout("kill -HUP $PPID", "ci", prefix=["nohup"]).communicate()
+    assert "ci: passed" in output
+
+
+@pytest.mark.parametrize("prefix", [(), ("sh", "-c", 'trap "" INT; exec "$@"', "sh")], ids=["foreground", "background"])
+def test_termination_ends_the_step(checkout, tmp_path, prefix):
+    step = "trap 'touch ended; exit' INT; touch started; for _ in $(seq 600); do sleep 0.1; done"
+    process = checkout(step, "ci", prefix=prefix)
     until((tmp_path / "started").exists)
     process.terminate()
     process.communicate()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.support.environments import install_commit
 
-VERSION = "0.8.0"
+VERSION = "0.9.0"
 COMMITS = {
     "0.3.0": "51a4de89",
     "0.4.0": "28c0cfa2",
@@ -18,6 +18,7 @@ COMMITS = {
     "0.6.0": "70d20e51",
     "0.7.0": "4351ae3f",
     "0.8.0": "f583a549",
+    "0.9.0": "8bdb4b43",
 }
 
 

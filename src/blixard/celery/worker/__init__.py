@@ -1,1 +1,0 @@
-"""The processes of ``celery worker``. See ../DESIGN.md."""

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import weakref
 
-from blixard.client.calls import Calls
 from blixard.client.links.link import Link
 from blixard.domain.rules.features import FIRST_RELEASES, Feature
-from blixard.errors import NotFound, NotSupportedHere
+from blixard.errors import NotSupportedHere
 from blixard.protocol import routes
 
 _known: weakref.WeakKeyDictionary[Link, list[str]] = weakref.WeakKeyDictionary()
@@ -17,14 +15,8 @@ _known: weakref.WeakKeyDictionary[Link, list[str]] = weakref.WeakKeyDictionary()
 async def supports_feature(link: Link, feature: Feature) -> bool:
     """Return whether the server and all nodes of its cluster have a feature. Only a positive result is cached."""
     if feature not in _known.get(link, ()):
-        with contextlib.suppress(NotFound):  # Servers before 0.6 lack the route, and all features.
-            _known[link] = (await link.call(routes.SERVER_FEATURES)).features
+        _known[link] = (await link.call(routes.SERVER_FEATURES)).features
     return feature in _known.get(link, ())
-
-
-async def client_supports_feature(client: Calls, feature: Feature) -> bool:
-    """Return ``supports_feature`` for a client's link. As a method, this would be part of the public API."""
-    return await supports_feature(client._link, feature)  # noqa: SLF001 -- private only to users
 
 
 async def require_feature(link: Link, feature: Feature, subject: str) -> None:

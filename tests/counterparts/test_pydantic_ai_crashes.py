@@ -12,11 +12,11 @@ import pytest
 
 from blixard.errors import ServerUnreachable
 from blixard.protocol.boxes import SandboxState
-from tests.compat.run_programs import users_environment
 from tests.ports import hold_ports
 from tests.support.app_project import open_project
 from tests.support.examples import EXAMPLES
 from tests.support.processes import answers, descendants
+from tests.support.user_environment import users_environment
 from tests.waiting import PATIENCE, until
 
 SOURCE = (Path(__file__).with_name("pydantic_ai_programs") / "counted_agent.py").read_text()

@@ -4,11 +4,11 @@ import contextlib
 import shutil
 import sys
 
-from tests.compat.run_programs import users_environment
 from tests.counterparts.install import HERE, install
 from tests.integration.data_dirs import make_data_dir
 from tests.ports import hold_ports
 from tests.support.processes import ProcessTree, answers
+from tests.support.user_environment import users_environment
 from tests.waiting import until
 
 

@@ -12,8 +12,8 @@ import blixard
 from blixard.domain.job import NewJob
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.rules.batch import batch_job_id
-from tests.compat.run_programs import users_environment
 from tests.support.processes import ProcessTree
+from tests.support.user_environment import users_environment
 from tests.waiting import until
 
 SOURCE = Path(__file__).with_name("shop_app.py").read_text()

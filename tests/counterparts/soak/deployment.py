@@ -17,10 +17,10 @@ from pathlib import Path
 from blixard.core.cluster.addresses import DEFAULT_HTTP_PORT
 from blixard.errors import Unavailable
 from tests.cluster.network import Network
-from tests.compat.run_programs import users_environment
 from tests.counterparts.install import celery_packages
 from tests.counterparts.soak.environments import previous_python
 from tests.support.fleet import connect
+from tests.support.user_environment import users_environment
 from tests.waiting import until
 
 HERE = Path(__file__).parent

@@ -1,1 +1,1 @@
-"""A Kombu transport for Celery's own worker, which ``?worker=celery`` selects."""
+"""Connects Celery's worker to its jobs, and the transport to the server's topics."""

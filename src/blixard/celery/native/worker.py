@@ -1,4 +1,4 @@
-"""Gives Celery's own worker its sessions, and starts the services that it shares with Blixard's worker."""
+"""Gives Celery's own worker its sessions, and starts its monitor and its outbox relay."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from kombu.transport.virtual import Channel
 
 from blixard.celery import chords, revocations, sending, server_waits
 from blixard.celery.broker import get_sender_client, parse_url
+from blixard.celery.control import NATIVE_LABEL
 from blixard.celery.messages import Envelope
 from blixard.celery.monitor import Monitor
 from blixard.celery.native import descendants
 from blixard.celery.native.buffers import BufferedMessages
-from blixard.celery.native.control import NATIVE_LABEL
 from blixard.celery.native.delivery import (
     INTERRUPTED,
     Delivery,

@@ -5,12 +5,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from blixard import __version__
 from blixard.core.services.control_plane import ControlPlane
 from blixard.core.services.dispatch import claims
 from blixard.domain.job_limits import PREFER_SECONDS, Limit, LimitRule
 from blixard.domain.requirements import Isolation, JobRequirements
+from blixard.domain.rules import placement
 from blixard.domain.spec import JobSpec
-from blixard.domain.worker import ROTATION_LABEL, WorkerOffer
+from blixard.domain.worker import ROTATION_LABEL, Registration, WorkerOffer
 from blixard.errors import InvalidRequest, WorkerNotFound
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, make_spec, submit
@@ -222,8 +224,10 @@ async def test_why_says_that_no_worker_has_the_resource(plane: ControlPlane, wor
     assert "--resource gpu=1" in view.reasons[0].unblock
 
 
-async def test_a_job_with_a_newer_option_waits_for_a_worker_that_knows_it(plane: ControlPlane) -> None:
-    older = await join(plane, "older", labels={"blixard-0.2": "yes", "blixard-typed": "yes"})  # as that release says
+async def test_a_job_with_a_newer_option_waits_for_a_worker_that_knows_it(plane: ControlPlane, monkeypatch) -> None:
+    monkeypatch.setitem(placement.LAST_FIELDS, JobSpec, "stdin")  # as if nice had come later
+    monkeypatch.setitem(placement.FEATURES, "blixard-nice", "the option nice")
+    older = await join(plane, "older", labels={})
     (job_id,) = await submit(plane, spec=make_spec(nice=5))
     (plain,) = await submit(plane)
     assert await claim(older) == [plain]
@@ -235,6 +239,19 @@ async def test_a_job_with_a_newer_option_waits_for_a_worker_that_knows_it(plane:
     )
     assert "runs a Blixard version that supports the option nice" in view.reasons[0].unblock
     assert await claim(await join(plane, "newer")) == [job_id]
+
+
+@pytest.mark.parametrize(
+    ("labels", "interpreter"),
+    [({}, "Python 3.11"), ({"blixard-0.2": "yes", "blixard-history-skips": "yes"}, "")],
+    ids=["0.1", "0.7"],
+)
+async def test_a_worker_that_is_too_old_is_refused(plane: ControlPlane, labels, interpreter) -> None:
+    offer = msgspec.structs.replace(OFFER, labels=labels)
+    with pytest.raises(InvalidRequest, match="too old") as caught:
+        await plane.workers.register(NAMESPACE, Registration(name="old", offer=offer, interpreter=interpreter))
+    assert f"install Blixard {__version__}" in caught.value.hint
+    assert await plane.workers.workers(NAMESPACE) == []
 
 
 async def test_why_says_that_running_jobs_have_taken_the_room(plane: ControlPlane) -> None:

@@ -23,7 +23,8 @@ def check_compatible(ours: str, theirs: str, node_id: int) -> None:
     if not are_compatible(ours, theirs):
         raise Conflict(
             f"this node runs Blixard {ours} and node {node_id} runs {theirs}, which are more than one release apart",
-            hint="upgrade one release at a time, one node at a time",
+            hint="upgrade the whole cluster to each minor version in turn, or stop all nodes and upgrade them "
+            "together; see docs/how-to/upgrade.md",
         )
 
 

@@ -216,9 +216,12 @@ def test_a_restriction_that_would_be_weakened_is_refused(app, actual, requested,
     assert caught.value.field == field
 
 
-def test_isolation_minimal_warns_that_it_cannot_deny_the_network(app, caplog):
-    declared(app, {"isolation": "minimal", "allow_net": False}).submit(2)
-    assert [message for message in caplog.messages if "allow_net=False is ignored" in message]
+def test_isolation_minimal_refuses_to_deny_the_network(app):
+    function = declared(app, {"isolation": "minimal", "allow_net": False})
+    for submit in (lambda: function.submit(2), lambda: list(function.map([2])), lambda: function.submit(2)):
+        with pytest.raises(InvalidRequest, match="allow_net=False cannot be enforced"):
+            submit()
+    assert not app.client.jobs().jobs
 
 
 def test_an_option_that_the_job_cannot_use_warns_once(app, caplog):

@@ -71,8 +71,8 @@ class PruneQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     unless_held: bool = False
 
 
-class PruneRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """``dry_run`` only counts, as ``GET /prune`` does. Servers before 0.8 ignore it, and delete."""
+class PruneRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """``dry_run`` only counts, as ``GET /prune`` does."""
 
     dry_run: bool = False
 

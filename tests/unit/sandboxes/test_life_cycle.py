@@ -227,6 +227,14 @@ async def test_the_quota_pauses_the_idlest_sandboxes_of_its_namespace(rig):
     assert await rig.states(namespace="team") == [("other", "running")]
 
 
+async def test_a_snapshot_must_fit_the_storage_quota(rig, monkeypatch):
+    view = await rig.create()
+    refusal = errors.QuotaExceeded("of storage", quota="storage", used=2, allowed=1)
+    monkeypatch.setattr(rig.plane.quotas, "check_storage", mock.AsyncMock(side_effect=refusal))
+    with pytest.raises(errors.QuotaExceeded, match="of storage"):
+        await rig.call(boxes.SNAPSHOT_SANDBOX, view.id, boxes.SnapshotSandboxRequest(image="prepared"))
+
+
 async def test_a_full_store_catches_up_with_runs_and_deletions(rig):
     used, gone = [await rig.call(boxes.PAUSE_SANDBOX, (await rig.create(name)).id) for name in ("used", "gone")]
     await rig.age(used, 8)

@@ -294,8 +294,9 @@ async def test_the_server_tells_of_itself(api: Api) -> None:
         ('{"dry_run": true, "dry_run": false}', 400, True),
         ('{"dryRun": true}', 400, True),
         ("dry_run=true", 400, True),
-        ('{"dry_run": false, "other": 1}', 200, False),
-        ("null", 200, False),
+        ('{"dry_run": false, "other": 1}', 400, True),
+        ("null", 400, True),
+        ('{"dry_run": false}', 200, False),
         ("", 200, False),
     ],
 )

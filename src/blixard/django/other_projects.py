@@ -72,7 +72,7 @@ class ProjectCheck:
                 return
 
     def _serves_other_database(self, worker: WorkerView) -> bool:
-        """Older workers have no label. One database in common is enough, since a deploy may add or remove others."""
+        """One database in common is enough, since a deploy may add or remove others."""
         theirs = set(worker.offer.labels.get(DATABASES_LABEL, "").split())
         return bool(theirs) and theirs.isdisjoint(self._labels[DATABASES_LABEL].split())
 

@@ -13,9 +13,9 @@ from blixard.domain.values.json_view import JsonView
 LIFESPAN_EXIT_SECONDS = 10.0
 """Time for an idle process of an installed app to exit its lifespan and run its exit handlers."""
 APP_LABEL = "blixard-installed"
-"""Label that names the installed app of a worker or a placement class. Earlier releases could not decode a field."""
+"""Label that names the installed app of a worker or a placement class."""
 ROTATION_LABEL = "blixard-rotate-queues"
-"""Label of a worker whose queues take turns, one claim each. Older servers ignore it, but would reject a field."""
+"""Label of a worker whose queues take turns, one claim each."""
 
 
 class SessionState(enum.StrEnum):

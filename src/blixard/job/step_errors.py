@@ -60,7 +60,7 @@ def _dump(error: Exception, longest: int) -> bytes:
         raise LimitExceeded(f"it is larger than {MAX_ERROR_BYTES} bytes")
     data = out.getvalue()
     if _loaders:
-        # A second pickle, which release 0.4 ignores, describes the objects that the loader may have to replace.
+        # A second pickle describes the objects that the loader may have to replace.
         pickler.dump(list(_describe(pickler.objects[:MAX_DESCRIBED_OBJECTS])))
         if out.tell() <= MAX_ERROR_BYTES:
             data = out.getvalue()

@@ -1,6 +1,6 @@
 """Identifies the sandboxes and commands of E2B's clients, which a host runs as E2B's daemon would.
 
-They are marked by a tag and an id, because an older host would reject a new field in a request.
+They are marked by a tag and an id.
 """
 
 from __future__ import annotations

@@ -106,7 +106,7 @@ async def _query_histories(identity: ClusterIdentity, data_dir: Path) -> dict[in
 async def query_history(
     client: ShortHttpClient, identity: ClusterIdentity, node: NodeAddresses, action: str
 ) -> History | None:
-    """Return a peer's history, or None if the peer is silent or too old, which is no evidence."""
+    """Return a peer's history, or None if the peer is silent, which is no evidence."""
     try:
         async with asyncio.timeout(client.timeout):
             reply = await call_peer(client, identity, node, action)

@@ -54,8 +54,7 @@ class SubmitReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 class GraphRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Atomically submit up to 5,000 jobs with 4 MiB of arguments. They may differ in spec and depend on each other.
 
-    ``is_direct`` says that the jobs do not come from an outbox. Send it only after the error ``store_paused``, because
-    servers before 0.7 reject it.
+    ``is_direct`` says that the jobs do not come from an outbox, so that a paused store accepts them.
     """
 
     requests: list[SubmitRequest]

@@ -82,7 +82,7 @@ TABLE: tuple[ErrorMapping, ...] = (
     ErrorMapping(errors.LoginFailed, 401),
     ErrorMapping(errors.Forbidden, 403),
     ErrorMapping(errors.NotAMember, 403),
-    ErrorMapping(errors.StorePaused, 403),  # With 409, earlier releases' relays would mark their rows as invalid.
+    ErrorMapping(errors.StorePaused, 403),
     ErrorMapping(errors.NotSupportedHere, 422),
     ErrorMapping(errors.JobError, 422, **_JOB_ERROR),
     ErrorMapping(errors.JobFailed, 422, **_JOB_ERROR),

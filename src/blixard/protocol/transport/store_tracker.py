@@ -6,9 +6,7 @@ import logging
 import math
 import time
 from collections import deque
-from http import HTTPStatus
 
-from blixard.errors import ConfigError
 from blixard.protocol.route import STORE_HEADER
 from blixard.protocol.transport.connections import HttpResponse
 
@@ -40,15 +38,11 @@ class StoreTracker:
         return sorted((self._seen[-2], self._seen[-1])) if is_recent else []
 
     def observe(self, response: HttpResponse) -> None:
-        """Record a Blixard server's response. Raises ``ConfigError`` if that server has ignored ``storage.id``."""
+        """Record a Blixard server's response."""
         store = response.headers.get(STORE_HEADER)
         if not store:
-            if self.request_headers and response.status < HTTPStatus.BAD_REQUEST:
-                raise ConfigError(
-                    f"storage.id is set, but {self._address} has served the request without checking it",
-                    hint="upgrade the server to Blixard 0.7 or later, or unset storage.id",
-                )
-        elif not self._seen:
+            return
+        if not self._seen:
             self._seen.append(store)
         elif store != self._seen[-1]:
             self._record_change(self._seen[-1], store)

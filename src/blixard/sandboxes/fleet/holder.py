@@ -22,7 +22,6 @@ from blixard.errors import (
     BlixardError,
     LeaseLost,
     LimitExceeded,
-    NotFound,
     SandboxEnded,
     SandboxNotFound,
     SessionExpired,
@@ -63,7 +62,7 @@ class Holder(SandboxHost):
     is_draining = True
     has_offline_grace = False
     store_id = ""
-    """The ID of the server's store. It is empty for a server before 0.7, and in the store's own data directory."""
+    """The ID of the server's store. It is empty in the store's own data directory."""
 
     @functools.cached_property
     def _may_outlive_lease(self) -> weakref.WeakSet[SandboxRun]:
@@ -381,7 +380,7 @@ class Holder(SandboxHost):
         """Notify the sandbox's users of files that the store lacks. Return whether the server has recorded that."""
         try:
             await self.job_store.call(WorkerCalls.report_kept, copy.id, to_microseconds(until))
-        except (NotFound, SandboxEnded):  # A node of release 0.4 does not know the call.
+        except (SandboxNotFound, SandboxEnded):
             return False
         return True
 

@@ -120,7 +120,7 @@ class SandboxWorker:
         offer = self._create_offer()
         with contextlib.closing(link.open()) as stream:
             await stream.send((WorkerCalls.register.__name__, (self._secret, offer)))
-            self._host.store_id = msgspec.msgpack.decode(await stream.receive_reply()) or ""
+            self._host.store_id = msgspec.msgpack.decode(await stream.receive_reply())
         return offer
 
     def _create_offer(self) -> SandboxOffer:

@@ -117,7 +117,7 @@ class WorkerCalls:
     async def register(self, secret: bytes, offer: SandboxOffer) -> str:
         """Identify the worker's directory by a secret, so that no other worker can pose as its holder.
 
-        Returns the store's ID. A server before 0.7 returns None.
+        Returns the store's ID.
         """
         self._holder = hashlib.sha256(secret).hexdigest()[:32]
         encoded = msgspec.json.encode(offer).decode()

@@ -142,8 +142,7 @@ def _webhook_url(invocation: Invocation, path: str) -> str:
         return server.url.split(",")[0].strip().rstrip("/") + path
     if invocation.is_served:
         with contextlib.suppress(Unavailable):  # Fall back to the configured address.
-            if url := invocation.call(lambda client: client.health()).url:  # Older servers do not report their URL.
-                return url + path
+            return invocation.call(lambda client: client.health()).url + path
     host = f"[{server.host}]" if ":" in server.host else server.host
     return f"{'https' if server.tls_certificate else 'http'}://{host}:{server.port}{path}"
 

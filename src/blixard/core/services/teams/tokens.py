@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 PREFIX = "blx_"
 E2B_PREFIX = "e2b_"
-"""An E2B API key is hashed with this prefix, so no encoding of a key is a token, even to an older server."""
+"""An E2B API key is hashed with this prefix, so no encoding of a key is a token."""
 SECRET_BYTES = 32
 LAST_USE_INTERVAL = 60_000_000
 """Minimum interval in microseconds between updates of a token's last use, so that authentication rarely writes."""
@@ -258,7 +258,7 @@ def new_secret() -> str:
 
 def _token_permissions(token: StoredToken) -> CallerPermissions:
     scopes = frozenset(token.scopes)
-    if Scope.ADMIN in scopes and is_default(token.namespace):  # for backward compatibility
+    if Scope.ADMIN in scopes and is_default(token.namespace):
         scopes |= {Scope.OWNER}
     return CallerPermissions(
         namespace=token.namespace,

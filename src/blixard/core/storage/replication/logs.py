@@ -127,7 +127,7 @@ class ReplicatedLogStore(LogStore):
     async def _poll_followed(self) -> None:
         """Fetch the output that this node missed, for all followed logs, while a majority answers.
 
-        When this returns, all waits end. Each caller then reads for itself, which also works with peers of release 0.7.
+        When this returns, all waits end. Each caller then reads for itself.
         """
         await asyncio.sleep(POLL_SECONDS)
         with contextlib.suppress(BlixardError):

@@ -72,7 +72,7 @@ class _StoredError(AttemptError, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class _StoredNotes(_StoredError, frozen=True, kw_only=True, omit_defaults=True):
-    """A completed job's output size, lost files and timings, shaped like an error so older releases can read it."""
+    """A completed job's output size, lost files and timings, shaped like the errors that share its column."""
 
     not_kept: NotKept | None = None
     times: AttemptTimes | None = None

@@ -120,7 +120,6 @@ class SessionLease:
         return min(max(left / 3, longest / 8), longest) if left > 0 and self._has_work() else longest
 
     async def _renew(self, gateway: RemoteGateway, url: str, on_expired: Callable[[SessionExpired], None]) -> None:
-        # A server before 0.6 treats this as a stale sync, which renews the lease too.
         request = SyncRequest(
             session=self._session,
             number=1,

@@ -41,7 +41,7 @@ class TransferReports:
         await self._withdraw()
 
     async def send(self, warning: JobWarning) -> bool:
-        """Return whether the report was stored. It is not retried, and an older server rejects it."""
+        """Return whether the report was stored. It is not retried."""
         payload = msgspec.Raw(msgspec.json.encode(warning))
         request = JobCallRequest(ref=self._ref, number=ONE_WAY, kind=WARN_CALL, payload=payload)
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import bz2
 import contextlib
 import gzip
 import io
@@ -23,7 +22,7 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_BATCH_JOBS
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
-from blixard.errors import InvalidRequest, LimitExceeded
+from blixard.errors import LimitExceeded
 from blixard.protocol.jobs import SubmitReply, SubmitRequest
 from tests.support.cli import send_when_waiting
 from tests.unit.cli.conftest import Said, Shell
@@ -346,15 +345,13 @@ def test_files_that_cannot_be_placed_are_refused(mapping: Shell, here: Path) -> 
         (["wc", "mac.txt", "wide.txt"], "'wc' is a command"),
         (["facts.py:measure", "a", "b"], "value … | blixard map facts.py:measure -"),
         (["facts.py:measure", "mac.txt", "wide.txt"], "value … | blixard map --files facts.py:measure -"),
-        (["facts.py:measure", "book.xlsx"], "UTF-8 text file with one input per line"),
-        (["facts.py:measure", "list.gz"], "gzip -dc list | blixard map … -"),
-        (["facts.py:measure", "list.rtf"], "formatted text"),
         (["--input", "x", "facts.py:measure", "list.txt"], "--input: file not found: x"),
-        (["facts.py:measure", "binary.txt"], "line 2 of the list is not UTF-8"),
-        (["facts.py:measure", "wide.txt"], "the list is utf-16 text"),
-        (["facts.py:measure", "unmarked.txt"], "line 1 of the list contains nul bytes"),
-        (["facts.py:measure", "print0.txt"], "line 1 of the list contains nul bytes"),
-        (["facts.py:measure", "mac.txt"], "the list uses bare carriage returns"),
+        (["facts.py:measure", "book.xlsx"], "the list is not UTF-8 text"),
+        (["facts.py:measure", "list.gz"], "the list is not UTF-8 text"),
+        (["facts.py:measure", "binary.txt"], "the list is not UTF-8 text"),
+        (["facts.py:measure", "wide.txt"], "iconv -f encoding -t UTF-8"),
+        (["facts.py:measure", "unmarked.txt"], "the list is not UTF-8 text"),
+        (["facts.py:measure", "print0.txt"], "add --null"),
     ],
 )
 def test_a_mistake_makes_no_map(mapping: Shell, here: Path, arguments: list[str], message: str) -> None:
@@ -366,7 +363,6 @@ def test_a_mistake_makes_no_map(mapping: Shell, here: Path, arguments: list[str]
     with zipfile.ZipFile(here / "book.xlsx", "w") as book:
         book.writestr("xl/worksheets/sheet1.xml", "<worksheet/>")
     (here / "list.gz").write_bytes(gzip.compress(b"a\nb\n"))
-    (here / "list.rtf").write_text("{\\rtf1\\ansi a\\\nb}")
     said = mapping.run("map", *arguments)
     assert (said.code, said.out, mapping.store.batches) == (2, "", {})
     assert message in said.err.lower().replace("utf-8", "UTF-8").replace("file.py:function", "FILE.py:FUNCTION")
@@ -392,11 +388,12 @@ def test_an_endless_input_is_refused(inputs: MapInputs) -> None:
         _fill(inputs, b"a\0" + b"x" * 5 * MAX_ARGUMENTS_BYTES, null_terminated=True)
 
 
-def test_a_name_that_begins_like_a_compressed_file_is_a_line(inputs: MapInputs) -> None:
-    _fill(inputs, b"BZhang\n")
-    assert inputs[0].line == "BZhang"
-    with pytest.raises(InvalidRequest, match="compressed"):
-        _fill(inputs, bz2.compress(b"a\n"))
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
+def test_lines_end_as_people_save_them(inputs: MapInputs, mark: str, ending: str) -> None:
+    lines = ["Zürich", "x\u2028y\x0cz", "last"]
+    _fill(inputs, (mark + ending.join(lines) + ending).encode())
+    assert [inputs[number].line for number in range(len(inputs))] == lines
 
 
 def test_a_line_at_the_limit_is_taken_and_one_beyond_is_refused(inputs: MapInputs) -> None:

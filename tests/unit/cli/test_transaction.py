@@ -99,8 +99,8 @@ def test_words_that_look_like_shell_syntax_get_one_warning(shell, here, words, w
 
 
 @pytest.mark.parametrize("encoding", ["UTF-16", "UTF-16LE", "UTF-16BE", "UTF-32"])
-def test_the_hint_names_the_encoding_of_a_wide_file(shell, here, encoding):
+def test_a_wide_file_is_not_utf8(shell, here, encoding):
     (here / "wide.txt").write_bytes("-- true\n".encode(encoding))
     said = shell.run("transaction", "wide.txt")
     assert said.code == 2
-    assert f"iconv -f {encoding} -t UTF-8 FILE | blixard transaction -" in said.err
+    assert "wide.txt is not UTF-8 text" in said.err

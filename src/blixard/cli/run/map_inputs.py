@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import array
-import codecs
 import csv
 import hashlib
 import itertools
@@ -15,11 +14,11 @@ import shlex
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TextIO
 
 import msgspec
 
-from blixard.cli.run.text_files import check_text_encoding
+from blixard.cli.text_input import decode_text, not_utf8_error
 from blixard.domain.grants import InputFile, check_input_path
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES, MAX_BLOB_BYTES, MIB
@@ -82,17 +81,19 @@ class MapInputs:
         """Spool every line.
 
         With ``null_terminated``, inputs are NUL-terminated and may span lines. Raises ``InvalidRequest`` or
-        ``LimitExceeded``, with the line number.
+        ``LimitExceeded``.
         """
-        for number, line in enumerate(_read_null_terminated(lines) if null_terminated else _read_lines(lines), start=1):
-            item = _read_line(line, number, with_files=with_files, isolation=isolation)
-            if not item.line.strip():
-                self.empty.append(number)
-            if with_files and item.file is None:
-                self.without_file.append(number)
-            record = self._encoder.encode(item)
-            self._spool.write(record)
-            self._starts.append(self._starts[-1] + len(record))
+        read_inputs = _read_null_terminated if null_terminated else _read_lines
+        with decode_text(lines, "the list", field="list", newline="" if null_terminated else None) as text:
+            for number, line in enumerate(read_inputs(text), start=1):
+                item = _read_line(line, number, with_files=with_files, isolation=isolation)
+                if not item.line.strip():
+                    self.empty.append(number)
+                if with_files and item.file is None:
+                    self.without_file.append(number)
+                record = self._encoder.encode(item)
+                self._spool.write(record)
+                self._starts.append(self._starts[-1] + len(record))
         self._spool.flush()
 
     def iter_records(self) -> Iterator[bytes]:
@@ -147,56 +148,28 @@ def _is_json_document(lines: list[str]) -> bool:
         return False
 
 
-def _read_lines(lines: BinaryIO) -> Iterator[bytes]:
-    """Yield the lines without terminators. Raises ``InvalidRequest`` if the list does not start as plain text."""
-    is_first = True
-    while line := lines.readline(MAX_ARGUMENTS_BYTES + 2):
-        line = line.removeprefix(codecs.BOM_UTF8)  # Concatenated Windows files can contain several BOMs.
-        if is_first or line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            check_text_encoding(line, name="the list", field="list", pipeline="LIST | blixard map … -")
-            _check_line_endings(line)
-            is_first = False
-        yield line.removesuffix(b"\n").removesuffix(b"\r")
+def _read_lines(text: TextIO) -> Iterator[str]:
+    """Yield the lines without terminators. Cut an oversized one: its prefix is enough to raise the error."""
+    while line := text.readline(MAX_ARGUMENTS_BYTES):
+        yield line.removeprefix("\ufeff").removesuffix("\n")  # After `cat`, each file has its byte order mark.
 
 
-def _read_null_terminated(lines: BinaryIO) -> Iterator[bytes]:
+def _read_null_terminated(text: TextIO) -> Iterator[str]:
     """Yield the NUL-terminated inputs. Stop at an oversized one: its prefix is enough to raise the error."""
-    rest = b""
-    while len(rest) <= MAX_ARGUMENTS_BYTES and (block := lines.read(READ_BLOCK)):
-        *complete, rest = (rest + block).split(b"\0")
+    rest = ""
+    while len(rest) <= MAX_ARGUMENTS_BYTES and (block := text.read(READ_BLOCK)):
+        *complete, rest = (rest + block).split("\0")
         yield from complete
     if rest:
         yield rest
 
 
-def _check_line_endings(line: bytes) -> None:
-    """Raise ``InvalidRequest`` for bare carriage-return line endings, as written by old Macs and some spreadsheets."""
-    if b"\r" in line[:-1] and not line.endswith(b"\n"):
-        raise InvalidRequest(
-            "the list uses bare carriage returns as line endings",
-            field="list",
-            hint=r"convert it: tr '\r' '\n' < LIST | blixard map … -",
-        )
-
-
-def _read_line(line: bytes, number: int, *, with_files: bool, isolation: Isolation) -> MapInput:
-    try:
-        text = line.decode("utf-8")
-    except UnicodeDecodeError as error:
-        raise InvalidRequest(
-            f"line {number} of the list is not UTF-8 text: {line[:80]!r}",
-            field="list",
-            hint="convert the list to UTF-8; for a Windows file: iconv -f WINDOWS-1252 -t UTF-8 LIST | blixard map … -",
-        ) from error
+def _read_line(text: str, number: int, *, with_files: bool, isolation: Isolation) -> MapInput:
     if "\0" in text:
-        raise InvalidRequest(
-            f"line {number} of the list contains NUL bytes",
-            field="list",
-            hint="for the output of find -print0, add --null; for UTF-16 text: "
-            "iconv -f UTF-16LE -t UTF-8 LIST | blixard "
-            "map … -",
-        )
-    if len(line) > MAX_ARGUMENTS_BYTES or len(MapInput(text).arguments) > MAX_ARGUMENTS_BYTES:
+        error = not_utf8_error("the list", field="list")
+        error.hint = f"for the output of `find -print0`, add --null; otherwise, {error.hint}"
+        raise error
+    if len(MapInput(text).arguments) > MAX_ARGUMENTS_BYTES:
         raise LimitExceeded(
             f"line {number} of the list exceeds {MAX_ARGUMENTS_BYTES // MIB} MiB as JSON (MAX_ARGUMENTS_BYTES)",
             field="list",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import binascii
 import codecs
@@ -53,6 +54,7 @@ LANGUAGES = ("python", "bash")
 _LANGUAGE = re.compile(r"[a-z][a-z0-9_-]{0,23}")
 _ESCAPE = re.compile(r"""\\[\\'"bfnrtvxuU]""")
 _STRING = re.compile(r"""'[^'\\\n]*'|"[^"\\\n]*\"""")
+"""One string literal without its escapes. The text is a sandbox's, so no other expression may reach the parser."""
 _LIST_KERNELS = """from jupyter_client.kernelspec import KernelSpecManager
 print(*(each["spec"]["language"].lower() for each in KernelSpecManager().get_all_specs().values()))"""
 MAX_DIRECTORY_BYTES = 100
@@ -145,8 +147,9 @@ def check_language(name: str | None) -> str:
 def unquote(text: str) -> str:
     """Return the value of a string literal, and any other text unchanged. E2B shows strings without quotes."""
     if text.startswith(("'", '"')) and _STRING.fullmatch(_ESCAPE.sub("_", text)):
-        with contextlib.suppress(UnicodeError):  # an invalid escape, or a lone surrogate
-            return text[1:-1].encode("latin-1", "backslashreplace").decode("unicode_escape").encode().decode()
+        with contextlib.suppress(SyntaxError, ValueError):  # an invalid escape, a NUL or a lone surrogate
+            value: str = ast.literal_eval(text)
+            return value.encode().decode()
     return text
 
 

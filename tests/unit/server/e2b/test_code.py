@@ -13,5 +13,16 @@ def test_unquote_inverts_repr():
 
 
 def test_other_text_is_unchanged():
-    for text in ("'a', 'b'", "b'a'", "['a']", "'", r"'\x'", r"'\d'", r"'\ud800'"):
+    for text in (
+        "'a', 'b'",
+        "b'a'",
+        "['a']",
+        "'",
+        r"'\x'",
+        r"'\d'",
+        r"'\ud800'",
+        "'\0'",
+        "'a' 'b'",
+        "'a'" + "+1" * 100_000,
+    ):
         assert unquote(text) == text

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import array
 import asyncio
 import os
 import signal
@@ -217,11 +216,10 @@ class ZygoteHost:
         os.set_blocking(writing, False)
         parent_end.setblocking(False)
         child = WasmProcess(self._numbers, parent_end, writing, asyncio.get_running_loop())
-        passed = array.array("i", [child_end.fileno(), reading, *files])
         self._children[child.number] = child
         try:
             packet = encode(Spawn(number=child.number, limits=limits, sandboxed=sandboxed))
-            self._control.sendmsg([packet], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, passed)])
+            socket.send_fds(self._control, [packet], [child_end.fileno(), reading, *files])
         except OSError as error:
             self._remove_child(child, KILLED)
             raise ZygoteLost(f"the Wasm runtime process is not responding: {error}") from error

@@ -6,7 +6,6 @@ when the worker dies or closes the control socket.
 
 from __future__ import annotations
 
-import array
 import os
 import selectors
 import signal
@@ -53,14 +52,11 @@ class WasmZygote:
 
     def _handle_request(self) -> bool:
         try:
-            data, ancillary, _, _ = self._control.recvmsg(
-                MAX_PACKET_BYTES, socket.CMSG_SPACE(MAX_FILES * 4), socket.MSG_CMSG_CLOEXEC
-            )
+            data, files, _, _ = socket.recv_fds(self._control, MAX_PACKET_BYTES, MAX_FILES)
         except ConnectionError:
             return False
         if not data:
             return False
-        files = _unpack_files(ancillary)
         try:
             self._fork(decode_spawn(data), files)
         finally:
@@ -118,9 +114,8 @@ class WasmZygote:
                 self._send(self._polled.pop(pid), Exited(os.waitstatus_to_exitcode(status)))
 
     def _send(self, number: int, event: Spawned | SpawnFailed | Exited, file: int | None = None) -> None:
-        ancillary = [] if file is None else [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [file]))]
         try:
-            self._control.sendmsg([encode(ZygoteNotice(number, event))], ancillary)
+            socket.send_fds(self._control, [encode(ZygoteNotice(number, event))], [] if file is None else [file])
         except ConnectionError:
             return  # the worker has exited, which the next read will detect
 
@@ -130,14 +125,6 @@ class WasmZygote:
             os.kill(pid, signal.SIGKILL)  # A child's PID is not reused before it is reaped.
         for pid in pids:
             os.waitpid(pid, 0)
-
-
-def _unpack_files(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
-    files = array.array("i")
-    for level, kind, data in ancillary:
-        if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-            files.frombytes(data[: len(data) - len(data) % files.itemsize])
-    return list(files)
 
 
 def main(arguments: list[str]) -> int:

@@ -22,8 +22,9 @@ from blixard.protocol.boxes import CREATE_SANDBOX
 from blixard.protocol.routes import EVENTS_TYPE, JSON
 from blixard.server.api.auth.access import Authenticator, bearer_token, has_foreign_origin
 from blixard.server.api.http.asgi import HTTPScope, Receive
-from blixard.server.api.http.bodies import check_media_type, decode_query, find_header, read_body
+from blixard.server.api.http.bodies import check_media_type, decode_query, read_body
 from blixard.server.api.http.client_address import Network, client_address
+from blixard.server.api.http.headers import decode_headers, get_header
 from blixard.server.api.http.response import Header, Response, StreamingResponse
 from blixard.server.api.metrics import ApiMetrics
 from blixard.server.api.operation import CLIENT_CLOSED_REQUEST, error_response, get_exchange
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from blixard.server.mcp.server import McpServer
 
 PATH = "/mcp"
-SESSION = b"mcp-session-id"
+SESSION = "mcp-session-id"
 STATUSES = {-32601: 404, **dict.fromkeys((-32700, -32600, -32602, -32020, -32021, -32022), 400)}
 """HTTP status by JSON-RPC error code, for the stateless MCP revision. Older clients read errors only with status 200.
 """
@@ -80,7 +81,7 @@ class AgentEndpoint:
 
     async def _handle(self, scope: HTTPScope, receive: Receive) -> Response:
         exchange = get_exchange(scope)
-        if has_foreign_origin(dict(scope["headers"])):  # MCP requires this check even with a token
+        if has_foreign_origin(decode_headers(scope)):  # MCP requires this check even with a token
             raise Forbidden(
                 f"cross-origin requests to {PATH} are not allowed", hint="send the request without an Origin header"
             )
@@ -100,9 +101,9 @@ class AgentEndpoint:
         options = decode_query(scope, AgentOptions)
         remote_address.set(client_address(scope, self._trusted_proxies))
         loop = asyncio.get_running_loop()
-        owner = AgentOwner(bearer_token(dict(scope["headers"])) or "", access.token_id or "", access.namespace)
+        owner = AgentOwner(bearer_token(decode_headers(scope)) or "", access.token_id or "", access.namespace)
         agent = await loop.run_in_executor(self._threads, self._agents.find, owner, options)
-        name = find_header(scope, SESSION).decode("latin-1")
+        name = get_header(scope, SESSION)
         if name:
             _find_session(agent, name)
         if scope["method"] == "DELETE":
@@ -129,14 +130,12 @@ class _McpExchange:
         headers: list[Header] = []
         if not session and _starts_session(self._scope, message):
             session = await self._loop.run_in_executor(threads, self._agent.start_session)
-            headers = [(SESSION, session.encode())]
+            headers = [(SESSION.encode(), session.encode())]
         if session:
             server = _find_session(self._agent, session)
             await self._loop.run_in_executor(threads, copy_context().run, server.handle_message, message, self._send)
         else:
-            request_headers = {
-                name.decode("latin-1"): value.decode("latin-1") for name, value in self._scope["headers"]
-            }
+            request_headers = decode_headers(self._scope)
             self._call = await self._loop.run_in_executor(
                 threads, copy_context().run, self._agent.handle_message, message, request_headers, self._send
             )
@@ -202,12 +201,12 @@ async def _reject_unknown_version(scope: HTTPScope, receive: Receive) -> Respons
     from blixard.server.mcp.messages import LEGACY, MODERN, UNSUPPORTED_VERSION
     from blixard.server.mcp.server import encode_message, invalid_request_reply
 
-    version = find_header(scope, b"mcp-protocol-version").decode("latin-1").strip()
+    version = get_header(scope, "mcp-protocol-version").strip()
     if version in {"", MODERN, *LEGACY}:
         return None
     message = await read_body(scope, receive, MAX_LINE_BYTES, hint=SIZE_HINT)
     rejection = invalid_request_reply(message, UNSUPPORTED_VERSION, "Unsupported protocol version")
-    is_legacy = find_header(scope, SESSION) or _starts_session(scope, message)
+    is_legacy = get_header(scope, SESSION) or _starts_session(scope, message)
     rejection["error"]["data"] = {"supported": LEGACY if is_legacy else [MODERN], "requested": version}
     return Response(400, encode_message(rejection), content_type=JSON)
 
@@ -223,7 +222,7 @@ def _starts_session(scope: HTTPScope, message: bytes) -> bool:
     """Return whether the message is a legacy ``initialize`` request. The latest revision has no sessions."""
     from blixard.server.mcp.messages import MODERN
 
-    if find_header(scope, b"mcp-protocol-version") == MODERN.encode():
+    if get_header(scope, "mcp-protocol-version") == MODERN:
         return False
     try:
         return msgspec.json.decode(message, type=_Method).method == "initialize"

@@ -8,6 +8,7 @@ from blixard.domain.rules.limits import MAX_DELIVERY_BYTES
 from blixard.errors import LimitExceeded
 from blixard.protocol import routes
 from blixard.server.api.http.bodies import WrongMediaType, check_media_type, read_body
+from blixard.server.api.http.headers import decode_headers
 from blixard.server.api.http.response import Response, json_response
 from blixard.server.api.operation import Endpoint, HttpCall
 
@@ -28,7 +29,7 @@ async def receive_delivery(call: HttpCall[bytes]) -> Response:
     except LimitExceeded as error:
         await triggers.count_rejection(trigger_id, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, error.message)
         raise
-    headers = {name.decode("latin-1"): value.decode("utf-8", "replace") for name, value in call.scope["headers"]}
+    headers = decode_headers(call.scope, "utf-8")  # A signature covers the message's id as UTF-8.
     reply = await triggers.deliver(trigger_id, headers, body)
     return json_response(reply, routes.DELIVER.status if reply.job else 200)
 

@@ -16,6 +16,7 @@ from blixard.protocol import routes
 from blixard.protocol.events import EventFilter, EventPage
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.http.asgi import HTTPScope, Receive, ResponseStart, Send
+from blixard.server.api.http.headers import decode_headers
 from blixard.server.api.http.response import Response, send_all
 from blixard.server.api.operation import Endpoint, HttpCall
 from blixard.server.api.waits import ClientDisconnected
@@ -50,13 +51,12 @@ async def stream(call: HttpCall[None]) -> Response:
 
 
 def _last_event_id(call: HttpCall[None]) -> int | None:
-    for name, value in call.scope["headers"]:
-        if name == b"last-event-id":
-            text = value.decode("latin-1")
-            if not (text.isascii() and text.isdecimal() and len(text) <= MAX_POSITION_DIGITS):
-                raise InvalidRequest(f"Last-Event-ID {text[:40]!r} is not a number", field="Last-Event-ID")
-            return int(text)
-    return None
+    text = decode_headers(call.scope).get("last-event-id")
+    if text is None:
+        return None
+    if not (text.isascii() and text.isdecimal() and len(text) <= MAX_POSITION_DIGITS):
+        raise InvalidRequest(f"Last-Event-ID {text[:40]!r} is not a number", field="Last-Event-ID")
+    return int(text)
 
 
 class EventStreamResponse(Response):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from blixard.errors import InvalidRequest
 from blixard.protocol.workers import LINK_PROTOCOL
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
-from blixard.server.api.http.bodies import find_header
+from blixard.server.api.http.headers import find_header
 from blixard.server.api.http.response import Response
 from blixard.server.api.operation import get_exchange
 

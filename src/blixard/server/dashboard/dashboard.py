@@ -16,7 +16,8 @@ from blixard.protocol.route import Scope
 from blixard.protocol.routes import JSON
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.auth.access import Access, check_origin
-from blixard.server.api.http.bodies import find_header, raw_path
+from blixard.server.api.http.bodies import raw_path
+from blixard.server.api.http.headers import decode_headers, get_header
 from blixard.server.api.http.response import Response
 from blixard.server.api.operation import ApiContext, Endpoint, error_response, explain_error, get_exchange
 from blixard.server.api.waits import ClientDisconnected
@@ -133,7 +134,7 @@ class Dashboard:
 
     async def _identify(self, scope: HTTPScope) -> tuple[Access, str | None]:
         """Return the user's permissions and the renewed login cookie: empty if unchanged, None if there is none."""
-        check_origin(find_header(scope, b"origin"))
+        check_origin(get_header(scope, "origin"))
         if (value := get_cookie(scope, login_cookie_name(scope))) is not None:
             access, renewed = await self._logins.resume(scope, value)
             return access, renewed or ""
@@ -162,7 +163,7 @@ def split_namespace(path: str) -> tuple[str, str]:
 
 
 def accepts_gzip(scope: HTTPScope) -> bool:
-    return b"gzip" in dict(scope["headers"]).get(b"accept-encoding", b"")
+    return "gzip" in get_header(scope, "accept-encoding")
 
 
 def compress(response: Response) -> Response:
@@ -188,12 +189,12 @@ def find_page(method: str, path: str) -> tuple[Page, dict[str, str]]:
 
 def check_csrf(scope: HTTPScope) -> None:
     """Raise ``Forbidden`` for a cross-site form submission (CSRF), using headers that scripts cannot forge."""
-    headers = {name: value.decode("latin-1") for name, value in scope["headers"]}
-    if (site := headers.get(b"sec-fetch-site")) is not None:
+    headers = decode_headers(scope)
+    if (site := headers.get("sec-fetch-site")) is not None:
         is_same_origin = site == "same-origin"
     else:
-        origin = headers.get(b"origin", "")
-        names = {headers.get(b"host"), headers.get(b"x-forwarded-host")}
+        origin = headers.get("origin", "")
+        names = {headers.get("host"), headers.get("x-forwarded-host")}
         is_same_origin = bool(origin) and urlsplit(origin).netloc in names
     if not is_same_origin:
         raise Forbidden("the form was not submitted from this dashboard", hint="reload the page and try again")

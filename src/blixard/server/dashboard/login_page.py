@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from blixard.errors import BlixardError, LoginFailed, Unauthenticated
 from blixard.server.api.http.bodies import is_encrypted, raw_path
 from blixard.server.api.http.client_address import client_address
+from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
 from blixard.server.dashboard.logins import MAX_SECONDS, Logins, get_cookie
 from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first
@@ -36,9 +37,8 @@ class LoginPage:
 
     def prompt(self, request: PageRequest, error: BlixardError) -> Response:
         """Respond with the login form instead of a page that requires authentication."""
-        headers = dict(request.scope["headers"])
         is_cookie_missing = get_cookie(request.scope, login_cookie_name(request.scope)) is None
-        if headers.get(b"sec-fetch-site", b"") in {b"cross-site", b"same-site"} and is_cookie_missing:
+        if get_header(request.scope, "sec-fetch-site") in {"cross-site", "same-site"} and is_cookie_missing:
             # The browser withholds the cookie after a cross-site link, but sends it when this page reloads itself.
             return Response(200, _RELOAD_PAGE, content_type=HTML, headers=list(SECURITY_HEADERS))
         return self._render_form(request, HTTPStatus.UNAUTHORIZED, error, wanted=requested_page(request))
@@ -93,7 +93,7 @@ async def log_out(request: PageRequest) -> Response:
 
 def cookie_name(scope: HTTPScope, name: str) -> str:
     """Return a cookie name specific to this server's port, since browsers share cookies across ports."""
-    host = dict(scope["headers"]).get(b"host", b"").decode("latin-1")
+    host = get_header(scope, "host")
     port = host.rpartition(":")[2]
     name = f"{name}_{port}" if port.isascii() and port.isdecimal() else name
     return f"__Host-{name}" if is_encrypted(scope) else name

@@ -14,6 +14,7 @@ from blixard.errors import Unauthenticated
 from blixard.server.api.auth.access import Access, access_from_permissions
 from blixard.server.api.auth.authority import Lookups, register_check
 from blixard.server.api.auth.sealed import seal, unseal
+from blixard.server.api.http.headers import list_header_values
 
 if TYPE_CHECKING:
     from blixard.core.services.control_plane import ControlPlane
@@ -74,11 +75,10 @@ def get_cookie(scope: HTTPScope, name: str) -> str | None:
     ``http.cookies`` is not used: other applications on the same host may set malformed cookies, which would make it
     discard all of them.
     """
-    for header, value in scope["headers"]:
-        if header == b"cookie":
-            for pair in value.decode("latin-1").split(";"):
-                cookie_name, is_pair, text = pair.partition("=")
-                text = text.strip().removeprefix('"').removesuffix('"')
-                if is_pair and cookie_name.strip() == name and text.isascii() and len(text) <= MAX_COOKIE_LENGTH:
-                    return text
+    for value in list_header_values(scope, "cookie"):
+        for pair in value.split(";"):
+            cookie_name, is_pair, text = pair.partition("=")
+            text = text.strip().removeprefix('"').removesuffix('"')
+            if is_pair and cookie_name.strip() == name and text.isascii() and len(text) <= MAX_COOKIE_LENGTH:
+                return text
     return None

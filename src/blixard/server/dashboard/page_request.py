@@ -23,7 +23,8 @@ from blixard.protocol import routes
 from blixard.protocol.jobs import JobFilter, JobView
 from blixard.protocol.route import Route, Scope
 from blixard.server.api.auth.access import Access, check_scopes, has_required_scopes
-from blixard.server.api.http.bodies import check_media_type, find_header, is_encrypted, raw_path, read_body
+from blixard.server.api.http.bodies import check_media_type, is_encrypted, raw_path, read_body
+from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
 from blixard.server.api.operation import ApiContext, Endpoint, HttpCall
 from blixard.server.dashboard.logins import get_cookie
@@ -158,7 +159,7 @@ class PageRequest:
     @property
     def url(self) -> str:
         """The server's base URL, as seen by the browser."""
-        host = find_header(self.scope, b"host").decode("latin-1") or "localhost"
+        host = get_header(self.scope, "host") or "localhost"
         return f"{'https' if is_encrypted(self.scope) else 'http'}://{host}"
 
     def can(self, route: Route[Any, Any]) -> bool:
@@ -207,7 +208,7 @@ class PageRequest:
     @property
     def referrer(self) -> str:
         """The referring dashboard page, or an empty string."""
-        referrer = urlsplit(dict(self.scope["headers"]).get(b"referer", b"").decode("latin-1"))
+        referrer = urlsplit(get_header(self.scope, "referer"))
         _, is_dashboard, page = referrer.path.rpartition(raw_path(self.scope).removesuffix(self.path))
         if not is_dashboard or (page == self.path and self.scope["method"] != "POST"):
             return ""

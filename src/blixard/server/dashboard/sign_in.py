@@ -15,6 +15,7 @@ from blixard.server.api.auth.access import Access
 from blixard.server.api.auth.sealed import seal, unseal
 from blixard.server.api.http.bodies import is_encrypted
 from blixard.server.api.http.client_address import client_address
+from blixard.server.api.http.headers import decode_headers
 from blixard.server.api.http.response import Header, Response
 from blixard.server.dashboard.login_page import (
     SIGN_IN,
@@ -116,10 +117,10 @@ def _state_cookie(scope: HTTPScope, value: str) -> Header:
 
 def _external_root(scope: HTTPScope) -> str:
     """Return the external URL of ``/ui/``. The Referer is preferred, since a proxy may add a path prefix."""
-    headers = {name: value.decode("latin-1") for name, value in scope["headers"]}
-    host = headers.get(b"x-forwarded-host") or headers.get(b"host", "")
-    page = urlsplit(headers.get(b"referer", ""))
+    headers = decode_headers(scope)
+    host = headers.get("x-forwarded-host") or headers.get("host", "")
+    page = urlsplit(headers.get("referer", ""))
     before, is_ours, _ = page.path.partition("/ui/")
-    if is_ours and page.netloc in {host, headers.get(b"host")}:
+    if is_ours and page.netloc in {host, headers.get("host")}:
         return f"{page.scheme}://{page.netloc}{before}/ui/"
     return f"{'https' if is_encrypted(scope) else 'http'}://{host}/ui/"

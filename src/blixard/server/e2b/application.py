@@ -25,6 +25,7 @@ from blixard.protocol.ports import parse_host, parse_port
 from blixard.server.api.auth.access import Access, access_from_permissions
 from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.client_address import client_address
+from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Response, json_response
 from blixard.server.api.operation import CLIENT_CLOSED_REQUEST, ApiContext, explain_error, get_exchange
 from blixard.server.api.waits import ClientDisconnected
@@ -34,7 +35,7 @@ from blixard.server.e2b.errors import end_of_stream, error_response
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
 from blixard.server.e2b.hosts import SandboxHostFilter
 from blixard.server.e2b.options import check_user
-from blixard.server.e2b.request import E2bRequest, get_header, parse_query
+from blixard.server.e2b.request import E2bRequest, parse_query
 from blixard.server.e2b.rights import ApiKeyLink
 from blixard.server.e2b.template_context import TemplateContext
 from blixard.server.e2b.tokens import AccessTokens, TokenKind

@@ -14,7 +14,8 @@ from blixard.domain.rules.limits import MIB
 from blixard.errors import InvalidRequest
 from blixard.protocol.routes import JSON
 from blixard.server.api.http.asgi import HTTPScope, Receive
-from blixard.server.api.http.bodies import check_media_type, decode, find_header, read_body
+from blixard.server.api.http.bodies import check_media_type, decode, read_body
+from blixard.server.api.http.headers import get_header
 from blixard.server.api.operation import get_exchange
 
 T = TypeVar("T")
@@ -22,11 +23,6 @@ MAX_BODY_BYTES = 16 * MIB
 BODY_HINT = "send smaller requests; upload large data with files.write() and read it from that file"
 WAIT_SECONDS = 20.0
 """Maximum wait for output in one call, so that disconnected clients are detected."""
-
-
-def get_header(scope: HTTPScope, name: str) -> str:
-    """Return the header with this lowercase name, or an empty string if it is missing."""
-    return find_header(scope, name.encode()).decode("latin-1")
 
 
 def parse_query(scope: HTTPScope) -> dict[str, str]:

@@ -20,7 +20,7 @@ from blixard.errors import Unauthenticated
 from blixard.server.api.auth.access import Access, access_from_permissions
 from blixard.server.api.auth.sealed import seal, unseal
 from blixard.server.api.http.asgi import HeaderScope
-from blixard.server.api.http.bodies import find_header
+from blixard.server.api.http.headers import get_header
 from blixard.server.e2b.keys import key_to_token
 
 if TYPE_CHECKING:
@@ -56,8 +56,8 @@ class AccessTokens:
 
     async def authenticate(self, scope: HeaderScope) -> Access:
         """Authenticate a request's API key, and return its permissions. Raises ``Unauthenticated``."""
-        key = find_header(scope, b"x-api-key").decode("latin-1")
-        bearer = find_header(scope, b"authorization").decode("latin-1").partition(" ")[2]
+        key = get_header(scope, "x-api-key")
+        bearer = get_header(scope, "authorization").partition(" ")[2]
         if not (api_key := (key or bearer).strip()):
             raise Unauthenticated("an API key is required", hint="create one with `blixard token create NAME --e2b`")
         return access_from_permissions(await self._plane.tokens.authenticate_e2b(api_key, key_to_token(api_key)))

@@ -6,10 +6,11 @@ import ipaddress
 from collections.abc import Sequence
 
 from blixard.server.api.http.asgi import HeaderScope, HTTPScope
+from blixard.server.api.http.headers import list_header_values
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
-_FORWARDED = b"x-forwarded-for"
+_FORWARDED = "x-forwarded-for"
 
 
 def client_address(scope: HTTPScope, trusted: Sequence[Network]) -> str:
@@ -35,9 +36,7 @@ def client_address(scope: HTTPScope, trusted: Sequence[Network]) -> str:
 
 
 def _parse_forwarded_for(scope: HeaderScope) -> list[str]:
-    return [
-        entry for name, value in scope["headers"] if name == _FORWARDED for entry in value.decode("latin-1").split(",")
-    ]
+    return [entry for value in list_header_values(scope, _FORWARDED) for entry in value.split(",")]
 
 
 def _in_networks(address: Address, networks: Sequence[Network]) -> bool:

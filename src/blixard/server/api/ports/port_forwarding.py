@@ -17,7 +17,8 @@ from blixard.protocol.transport.connections import CHUNK_BYTES, ConnectionBroken
 from blixard.protocol.transport.port_streams import TcpClient, relay
 from blixard.protocol.transport.response_parser import ResponseParser
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
-from blixard.server.api.http.bodies import find_header, raw_path
+from blixard.server.api.http.bodies import raw_path
+from blixard.server.api.http.headers import find_header
 from blixard.server.api.http.response import Header, Response
 from blixard.server.api.operation import get_exchange
 

@@ -10,7 +10,8 @@ from blixard.errors import BlixardError, CallerError, Unauthenticated
 from blixard.protocol.ports import LINK_PORT, SandboxPort
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.http.asgi import HTTPScope, Receive
-from blixard.server.api.http.bodies import find_header, is_encrypted
+from blixard.server.api.http.bodies import is_encrypted
+from blixard.server.api.http.headers import find_header
 from blixard.server.api.http.response import Response
 from blixard.server.api.operation import ApiContext
 from blixard.server.api.ports.port_links import LINK_HINT, PARAMETER

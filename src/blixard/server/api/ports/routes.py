@@ -11,7 +11,7 @@ from blixard.protocol import routes
 from blixard.protocol.ports import PortLink, PortLinkRequest, SandboxPort, parse_port
 from blixard.protocol.transport.port_streams import ClientStream, relay
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
-from blixard.server.api.http.bodies import find_header
+from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Response
 from blixard.server.api.operation import Endpoint, HttpCall, get_exchange
 
@@ -30,7 +30,7 @@ async def link(call: HttpCall[PortLinkRequest]) -> PortLink:
     )
     if call.context.ports is None:
         raise NotSupportedHere("this server does not support links to sandbox ports")
-    host = find_header(call.scope, b"host").decode("latin-1")
+    host = get_header(call.scope, "host")
     target = SandboxPort(view.id, port)
     return await call.context.ports.link(call.namespace, target, call.body.seconds, host, call.access.digest)
 

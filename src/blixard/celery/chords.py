@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any  # The arguments of tasks are arbitrary.
 
 from celery import Task
 from celery.app.task import Context
 from celery.backends.base import Backend
 
-from blixard.celery.history import History, Waiting
+from blixard.celery.history import History
 
 UNLOCK_TASK = "celery.chord_unlock"
 SINCE_ARGUMENT = "blixard_since"
 """Tells the unlock task from when on the body may already have been sent."""
+LOCK_POLL_SECONDS = 1.0
 
 
 def find_repeats_since(task_name: str, kwargs: dict[str, Any], history: History) -> float | None:
@@ -23,7 +25,7 @@ def find_repeats_since(task_name: str, kwargs: dict[str, Any], history: History)
 
 
 def protect(task: Task, request: Context, history: History) -> None:
-    """Prepare to run a task of a chord's header that has ``acks_late``. Raises ``Waiting``."""
+    """Prepare to run a task of a chord's header that has ``acks_late``. It may wait for the chord's lock."""
     backend = task.backend
     if _derives_from(backend, "celery.backends.redis") and history.is_redelivered:
         _wait_for_claim(backend, request.group)
@@ -40,8 +42,8 @@ def _derives_from(backend: Backend, module: str) -> bool:
 def _wait_for_claim(backend: Backend, group: str) -> None:
     """Wait while a process has the sole right to send the body, since that may be the one that was killed."""
     key = backend.get_key_for_group(group, ".c")
-    if backend.client.get(key) not in {None, b"done", "done"}:
-        raise Waiting(max(backend.client.ttl(key), 1), "waiting for the chord's lock")
+    while backend.client.get(key) not in {None, b"done", "done"}:
+        time.sleep(LOCK_POLL_SECONDS)
 
 
 def _remove_earlier_result(backend: Backend, request: Context) -> None:

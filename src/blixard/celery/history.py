@@ -6,34 +6,18 @@ import msgspec
 
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.rules.error_reasons import ErrorReason, has_reason
-from blixard.job.advice import RetryAfter
 from blixard.protocol.jobs import AttemptView, JobDetail
 
 START_STEP = "start"
 """The step that a task without ``acks_late`` stores before it starts, at the position ``History.conclusions``."""
+POSTPONED = "blixard.celery.worker.history.Postponed"
+"""The class of the errors that return a job to its queue. Stored specs name it as the only one that is retried."""
+REQUEUED = "Requeued"
+"""The type of such an error if the task was rejected with ``requeue``."""
+WAITING = "Waiting"
+"""The type of such an error if the task has not started."""
 FIRST_CRASH_DELAY = 1.0
 MAX_CRASH_DELAY = 300.0
-
-
-class Postponed(RetryAfter):
-    """Returns a job to its queue. Stored specs name this class as the only error that is retried."""
-
-    __module__ = "blixard.celery.worker.history"
-
-
-class Requeued(Postponed):
-    """The task was rejected with ``requeue``."""
-
-
-class Waiting(Postponed):
-    """The task has not started, for example because of its rate limit."""
-
-
-class Crash(msgspec.Struct, frozen=True):
-    """A task process exited after ``seconds`` of an attempt, while its worker survived."""
-
-    message: str
-    seconds: float
 
 
 class History(msgspec.Struct):
@@ -46,10 +30,8 @@ class History(msgspec.Struct):
     losses: int = 0
     """How often the task was requeued after its process crashed, or was running when its worker was lost."""
     is_redelivered: bool = False
-    crash: Crash | None = None
-    """How the previous attempt ended, if it crashed."""
-    reserved_at: float | None = None
-    """When the job was due again, if the previous attempt made it wait."""
+    crash: str | None = None
+    """How the previous attempt's process exited, if a worker of 0.9 or earlier left that for the next to report."""
 
     @property
     def crash_delay(self) -> float:
@@ -62,18 +44,15 @@ class History(msgspec.Struct):
             self.is_redelivered |= attempt.finished_at is not None  # Its start may not have been reported.
             return
         self.crash = None
-        self.reserved_at = None
         if attempt.outcome in {OutcomeKind.LOST, OutcomeKind.RELEASED}:
             self.is_redelivered = True
             if error and has_reason(error, ErrorReason.PROCESS_EXIT) and attempt.started_at:
-                self.crash = Crash(error.message, (attempt.finished_at - attempt.started_at).total_seconds())
+                self.crash = error.message
             elif attempt.outcome is OutcomeKind.LOST and attempt.started_at:
                 self.losses += 1
-        elif error and error.type == Waiting.__name__:
-            self.reserved_at = attempt.finished_at.timestamp() + (error.retry_after or 0)
-        else:
+        elif error is None or error.type != WAITING:
             self.conclusions += 1
-            self.is_redelivered = error is not None and error.type == Requeued.__name__
+            self.is_redelivered = error is not None and error.type == REQUEUED
             if not self.is_redelivered:
                 self.losses = 0  # A retry by hand starts afresh.
             elif error is not None and "WorkerLostError(" in error.message:

@@ -19,6 +19,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
 from blixard.celery.broker import Broker, get_client
+from blixard.celery.history import POSTPONED
 from blixard.domain.job import NewJob
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.requirements import Isolation, JobRequirements
@@ -33,11 +34,12 @@ from blixard.protocol.jobs import JobDetail
 Envelope = dict[str, Any]
 """A message as Kombu's virtual transports store it, with its body in base64."""
 PROCESS_MODULE = "blixard.celery.worker.process"
+"""Identifies Celery's jobs in stored specs. No such module exists, since a worker reads only their arguments."""
 MAX_MESSAGE_BYTES = 30 * MIB
 """Size of an encoded message. It is below ``MAX_CALL_BYTES``, so that the sender learns of the limit."""
 LEVEL_POINTS = 80
 """Priority points for each of Celery's first ten levels. Levels 10 to 255 get one point each."""
-_RETRY = RetryPolicy(retries=MAX_RETRIES, max_lost=MAX_RETRIES, retry_on=("blixard.celery.worker.history.Postponed",))
+_RETRY = RetryPolicy(retries=MAX_RETRIES, max_lost=MAX_RETRIES, retry_on=(POSTPONED,))
 """Interrupted jobs always return to a worker, since only it knows whether their task may run again."""
 _USABLE_ID = re.compile(r"(?!(job|map|sch|box)_)\w[\w-]{0,47}", re.ASCII)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import gc
 import itertools
+import os
 import signal
 import sys
 import threading
@@ -17,6 +18,7 @@ from celery import states
 from celery.backends.base import Backend, DisabledBackend
 from celery.exceptions import InvalidTaskError
 from celery.utils.collections import LimitedSet
+from celery.utils.imports import symbol_by_name
 from celery.utils.log import worker_logger
 from celery.worker import WorkController, state
 
@@ -24,8 +26,6 @@ from blixard import garbage
 from blixard.celery import revocations
 from blixard.celery.broker import Broker, find_job, iter_jobs
 from blixard.celery.messages import decode_message, read_argument
-from blixard.celery.requests import make_request
-from blixard.celery.revocations import Revocation
 from blixard.domain.state_machine import JobState
 from blixard.errors import Forbidden, Unauthenticated, Unavailable
 from blixard.protocol.jobs import JobFilter, JobView
@@ -66,18 +66,16 @@ class _Feed:
 
 
 class Monitor:
-    """Passes all current revocations to ``on_change`` whenever they change."""
+    """Copies the stored revocations into the state of Celery's worker, and reports cancelled jobs."""
 
-    def __init__(self, broker: Broker, worker: WorkController, on_change: Callable[[Revocation], None]) -> None:
+    def __init__(self, broker: Broker, worker: WorkController) -> None:
         self.has_revocations = threading.Event()
-        self.is_registered = threading.Event()
         self.is_refused = False
-        self.worker_pid: int | None = None
+        self._is_registered = False
         self._broker = broker
         self._worker = worker
-        self._on_change = on_change
         self._stamps = LimitedSet(maxlen=state.REVOKES_MAX)
-        self._has_changed = True
+        self._has_changed = False
         self._unmarked: list[str] = []
         now = dt.datetime.now(dt.UTC)
         oldest = now - dt.timedelta(seconds=state.REVOKE_EXPIRES)
@@ -123,7 +121,7 @@ class Monitor:
                 poll()
                 logged = None
             except Exception as error:  # noqa: BLE001 -- each result backend has its own errors
-                if isinstance(error, Forbidden | Unauthenticated) and not self.is_registered.is_set():
+                if isinstance(error, Forbidden | Unauthenticated) and not self._is_registered:
                     worker_logger.critical("%s; set BLIXARD_TOKEN, with the scopes worker, submit and read", error)
                     self.is_refused = True
                     return
@@ -149,21 +147,18 @@ class Monitor:
             self._has_changed = True
             if self.has_revocations.is_set():
                 self._unmarked += revocation.waiting
-        count = len(state.revoked)
         state.revoked.purge()
-        if self._has_changed or len(state.revoked) < count:
+        if self._has_changed:
             stamps: dict[str, list[Any]] = {}
             for name, values in map(msgspec.json.decode, self._stamps):
                 stamps.setdefault(name, []).extend(values)
-            self._on_change(Revocation(list(state.revoked), stamps=stamps))
+            state.revoked_stamps.update(stamps)
             self._has_changed = False
         self.has_revocations.set()
         while self._unmarked:
             _mark_revoked(self._worker.app.backend, self._unmarked.pop())
 
     def _poll_cancellations(self) -> None:
-        if self.worker_pid is None:
-            return
         if time.monotonic() >= self._next_listing:
             self._poll_workers()
         for job in self._cancellations.read(self._server_time):
@@ -175,7 +170,7 @@ class Monitor:
         if not any(map(self._is_own, workers)):
             self._owned = {}
             return
-        self.is_registered.set()
+        self._is_registered = True
         self._clock_origin = max(worker.seen_at for worker in workers) - dt.timedelta(seconds=time.monotonic())
         self._update_owned(workers)
         self._worker_count = len(workers)
@@ -193,7 +188,7 @@ class Monitor:
         self._owned = owned
 
     def _is_own(self, worker: WorkerView) -> bool:
-        return worker.name == self._worker.hostname and worker.pid == self.worker_pid
+        return worker.name == self._worker.hostname and worker.pid == os.getpid()
 
     def _iter_cancelled(self, since: dt.datetime) -> Iterator[JobView]:
         return iter_jobs(JobFilter(tag=self._broker.app, states=(JobState.CANCELLED,), ended_since=since))
@@ -202,14 +197,16 @@ class Monitor:
         job = find_job(view.id)
         if job is None or job.state is not JobState.CANCELLED:
             return
+        app = self._worker.app
         try:
-            message = decode_message(self._worker.app, read_argument(job), job.queue)
+            message = decode_message(app, read_argument(job), job.queue)
         except InvalidTaskError:
             return
         try:
-            request = make_request(self._worker, message)
+            task = app.tasks[message.headers["task"]]
+            request = symbol_by_name(task.Request)(message, app=app, task=task, hostname=self._worker.hostname)
         except Exception:  # noqa: BLE001 -- the task is unknown, or its message is malformed
-            _mark_revoked(self._worker.app.backend, message.headers["id"])
+            _mark_revoked(app.backend, message.headers["id"])
             return
         stored = _get_state(request.task.backend, request.id) if request.store_errors else None
         if stored in {states.SUCCESS, states.FAILURE} or (may_be_reported and stored in {None, states.REVOKED}):
@@ -217,7 +214,7 @@ class Monitor:
         was_running = any(each.started_at and each.outcome == "cancelled" for each in job.attempts[-1:])
         details = ("terminated", True, signal.SIGTERM) if was_running else ("revoked", False, None)
         try:
-            request._announce_revoked(*details, False)  # noqa: SLF001 -- the public callers need Celery's own pool
+            request._announce_revoked(*details, False)  # noqa: SLF001 -- Celery has no interface for this
         except Exception:  # noqa: BLE001 -- one task's malformed chord must not hold up the others
             worker_logger.exception("Cannot mark task %s as revoked", request.id)
 

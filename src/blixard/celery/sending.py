@@ -22,7 +22,7 @@ REPEATS_SINCE: ContextVar[float | None] = ContextVar("blixard.celery repeats sin
 ERRBACK_SENDER: ContextVar[Callable[[JobSpec, NewJob], None] | None] = ContextVar(
     "blixard.celery errback sender", default=None
 )
-"""Replaces ``send`` while Celery's own worker handles a failure outside the task."""
+"""Replaces ``send`` while the worker handles a failure outside the task."""
 
 
 def send(spec: JobSpec, job: NewJob) -> None:

@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from blixard.celery.history import Crash, History
+from blixard.celery.history import History
 from blixard.domain.outcome import AttemptError, OutcomeKind
 from blixard.domain.rules.error_reasons import ErrorReason
 from blixard.protocol.jobs import AttemptView
@@ -39,13 +39,13 @@ WAITING = failure("Waiting", retry_after=7)
         ([PREFETCHED], History(is_redelivered=True)),
         ([LOST], History(is_redelivered=True, losses=1)),
         ([LOST_UNSTARTED], History(is_redelivered=True)),
-        ([CRASHED], History(is_redelivered=True, crash=Crash("exit 1", 3))),
-        ([CRASHED, PREFETCHED, RUNNING], History(is_redelivered=True, crash=Crash("exit 1", 3))),
+        ([CRASHED], History(is_redelivered=True, crash="exit 1")),
+        ([CRASHED, PREFETCHED, RUNNING], History(is_redelivered=True, crash="exit 1")),
         ([CRASHED, REQUEUED_CRASH], History(is_redelivered=True, conclusions=1, losses=1)),
         ([failure("Requeued", "Reject()")], History(is_redelivered=True, conclusions=1)),
         ([LOST, failure("WorkerLostError")], History(conclusions=1)),
-        ([WAITING], History(reserved_at=110)),
-        ([WAITING, PREFETCHED], History(is_redelivered=True, reserved_at=110)),
+        ([WAITING], History()),
+        ([CRASHED, WAITING], History(is_redelivered=True)),
         ([WAITING, LOST], History(is_redelivered=True, losses=1)),
     ],
 )

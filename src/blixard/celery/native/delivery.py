@@ -12,7 +12,7 @@ from typing import Protocol
 import msgspec
 from kombu.transport.virtual import Channel
 
-from blixard.celery.history import History, Postponed, Requeued
+from blixard.celery.history import POSTPONED, REQUEUED, History
 from blixard.domain.lease import AttemptRef
 from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
 
@@ -163,9 +163,8 @@ def make_failed(error: BaseException, traceback: str | None = None) -> Outcome:
     return Outcome(kind=OutcomeKind.FAILED, error=details)
 
 
-def make_requeued(reason: str, delay: float = 0.0, kind: type[Postponed] = Requeued) -> Outcome:
-    classes = (f"{Postponed.__module__}.{Postponed.__name__}",)
-    details = AttemptError(type=kind.__name__, message=_shorten(reason), retry_after=delay, classes=classes)
+def make_requeued(reason: str, delay: float = 0.0, kind: str = REQUEUED) -> Outcome:
+    details = AttemptError(type=kind, message=_shorten(reason), retry_after=delay, classes=(POSTPONED,))
     return Outcome(kind=OutcomeKind.FAILED, error=details)
 
 

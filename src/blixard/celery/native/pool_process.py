@@ -7,7 +7,6 @@ import contextlib
 import logging
 import os
 import socket
-import time
 from collections.abc import Callable
 from typing import Any  # Celery has no type annotations.
 
@@ -15,7 +14,7 @@ from celery import Task, _state, signals
 
 from blixard.celery import chords, server_waits
 from blixard.celery.broker import is_process_in_task
-from blixard.celery.history import History, Waiting
+from blixard.celery.history import History
 from blixard.celery.native import descendants
 from blixard.celery.native.registry import WORKERS
 from blixard.celery.sending import REPEATS_SINCE
@@ -111,13 +110,8 @@ def _prepare(task: Task, **_: Any) -> None:
     described = (request.properties or {}).get(HISTORY_PROPERTY) or {}
     REPEATS_SINCE.set(described.get("since"))
     history = History(described.get("created_at"), is_redelivered=described.get("is_redelivered", False))
-    while task.acks_late and request.chord:
-        try:
-            chords.protect(task, request, history)
-        except Waiting:
-            time.sleep(1)
-        else:
-            return
+    if task.acks_late and request.chord:
+        chords.protect(task, request, history)
 
 
 @signals.task_postrun.connect

@@ -27,7 +27,6 @@ from blixard.celery.native.delivery import (
 )
 from blixard.celery.native.registry import Worker
 from blixard.client.async_client import AsyncClient
-from blixard.config.settings import LeaseSettings
 from blixard.core.services.clock import SystemClock
 from blixard.domain.lease import AttemptRef, ClaimedJob, FinishedAttempt, StartedAttempt, SyncReply, SyncRequest
 from blixard.domain.outcome import Outcome
@@ -72,8 +71,7 @@ async def persist(call: Callable[[], Awaitable[R]], is_wanted: Callable[[], bool
 
 def choose_lease(option: int | None, registered: RegisterReply) -> float:
     """Return the lease to request: the URL's option, or else the server's ``leases.duration`` if that is set."""
-    is_set = registered.is_lease_explicit or registered.lease_seconds != LeaseSettings().duration
-    return option or (registered.lease_seconds if is_set else DEFAULT_LEASE_SECONDS)
+    return option or (registered.lease_seconds if registered.is_lease_explicit else DEFAULT_LEASE_SECONDS)
 
 
 class Session:

@@ -108,8 +108,7 @@ class NativeWorker:
         self._serving: list[asyncio.Task[None]] = []
         self._services: asyncio.Task[None] | None = None
         self._is_closing = False
-        self._monitor = Monitor(self.broker, controller, lambda known: state.revoked_stamps.update(known.stamps))
-        self._monitor.worker_pid = self.pid
+        self._monitor = Monitor(self.broker, controller)
         if not self.can_stop_tasks and any(task.acks_late for task in app.tasks.values()):
             print(
                 "warning: this pool cannot stop a task, so one with acks_late may overlap with its repetition if the "

@@ -8,8 +8,7 @@ import httpx
 import pytest
 
 from blixard import Sandbox, errors
-from blixard.protocol.tokens import CreateTokenRequest
-from blixard.protocol.workers import Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from tests.integration.terminal_rig import PROGRAM
 from tests.support.fleet import served_fleet
 from tests.waiting import PATIENCE

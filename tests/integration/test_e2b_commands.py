@@ -6,8 +6,7 @@ import json
 import pytest
 
 from blixard import Sandbox
-from blixard.protocol.tokens import CreateTokenRequest
-from blixard.protocol.workers import Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.server.e2b.frames import STREAM_TYPE, EnvelopeReader, encode_frame
 from blixard.server.e2b.lifecycle import full_id
 from tests.integration.serve_rig import running

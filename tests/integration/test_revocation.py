@@ -7,8 +7,7 @@ import subprocess
 import pytest
 
 from blixard import Sandbox
-from blixard.protocol.tokens import CreateTokenRequest
-from blixard.protocol.workers import Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from tests.integration.terminal_rig import PROGRAM
 from tests.ports import hold_ports
 from tests.support import lasting

@@ -20,8 +20,7 @@ import pytest
 from blixard import Client, Sandbox, errors, open_client
 from blixard.domain.rules.limits import MAX_PORT_CONNECTIONS
 from blixard.protocol.ports import SandboxPort
-from blixard.protocol.tokens import CreateTokenRequest
-from blixard.protocol.workers import Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from tests.integration.serve_rig import Running, running
 from tests.integration.terminal_rig import PROGRAM
 from tests.support.sandboxes import SECONDS, fetch, start_page

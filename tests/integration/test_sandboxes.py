@@ -30,7 +30,7 @@ from blixard.execution.backends.sandbox.cgroups import find_hierarchies
 from blixard.locks import is_free
 from blixard.protocol.boxes import CreateSandboxRequest, SandboxState, SandboxView, StartProgramRequest
 from blixard.protocol.cells import RunCellRequest
-from blixard.protocol.workers import CreateTokenRequest, Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.sandbox_rig import hosts, left_in, named
 from tests.integration.serve_rig import running

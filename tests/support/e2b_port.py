@@ -13,8 +13,7 @@ import httpx
 import pytest
 
 from blixard import Client, open_client
-from blixard.protocol.tokens import CreateTokenRequest
-from blixard.protocol.workers import Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
 from tests.integration.serve_rig import running
 from tests.integration.terminal_rig import PROGRAM

@@ -21,8 +21,7 @@ from blixard.core.storage.sealing import KEY_FILE, encode_key
 from blixard.errors import StoreFull
 from blixard.filesystem import write_private
 from blixard.protocol.route import PREFIX
-from blixard.protocol.tokens import CreateTokenRequest
-from blixard.protocol.workers import Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from tests.ports import hold_ports
 from tests.support.processes import ROOT, stop
 from tests.waiting import PATIENCE, until

@@ -15,8 +15,8 @@ from blixard import Sandbox
 from blixard.domain.job_io.standard_input import READ_AHEAD_BYTES
 from blixard.domain.rules.limits import MIB
 from blixard.protocol import routes
-from blixard.protocol.tokens import CreateTokenRequest
-from blixard.protocol.workers import LINK_PROTOCOL, Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
+from blixard.protocol.workers import LINK_PROTOCOL
 from blixard.server.e2b.frames import STREAM_TYPE, encode_frame
 from tests.support.e2b_port import E2bPort
 from tests.support.sandboxes import PAGE, start_page

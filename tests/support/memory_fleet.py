@@ -19,8 +19,7 @@ from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.rules.limits import MIB
 from blixard.domain.worker import Registration, WorkerOffer
 from blixard.protocol import boxes
-from blixard.protocol.tokens import CreateTokenRequest
-from blixard.protocol.workers import Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.sandboxes import messages
 from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.fleet.holder import Holder

@@ -117,8 +117,6 @@ def checkout(tmp_path):
             ".gitignore": "build\n__pycache__\n",
             "pyproject.toml": 'project.version = "1.0"',
             "scripts/release-check": (ROOT / "scripts/release-check").read_text(),
-            "tests/__init__.py": "",
-            "tests/support/previous_release.py": "",
         }
         for name, text in files.items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -165,7 +163,7 @@ def test_steps_get_no_arguments_from_make(tmp_path, monkeypatch):
     monkeypatch.delenv("CI", raising=False)
     (tmp_path / "Makefile").write_text("test:\n\t@echo [$(ARGS)] $(CI)\n")
     with (tmp_path / "log").open("w") as log:
-        script.run(log, "make", "test", directory=tmp_path)
+        script.run(log, "make", "-C", str(tmp_path), "test")
     assert "[] true" in (tmp_path / "log").read_text().splitlines()
 
 

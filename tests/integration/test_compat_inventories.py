@@ -1,22 +1,17 @@
-"""The names, options, routes and fields of earlier releases still exist."""
-
-from pathlib import Path
+"""The names, options, routes and fields of the previous release still exist."""
 
 import pytest
 
-from tests.integration.compat_rig import COMPAT, RELEASES, check
-
-
-@pytest.fixture(scope="module")
-def answers(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the first check of an inventory keeps what the commands have answered, for the others."""
-    return tmp_path_factory.mktemp("inventory") / "answers.json"
+from tests.integration.compat_rig import COMPAT, NEWEST, RELEASES, check
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", RELEASES)
-def test_no_name_option_route_or_field_of_a_release_is_gone(release: str, answers: Path) -> None:
-    check("check_inventory.py", f"inventory-{release}.json", "--kept", str(answers))
+def test_no_name_option_route_or_field_of_the_previous_release_is_gone() -> None:
+    check("check_inventory.py", f"inventory-{NEWEST}.json")
+
+
+def test_only_the_previous_release_has_an_inventory() -> None:
+    assert [path.name for path in COMPAT.glob("inventory-*.json")] == [f"inventory-{NEWEST}.json"]
 
 
 def test_every_recorded_release_is_listed() -> None:

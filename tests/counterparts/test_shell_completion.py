@@ -1,4 +1,4 @@
-"""The Tab key in real shells, with the scripts that this version and 0.4.0 install."""
+"""The Tab key in real shells, with the scripts that this version and the previous release install."""
 
 import contextlib
 import os
@@ -28,9 +28,9 @@ def type_lines(shell, lines):
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-@pytest.mark.parametrize("version", ["current", pytest.param("0.4.0", marks=pytest.mark.release)])
+@pytest.mark.parametrize("version", ["current", pytest.param("previous", marks=pytest.mark.release)])
 def test_tab_completes_job_ids_and_files(tmp_path, monkeypatch, shell, version):
-    installer = PROGRAM if version == "current" else previous_release.blixard(version)
+    installer = PROGRAM if version == "current" else previous_release.blixard()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("TERM", "vt100")
@@ -46,8 +46,6 @@ def test_tab_completes_job_ids_and_files(tmp_path, monkeypatch, shell, version):
 
     # After Tab, Ctrl-A moves to the start of the line, which is then recorded instead of run.
     lines = [f"blixard {words}\t\x01echo >>completed " for words in ("logs nigh", "run scr", "jobs --state=fa")]
-    if (shell, version) == ("zsh", "0.4.0"):
-        lines.insert(0, "blixard \t\x01echo ")  # That script ignores the first Tab.
     type_lines(shell, lines)
     assert Path("completed").read_text().splitlines() == [
         "blixard logs nightly-1",

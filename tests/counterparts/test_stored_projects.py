@@ -51,7 +51,10 @@ def python(shop, command, version=None, **options):
 
 
 def check_upgrade(shop, version, commands):
-    stored = [python(shop, command, version).stdout for command in commands]
+    check_repeated(shop, commands, [python(shop, command, version).stdout for command in commands])
+
+
+def check_repeated(shop, commands, stored):
     for command, expected in zip(commands, stored, strict=True):
         printed = python(shop, command).stdout
         assert command in DEFINITIONS or printed == expected, command
@@ -78,11 +81,13 @@ def test_upgrade_of_a_built_project(shop, version):
 @release
 @pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
 def test_upgrade_with_a_token_that_only_submits(shop, version):
+    commands = ["job.py", TRANSACTION]
+    stored = [python(shop, command, version).stdout for command in commands]
     with running(shop.data) as server, blixard.Client(lambda: blixard.open_client(data_dir=shop.data)) as client:
         token = client.create_token(CreateTokenRequest(name="deploy", scopes=[Scope.SUBMIT]))
         del shop.environment["BLIXARD_STORAGE__DATA_DIR"]
         shop.environment |= {"BLIXARD_SERVER": server.url, "BLIXARD_TOKEN": token.secret}
-        check_upgrade(shop, version, ["job.py", TRANSACTION])
+        check_repeated(shop, commands, stored)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Earlier releases, installed from Git's history into the tests' cache. Run this module to install them.
 
-Each function defaults to the previous release. A test of something that only an older release did names its version.
+Each function defaults to the previous release. A test of what an older release has stored names its version.
 """
 
 from __future__ import annotations

@@ -161,7 +161,7 @@ async def test_relays_keep_their_rows(host, url):
     await host.run("blixard submit -- true && blixard backup monday")
     await restore(host, "--paused")
     host.variables["BLIXARD_SERVER"] = url
-    for python in (sys.executable, previous_release.python("0.6.0")):
+    for python in (sys.executable, previous_release.python()):
         _, printed, error = await host.attempt(f"{python} relay.py")
         assert (printed, "the store is paused" in error) == ("", True), error
     await host.run("python relay.py direct && blixard store resume")

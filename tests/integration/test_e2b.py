@@ -14,12 +14,13 @@ from pathlib import Path
 import pytest
 
 from blixard.protocol.boxes import SandboxState
-from blixard.protocol.workers import Scope
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.server.e2b.frames import STREAM_TYPE, EnvelopeReader, encode_frame
 from blixard.server.e2b.lifecycle import full_id
 from tests.integration.serve_rig import command, running
 from tests.ports import hold_ports
-from tests.support.e2b_port import E2bPort, port
+from tests.support.e2b_port import E2bPort, port, token_to_key
+from tests.support.shell import run
 from tests.waiting import until
 
 __all__ = ["port"]
@@ -71,6 +72,14 @@ def test_a_pause_warns_that_memory_is_not_kept(tmp_path, capfd):
                 name = port.create(key := port.key())["E2b-Sandbox-Id"]
                 port.http.post(f"/sandboxes/{name}/pause", headers=key, json={"memory": memory}).raise_for_status()
                 assert ("pausing stops all processes" in capfd.readouterr().err) is memory
+
+
+def test_doctor_reports_an_ordinary_token_that_was_used_as_a_key(port: E2bPort, key: dict[str, str]) -> None:
+    with port.client() as client:
+        used, _ = (client.create_token(CreateTokenRequest(name=name, scopes=[Scope.READ])) for name in ("used", "idle"))
+    for headers in (key, {"X-API-KEY": token_to_key(used.secret)}):
+        port.http.get("/v2/sandboxes", headers=headers).raise_for_status()
+    assert re.findall(r"(\w+) \(token_", run(port.data_dir.parent, "doctor").stdout) == ["used"]
 
 
 def test_a_command_is_answered_with_its_events(port: E2bPort, box: dict[str, str]) -> None:

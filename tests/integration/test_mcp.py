@@ -429,6 +429,15 @@ def test_the_person_says_when_an_idle_sandbox_pauses(tmp_path: Path) -> None:
             assert [view.idle_timeout for view in Sandbox.list(client=client)] == [seconds]
 
 
+def test_the_number_of_sandboxes_is_limited(tmp_path: Path) -> None:
+    agent = Agent(tmp_path, "--max-sandboxes", "1")
+    agent.use("create_sandbox", name="first")
+    assert "sandbox limit reached" in agent.use("create_sandbox", name="second")[1]
+    agent.use("stop_sandbox", sandbox="first")
+    assert agent.use("create_sandbox", name="second")[0] != "error"
+    agent.close()
+
+
 def test_jobs_run_by_themselves_and_an_agent_reaches_only_its_own(agent: Agent) -> None:
     (said,) = agent.use("submit_job", command="echo out; echo err >&2; exit 4", name="count")
     name = said.split()[0]

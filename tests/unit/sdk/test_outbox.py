@@ -347,6 +347,17 @@ def test_refusals(shop):
         Outbox(uploaded, declarative_base(), shop.engine)
 
 
+def test_table_with_another_name(shop):
+    base = declarative_base()
+    box = Outbox(shop.app, base, shop.engine, table="pending_jobs")
+    base.metadata.create_all(shop.engine)
+    with Session(shop.engine) as session, session.begin():
+        job_id = box.add(session, shop.echo.call(1))
+        assert session.scalars(sa.text("SELECT id FROM pending_jobs")).all() == [job_id]
+    box.flush()
+    assert jobs(shop) == [job_id]
+
+
 @pytest.mark.parametrize("has_default", [False, True])
 def test_session_with_binds(shop, has_default):
     base = declarative_base()

@@ -266,8 +266,9 @@ def test_rows_wait_at_the_class_cap(shop, monkeypatch):
     with submitted(shop.app, clock=clock):
         waiting = shop.echo.submit(0)
         known, new = commit(shop, shop.echo.call(1), shop.echo.options(queue="new").call(2))
-        with pytest.raises(LimitExceeded, match="MAX_CLASSES"):
+        with pytest.raises(LimitExceeded, match="MAX_CLASSES") as caught:
             shop.box.flush()
+        assert caught.value.reason == "max_classes"
         assert rows(shop) == {new: None}
         for job_id in (waiting.id, known):
             shop.app.client.cancel(job_id)

@@ -15,12 +15,10 @@ UI = "http://127.0.0.1:3020/ui/"
 SPEC = {"name": "ship", "payload": {"kind": "function", "function": "shop:ship"}}
 
 
-async def test_a_bulk_search_requires_the_read_scope_and_needs(api):
+async def test_a_bulk_search_requires_the_read_scope(api):
     await api.client.post("/jobs", json={"spec": SPEC, "jobs": [{"arguments": [[n], {}]} for n in (4711, 1)]})
     blind, editor = await api.token("submit"), await api.token("submit", "read")
     body = {"action": "cancel", "where": {"contains": "4711"}}
-    assert (await api.client.post("/jobs/bulk", json=body, headers=editor)).status_code in {400, 422}
-    body["needs"] = ["contains"]
     assert (await api.client.post("/jobs/bulk", json=body, headers=blind)).status_code == 403
     assert (await api.client.get("/jobs?contains=4711", headers=blind)).status_code == 403
     assert (await api.client.post("/jobs/bulk", json=body, headers=editor)).json()["changed"] == 1

@@ -38,15 +38,13 @@ WRITES = [
     ("submit", {"function": "shop:order", "arguments": NO_ARGUMENTS, "key": "a"}),
     ("warn", JobWarning(WarningTopic.NEW_CODE, "replaced")),
     ("warn", JobWarning(WarningTopic.NEW_CODE, "")),
-    ("long_run", None),
-    ("require_skips", None),
     ("workflow_submit", {"calls": [{"spec": make_spec(payload=FUNCTION), "jobs": [{"id": "a"}]}]}),
     ("workflow_record", [0, [["timer", "a", 1]]]),
     ("workflow_suspend", {"wake_at": 2**52}),
     ("workflow_continue", {"arguments": NO_ARGUMENTS}),
 ]
 READS = {
-    "announce_checkpoint",
+    *("announce_checkpoint", "long_run"),
     *("step", "step_error", "step_records", "step_results", "stdin", "child_options", "has_child"),
     *("workflow_begin", "workflow_results", "workflow_read", "workflow_poll", "workflow_journal", "workflow_failures"),
 }

@@ -1,20 +1,18 @@
 """What the control plane does for a job with an image, on every store."""
 
-import msgspec
 import pytest
 
 from blixard.domain.image import Image
 from blixard.domain.payload import WasmPayload
 from blixard.domain.quota import Quota
 from blixard.domain.requirements import Isolation, JobRequirements
-from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.schedule import Schedule, Timing
 from blixard.domain.trigger import DeliverySource, Trigger
 from blixard.errors import BlobNotFound, Forbidden, InvalidRequest, QuotaExceeded
 from blixard.protocol.namespaces import SetNamespaceRequest
 from blixard.protocol.schedules import PutScheduleRequest
 from blixard.protocol.triggers import PutTriggerRequest
-from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, completed, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, completed, make_spec, submit
 from tests.support.triggers import SECRET
 
 INDEX = "https://example.org/simple"
@@ -33,15 +31,6 @@ async def test_a_lock_is_kept_for_jobs_schedules_and_triggers(plane):
         trigger = Trigger(source=DeliverySource.STANDARD, spec=spec_with(lock=second))
         await plane.triggers.put(NAMESPACE, "one", PutTriggerRequest(trigger=trigger, secret=SECRET, replace=True))
         assert await plane.maintenance._pruner._maintenance.referenced_blobs(locks) == {locks[0], first, second}
-
-
-async def test_only_a_worker_that_knows_images_claims_the_job(plane):
-    await submit(plane, spec=spec_with(packages=("rich",)))
-    older = {name: value for name, value in WORKER_FEATURE_LABELS.items() if name != "blixard-image"}
-    for number, labels in enumerate((older, WORKER_FEATURE_LABELS)):
-        worker = ScriptedWorker(plane, f"session_{number}", msgspec.structs.replace(OFFER, labels=labels))
-        await worker.register()
-        assert len(await worker.claim()) == number
 
 
 async def test_a_build_reaches_only_the_hosts_that_its_namespace_may(plane):

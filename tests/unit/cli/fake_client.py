@@ -30,7 +30,6 @@ from blixard.errors import (
     ImageNotFound,
     InvalidTransition,
     JobNotFound,
-    NotFound,
     SandboxNotFound,
     SecretNotFound,
     TokenNotFound,
@@ -38,6 +37,7 @@ from blixard.errors import (
 from blixard.protocol.boxes import SandboxState, SandboxView
 from blixard.protocol.bulk import BulkReply, BulkRequest, NewCodeReply, NewCodeRequest, Recipe
 from blixard.protocol.cluster import ClusterView, CreateJoinTokenReply, CreateJoinTokenRequest
+from blixard.protocol.history import HistoryRange, Workload
 from blixard.protocol.images import NamedImage
 from blixard.protocol.jobs import (
     ArtifactList,
@@ -399,7 +399,7 @@ class FakeClient(AsyncClient):
         return WhyView(id=job_id, state=job.state, summary="it waits for a worker", reasons=[reason])
 
     async def tree(self, job_id: str) -> JobTree:
-        raise NotFound("there is no such route")  # as an older server does
+        return JobTree(id=job_id, parent=None)
 
     async def events(self, job_id: str) -> list[EventView]:
         self._find(job_id)
@@ -458,10 +458,10 @@ class FakeClient(AsyncClient):
         return []
 
     async def workload(self):
-        raise NotFound("there is nothing at /workload")  # as a server before 0.6
+        return Workload(range=HistoryRange.HOUR, functions=[], keys=[])
 
     async def troubles(self) -> list[Trouble]:
-        raise NotFound("there is nothing at /troubles")  # as a server of the first release
+        return []
 
     async def workers(self) -> list[WorkerView]:
         return self.store.workers

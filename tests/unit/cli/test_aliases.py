@@ -91,10 +91,9 @@ def test_both_spellings_of_a_flag_set_the_same_parameter(line, new, old):
     assert parse(line.format(new)).params == parse(line.format(old)).params != without
 
 
-def test_sandbox_stop_is_an_unlisted_name_for_delete(shell):
-    assert parse("sandbox stop a").command.help == parse("sandbox delete a").command.help
-    listed = re.findall(r"^  (\w+)  ", shell.run("sandbox", "--help").out, re.MULTILINE)
-    assert {"delete", "stop"} & set(listed) == {"delete"}
+def test_sandbox_stop_is_no_name_for_delete(shell):
+    said = shell.run("sandbox", "stop", "a")
+    assert (said.code, "no such command 'stop'" in said.err) == (2, True)
 
 
 @pytest.mark.parametrize(

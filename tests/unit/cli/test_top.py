@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from blixard.cli.views.overview import Overview, derive_alerts, render_overview
+from blixard.cli.views.overview import Overview, render_overview
 from blixard.domain.identifiers.short_ids import shorten_id
 from blixard.domain.job import NewJob
 from blixard.domain.outcome import AttemptError
@@ -47,7 +47,7 @@ def stats(*, waits: int = 0, due_for: float | None = None, workers: int = 1, que
 
 
 def summary(given: StatsView) -> str:
-    return summarize_status(given, given.workers.get("online", 0), derive_alerts(given, NOW))
+    return summarize_status(given, given.workers.get("online", 0), [])
 
 
 @pytest.mark.parametrize(
@@ -55,8 +55,6 @@ def summary(given: StatsView) -> str:
     [
         (stats(), "All is well: 1 worker, 2 jobs running, nothing stuck"),
         (stats(waits=5, due_for=1), "All is well: 1 worker, 2 jobs running, nothing stuck"),
-        (stats(waits=5, due_for=1, workers=0), "5 jobs cannot run: no worker is connected. Start one with"),
-        (stats(waits=5, due_for=400), "queue queue-0: the next job has been due for 6 min 40 s. Run `blixard why ID`"),
         (stats(waits=5, workers=0), "No worker is connected, and no jobs are waiting"),
     ],
 )

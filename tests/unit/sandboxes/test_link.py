@@ -11,6 +11,7 @@ from blixard.protocol.transport.connections import make_ssl_context
 from blixard.sandboxes.fleet import link as module
 from blixard.sandboxes.fleet.dialing import Dialer
 from blixard.sandboxes.fleet.link import FRAME_BYTES, Link, Tasks
+from blixard.sandboxes.host_calls import decode_reply
 from tests.seeds import seeded
 from tests.support.certificates import make_certificate
 
@@ -63,6 +64,19 @@ async def test_streams_flow_beside_a_stalled_one(link):
     assert not writing.done()
     stalled.close()
     await writing
+
+
+async def test_a_bug_in_a_call_is_answered_as_one():
+    async def fail(_stream):
+        raise KeyError("a bug")
+
+    tasks, (near, far) = Tasks(), await connect()
+    tasks.start(near.run(None, tasks))
+    tasks.start(far.run(fail, tasks))
+    stream = near.open()
+    await stream.send("call")
+    assert decode_reply(await stream.receive()).problem.status == 500
+    await tasks.cancel()
 
 
 @pytest.mark.parametrize("link", [1], indirect=True)

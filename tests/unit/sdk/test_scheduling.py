@@ -26,8 +26,8 @@ def app(tmp_path: Path) -> Iterator[App]:
 
 
 def test_declared_schedules_are_stored_replaced_and_pruned(app: App) -> None:
-    app.job(schedule="0 3 * * *", timezone="Europe/Berlin", name="nightly")(jobs.add)
-    app.job(schedule=dt.timedelta(minutes=5), name="often")(jobs.add)
+    app.job(schedule="0 3 * * *", timezone="Europe/Berlin", name="nightly")(jobs.process_id)
+    app.job(schedule=dt.timedelta(minutes=5), name="often")(jobs.process_id)
     first = app.sync_schedules()
     assert [(view.name, str(view.timing), view.source) for view in first] == [
         ("nightly", "0 3 * * * (Europe/Berlin)", "shop"),
@@ -36,21 +36,21 @@ def test_declared_schedules_are_stored_replaced_and_pruned(app: App) -> None:
     assert app.sync_schedules() == first
     app.client.schedules.pause("often")
     app.scheduled.clear()
-    app.job(schedule=60, name="often")(jobs.add)
+    app.job(schedule=60, name="often")(jobs.process_id)
     app.schedule("by-hand", app.job(jobs.add), "@hourly", args=[1, 2])
     (changed,) = app.sync_schedules(prune=True)
     assert (changed.id, changed.timing.every, changed.state) == (first[1].id, 60, "paused")
     assert [view.name for view in app.client.schedules.list().schedules] == ["by-hand", "often"]
 
 
-def test_a_call_that_lacks_an_argument_is_told_when_it_is_scheduled(app: App, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_call_that_lacks_an_argument_is_refused_when_it_is_scheduled(app: App) -> None:
     app.schedule("sum", app.job(jobs.add), 60, args=[1], kwargs={"b": 2})
-    assert not caplog.messages
-    app.schedule("half", app.job(jobs.add), 60, kwargs={"b": 2})
+    with pytest.raises(InvalidRequest, match="missing a required argument: 'a'"):
+        app.schedule("half", app.job(jobs.add), 60, kwargs={"b": 2})
     app.job(schedule=60, name="none")(jobs.add)
-    app.sync_schedules()
-    assert [message.partition(": ")[0] for message in caplog.messages] == ["each run of this schedule will fail"] * 2
-    assert "missing a required argument: 'a'" in caplog.messages[0]
+    with pytest.raises(InvalidRequest, match="missing a required argument: 'a'"):
+        app.sync_schedules()
+    assert [view.name for view in app.client.schedules.list().schedules] == ["sum"]
 
 
 def test_a_schedule_of_another_name_needs_replace(app: App) -> None:
@@ -59,8 +59,8 @@ def test_a_schedule_of_another_name_needs_replace(app: App) -> None:
     assert (bytes(made.job.arguments), made.overlap, made.missed, made.jitter) == (b'[[1],{"b":2}]', "skip", "all", 3.0)
     assert app.schedule("sum", add, 60, args=[1], kwargs={"b": 2}, overlap="skip", missed="all", jitter=3) == made
     with pytest.raises(Conflict):
-        app.schedule("sum", add, 61)
-    assert app.schedule("sum", add, 61, replace=True).timing.every == 61
+        app.schedule("sum", add, 61, args=[1])
+    assert app.schedule("sum", add, 61, args=[1], replace=True).timing.every == 61
 
 
 @pytest.mark.parametrize(
@@ -91,14 +91,14 @@ def test_wrong_schedules_are_refused_where_they_are_declared(
 
 def test_a_wrong_policy_is_refused(app: App) -> None:
     with pytest.raises(InvalidRequest, match="'never'") as caught:
-        app.schedule("x", app.job(jobs.add), 60, missed="never")
+        app.schedule("x", app.job(jobs.add), 60, args=[1], missed="never")
     assert (caught.value.field, caught.value.hint) == ("missed", "missed must be one of skip, once, all")
 
 
 @pytest.mark.parametrize(
     "store",
     [
-        lambda app: app.schedule("sum", app.job(jobs.add), 60),
+        lambda app: app.schedule("sum", app.job(jobs.add), 60, args=[1]),
         lambda app: app.sync_schedules(),
         lambda app: app.job(name="another")(jobs.add).submit_batch([1, 2]),
         lambda app: app.job(name="another")(jobs.add).submit(1),
@@ -109,7 +109,7 @@ def test_code_that_was_removed_since_it_was_uploaded_is_uploaded_again(
     app: App, tmp_path: Path, store: Callable[[App], object]
 ) -> None:
     """As retention does once the last job of a program is old, which goes on and submits the next one."""
-    app.job(schedule=60, name="often")(jobs.add)
+    app.job(schedule=60, name="often")(jobs.process_id)
     app.job(jobs.add).submit(1)
     (code,) = (path for path in (tmp_path / "data" / "blobs").rglob("*") if path.is_file())
     code.unlink()

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from blixard import App, Executor, FilesNotKept, InvalidRequest, JobFailed
-from blixard.client.blocking import Client
 from blixard.client.results import LostFilesFilter
 from blixard.domain.outcome import NotKept, OutcomeKind
 from blixard.domain.payload import Encoding
@@ -23,7 +22,6 @@ from blixard.protocol.jobs import JobResult
 from blixard.sdk import changes, losses
 from blixard.sdk.values import decode_result
 from blixard.testing import Submissions, inline
-from tests.unit.cli.fake_client import FakeClient, FakeStore
 from tests.unit.sdk import typed_jobs
 from tests.unit.sdk.typed_jobs import Plan, app, price
 
@@ -113,20 +111,6 @@ def test_what_has_no_type_is_refused_at_submit_or_fails_the_job(jobs: Submission
     keyed = r"cannot serialize a result of type dict as typed: its key 1 is of type int, but has no type annotation"
     with pytest.raises(JobFailed, match=keyed):
         app.job(typed_jobs.keyed).submit().result()
-
-
-def test_a_server_that_does_not_know_it_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refuse(*_: object) -> None:
-        raise InvalidRequest("Invalid enum value 'typed'", field="spec.payload.encoding")
-
-    client = FakeClient(FakeStore())
-    monkeypatch.setattr(client, "submit_many", refuse)
-    with (
-        Client(lambda: client) as blocking,
-        app.using(blocking),
-        pytest.raises(InvalidRequest, match="older release"),
-    ):
-        price.submit(Plan.PRO, Decimal(1))
 
 
 def test_where_json_has_no_such_value_the_option_is_named() -> None:

@@ -38,7 +38,7 @@ from blixard.protocol.jobs import OpenBatchRequest
 from blixard.protocol.secrets import SetSecretRequest
 from blixard.protocol.system import RemoveJobsRequest
 from blixard.protocol.workers import JobCallRequest
-from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, failed, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, failed, make_spec, submit
 from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
 from tests.conformance.services.workflows.jobs import app, bodies, calls, echo, flow
 
@@ -268,15 +268,6 @@ async def test_the_depth_of_nesting_is_limited(rig):
     assert len(await rig.named("flow")) == MAX_WORKFLOW_DEPTH
 
 
-async def test_an_older_worker_never_claims_a_workflow(plane):
-    labels = {name: value for name, value in OFFER.labels.items() if name != "blixard-workflow"}
-    older = ScriptedWorker(plane, offer=msgspec.structs.replace(OFFER, labels=labels))
-    await older.register()
-    await submit(plane, spec=make_spec(workflow=True))
-    ordinary = await submit(plane)
-    assert [job.ref.job_id for job in await older.claim(want=2)] == ordinary
-
-
 class Forger:
     """A running job that makes job calls without the SDK."""
 
@@ -322,7 +313,7 @@ async def test_forged_calls_reach_no_job_or_map_of_others(plane, worker):
         for kind, payload in (
             (WorkflowCall.RESULTS, [foreign]),
             (WorkflowCall.READ, [foreign, 0]),
-            (WorkflowCall.SUSPEND, [foreign]),
+            (WorkflowCall.SUSPEND, Suspension([foreign])),
             *((WorkflowCall.REQUEST, ChildRoute(route, foreign, NULL)) for route in routes),
         ):
             with pytest.raises(Forbidden):
@@ -374,7 +365,7 @@ async def test_a_workflow_cannot_be_suspended_without_something_that_will_end(pl
     forger = await Forger.start(worker)
     await forger.submit(page=MapPage("key", 2, 0))
     with pytest.raises(InvalidRequest, match="only partially submitted"):
-        await forger.call(WorkflowCall.SUSPEND, await forger.children())
+        await forger.call(WorkflowCall.SUSPEND, Suspension(await forger.children()))
     await worker.finish(forger.ref, Outcome(kind=OutcomeKind.SUSPENDED))
     assert (await plane.queries.stats(NAMESPACE)).jobs == {JobState.FAILED: 1, JobState.CANCELLED: 1}
 
@@ -399,7 +390,11 @@ async def test_an_attempt_that_ends_during_its_call_changes_nothing(plane, worke
         return True
 
     monkeypatch.setattr(plane.workers._leases, "is_held", was_still_held)
-    for work in (forger.submit, lambda: forger.submit(id="new"), lambda: forger.call(WorkflowCall.SUSPEND, [child])):
+    for work in (
+        forger.submit,
+        lambda: forger.submit(id="new"),
+        lambda: forger.call(WorkflowCall.SUSPEND, Suspension([child])),
+    ):
         with pytest.raises((LeaseLost, Conflict)):
             await work()
     assert await forger.children() == [child]

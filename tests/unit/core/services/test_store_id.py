@@ -10,7 +10,6 @@ import pytest
 
 from blixard.core.cluster.store_lookup import find_store_id
 from blixard.core.services.guards import store_identity
-from blixard.errors import ConfigError
 from blixard.execution.worker.gateways import backoff
 from blixard.protocol.route import STORE_HEADER
 from blixard.protocol.tokens import CreateTokenRequest, Scope
@@ -71,13 +70,6 @@ def test_only_alternating_stores_are_an_error(stores, levels, caplog):
         tracker.observe(SimpleNamespace(status=200, headers={} if store == "-" else {STORE_HEADER: store}))
     assert "".join(record.levelname[0] for record in caplog.records) == levels
     assert bool(tracker.list_alternating()) == ("E" in levels)
-
-
-def test_an_older_server_cannot_ignore_the_setting():
-    tracker = StoreTracker("the server", "store_1")
-    tracker.observe(SimpleNamespace(status=503, headers={}))
-    with pytest.raises(ConfigError, match="without checking"):
-        tracker.observe(SimpleNamespace(status=200, headers={}))
 
 
 async def test_lost_sessions_back_off_until_one_lasts():

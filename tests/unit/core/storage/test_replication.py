@@ -270,7 +270,7 @@ async def test_idle_followers_share_one_request_to_each_peer(nodes, monkeypatch)
     await asyncio.wait(others)
 
 
-async def test_followers_read_for_themselves_beside_older_peers(nodes, monkeypatch):
+async def test_followers_read_for_themselves_if_peers_report_no_sizes(nodes, monkeypatch):
     monkeypatch.setattr("blixard.core.storage.replication.logs.POLL_SECONDS", 0.001)
     for node in nodes:
         node.wire.measure_logs = Mock(side_effect=ServerUnreachable("not found"))

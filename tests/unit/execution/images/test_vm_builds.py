@@ -7,7 +7,6 @@ import pytest
 from blixard.domain.image import Image
 from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import JobRequirements, VmMode
-from blixard.domain.rules.placement import class_key
 from blixard.domain.spec import JobSpec
 from blixard.execution.images.pack import relink_environment
 from blixard.execution.worker.job_images import JobImages
@@ -21,7 +20,6 @@ def test_a_service_vm_gets_a_build_for_vms(mode):
     held.resolved.spec, provider.pin_ready.return_value = spec, (False, None)
     JobImages(provider, Mock()).pin_ready(held)
     assert provider.pin_ready.call_args.args[0].in_vm == (mode is not None)
-    assert ("vm-builds" in class_key("default", spec, "")["labels"]) == (mode is not None)
 
 
 def test_an_environment_moves_to_the_guests_version(tmp_path):

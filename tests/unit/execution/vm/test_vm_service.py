@@ -50,9 +50,7 @@ NONE: list[tuple[str, object]] = [
 RAISING = (
     "vm_manager",
     "create_and_start_vm",
-    "start_vm",
     "stop_vm",
-    "destroy_vm",
     "get_vm",
     "list_all_vms",
     "list_vms_by_state",
@@ -62,7 +60,6 @@ RAISING = (
     "get_vm_state",
     "execute_job",
     "execute_job_on_vm",
-    "submit_job",
     "start",
     "open",
     "shutdown",
@@ -124,7 +121,7 @@ async def test_with_a_manager_it_tells_and_does(tmp_path: Path) -> None:
             await vms.update_vm_state(view.id, VmState.STARTING)
         vms.log_vm_event(view.id, "noted", {"why": "a test"})
         assert rig.manager.events()[-1].details == {"vm_id": view.id, "why": "a test"}
-        await vms.destroy_vm(view.id)
+        await vms.stop_vm(view.id)
         assert vms.get_vm(view.id) is None
         with pytest.raises(VmNotFound):
             await vms.stop_vm(view.id)
@@ -135,7 +132,7 @@ async def test_a_borrower_leaves_the_owners_socket(tmp_path):
     async with running(tmp_path) as rig:
         borrower = VmService(rig.manager, is_borrowed=True)
         await borrower.open("worker")
-        view = await borrower.start_vm(service())
+        view = await borrower.create_and_start_vm(service())
         await borrower.close("worker")
         assert [vm.id for vm in await list_machines(rig.manager.config.directory)] == [view.id]
 
@@ -162,7 +159,7 @@ async def test_an_outcome_is_that_of_a_job_that_has_ended(tmp_path: Path) -> Non
         execution = Execution(ref=AttemptRef("red", "job_1", 1), spec=command_spec())
         for outcome in (
             await vms.execute_job(execution, Deaf()),
-            await vms.submit_job(execution, Deaf()),
+            await vms.execute_job(execution, Deaf()),
             await vms.execute_job_on_vm("vm_1", execution, Deaf()),
         ):
             assert outcome.kind is OutcomeKind.COMPLETED

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 
-from celery import Task, bootsteps, concurrency, signals
+from celery import Task, bootsteps, concurrency, signals, states
 from celery.backends.rpc import RPCBackend
 from celery.concurrency import solo, thread
 from celery.concurrency.base import BasePool
@@ -365,8 +365,8 @@ class NativeWorker:
             return
         if delivery.is_buffered:
             self._finish_unstarted(tag, ACKNOWLEDGED)
-        else:
-            self._finish_unstarted(tag, make_failed(InvalidTaskError("the worker has discarded the message")))
+        elif self._inbox is not None:  # A signal may give a reason first.
+            self._inbox.post(lambda: self.fail_task(tag, InvalidTaskError("the worker has discarded the message")))
 
     def on_reject(self, tag: str, *, requeue: bool) -> None:
         error = Reject("the worker has rejected the message")
@@ -379,14 +379,17 @@ class NativeWorker:
             self._inbox.post(lambda: delivery.finish(outcome))
 
     def drop(self, tag: str | None, reason: str) -> None:
-        """Fail the job and the task of a message that Celery could not handle."""
+        self.fail_task(tag, InvalidTaskError(f"the worker cannot handle the job's message: {reason}"))
+
+    def fail_task(self, tag: str | None, error: Exception) -> None:
+        """Fail the job and the task of a message that Celery could not handle, and would leave pending."""
         delivery = self._deliveries.get(tag or "")
         if delivery is None or delivery.outcome is not None:
             return
-        error = InvalidTaskError(f"the worker cannot handle the job's message: {reason}")
-        if delivery.task_id:
-            with contextlib.suppress(Exception):  # The ID may be the malformed part, and the job has the error too.
-                self.controller.app.backend.mark_as_failure(delivery.task_id, error)
+        backend = self.controller.app.backend
+        with contextlib.suppress(Exception):  # The ID may be the malformed part, and the job has the error too.
+            if delivery.task_id and backend.get_state(delivery.task_id) != states.SUCCESS:
+                backend.mark_as_failure(delivery.task_id, error)
         delivery.finish(make_failed(error))
 
     def fail(self, tag: str | None, error: Exception) -> None:
@@ -434,7 +437,12 @@ def _on_revoked(request: Request, expired: bool = False, **_: object) -> None:
 
 
 @signals.task_unknown.connect
+def _on_unknown(message: Message, exc: Exception, **_: object) -> None:
+    for worker in WORKERS:
+        worker.fail(message.delivery_tag, exc)
+
+
 @signals.task_rejected.connect
 def _on_invalid(message: Message, exc: Exception | None, **_: object) -> None:
     for worker in WORKERS:
-        worker.fail(message.delivery_tag, exc or InvalidTaskError("the message is not a task"))
+        worker.fail_task(message.delivery_tag, exc or InvalidTaskError("the message is not a task"))

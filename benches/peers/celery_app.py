@@ -16,7 +16,7 @@ from run_log import RECORD, record
 URL = os.environ["BENCH_STORE"]
 if URL.startswith("http"):
     os.environ["BLIXARD_SERVER"] = URL
-    URL = "blixard://bench?worker=celery"
+    URL = "blixard://bench"
 app = Celery("bench", broker=URL)
 app.conf.task_ignore_result = True
 MODES = {"default": [], "acks_late": [], "recycled": ["--max-tasks-per-child", "1"]}

@@ -4,7 +4,6 @@ import contextlib
 import json
 import signal
 import subprocess
-import sys
 
 import pytest
 
@@ -69,17 +68,23 @@ class CeleryProject(WebProject):
         """Return the value of an expression in ``sender.py``, or the name of its error. A result becomes its ID."""
         if self._sender is None:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-            sender = subprocess.Popen([sys.executable, "sender.py"], cwd=self.home, env=self.environment, **pipes)
+            sender = subprocess.Popen([self.python, "sender.py"], cwd=self.home, env=self.environment, **pipes)
             self._sender = self._stack.enter_context(sender)
             self._stack.callback(sender.kill)
         print(expression, file=self._sender.stdin, flush=True)
         return json.loads(self._sender.stdout.readline())
 
+    def switch(self, python, options=""):
+        """Use this interpreter and these URL options for the sender, and for the workers that start from now on."""
+        self.python = python
+        self.environment["CELERY_BROKER_URL"] = f"blixard://{self.home.name}{options}"
+        self._sender = None
+
     def get(self, task_id):
         return self.evaluate(f"get({task_id!r})")
 
     def run_celery(self, *arguments):
-        command = [sys.executable, "-m", "celery", "-A", "shop", *arguments]
+        command = [self.python, "-m", "celery", "-A", "shop", *arguments]
         options = {"cwd": self.home, "env": self.environment, "timeout": PATIENCE}
         return subprocess.run(command, capture_output=True, text=True, check=False, **options)
 
@@ -100,27 +105,10 @@ class CeleryProject(WebProject):
 
 
 @contextlib.contextmanager
-def open_celery_project(home, server=None, packages="celery_stack"):
+def open_celery_project(tmp_path_factory, options="", server=None, packages="celery_stack"):
+    """Yield a project whose broker URL has a name of its own, followed by ``options``."""
+    home = tmp_path_factory.mktemp("shop")
     with contextlib.ExitStack() as stack:
-        project = CeleryProject(home, stack, server, f"blixard://{home.name}", packages)
+        project = CeleryProject(home, stack, server, f"blixard://{home.name}{options}", packages)
         stack.callback(lambda: print(project.log))
         yield project
-
-
-@contextlib.contextmanager
-def open_native_project(tmp_path_factory, options="", server=None, packages="celery_stack"):
-    """Yield a project whose URL selects Celery's own worker."""
-    with open_celery_project(tmp_path_factory.mktemp("native"), server, packages) as project:
-        project.environment["CELERY_BROKER_URL"] += f"?worker=celery{options}"
-        yield project
-
-
-def check_chord_survives_crashes(project):
-    moments = ("before_task_publish", "after_task_publish")
-    for moment in moments:
-        assert project.evaluate(f"get(chord([part.s(1), part.s(2)])(total.s(event={moment!r})))") == 3
-    unfinished = blixard.JobFilter(queue="celery", states=UNFINISHED)
-    until(lambda: not project.client.jobs(unfinished).jobs)
-    for moment in moments:
-        assert f"crash {moment}" in project.events
-        assert project.events.count(moment) == 1

@@ -22,7 +22,7 @@ from tests.conformance.services.conftest import clock  # noqa: F401 -- a fixture
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, failed, make_spec, submit
 from tests.conformance.services.workflows.conftest import plane, rig  # noqa: F401 -- fixtures
 from tests.conformance.services.workflows.jobs import echo
-from tests.counterparts.celery_rig import open_celery_project, open_native_project
+from tests.counterparts.celery_rig import open_celery_project
 from tests.support.bulk import run_bulk
 
 # ruff: noqa: F811 -- the imported fixtures
@@ -31,7 +31,6 @@ pytestmark = pytest.mark.parametrize("plane", ["sqlite-memory"], indirect=True)
 ORDER = "order 4711"
 DAY = 86400
 CANCELLED = {"states": ("cancelled",)}
-CELERY = ("celery", "native")
 CALLS = {
     "task": f"app.send_task('shop.mail', [{ORDER!r}], task_id='mail')",
     "other": "app.send_task('shop.other')",
@@ -81,9 +80,10 @@ def recorded(tmp_path_factory):
     (home / "mails.py").write_text("from django_tasks import task\n@task\ndef send(order): pass\n")
     row = subprocess.check_output([sys.executable, "-c", DJANGO], cwd=home, text=True)
     found = {("django", "task"): (decode_request(row), None)}
-    with open_celery_project(home) as first, open_native_project(tmp_path_factory, server=first.url) as second:
-        for kind, project in zip(CELERY, (first, second), strict=True):
-            found |= {(kind, name): record(project, call) for name, call in CALLS.items()}
+    with open_celery_project(tmp_path_factory) as project:
+        found |= {("celery", name): record(project, call) for name, call in CALLS.items()}
+        with open_celery_project(tmp_path_factory, server=project.url) as other:
+            found["another app", "revoke"] = record(other, CALLS["revoke"])
     return found
 
 
@@ -98,7 +98,7 @@ def send(plane, recorded):
     return send
 
 
-@pytest.fixture(params=["plain", "child", "workflow child", "workflow", "scheduled", "django", *CELERY])
+@pytest.fixture(params=["plain", "child", "workflow child", "workflow", "scheduled", "django", "celery"])
 def kind(request):
     return request.param
 
@@ -185,7 +185,7 @@ async def test_delete(plane, job, kind):
     assert (done.changed, done.kept) == ((0, 1) if kind == "workflow child" else (1, 0))
 
 
-@pytest.mark.parametrize("kind", CELERY)
+@pytest.mark.parametrize("kind", ["celery"])
 class TestCelery:
     @pytest.mark.parametrize("naming", [{"error": "TaskRevokedError"}, {"problem": 1}])
     async def test_a_discarded_task_is_retried_only_by_its_error(self, plane, job, naming):
@@ -230,7 +230,7 @@ class TestCelery:
         expired = await rig.job(await send(kind, "revoke"))
         rig.clock.advance(DAY)
         await plane.commands.cancel_job(NAMESPACE, await send(kind))
-        await send(next(other for other in CELERY if other != kind), "revoke")
+        await send("another app", "revoke")
         for arguments in ([[], {}], [["{"], {}], [['{"ids": 1}'], {}], [['{"x":' + "[" * 9999], {}]):
             await submit(plane, spec=expired.spec, arguments=arguments)
         assert (await run_bulk(plane, "retry", CANCELLED)).changed == 1

@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from blixard.protocol.tokens import CreateTokenRequest, Scope
-from tests.counterparts.celery_rig import open_native_project
+from tests.counterparts.celery_rig import open_celery_project
 from tests.support.fleet import clustered_fleet
 from tests.support.processes import answers
 from tests.waiting import PATIENCE, until
@@ -24,7 +24,7 @@ def open_cluster(tmp_path_factory):
         first, last = (node for node in fleet.cluster.nodes if node is not leader)
         fleet.nodes = {"follower": first, "leader": leader}
         token = fleet.client.create_token(CreateTokenRequest(name="shop", scopes=(Scope.ADMIN,)))
-        with open_native_project(tmp_path_factory, server=f"{first.url},{leader.url},{last.url}") as project:
+        with open_celery_project(tmp_path_factory, server=f"{first.url},{leader.url},{last.url}") as project:
             project.environment["BLIXARD_TOKEN"] = token.secret
             project.environment["BLIXARD_SERVER__CA_FILE"] = str(leader.address.ca_file)
             yield fleet, project

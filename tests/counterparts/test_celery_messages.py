@@ -9,7 +9,7 @@ import pytest
 
 from blixard.domain.job import NewJob
 from blixard.protocol.topics import TopicKind, TopicMessage
-from tests.counterparts.celery_rig import POOLS, open_native_project
+from tests.counterparts.celery_rig import POOLS, open_celery_project
 from tests.seeds import seeded
 from tests.waiting import PATIENCE, until
 
@@ -32,7 +32,7 @@ SETUPS = [
 @pytest.fixture(scope="module", params=SETUPS)
 def project(request, tmp_path_factory):
     pool, packages, sample = request.param
-    with open_native_project(tmp_path_factory, packages=packages) as project:
+    with open_celery_project(tmp_path_factory, packages=packages) as project:
         project.environment |= {"WITH_BROADCAST": "1", "WITH_PICKLE": "1", "C_FORCE_ROOT": "1"}
         project.worker = project.start_worker("-c1", f"--pool={pool}", "-E", "-nown@shop", "--without-mingle")
         project.sample = sample

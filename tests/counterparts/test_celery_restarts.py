@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 import blixard
-from tests.counterparts.celery_rig import POOLS, QUICK, open_native_project
+from tests.counterparts.celery_rig import POOLS, QUICK, open_celery_project
 from tests.release import cells
 from tests.seeds import seeded
 from tests.waiting import PATIENCE, until
@@ -100,7 +100,7 @@ class Incident:
 @pytest.mark.parametrize("seed", cells(range(6), ci=[0]))
 def test_incident(tmp_path_factory, seed):
     chance = seeded(seed)
-    with open_native_project(tmp_path_factory) as project:
+    with open_celery_project(tmp_path_factory) as project:
         if seed % 2:
             project.environment["CELERY_RESULT_BACKEND"] = project.start_redis()
         workers = [project.start_worker("-c2", "--max-tasks-per-child=10", "-nfirst@shop", *QUICK)]
@@ -131,7 +131,7 @@ TIMED_POOLS = [
 
 @pytest.mark.parametrize(("pool", "packages"), [("prefork", "celery_stack"), *TIMED_POOLS])
 def test_outage_does_not_use_up_time_limits(tmp_path_factory, pool, packages):
-    with open_native_project(tmp_path_factory, packages=packages) as project:
+    with open_celery_project(tmp_path_factory, packages=packages) as project:
         project.start_worker("-c3", f"--pool={pool}", *QUICK)
         for name, limits in (("hard", "time_limit=6"), ("soft", "soft_time_limit=6, time_limit=6.5")):
             project.evaluate(f"(block.si({name!r}, 'down').set({limits}) | record.si('tail')).delay()")
@@ -149,7 +149,7 @@ def test_outage_does_not_use_up_time_limits(tmp_path_factory, pool, packages):
 @pytest.mark.release
 @pytest.mark.parametrize("packages", ["celery_stack", "celery_oldest"])
 def test_stopping_worker_extends_time_limits(tmp_path_factory, packages):
-    with open_native_project(tmp_path_factory, packages=packages) as project:
+    with open_celery_project(tmp_path_factory, packages=packages) as project:
         worker = project.start_worker("-c1", *QUICK)
         project.evaluate("(block.si('head', 'down').set(task_id='head', time_limit=6) | record.si('tail')).delay()")
         until(lambda: "head" in project.events)
@@ -165,7 +165,7 @@ def test_stopping_worker_extends_time_limits(tmp_path_factory, packages):
 @pytest.mark.release
 @pytest.mark.parametrize(("pool", "packages"), [("prefork", "celery_stack"), *TIMED_POOLS])
 def test_errbacks_survive_outage_and_shutdown(tmp_path_factory, pool, packages):
-    with open_native_project(tmp_path_factory, packages=packages) as project:
+    with open_celery_project(tmp_path_factory, packages=packages) as project:
         worker = project.start_worker("-c2", f"--pool={pool}", *QUICK)
         tasks = {"hung": "block.si('hung', 'never').set(time_limit=5)"}
         expected = {"hung": 1}
@@ -215,7 +215,7 @@ def occupy_pool(project, pool):
 @pytest.mark.release
 @pytest.mark.timeout(600)
 def test_outage_of_a_minute(tmp_path_factory):
-    with open_native_project(tmp_path_factory) as project:
+    with open_celery_project(tmp_path_factory) as project:
         expected = Counter(["prefork threaded successor"])
         for pool in POOLS:
             expected.update(occupy_pool(project, pool))
@@ -232,7 +232,7 @@ def test_outage_of_a_minute(tmp_path_factory):
 @contextlib.contextmanager
 def open_stopping_worker(tmp_path_factory):
     """Yield a project whose server is down, and a worker that waits to report the task ``unreported``."""
-    with open_native_project(tmp_path_factory) as project:
+    with open_celery_project(tmp_path_factory) as project:
         project.environment["CELERY_RESULT_BACKEND"] = "disabled"
         worker = project.start_worker("-c1", *QUICK)
         project.evaluate("block.apply_async(['running'], task_id='unreported')")

@@ -1,4 +1,4 @@
-"""The suites of Django and both Celery workers, on the imitation of macOS. See tests/linux_only.py for exclusions."""
+"""The suites of Django and Celery, on the imitation of macOS. See tests/linux_only.py for exclusions."""
 
 import pytest
 

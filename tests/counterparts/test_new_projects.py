@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 CELERY_APP = """
 from celery import Celery
 
-app = Celery("shop", broker="blixard://shop?worker=celery", backend="file://results")
+app = Celery("shop", broker="blixard://shop", backend="file://results")
 
 @app.task
 def add(a, b):

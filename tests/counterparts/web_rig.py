@@ -15,6 +15,7 @@ from tests.waiting import until
 class WebProject:
     def __init__(self, home, stack, programs="web_programs", packages="web_stack"):
         self.home = home
+        self.python = sys.executable
         shutil.copytree(HERE / programs, home, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__*"))
         self.port = stack.enter_context(hold_ports())
         self._processes = stack.enter_context(contextlib.closing(ProcessTree()))
@@ -29,7 +30,7 @@ class WebProject:
         return (self.home / "log").read_text()
 
     def start(self, module, *arguments):
-        command = [sys.executable, "-m", module, *arguments]
+        command = [self.python, "-m", module, *arguments]
         with (self.home / "log").open("a") as log:
             return self._processes.start(command, cwd=self.home, env=self.environment, stdout=log, stderr=log)
 

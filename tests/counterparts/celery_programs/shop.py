@@ -11,7 +11,7 @@ import types
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from celery import Celery, Task, bootsteps, chord, signals
+from celery import Celery, bootsteps, chord, signals
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.worker import strategy
 from celery.worker.control import control_command
@@ -82,6 +82,11 @@ def describe(self):
     return {"pid": os.getpid(), "host": self.request.hostname, **self.request.delivery_info}
 
 
+@app.task
+def read_setting(name):
+    return app.conf.get(name)
+
+
 @app.task(bind=True, acks_late=True)
 def reject_once(self):
     if record("rejecting") == 1:
@@ -110,15 +115,6 @@ def use_asyncio():
 @app.task(rate_limit="2/s")
 def limited():
     return time.time()
-
-
-class Batches(Task):
-    __module__ = "celery_batches"
-
-
-@app.task(base=Batches, Strategy=lambda *_, **__: None)
-def batched():
-    record("batched")
 
 
 @app.task(Strategy=lambda _, *arguments: strategy.default(*arguments, info=lambda *_, **__: None))
@@ -255,8 +251,6 @@ def crash_while_sending(signal, body, **_):
 @signals.worker_ready.connect
 @signals.worker_shutting_down.connect
 @signals.worker_shutdown.connect
-@signals.worker_process_init.connect
-@signals.worker_process_shutdown.connect
 def record_signal(signal, **_):
     record(signal.name)
 

@@ -37,7 +37,7 @@ def test_tasks(tmp_path_factory, system):
         worker = project.start(system, *COMMANDS[system].split())
         assert project.start("compared", *expected).wait(PATIENCE) == 0
         until((home / "started").exists)
-        assert psutil.pid_exists(int((home / "child").read_text())) == is_celery
+        until(lambda: psutil.pid_exists(int((home / "child").read_text())) == is_celery)
         worker.terminate()
         (home / "signalled").touch()
         assert worker.wait(PATIENCE) == 0

@@ -278,6 +278,15 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
             hint = error.hint or (f"{field} takes {ACCEPTED_VALUES[field]}" if field in ACCEPTED_VALUES else None)
             raise type(error)(error.message, field=field, hint=hint) from None
 
+    def check_network(self, subject: str = "the job") -> None:
+        """Raise ``InvalidRequest`` if the options deny network access to a job that has no sandbox."""
+        if "allow_net" in self.explicit and not self.allow_net and self.isolation is Isolation.MINIMAL:
+            raise InvalidRequest(
+                f"allow_net=False cannot be enforced: {subject} has no sandbox, and so always has network access",
+                field="allow_net",
+                hint="remove allow_net=False" + ("" if self.app else ', or use isolation="standard"'),
+            )
+
     def spec(self, name: str, payload: Payload) -> JobSpec:
         """Return the validated spec of a job with these options. An image's packages are validated on upload."""
         if self.app is not None and (option := "input" if self.input else "include" if self.include else None):

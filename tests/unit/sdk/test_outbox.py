@@ -337,6 +337,7 @@ def test_refusals(shop):
     uploaded = blixard.App("uploaded")
     for call, message in (
         (shop.echo.options(unique_key="key").call(1), "unique_key"),
+        (shop.echo.options(allow_net=False).call(1), "allow_net=False cannot be enforced"),
         (shop.echo.call(), "missing a required argument"),
         (shop.echo(1), "one call"),
         (blixard.group(shop.echo.call(1)), "one call"),

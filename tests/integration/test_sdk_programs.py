@@ -584,5 +584,5 @@ def test_jobs_match_direct_calls_or_say_why_not(place):
 def test_stored_calls_are_checked_against_the_signature(place, command):
     place.write("d.py", "def run(event, day): pass")
     process = place.start("blixard", *command.split(), "d.py:run")
-    assert "will fail: missing a required argument" in process.communicate(timeout=PATIENCE)[1]
-    assert process.returncode == 0
+    assert "would fail: missing a required argument" in process.communicate(timeout=PATIENCE)[1]
+    assert process.returncode == 2

@@ -288,9 +288,13 @@ def test_searches_in_the_main_block_or_a_grant_are_fine(shell, here):
         ("def f(**named)", "too many"),
         ("def f(a, /, b=None, *, c=0)", ""),
         ("@inject\ndef f(a, b)", ""),
+        ("def f(a, b): pass\nif True:\n    f = partial(f, 1)\ndef g()", ""),
+        ("def f(a, b): pass\ntry:\n    from fast import f\nexcept ImportError", ""),
+        ("def f(a, b): pass\nif True:\n    def f(a)", ""),
     ],
 )
 def test_arguments_are_checked_against_the_signature(shell, here, definition, problem):
     (here / "d.py").write_text(f"{definition}: pass\n")
-    said = shell.run("submit", "d.py:f", "1").err
-    assert ("will fail" in said, problem in said) == (bool(problem), True)
+    said = shell.run("--quiet", "submit", "d.py:f", "1")
+    assert (said.code, len(shell.store.jobs)) == ((2, 0) if problem else (0, 1))
+    assert problem in said.err

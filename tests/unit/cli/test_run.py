@@ -58,7 +58,7 @@ WASM = hashlib.sha256(b"\0asm\x01\0\0\0rest").hexdigest()
         (["hello.py", "measure", "x", "--", "--n"], ScriptPayload, "hello.py", ["measure", "x", "--n"]),
         (["--name", "mine", "hello.py"], ScriptPayload, "mine", []),
         (["hello.py", "--name", "mine"], ScriptPayload, "mine", []),
-        (["facts.py:measure"], FunctionPayload, "facts.py:measure", [[], {}]),
+        (["facts.py:measure", "a"], FunctionPayload, "facts.py:measure", [["a"], {}]),
         (
             ["facts.py:measure", "a b", "3", "[1]", "null", '"3"'],
             FunctionPayload,
@@ -149,7 +149,7 @@ def test_what_is_stored_is_no_failure_because_it_cannot_be_read(shell: Shell, he
 
 
 def test_typed_functions_get_their_words_as_they_were_written(shell: Shell, here: Path) -> None:
-    source = "import blixard\napp = blixard.App('x', encoding='typed')\n@app.job\ndef f(): ...\ndef g(): ...\n"
+    source = "import blixard\napp = blixard.App('x', encoding='typed')\n@app.job\ndef f(x): ...\ndef g(x): ...\n"
     (here / "typed.py").write_text(source)
     for words, encoding, arguments in (
         (["typed.py:f", "0.10"], Encoding.TYPED, [{WORD: "0.10"}]),
@@ -166,7 +166,7 @@ def test_typed_functions_get_their_words_as_they_were_written(shell: Shell, here
 
 
 def test_the_payload_refers_to_blobs_that_are_stored(shell: Shell) -> None:
-    for words in (["hello.py"], ["facts.py:measure"], ["tool.wasm"]):
+    for words in (["hello.py"], ["facts.py:measure", "a"], ["tool.wasm"]):
         shell.run("submit", *words)
         payload = shell.client.requests[0].spec.payload
         match payload:
@@ -421,7 +421,7 @@ def test_a_traceback_is_shown_once(shell: Shell, written: bytes) -> None:
     error = AttemptError(type="ValueError", message="no good", traceback=TRACEBACK, hint="try another")
     output = (("stderr", written),) if written else ()
     shell.runner = lambda spec, job: Ending(outcome=FAILED, exit_code=1, error=error, output=output)
-    said = shell.run("run", "facts.py:measure")
+    said = shell.run("run", "facts.py:measure", "a")
     assert said.code == 1
     assert said.err.count("Traceback (most recent call last)") == 1
     assert "error: job " in said.err

@@ -19,7 +19,7 @@ from blixard.cli.invocation import Invocation
 from blixard.cli.output import note
 from blixard.cli.parsing.grammar import CommandGroup, Context, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
-from blixard.cli.run.declaration import warn_ignored_declaration, warn_wrong_arguments
+from blixard.cli.run.declaration import check_arguments, warn_ignored_declaration
 from blixard.cli.run.map_inputs import MapInputs, open_input_list, pipe_example
 from blixard.cli.run.mapping import MapRun
 from blixard.cli.run.searches import warn_hidden_files
@@ -214,9 +214,9 @@ def _prepare(
     payload, code = make_payload(target, options)
     declaration = get_declaration(target)
     payload = apply_typed_encoding(payload, declaration, options)
+    check_arguments(target, "each job", "a line of the list")
     if not invocation.quiet:
         warn_ignored_declaration(declaration, options)
-        warn_wrong_arguments(target, "each job", "a line of the list")
     spec, lock = make_job_spec(payload, target, declaration, options, invocation)
     shared = map_input_files(options.input)
     has_inputs = files or bool(shared)

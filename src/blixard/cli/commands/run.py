@@ -14,7 +14,7 @@ from blixard.cli.invocation import Invocation
 from blixard.cli.output import note, print_line
 from blixard.cli.parsing.grammar import HEAD, TAIL, CommandGroup, Context, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
-from blixard.cli.run.declaration import warn_consumed_options, warn_wrong_arguments
+from blixard.cli.run.declaration import check_arguments, warn_consumed_options
 from blixard.cli.run.running import RunningJob
 from blixard.cli.run.searches import warn_hidden_files
 from blixard.cli.run.standard_input import InputSender, find_input, forward_stdin
@@ -68,9 +68,9 @@ def prepare_from_args(
         check_id(job_id, field="--id")
     target = parse_target(words or [], ctx.meta.get(TAIL))
     prepared = prepare(target, options, invocation)
+    check_arguments(target, "the job")
     if not invocation.quiet:
         warn_ignored_options(prepared, options)
-        warn_wrong_arguments(target, "the job")
         warn_consumed_options(target, ctx.meta.get(HEAD, ()))
         warn_hidden_files(target, prepared.spec, find_bundle(target, options), tuple(prepared.inputs))
         _explain_output_directory(prepared, options)

@@ -17,7 +17,7 @@ from blixard.cli.parsing.completion import complete_schedules
 from blixard.cli.parsing.grammar import TAIL, CommandGroup, Context, Json, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
 from blixard.cli.parsing.quantities import parse_age_or_time, parse_seconds
-from blixard.cli.run.declaration import warn_wrong_arguments
+from blixard.cli.run.declaration import check_arguments
 from blixard.cli.run.missing_sandbox import warn_missing_sandbox
 from blixard.cli.run.schedule_copies import describe_changed_files, find_origin
 from blixard.cli.run.submission import prepare, store_definition, upload, warn_ignored_options
@@ -108,9 +108,9 @@ def add(
         jitter=0.0 if jitter is None else parse_seconds(jitter, "--jitter"),
     )
     _check(schedule)
+    check_arguments(target, "each run of this schedule")
     if not invocation.quiet:
         warn_ignored_options(prepared, options)
-        warn_wrong_arguments(target, "each run of this schedule")
     origin = find_origin(target, options, prepared, read_at)
 
     async def run_with_client(client: AsyncClient) -> ScheduleView:

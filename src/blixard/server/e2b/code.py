@@ -195,7 +195,10 @@ class CellLines:
 
 
 def encode_line(kind: str, **fields: object) -> bytes:
-    return msgspec.json.encode({"type": kind, **fields}) + b"\n"
+    line = msgspec.json.encode({"type": kind, **fields})
+    for separator in "\x85\u2028\u2029":  # JSON allows these in a string, but E2B's Python client splits lines there.
+        line = line.replace(separator.encode(), b"\\u%04x" % ord(separator))
+    return line + b"\n"
 
 
 async def _list_kernels(request: E2bRequest) -> list[str]:

@@ -1,8 +1,9 @@
 """How results are shown to E2B's clients."""
 
+import json
 import random
 
-from blixard.server.e2b.code import unquote
+from blixard.server.e2b.code import encode_line, unquote
 
 
 def test_unquote_inverts_repr():
@@ -26,3 +27,9 @@ def test_other_text_is_unchanged():
         "'a'" + "+1" * 100_000,
     ):
         assert unquote(text) == text
+
+
+def test_an_event_is_one_line_for_every_client():
+    text = "a\x85b\u2028c\u2029"
+    (line,) = encode_line("stdout", text=text).decode().splitlines()
+    assert json.loads(line)["text"] == text

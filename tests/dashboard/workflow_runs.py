@@ -54,7 +54,7 @@ class Run:
         return batch_id(map_identity(self.scope, function), 1)
 
     def suspend(self):
-        self.call("workflow_suspend", [])
+        self.call("workflow_suspend", {})
         self.worker.end(self.ref, kind="suspended")
 
     def run_children(self, count, errors=None):

@@ -149,7 +149,7 @@ dd if=/dev/zero of="$1/filling" bs=1k 2>/dev/null
 box create other; echo "created $?"
 box exec report -- cat file; echo "went on $?"
 box copy code1.py report:code1.py; echo "copied $?"
-box stop old >/dev/null; echo "stopped $?"
+box delete old >/dev/null; echo "stopped $?"
 box list --all --json >"$3"
 rm "$1/filling"
 box exec report -- ls; echo "free $?"

@@ -77,7 +77,7 @@ async def test_only_named_snapshots_count_toward_the_limit(tmp_path, monkeypatch
     monkeypatch.setattr(checkpoints, "MAX_SNAPSHOTS", 1)
     async with running(tmp_path) as rig:
         vms = rig.manager
-        source = await vms.create_and_start_vm(service())
+        source = await vms.start_vm(service())
         await vms.stop_vm(await vms.fork_vm(source))
         rig.hypervisor.faults["snapshot"] = [MachineLost("for a test")]
         with pytest.raises(MachineLost):
@@ -99,13 +99,13 @@ async def test_a_snapshot_reserves_memory_until_it_ends(tmp_path, monkeypatch):
             raise MachineLost("for a test")
 
         monkeypatch.setattr(rig.hypervisor, "snapshot", fail_slowly)
-        source = await vms.create_and_start_vm(service())
+        source = await vms.start_vm(service())
         snapshot = asyncio.create_task(vms.snapshot_vm(source))
         await started.wait()
         snapshot.cancel()
         job = asyncio.create_task(rig.acquire(need()))
         with pytest.raises(Unavailable, match="no capacity"):
-            await vms.create_and_start_vm(service())
+            await vms.start_vm(service())
         finish.set()
         lease = await job
         assert {vm.id for vm in vms.list_vms()} == {source, lease.id}

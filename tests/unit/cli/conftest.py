@@ -53,7 +53,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in [name for name in os.environ if name.startswith(("BLIXARD_", "CONFIG_FILE"))]:
         monkeypatch.delenv(name)
     (tmp_path / "hello.py").write_text("print('hello')\n")
-    (tmp_path / "facts.py").write_text("def measure(path, *more):\n    return len(path)\n")
+    (tmp_path / "facts.py").write_text("def measure(path=None, *more):\n    return len(path)\n")
     (tmp_path / "tool.wasm").write_bytes(b"\0asm\x01\0\0\0rest")
     return tmp_path.resolve()
 

@@ -58,7 +58,7 @@ WASM = hashlib.sha256(b"\0asm\x01\0\0\0rest").hexdigest()
         (["hello.py", "measure", "x", "--", "--n"], ScriptPayload, "hello.py", ["measure", "x", "--n"]),
         (["--name", "mine", "hello.py"], ScriptPayload, "mine", []),
         (["hello.py", "--name", "mine"], ScriptPayload, "mine", []),
-        (["facts.py:measure", "a"], FunctionPayload, "facts.py:measure", [["a"], {}]),
+        (["facts.py:measure"], FunctionPayload, "facts.py:measure", [[], {}]),
         (
             ["facts.py:measure", "a b", "3", "[1]", "null", '"3"'],
             FunctionPayload,
@@ -166,7 +166,7 @@ def test_typed_functions_get_their_words_as_they_were_written(shell: Shell, here
 
 
 def test_the_payload_refers_to_blobs_that_are_stored(shell: Shell) -> None:
-    for words in (["hello.py"], ["facts.py:measure", "a"], ["tool.wasm"]):
+    for words in (["hello.py"], ["facts.py:measure"], ["tool.wasm"]):
         shell.run("submit", *words)
         payload = shell.client.requests[0].spec.payload
         match payload:
@@ -421,7 +421,7 @@ def test_a_traceback_is_shown_once(shell: Shell, written: bytes) -> None:
     error = AttemptError(type="ValueError", message="no good", traceback=TRACEBACK, hint="try another")
     output = (("stderr", written),) if written else ()
     shell.runner = lambda spec, job: Ending(outcome=FAILED, exit_code=1, error=error, output=output)
-    said = shell.run("run", "facts.py:measure", "a")
+    said = shell.run("run", "facts.py:measure")
     assert said.code == 1
     assert said.err.count("Traceback (most recent call last)") == 1
     assert "error: job " in said.err

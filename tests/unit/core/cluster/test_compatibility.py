@@ -50,3 +50,9 @@ def test_a_port_that_is_taken_and_an_address_of_another_machine_are_said() -> No
 )
 def test_loopback(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
+
+
+def test_a_refused_node_gets_the_upgrade_path() -> None:
+    with pytest.raises(Conflict, match="more than one release apart") as caught:
+        check_compatible("0.10.0", "0.8.0", 3)
+    assert "each minor version in turn, or stop all nodes" in caught.value.hint

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
         JobNotFound,
         JobTimedOut,
         Unavailable,
+        UnsafeRun,
+        ValueRefused,
         WaitTimedOut,
         WorkerLost,
     )
@@ -173,6 +175,8 @@ __all__ = [
     "Unique",
     "UniquePolicy",
     "UniqueScope",
+    "UnsafeRun",
+    "ValueRefused",
     "VmMode",
     "WaitTimedOut",
     "WasmPayload",

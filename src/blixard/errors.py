@@ -3,7 +3,9 @@
 BlixardError
 ├── CallerError                 the caller's mistake: nothing was changed
 │   ├── InvalidRequest          a value is wrong; names the field and the fix
-│   │   └── LimitExceeded       a value is larger than a named limit
+│   │   ├── LimitExceeded       a value is larger than a named limit
+│   │   ├── ValueRefused        a value would not arrive equal
+│   │   └── UnsafeRun           a run would get a wrong result, lose data or repeat a side effect
 │   ├── ConfigError             a setting is wrong; names its file or variable
 │   ├── NotFound                no such thing
 │   │   ├── JobNotFound, WorkerNotFound, BatchNotFound, BlobNotFound, TokenNotFound, ImageNotFound
@@ -114,6 +116,20 @@ class LimitExceeded(InvalidRequest):
     """A value exceeds the limit named in the message."""
 
     code = "limit_exceeded"
+
+
+class ValueRefused(InvalidRequest):
+    """A value would not arrive equal. Neither the job nor its parent retries this error automatically."""
+
+    code = "value_refused"
+    __blixard_retryable__ = False
+
+
+class UnsafeRun(InvalidRequest):
+    """A run would get a wrong result or repeat a side effect. Neither the job nor its parent retries automatically."""
+
+    code = "unsafe_run"
+    __blixard_retryable__ = False
 
 
 class ConfigError(CallerError):

@@ -25,7 +25,7 @@ def _get_project_name() -> str:
 class BackendOptions(msgspec.Struct, frozen=True):
     app: str = msgspec.field(default_factory=_get_project_name)
     database: str = DEFAULT_DB_ALIAS
-    strict_replay: bool = False
+    strict_replay: bool = True
     tasks: dict[str, dict[str, Any]] = {}
     main_thread: bool = False
     defaults: dict[str, Any] = {}

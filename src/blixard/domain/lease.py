@@ -15,6 +15,7 @@ from blixard.domain.outcome import MaybeJson, Outcome
 from blixard.domain.payload import Encoding
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import POLL_SECONDS, WireInt
+from blixard.domain.rules.run_age import RunAge
 from blixard.domain.secret import KeyTarget
 from blixard.domain.spec import JobSpec
 
@@ -93,6 +94,8 @@ class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """The files that an earlier attempt stored, with which the output directory starts."""
     checkpoint_metadata: str | None = None
     """The checkpoint's ``CheckpointMetadata`` as JSON."""
+    age: RunAge = RunAge.STORED_EARLIER
+    """A server of 0.9 omits it."""
 
     @property
     def scheduled_for(self) -> str:

@@ -26,7 +26,7 @@ class Hooks:
     def __init__(self) -> None:
         self.on_submit: list[Callable[[dict[str, str]], object]] = []
         self.middleware: list[Middleware] = []
-        self.strict_replay = False
+        self.strict_replay = True
         """Whether a workflow stops, instead of warning, before a deploy makes it repeat a child."""
 
     def attach(self, function: object) -> None:

@@ -93,8 +93,8 @@ class App:
     With ``main_thread=True``, each of those processes runs one job at a time, and ordinary functions run in its main
     thread. They can then use signals, and a timeout or cancellation raises ``JobInterrupted`` in them.
 
-    If a deploy changes a call that a running workflow has already made, the workflow warns and submits it again. With
-    ``strict_replay=True``, it fails with ``StepChanged`` instead.
+    If a deploy changes a call that a running workflow has already made, the workflow fails with ``StepChanged``. With
+    ``strict_replay=False``, it warns and submits the call again instead.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class App:
         installed: bool = False,
         lifespan: Lifespan | None = None,
         main_thread: bool = False,
-        strict_replay: bool = False,
+        strict_replay: bool = True,
     ) -> None:
         if not name or not name.isprintable():
             raise InvalidRequest("the app name must be a non-empty string of printable characters", field="name")
@@ -126,7 +126,7 @@ class App:
             hint = "add installed=True, or omit it: uploaded functions always run in the main thread"
             raise InvalidRequest("main_thread applies only to an installed app", field="main_thread", hint=hint)
         self.installation = Installation(lifespan, main_thread=main_thread) if installed else None
-        if strict_replay and not installed:
+        if not (strict_replay or installed):
             hint = "omit it: other workflows keep their code until `retry --new-code`, which is always strict"
             raise InvalidRequest("strict_replay applies only to an installed app", field="strict_replay", hint=hint)
         self.connection.hooks.strict_replay = strict_replay

@@ -21,6 +21,7 @@ from blixard.domain.outcome import Outcome
 from blixard.domain.payload import Runtime
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MIB
+from blixard.domain.rules.run_age import RunAge
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError
 from blixard.execution.backends.sandbox.plan import ImagePython
@@ -94,6 +95,7 @@ class Execution(msgspec.Struct, frozen=True, kw_only=True):
     """The files, from ``blobs``, with which the output directory of a Python job starts."""
     checkpoint_metadata: str | None = None
     """The checkpoint's ``CheckpointMetadata`` as JSON."""
+    age: RunAge = RunAge.CURRENT
 
     @property
     def attempt(self) -> int:

@@ -66,6 +66,7 @@ def build_executor_call(number: int, execution: Execution, *, places_inputs: boo
         execution.scheduled_for,
         execution.headers,
         bool(execution.checkpoint or execution.checkpoint_metadata),
+        execution.age,
     )
 
 

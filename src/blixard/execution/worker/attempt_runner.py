@@ -239,6 +239,7 @@ class AttemptRunner:
             headers=claim.headers,
             checkpoint=claim.checkpoint,
             checkpoint_metadata=claim.checkpoint_metadata,
+            age=claim.age,
         )
 
     async def _execute_with_input(self, backend: ExecutionBackend, execution: Execution, held: HeldAttempt) -> Outcome:

@@ -53,6 +53,8 @@ TABLE: tuple[ErrorMapping, ...] = (
     ErrorMapping(errors.CallerError, 400),
     ErrorMapping(errors.InvalidRequest, 400),
     ErrorMapping(errors.LimitExceeded, 413),
+    ErrorMapping(errors.ValueRefused, 400),
+    ErrorMapping(errors.UnsafeRun, 400),
     ErrorMapping(errors.ConfigError, 400),
     ErrorMapping(errors.ImageBuildFailed, 400),
     ErrorMapping(errors.NotFound, 404),

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import traceback
-
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.error_classes import CLASSES, E, add_classes, list_classes, rebuild
 from blixard.sdk.results import make_error
@@ -26,22 +24,6 @@ def get_hint(cause: JobResult) -> str | None:
     if error.hint or not error.classes or error.classes[0] in CLASSES:
         return error.hint
     return _advise_error_type(error.type)
-
-
-def describe_missed_class(error: BaseException, cause: JobResult) -> str | None:
-    """Return a warning if an error has passed through a function that names a class which only its cause has."""
-    if cause.error is None:
-        return None
-    missing = {name.rpartition(".")[2] for name in cause.error.classes}
-    missing -= {cls.__name__ for cls in type(error).__mro__}
-    for frame, _ in traceback.walk_tb(error.__traceback__):
-        code = frame.f_code
-        names = {*code.co_names, *code.co_freevars}
-        is_own = str(frame.f_globals.get("__name__")).startswith(("blixard.", "asyncio."))
-        if not is_own and "error_type" not in names and (named := missing & names):
-            advice = _advise_error_type(cause.error.type)
-            return f"`except {min(named)}` in {code.co_name} cannot match the error of a child; {advice}"
-    return None
 
 
 def _advise_error_type(error_type: str) -> str:

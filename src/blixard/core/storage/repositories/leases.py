@@ -28,6 +28,7 @@ from blixard.domain.lease import AttemptProgress, AttemptRef, BoundResult, Claim
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_ATTEMPTS, MAX_SLICE_BYTES
+from blixard.domain.rules.run_age import RunAge
 from blixard.domain.state_machine import JobState
 
 MAX_QUICK_CLAIM = 8
@@ -40,6 +41,7 @@ SPARE_CANDIDATES = 16
 _checkpoint_decoder = msgspec.json.Decoder(tuple[Artifact, ...])
 _results_decoder = msgspec.json.Decoder(tuple[BoundResult, ...])
 _retry_decoder = msgspec.json.Decoder(RetryPolicy)
+_AGES = tuple(RunAge)
 MAX_NUMBER = (1 << 63) - 1
 
 
@@ -109,6 +111,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         headers,
         checkpoint,
         checkpoint_metadata,
+        age,
     ) = row
     return ClaimedJob(
         ref=AttemptRef(namespace, job_id, attempt),
@@ -124,6 +127,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         headers=None if headers is None else decode_headers(headers),
         checkpoint=() if checkpoint is None else _checkpoint_decoder.decode(checkpoint),
         checkpoint_metadata=checkpoint_metadata,
+        age=_AGES[age],
     )
 
 

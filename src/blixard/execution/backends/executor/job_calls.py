@@ -48,6 +48,7 @@ def make_job_info(namespace: str, call: ExecutorCall, task: CallSpec, started_at
         timeout=task.timeout,
         scheduled_for=call.scheduled_for,
         headers=call.headers,
+        age=call.age,
     )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from blixard.domain.outcome import AttemptError
+from blixard.domain.rules.run_age import RunAge
 from blixard.execution.backends.zygote.messages import InputPlacement
 
 STDOUT_TAG = b"1"
@@ -68,6 +69,7 @@ class ExecutorCall(msgspec.Struct, frozen=True, array_like=True):
     scheduled_for: str = ""
     headers: dict[str, str] | None = None
     has_checkpoint: bool = False
+    age: RunAge = RunAge.CURRENT
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True):

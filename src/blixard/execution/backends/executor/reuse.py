@@ -15,7 +15,7 @@ from blixard.execution.backends.contract import Execution
 _PER_ATTEMPT = frozenset(
     {
         *("ref", "arguments", "inputs", "blobs", "stdin", "single_use", "output", "must_wait"),
-        *("unstarted_claims", "lost", "scheduled_for", "headers", "checkpoint", "checkpoint_metadata"),
+        *("unstarted_claims", "lost", "scheduled_for", "headers", "checkpoint", "checkpoint_metadata", "age"),
     }
 )
 _PER_CALL = frozenset(

@@ -13,11 +13,12 @@ import linecache
 import os
 import re
 import sys
+import threading
 import traceback
 import types
 from collections.abc import Callable, Coroutine, Sequence
 from importlib.machinery import SourceFileLoader
-from typing import TYPE_CHECKING, Any  # Jobs use arbitrary values.
+from typing import Any  # Jobs use arbitrary values.
 
 import msgspec
 
@@ -25,27 +26,27 @@ from blixard.domain.artifact import OUTPUT_VARIABLE
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import ELSEWHERE, Encoding
 from blixard.domain.rules.limits import MAX_ERROR_BYTES, MAX_ERROR_CLASSES, MAX_NAME_LENGTH
+from blixard.domain.rules.run_age import RunAge
 from blixard.domain.step import SUSPENDED
+from blixard.domain.values.call_values import CallCodec
 from blixard.domain.values.converters import NotCarried
-from blixard.domain.values.encodings import read_value, set_at_path
+from blixard.domain.values.encodings import read_value
 from blixard.errors import BlixardError
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
 from blixard.execution.backends.files.output_limits import DISK_HINT, is_full
 from blixard.job import steps
 from blixard.job.advice import RetryAfter, get_attached_hint, is_retryable
-from blixard.job.context import get_checkpoints
-from blixard.job.current import current_job, find_current_job
+from blixard.job.callers import OWN_CALLER, await_as_own, record_own_caller
+from blixard.job.context import convert_values, get_checkpoints
+from blixard.job.current import current_job, find_current_job, find_run_age
 from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
 from blixard.job.steps import is_suspension
-from blixard.job.stream import drain, drain_async, encode_yielded
+from blixard.job.stream import drain, drain_async
 
 if sys.platform != "win32":  # There, only ``blixard.testing`` uses this module, and it runs no scripts.
     from blixard.execution.backends.executor.shutdown import finalize_process
-
-if TYPE_CHECKING:
-    from blixard.domain.values.typed_calls import CallTypes
 
 _INTERNAL_PREFIXES = (
     os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep,
@@ -135,37 +136,64 @@ class FunctionCaller:
     def call(self, arguments: bytes) -> CallOutcome:
         """Call the function. The common path makes few Python calls, because each one copies pages in a fork."""
         assert self._function is not None
-        encoding = self._task.encoding
+        OWN_CALLER.set(threading.get_ident())
         args: Sequence[Any] = ()
         kwargs: dict[str, Any] = {}
         try:
-            converters = None if encoding != _TYPED else _get_call_types(self._function)
-            args, kwargs = _decode_arguments(arguments, encoding, converters, allows_pickle=self._allows_pickle)
+            args, kwargs = self._decode_arguments(arguments)
             function = self._function
             if self._task.workflow or self._hooks.middleware:
-                value = self._call_wrapped(lambda: function(*args, **kwargs), converters)
+                value = self._call_wrapped(lambda: function(*args, **kwargs))
             elif isinstance(value := function(*args, **kwargs), _NOT_RUN):
-                value = self._run_to_completion(value, converters)
-            return CallOutcome(0, write_result(value, encoding, converters))
+                value = self._run_to_completion(value)
+            return CallOutcome(0, write_result(value, self._task.encoding, self._make_codec))
         except BaseException as error:  # noqa: BLE001 -- becomes the job's outcome
             return self._fail_call(error, [*args, *kwargs.values()])
 
     async def call_async(self, arguments: bytes) -> CallOutcome:
         """Call a coroutine function or an asynchronous generator function in the current task."""
         assert self._function is not None
-        encoding = self._task.encoding
+        record_own_caller()
         args: Sequence[Any] = ()
         kwargs: dict[str, Any] = {}
         try:
-            converters = None if encoding != _TYPED else _get_call_types(self._function)
-            args, kwargs = _decode_arguments(arguments, encoding, converters, allows_pickle=self._allows_pickle)
+            args, kwargs = self._decode_arguments(arguments)
             with self._hooks.around(current_job()) if self._hooks.middleware else contextlib.nullcontext():
                 if inspect.isasyncgen(value := self._function(*args, **kwargs)):
-                    value = drain_async(value, encode_yielded if converters is None else converters.write_yielded)
+                    value = drain_async(value, self._make_codec().yielded)
                 value = await value
-            return CallOutcome(0, write_result(value, encoding, converters))
+            return CallOutcome(0, write_result(value, self._task.encoding, self._make_codec))
         except BaseException as error:  # noqa: BLE001 -- becomes the job's outcome
             return self._fail_call(error, [*args, *kwargs.values()])
+
+    def _make_codec(self) -> CallCodec:
+        keeps_types = find_run_age() is not RunAge.STORED_EARLIER and not self._is_json()
+        return CallCodec(self._function, self._task.encoding == _TYPED, keeps_types)
+
+    def _is_json(self) -> bool:
+        return self._task.encoding != _TYPED and self._hooks.declares_json(self._function)
+
+    def _decode_arguments(self, arguments: bytes) -> tuple[Sequence[Any], dict[str, Any]]:
+        encoding = self._task.encoding
+        if self._is_json():
+            convert_values(current_job())
+        try:
+            plain, results, stored_types = _decode_json(arguments), [], None
+            if isinstance(plain, dict):  # see execution/worker/bound_results.py
+                plain, results, stored_types = plain["arguments"], plain["results"], plain["types"]
+            if not self._allows_pickle and not {encoding, *(result[1] for result in results)} <= _SAFE_ENCODINGS:
+                raise ValueError("the function does not declare encoding='pickle'")  # noqa: TRY301 -- shares the message
+            args, kwargs = read_value(encoding, plain)
+            if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
+                raise TypeError("expected a list and an object, such as [[1, 2], {}]")  # noqa: TRY301 -- as above
+            if stored_types is not None or encoding == _TYPED:  # They apply even if the function has become json.
+                args, kwargs = CallCodec(self._function, encoding == _TYPED).read_call(list(args), kwargs, stored_types)
+            return self._make_codec().insert_results((list(args), kwargs), results) if results else (args, kwargs)
+        except (ValueError, TypeError, LookupError, msgspec.DecodeError) as error:
+            message = str(error)
+            if not isinstance(error, NotCarried):
+                message = f"cannot decode the arguments as [args, kwargs] in {encoding}: {error}"
+            raise _NotCallableError("InvalidArguments", message, getattr(error, "hint", None)) from error
 
     def _fail_call(self, error: BaseException, arguments: Sequence[object]) -> CallOutcome:
         if isinstance(error, ResultEncodingError):
@@ -174,43 +202,36 @@ class FunctionCaller:
         if outcome.error is None or not _is_lost_type_error(error, arguments):
             return outcome
         hint = (
-            f"arguments are serialized as {self._task.encoding}, so objects arrive as dictionaries and dates as "
-            "strings; use encoding='typed' to convert them according to the annotations, or encoding='pickle' to "
-            "preserve them"
+            "this argument arrived as plain JSON, in which objects are dictionaries and dates are strings; to convert "
+            "it according to the annotations, set encoding='typed' (on the command line: --typed)"
         )
         return msgspec.structs.replace(outcome, error=msgspec.structs.replace(outcome.error, hint=hint))
 
-    def _call_wrapped(self, start: Callable[[], Any], converters: CallTypes | None) -> Any:
+    def _call_wrapped(self, start: Callable[[], Any]) -> Any:
         """Run a call inside the app's middleware and, if it is a workflow, inside its replay."""
         task, hooks, job = self._task, self._hooks, current_job()
 
         def run() -> Any:
-            return self._run_to_completion(start(), converters)
+            return self._run_to_completion(start())
 
         if task.workflow:
             return hooks.run_workflow(
                 job, lambda: find_function(_RUN_WORKFLOW)(run, task.root, task.encoding, self._version)
             )
         if inspect.iscoroutinefunction(self._function):
-            return self._run_to_completion(hooks.run_async(job, start), converters)
+            return self._run_to_completion(hooks.run_async(job, start))
         return hooks.run(job, run)
 
-    def _run_to_completion(self, value: Any, converters: CallTypes | None) -> Any:
+    def _run_to_completion(self, value: Any) -> Any:
         """Run the generator or coroutine that the function returned, and return its result."""
-        encode = encode_yielded if converters is None else converters.write_yielded
         if inspect.isgenerator(value):
-            value = drain(value, encode)
+            value = drain(value, self._make_codec().yielded)
         elif inspect.isasyncgen(value):
-            value = drain_async(value, encode)
+            value = drain_async(value, self._make_codec().yielded)
         if inspect.iscoroutine(value):
+            value = value if self._task.workflow else await_as_own(value)
             value = self._run(value if self._make_cancellable is None else self._make_cancellable(value))
         return value
-
-
-def _get_call_types(function: Callable[..., Any]) -> CallTypes:
-    from blixard.domain.values.typed_calls import get_call_types  # lazy: other encodings do not need it
-
-    return get_call_types(function)
 
 
 def _is_lost_type_error(error: BaseException, arguments: Sequence[object]) -> bool:
@@ -249,33 +270,9 @@ def find_function(name: str) -> Callable[..., Any]:
 _decode_json = msgspec.json.Decoder().decode
 
 
-def _decode_arguments(
-    arguments: bytes, encoding: str, types: CallTypes | None, *, allows_pickle: bool
-) -> tuple[Sequence[Any], dict[str, Any]]:
-    try:
-        plain = _decode_json(arguments)
-        results = []
-        if isinstance(plain, dict):  # see execution/worker/bound_results.py
-            plain, results = plain["arguments"], plain["results"]
-        if not allows_pickle and not {encoding, *(wrote for _, wrote, _ in results)} <= _SAFE_ENCODINGS:
-            raise ValueError("the function does not declare encoding='pickle'")  # noqa: TRY301 -- shares the message
-        args, kwargs = read_value(encoding, plain)
-        if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
-            raise TypeError("expected a list and an object, such as [[1, 2], {}]")  # noqa: TRY301 -- shares the message
-        if types is not None:
-            return types.read_arguments(list(args), kwargs, results)
-        for (top, *path), wrote, value in results:
-            set_at_path((args, kwargs)[top], path, None if value is None else read_value(wrote, value))
-    except (ValueError, TypeError, LookupError, msgspec.DecodeError) as error:
-        message = str(error)
-        if not isinstance(error, NotCarried):
-            message = f"cannot decode the arguments as [args, kwargs] in {encoding}: {error}"
-        raise _NotCallableError("InvalidArguments", message, getattr(error, "hint", None)) from error
-    return args, kwargs
-
-
 def run_script(task: CallSpec, arguments: bytes) -> CallOutcome:
     """Run the script as ``__main__``. The caller must call ``finalize_interpreter`` afterwards."""
+    record_own_caller()
     try:
         path = os.path.join(str(task.root), str(task.path))
         args = msgspec.json.decode(arguments, type=list[str])

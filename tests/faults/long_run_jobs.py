@@ -8,7 +8,7 @@ import blixard
 
 VERSION = 1
 INSTALLED = False
-app = blixard.App("long", installed=INSTALLED, strict_replay=INSTALLED)
+app = blixard.App("long", installed=INSTALLED)
 
 
 def fold(state, value):

@@ -127,6 +127,9 @@ ERRORS = {
     ("maps_handles", False): r"\.result\(\)",
     ("maps_handles", True): r"\.result\(\)",
     ("passes_text", 2_000_000): "1048576.*handle",
+    ("drops_a_map",): "never submitted",
+    ("drops_a_chain",): "never submitted",
+    ("drops_a_chain", True): "never submitted",
     ("lists_artifacts",): r"input=\[handle\]",
     ("catches_its_own_class",): "error_type is 'OutOfStockError'",
     ("gets_no_json",): "ResultNotSerializable.*pickle",
@@ -145,18 +148,8 @@ def test_errors(site, case):
     assert re.search(ERRORS[case], f"{caught.value.message} {caught.value.hint}")
 
 
-@pytest.mark.parametrize(
-    ("case", "warning"),
-    [
-        (["drops_a_map"], "never submitted"),
-        (["drops_a_chain"], "never submitted"),
-        (["drops_a_chain", True], "never submitted"),
-        (["writes_then_waits"], "discarded 'out/report.txt'"),
-    ],
-)
-def test_warnings(site, log_of, case, warning):
-    (run := site.start(*case)).result()
-    assert warning in log_of(run)
+def test_lost_file(site):
+    assert outcome(site.start("writes_then_waits")) == ("UnsafeRun" if site.replays else "work")
 
 
 def test_early_return(site, tmp_path):
@@ -208,7 +201,10 @@ def test_compensation(site, log_of, name):
     with pytest.raises(blixard.JobFailed, match="blixard rerun"):
         (run := site.start(name, True, retries=1)).result()
     assert effects(run) == ["release", "reserve", "ship"]
-    assert (run := site.start(name, False, retries=1)).result() == "ship"
+    with pytest.raises(blixard.JobFailed, match="blixard retry"):
+        (run := site.start(name, False, retries=1)).result()
+    run.retry()
+    assert run.result() == "ship"
     assert re.search(r"call release.*cleanup=True", log_of(run))
 
 

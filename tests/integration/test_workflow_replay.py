@@ -27,7 +27,7 @@ def echo(value, seconds=0):
 def cleans_up():
     with LOCK:
         try:
-            job().step("write", lambda: open("out/report.txt", "w").close())
+            job().step("prepare", int)
             while True:
                 try:
                     return len(echo.submit(set("abcdef")).result())
@@ -170,7 +170,6 @@ def test_suspension_is_invisible(tmp_path, options):
     seen, output = probe(tmp_path, options, EXPECTED)
     assert seen == EXPECTED | ({} if options else {"diverges": "same"}), output
     assert (output.count("finally"), output.count("caught"), output.count(WORKFLOW_EXITED)) == (1, 0, 0), output
-    assert "discarded 'out/report.txt'" in output
     assert (output.count("declining"), output.count("uploading")) == (1, 1)
     assert output.count("pacing") == 1
     assert not options or "masked 44" in output

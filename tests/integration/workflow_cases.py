@@ -196,7 +196,8 @@ async def times_out():
 
 def writes_then_waits():
     job().step("write", write, "out/report.txt")
-    do("work").result()
+    job().sleep(1)
+    return do("work").result()
 
 
 async def races():

@@ -20,6 +20,6 @@ INSTALLED_APPS = ["uploads", "blixard.django"]
 TASKS = {
     "default": {
         "BACKEND": "blixard.django.Backend",
-        "OPTIONS": {"main_thread": True, "strict_replay": True, "retries": 3},
+        "OPTIONS": {"main_thread": True, "retries": 3},
     }
 }

@@ -56,9 +56,13 @@ def enqueue(call: PlannedCall[Any], *, using: str | None = None) -> str:
     if using is not None and using not in databases:
         raise InvalidRequest(f"no backend in TASKS has the database {using!r}, so it has no relay", field="using")
     database = using or databases[0]
-    row = add_row(database, *outbox.make_call_row(get_app(), call))
-    relay_in_test(get_app(), database, row.id)
-    return row.id
+    row = outbox.make_call_row(get_app(), call)
+
+    def add(on_commit: outbox.OnCommit | None) -> None:
+        add_row(database, *row, on_commit)
+        relay_in_test(get_app(), database, row[0])
+
+    return outbox.add_once(row, add)
 
 
 class Backend(framework.BaseTaskBackend):
@@ -80,10 +84,15 @@ class Backend(framework.BaseTaskBackend):
         options = get_app().options.changed(backend.for_task(task))
         template = JobTemplate(get_app().connection, wrap_task(declared), options)
         job_id, request = outbox.make_row(template, template.bind(result.args, result.kwargs))
-        row = add_row(backend.database, job_id, request)
-        set_fields(result, id=job_id, enqueued_at=row.created_at)
-        framework.send_signal("task_enqueued", result)
-        relay_in_test(get_app(), backend.database, job_id)
+
+        def add(on_commit: outbox.OnCommit | None) -> None:
+            row = add_row(backend.database, job_id, request, on_commit)
+            set_fields(result, id=job_id, enqueued_at=row.created_at)
+            framework.send_signal("task_enqueued", result)
+            relay_in_test(get_app(), backend.database, job_id)
+
+        if (found := outbox.add_once((job_id, request), add)) != job_id:
+            set_fields(result, id=found, enqueued_at=timezone.now())
         return result
 
     def get_result(self, result_id: str) -> TaskResult:

@@ -20,6 +20,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db.models import Count, Min, Q
 from django.utils import timezone
 
+from blixard.errors import UnsafeRun
 from blixard.sdk.app import App
 from blixard.sdk.installed import outbox
 from blixard.sdk.installed.outbox_handle import CommittedRow
@@ -48,9 +49,18 @@ def get_rows(database: str) -> QuerySet[OutboxRow]:
     return OutboxRow.objects.using(database).order_by("id")
 
 
-def add_row(database: str, job_id: str, request: str) -> OutboxRow:
-    rows = get_rows(database)
+def add_row(database: str, job_id: str, request: str, on_commit: outbox.OnCommit | None = None) -> OutboxRow:
+    rows, connection = get_rows(database), db.connections[database]
+    if on_commit is not None and not (
+        connection.commit_on_exit if connection.in_atomic_block else connection.get_autocommit()
+    ):
+        raise UnsafeRun(  # Django does not report a manual commit.
+            "the workflow enqueues a job outside a step while autocommit is off, so each replay would enqueue it again",
+            hint="move the transaction into current_job().step(...)",
+        )
     row = rows.create(id=job_id, request=request)
+    if on_commit is not None:
+        connection.on_commit(on_commit)
     _backlogs[database].count_row(lambda count: rows[count:].exists())
     return row
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import datetime as dt
 import math
+from collections.abc import Iterable
 
 from blixard.domain.step import is_history_limit
-from blixard.errors import InvalidRequest
+from blixard.errors import BlixardError, InvalidRequest, StepChanged, UnsafeRun, ValueRefused
 
 STORED_ERROR_NOTE = "\nThe step raised this error in an earlier attempt:\n"
 _STORED_ERROR_HINT = (
     "a step raises its stored error again until the job is retried; to retry the step itself, use "
     "current_job().step_options(retries=3).step(...)"
 )
+STOP_CLASSES = {cls: f"{cls.__module__}.{cls.__name__}" for cls in (UnsafeRun, ValueRefused, StepChanged)}
+"""The errors that only a user retries, with their names in ``AttemptError.classes`` and in ``stopped_children``."""
 
 
 class NonRetryable(Exception):
@@ -41,7 +44,41 @@ class RetryAfter(Exception):
 
 
 def is_retryable(error: BaseException) -> bool:
-    return getattr(type(error), "__blixard_retryable__", True) is not False and not is_history_limit(error)
+    is_declined = getattr(type(error), "__blixard_retryable__", True) is False
+    return not (is_declined or is_history_limit(error) or find_stop_class(error))
+
+
+def find_stop_class(error: BaseException) -> str | None:
+    """Return the name of the one of ``STOP_CLASSES`` that an error is, contains or was raised because of, if any."""
+    pending, seen = [error], set()
+    while pending:
+        if id(error := pending.pop()) in seen:
+            continue
+        seen.add(id(error))
+        name: str | None = vars(error).get("__blixard_stop__")
+        if name := name or next((text for cls, text in STOP_CLASSES.items() if isinstance(error, cls)), None):
+            return name
+        pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        pending += [each for each in (error.__cause__, error.__context__) if each is not None]
+    return None
+
+
+def select_stop_class(names: Iterable[str]) -> str | None:
+    """Return the first of a failed job's classes that is among ``STOP_CLASSES``."""
+    return next((name for name in names if name in STOP_CLASSES.values()), None)
+
+
+def stop_retries(error: BaseException, name: str = STOP_CLASSES[UnsafeRun]) -> None:
+    """Make an error count as one of ``STOP_CLASSES`` if it ends the job. It keeps its type."""
+    vars(error)["__blixard_stop__"] = name
+
+
+def add_hint(error: BaseException, hint: str) -> None:
+    """Put a hint before the one that the error has."""
+    if isinstance(error, BlixardError) and error.hint:
+        error.hint = f"{hint}; {error.hint}"
+    else:
+        attach_hint(error, "; ".join(filter(None, [hint, get_attached_hint(error)])))
 
 
 def attach_hint(error: BaseException, hint: str) -> None:

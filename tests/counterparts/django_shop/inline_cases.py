@@ -15,6 +15,7 @@ from . import tasks
 from .models import Order
 
 sandboxed = blixard.App("uploads")
+enqueued = []
 
 
 @app.job
@@ -40,8 +41,23 @@ def transaction_in_step():
 
 @app.job(workflow=True)
 def enqueue_outside_step():
-    tasks.echo.enqueue()
-    blixard.current_job().sleep(1)
+    ids = [tasks.echo.enqueue().id]
+    with contextlib.suppress(KeyError), transaction.atomic():
+        enqueue(create_order.call("rolled back"))
+        raise KeyError
+    with transaction.atomic():
+        ids.append(enqueue(create_order.call("once")))
+    enqueued.append(ids)
+    return ids if blixard.current_job().attempt > 1 else 1 / 0
+
+
+@app.job(workflow=True)
+def enqueue_without_autocommit():
+    transaction.set_autocommit(False)
+    try:
+        tasks.echo.enqueue()
+    finally:
+        transaction.set_autocommit(True)
 
 
 @sandboxed.job
@@ -106,5 +122,7 @@ class InTransaction(Cases, TestCase):
 
 
 class WithCommits(Cases, TransactionTestCase):
-    def test_enqueue_outside_a_step_warns(self):
-        assert "each replay" in enqueue_outside_step.submit().detail().warnings[0]
+    def test_enqueue_outside_a_step_is_not_repeated(self):
+        ids = enqueue_outside_step.options(retries=1).submit().result()
+        assert (enqueued, [order.key for order in Order.objects.all()]) == ([ids, ids], ["once"])
+        assert enqueue_without_autocommit.submit().detail().error.type == "UnsafeRun"

@@ -5,7 +5,6 @@ A failure prints its ``Case``, which can be added to ``FIXED``.
 
 import contextlib
 import itertools
-import re
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -143,14 +142,8 @@ def check_effects(app, handle, entries, plain, expected):
     assert sum(step.kind == "sleep" for step in detail.steps) == plain.sleeps, "the number of sleeps differs"
     errors = {attempt.error.type for attempt in detail.attempts if attempt.error}
     assert errors <= {"Interrupted", "NonRetryable", "KilledBySignal"}, "a retry has hidden an error"
-    assert [text for text in detail.warnings if not is_expected_warning(text, expected.files)] == []
+    assert [text for text in detail.warnings if "omit symbolic links: 'LATEST';" not in text] == []
     return len(detail.attempts) - 1
-
-
-def is_expected_warning(text, files):
-    if text.startswith("a wait of the workflow discarded"):  # It also names files that the program has deleted since.
-        return files.keys().isdisjoint(re.findall(r"'out/(.+?)'", text))
-    return "omit symbolic links: 'LATEST';" in text
 
 
 def check_cases(app, cases, directory):

@@ -65,7 +65,7 @@ INVALID = {
     "expected the names": lambda job: job.wait_for_any(),
     "each name as an argument": lambda job: job.wait_for_any(["a", "b"]),
     "MAX_SIGNAL_NAMES": lambda job: job.wait_for_any(*map(str, range(MAX_SIGNAL_NAMES + 1))),
-    "only to an installed app": lambda _: blixard.App("a", strict_replay=True),
+    "only to an installed app": lambda _: blixard.App("a", strict_replay=False),
 }
 
 

@@ -2,11 +2,9 @@
 
 import asyncio
 import contextlib
-import gc
 import io
 import logging
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -14,6 +12,7 @@ from sqlalchemy import orm
 
 import blixard
 from blixard.core.services.jobs.steps import StepService
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.errors import InvalidRequest, StoreFull
 from blixard.sqlalchemy import Outbox
 from blixard.testing import inline
@@ -33,15 +32,12 @@ Session = orm.sessionmaker(engine)
 
 
 @pytest.fixture(autouse=True)
-def jobs(request, tmp_path, monkeypatch):
+def jobs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Base.metadata.create_all(engine)
     with inline(replay=True):
         yield
     engine.dispose()
-    if "way" in request.fixturenames:
-        # Collecting a failed task logs a traceback, which on Python 3.11.2 breaks an ast.parse() that it interrupts.
-        gc.collect()
 
 
 @pytest.fixture
@@ -115,25 +111,10 @@ def test_the_transaction_of_a_test_is_ignored(check, monkeypatch):
 
 
 @app.job(workflow=True)
-def enqueue(then="child"):
-    mail.submit().result()
-    with Session.begin() as session:
-        outbox.add(session, mail.call())
-    if then == "child":
-        mail.submit().result()
-    elif then == "sleep":
-        blixard.current_job().sleep(60)
-    elif then == "unawaited child":
-        mail.submit()
-
-
-@pytest.mark.parametrize("then", ["child", "sleep", "unawaited child"])
-def test_enqueue_outside_a_step(check, then):
-    check(enqueue.submit(then), "each replay enqueues it again", alerts=True)
-
-
-def test_enqueue_after_the_last_wait(check):
-    check(enqueue.submit("return"))
+def skip_call():
+    with contextlib.suppress(blixard.JobFailed):
+        blixard.gather(charge.submit(), mail.submit())
+    mail.call()
 
 
 @pytest.mark.parametrize("error", [InvalidRequest, StoreFull])
@@ -142,15 +123,15 @@ def test_a_lost_warning_fails_no_job(monkeypatch, caplog, error):
         raise error("refused")
 
     monkeypatch.setattr(StepService, "warn", refuse)
-    assert enqueue.submit().result() is None
-    assert "each replay" in caplog.text
+    assert skip_call.submit().result() is None
+    assert "never submitted" in caplog.text
 
 
 @app.job(workflow=True)
-def enqueue_without_stderr():
+def warn_without_stderr():
     with contextlib.redirect_stderr(io.StringIO()) as stream:
         stream.close()
-        enqueue()
+        blixard.current_job()._steps.reporter.warn(WarningTopic.UNUSED, "never submitted")
 
 
 def test_a_warning_needs_no_stderr(check, caplog, monkeypatch):
@@ -158,37 +139,7 @@ def test_a_warning_needs_no_stderr(check, caplog, monkeypatch):
     closed.close()
     with monkeypatch.context() as patch:
         patch.setattr(logging.root, "handlers", [caplog.handler, logging.StreamHandler(closed)])
-        check(enqueue_without_stderr.submit(), "each replay", alerts=True)
-
-
-@app.job(workflow=True)
-async def watch(way):
-    child = charge.submit()
-    task = asyncio.create_task(child.result_async())
-    if way == "nested":
-        task = asyncio.create_task(asyncio.wait_for(task, None))
-    if way not in {"await early", "gather"}:
-        await asyncio.wait([task])
-    with contextlib.suppress(blixard.JobFailed):
-        match way:
-            case "await" | "await early":
-                await task
-            case "gather":
-                await asyncio.gather(task, return_exceptions=True)
-            case "result" | "exception":
-                getattr(task, way)()
-            case "handle":
-                await child.result_async()
-
-
-@pytest.mark.parametrize("way", ["unread", "nested"])
-def test_unread_failure(check, way):
-    check(watch.submit(way), "never read the asyncio task")
-
-
-@pytest.mark.parametrize("way", ["await", "await early", "gather", "result", "exception", "handle"])
-def test_read_failure(check, way):
-    check(watch.submit(way))
+        check(warn_without_stderr.submit(), "never submitted")
 
 
 @app.job(workflow=True)
@@ -229,18 +180,14 @@ def test_unique_job_submits_itself(check):
 
 
 @sandboxed.job(workflow=True)
-def render(mistake):
+def render():
     job = blixard.current_job()
-    if mistake == "discarded":
-        job.step("render", Path("out/report").touch)
-    else:
-        job.step("render", int, job.attempt)
+    job.step("render", int, job.attempt)
     job.sleep(60)
 
 
-@pytest.mark.parametrize("mistake", ["discarded", "other arguments"])
-def test_mistakes_in_the_steps_of_a_workflow(check, mistake):
-    check(render.submit(mistake), mistake)
+def test_mistakes_in_the_steps_of_a_workflow(check):
+    check(render.submit(), "other arguments")
 
 
 def test_a_thread_without_context_is_named():

@@ -31,7 +31,7 @@ from blixard.core.storage.repositories.all import Repositories
 from blixard.core.storage.repositories.listings import Selection
 from blixard.core.storage.repositories.webhooks import StoredWebhook
 from blixard.domain.clock import Clock
-from blixard.domain.job_io.job_warning import MISTAKE_TOPICS, WarningTopic
+from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.rules.expiry import describe_expiry
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
@@ -279,7 +279,7 @@ class AlertService:
         """Return an alert for each of the latest jobs that may repeat or lose work, or are near a limit."""
         since = self._clock.now() - WARNING_SECONDS * 1_000_000
         found = []
-        for topic in (WarningTopic.NEW_CODE, WarningTopic.LIMIT, *MISTAKE_TOPICS):
+        for topic in (WarningTopic.NEW_CODE, WarningTopic.LIMIT, WarningTopic.OPEN_TRANSACTION):
             warnings = await self._repositories.steps.list_recent_warnings(namespace, topic, since, MAX_NAMES_SHOWN)
             found += [
                 Trouble(

@@ -17,7 +17,6 @@ class WarningTopic(enum.StrEnum):
 
     NEW_CODE = "new_code"
     LIMIT = "limit"
-    TYPES = "types"
     THREADS = "threads"
     UNUSED = "unused"
     NESTED_LIMIT = "nested_limit"
@@ -33,19 +32,19 @@ class WarningTopic(enum.StrEnum):
     UNIQUE_KEY = "unique_key"
     QUOTA_WAIT = "quota_wait"
     """The quota that has suspended a workflow's latest attempt. Only ``why`` shows it."""
-    AMBIGUOUS_STEPS = "ambiguous_steps"
     OPEN_TRANSACTION = "open_transaction"
+    OMITTED_LINKS = "omitted_links"
+    # Only workers of release 0.9 send the following ones.
+    TYPES = "types"
+    AMBIGUOUS_STEPS = "ambiguous_steps"
     REPEATED_ENQUEUE = "repeated_enqueue"
     UNREAD_FAILURE = "unread_failure"
     ERROR_CLASS = "error_class"
-    OMITTED_LINKS = "omitted_links"
 
 
-MISTAKE_TOPICS = (WarningTopic.OPEN_TRANSACTION, WarningTopic.REPEATED_ENQUEUE)
-"""The warnings that no correct program gets, which raise an alert."""
 RESULT_TOPICS = frozenset(
     {
-        *MISTAKE_TOPICS,
+        WarningTopic.OPEN_TRANSACTION,
         WarningTopic.NEW_CODE,
         WarningTopic.THREADS,
         WarningTopic.UNUSED,
@@ -53,9 +52,6 @@ RESULT_TOPICS = frozenset(
         WarningTopic.CHECKPOINT_ORDER,
         WarningTopic.CHECKPOINT_REPLAY,
         WarningTopic.UNIQUE_KEY,
-        WarningTopic.AMBIGUOUS_STEPS,
-        WarningTopic.UNREAD_FAILURE,
-        WarningTopic.ERROR_CLASS,
     }
 )
 """The warnings about a possibly wrong result, which the worker logs."""

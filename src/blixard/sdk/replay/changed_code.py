@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import NoReturn
 
 import msgspec
 
@@ -18,7 +20,7 @@ from blixard.job.hooks import find_hooks
 from blixard.protocol.jobs import BatchView
 from blixard.sdk.replay.attempt import Attempt
 from blixard.sdk.replay.functions import find_function, find_shape, reshape_call
-from blixard.sdk.replay.journal import CallShape, Journal
+from blixard.sdk.replay.journal import ENDING, CallShape, Journal
 from blixard.sdk.replay.notices import MAX_NAMES, describe_child
 from blixard.sdk.replay.waits import find_line
 
@@ -41,6 +43,8 @@ class ChangedCode:
         self._attempt = attempt
         self._journal = journal
         self._is_active = bool(journal.skipped)
+        self._tolerated = journal.skipped.keys() - journal.replacements.ahead if attempt.calls.age.is_old else set()
+        """The calls that a deploy changed while ``strict_replay`` may have been off, as it was by default."""
         self._has_warned = False
         self._calls: dict[str, _EarlierCall] = {}
         self._children: dict[str, dict[str, str]] = {}
@@ -66,27 +70,58 @@ class ChangedCode:
 
         ``arguments`` is empty for a map. ``along`` holds the keys that are submitted together with this one.
         """
-        journal = self._journal
-        if not journal.unconfirmed or key in journal.accepted or key in journal.owed or key in journal.skipped:
+        if not self._needs_check(key):
             return
         target = find_function(function)
         values = _list_values(arguments)
         for call in self._iter_unconfirmed(along):
             is_similar = not values or not call.values or not values.isdisjoint(call.values)
             if call.has_work and (call.function is None or (call.function is target and is_similar)):
-                journal.record_refusal(key)
-                hint = (
-                    f"restore the earlier call, or run `blixard retry --new-code {self._attempt.job.id}` with this "
-                    f"code to accept that it does not reuse {self._describe_skipped()}"
-                )
-                message = f"the new code {action}{find_line()}, which may repeat the work of {call.description}"
-                self._attempt.exit(StepChanged(message, hint=hint))
+                self._refuse(key, f"{action}{find_line()}, which may repeat the work of {call.description}")
+
+    def check_enqueue(self, key: str, call: str) -> None:
+        """Exit if the earlier code has enqueued the same function with other arguments."""
+        journal = self._journal
+        for earlier in journal.enqueued if self._needs_check(key) else ():
+            if self._is_unconfirmed(earlier) and journal.skipped[earlier].call == call:
+                self._refuse(key, f"calls {call} with other arguments{find_line()}, which may repeat that job")
+
+    def check_replaced(self) -> None:
+        """Exit if the code has ended without reusing work in whose place it made another call.
+
+        Until now, that call may have been an insertion.
+        """
+        replacements = self._journal.replacements
+        replacements.end()
+        for key, call in () if self._attempt.calls.age.is_old else replacements.found.items():
+            if self._is_unconfirmed(key) and (work := self._describe_work(key)):
+                self._refuse(ENDING, f"has called {call} in place of {work}, and may have repeated that work")
+
+    def _needs_check(self, key: str) -> bool:
+        journal = self._journal
+        is_known = key in journal.accepted or key in journal.owed or key in journal.skipped
+        return bool(journal.unconfirmed) and not is_known
+
+    def _refuse(self, key: str, action: str) -> NoReturn:
+        self._journal.record_refusal(key)
+        hint = (
+            f"restore the earlier call, or run `blixard retry --new-code {self._attempt.job.id}` with this "
+            f"code to accept that it does not reuse {self._describe_skipped()}"
+        )
+        self._attempt.exit(StepChanged(f"the new code {action}", hint=hint))
+
+    @functools.cached_property
+    def _is_strict(self) -> bool:
+        return find_hooks(find_function(self._attempt.workflow.function)).strict_replay
+
+    def _is_unconfirmed(self, key: str) -> bool:
+        cause = self._journal.unconfirmed.get(key)
+        return cause is not None and (cause is EntryKind.NEW_CODE or (self._is_strict and key not in self._tolerated))
 
     def _iter_unconfirmed(self, excluded: Collection[str]) -> Iterator[_EarlierCall]:
-        is_strict = find_hooks(find_function(self._attempt.workflow.function)).strict_replay
-        for key, cause in list(self._journal.unconfirmed.items()):
+        for key in list(self._journal.unconfirmed):
             job_id = self._journal.child_ids.get(key, key)
-            if (is_strict or cause is EntryKind.NEW_CODE) and job_id in self._attempt.known and key not in excluded:
+            if self._is_unconfirmed(key) and job_id in self._attempt.known and key not in excluded:
                 yield self._fetch_call(job_id)
 
     def warn_before_new_call(self) -> None:
@@ -115,14 +150,20 @@ class ChangedCode:
     def _iter_skipped_work(self) -> Iterator[str]:
         journal = self._journal
         for key, command in list(journal.skipped.items()):
-            job_id = journal.child_ids.get(key, key)
-            if job_id in self._attempt.known:
-                if (call := self._fetch_call(job_id)).has_work:
-                    yield call.description
-            elif command.step is not None and key not in journal.ever_failed:
-                has_received = command.step.kind is StepKind.WAIT and journal.find_position(key) is not None
-                if command.step.kind is StepKind.STEP or has_received:
-                    yield command.call
+            is_wait = command.step is not None and command.step.kind is StepKind.WAIT
+            if work := self._describe_work(key):
+                yield work
+            elif is_wait and key not in journal.ever_failed and journal.find_position(key) is not None:
+                yield command.call
+
+    def _describe_work(self, key: str) -> str | None:
+        """Describe a skipped command if it is a child, step or enqueue that has had an effect, or still may."""
+        journal = self._journal
+        command, job_id = journal.skipped[key], journal.child_ids.get(key, key)
+        if job_id in self._attempt.known:
+            return call.description if (call := self._fetch_call(job_id)).has_work else None
+        is_step = command.step is not None and command.step.kind is StepKind.STEP
+        return command.call if key in journal.enqueued or (is_step and key not in journal.ever_failed) else None
 
     def _fetch_call(self, job_id: str) -> _EarlierCall:
         if job_id not in self._calls:

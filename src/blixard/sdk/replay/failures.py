@@ -57,6 +57,17 @@ class Failures:
         """Return the children and maps whose outcomes no longer matter to the code."""
         return self.cancelled | self.expand_dependencies(self.abandoned)
 
+    def list_handlers(self, failed: Sequence[FailedChild], kept: Sequence[str]) -> list[str]:
+        """Return the children and maps that were to run even after a failure that a retry would reopen."""
+        staying = self.expand_dependencies({*kept, *filter(None, map(parent_batch_id, kept))}) | self.list_dropped()
+        causes = [{child.id, parent_batch_id(child.id) or child.id} for child in self._list_causes(failed)]
+        reopened = {name for names in causes if names.isdisjoint(staying) for name in names}
+        return [
+            job_id
+            for job_id, edges in self.after.items()
+            if reopened & self.expand_dependencies({edge.job for edge in edges if edge.on is not On.COMPLETED})
+        ]
+
     def find_first_cause(self, failed: Sequence[FailedChild], job_id: str) -> FailedChild | None:
         """Return the first failure among a child and everything that had to complete before it."""
         behind = self.expand_dependencies({job_id})

@@ -50,6 +50,9 @@ def _as_completed_in_order(fs: Any, **options: Any) -> Any:
     # asyncio would start coroutines in the order of their addresses, so their timers would swap places on replay.
     if SCHEDULER.get() is not None and not asyncio.isfuture(fs):
         fs = [asyncio.ensure_future(each) for each in dict.fromkeys(fs)]
+        for task in fs:  # The code reads each outcome that it waits for, and the other tasks have lost a race.
+            if isinstance(task, _OrderedTask):
+                task.dismiss()
     return _as_completed(fs, **options)
 
 
@@ -212,7 +215,7 @@ class _IdleSelector(selectors.DefaultSelector):
 class _OrderedTask(asyncio.Task[Any]):
     """Hashes by creation order, so that the sets from ``asyncio.wait`` have the same order in every attempt.
 
-    It also keeps its error in ``unread_errors`` until the code reads it.
+    It also keeps its error in ``unread_errors`` until the code reads it, unless the code has stopped waiting for it.
     """
 
     def __init__(self, coro: Any, loop: WorkflowLoop, number: int, options: dict[str, Any]) -> None:
@@ -220,24 +223,41 @@ class _OrderedTask(asyncio.Task[Any]):
         self._owner = loop
         self._key = object()  # The task itself must be freed, or asyncio would not log its error.
         self._is_read = False
+        self._has_lost = False
         super().__init__(coro, loop=loop, **options)
-        self.add_done_callback(_OrderedTask._record_error)
+        super().add_done_callback(_OrderedTask._record_error)
 
     def _record_error(self) -> None:
-        if not self._is_read and self._exception is not None:  # ``exception()`` would suppress asyncio's log too.
+        # ``exception()`` would suppress asyncio's log too.
+        if not (self._is_read or self._has_lost) and self._exception is not None:
             self._owner.unread_errors[self._key] = self._exception
+
+    def dismiss(self) -> None:
+        """Never report this task's error as unread."""
+        self._is_read = True
+        self._owner.unread_errors.pop(self._key, None)
 
     def _mark_read(self) -> None:
         if self.done():
-            self._is_read = True
-            self._owner.unread_errors.pop(self._key, None)
+            self.dismiss()
+
+    def add_done_callback(self, fn: Callable[[Any], object], /, **options: Any) -> None:
+        self._has_lost = False
+        self._record_error()
+        super().add_done_callback(fn, **options)
+
+    def remove_done_callback(self, fn: Callable[[Any], object], /) -> int:
+        self._has_lost = not self.done()  # ``asyncio.wait`` has returned without it.
+        return super().remove_done_callback(fn)
 
     def result(self) -> Any:
         self._mark_read()
         return super().result()
 
     def exception(self) -> BaseException | None:
-        self._mark_read()
+        # With FIRST_EXCEPTION, ``asyncio.wait`` checks for an error, but does not pass it on.
+        if sys._getframe(1).f_code.co_qualname != "_wait.<locals>._on_completion":  # noqa: SLF001 -- documented
+            self._mark_read()
         return super().exception()
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -248,6 +268,7 @@ class _OrderedTask(asyncio.Task[Any]):
         return self._number
 
     def cancel(self, msg: object = None) -> bool:
+        self._mark_read()
         if self._owner.is_running() or self.done():
             return super().cancel(msg)
         self._owner.cancelled[self] = msg  # asyncio.run cancels leftover tasks in an arbitrary order.

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import itertools
-import os
-from pathlib import Path
+from collections.abc import Sequence
 
-from blixard.domain.artifact import OUTPUT_VARIABLE
-from blixard.domain.job_io.job_warning import WarningTopic
-from blixard.domain.job_io.workflow_call import EntryKind
 from blixard.domain.rules.batch import is_batch_id, parent_batch_id
 from blixard.errors import StepChanged
-from blixard.job.advice import NonRetryable, attach_hint
+from blixard.job.advice import NonRetryable, add_hint, stop_retries
 from blixard.job.calls import warn
 from blixard.protocol.jobs import JobDetail
 from blixard.sdk.replay.attempt import Attempt
@@ -51,11 +46,25 @@ def suggest_reopening(attempt: Attempt, journal: Journal, error: BaseException) 
     if ids := [job_id for job_id in subjects if job_id in attempt.asked]:
         flags = " ".join(f"--reopen {job_id}" for job_id in ids[:MAX_NAMES])
         others = f"; `blixard jobs --parent {attempt.job.id} --state failed` lists more" if ids[MAX_NAMES:] else ""
-        attach_hint(
+        add_hint(
             error,
             "a retry keeps the failures that the workflow has handled, unless it raises `from` their errors; to run "
             f"those jobs again: `blixard retry {attempt.job.id} {flags}`{others}",
         )
+
+
+def stop_after_children(attempt: Attempt, commands: Sequence[JournalCommand], error: BaseException) -> None:
+    """Skip the automatic retries of a run whose failure was followed by children, which may have undone its work."""
+    if commands:
+        calls = ", ".join(list(dict.fromkeys(command.call + command.line for command in commands))[:MAX_NAMES])
+        remedy = (
+            f"start a new run with `blixard rerun {attempt.job.id}`"
+            if any(command.cleanup for command in commands)
+            else f"unless that has undone earlier work, run `blixard retry {attempt.job.id}`; to keep automatic "
+            "retries, send alerts in a step"
+        )
+        stop_retries(error)
+        add_hint(error, f"the workflow is not retried automatically, because {calls} followed the failure; {remedy}")
 
 
 def warn_waived(journal: Journal) -> None:
@@ -64,25 +73,3 @@ def warn_waived(journal: Journal) -> None:
             f"the retry repeats failed work, although the workflow had gone on to call {', '.join(calls[:MAX_NAMES])}; "
             "if a child undoes earlier work, give it cleanup=True to prevent such retries"
         )
-
-
-def warn_discarded(journal: Journal) -> None:
-    """Warn about the output files that a suspension is about to discard, once per file."""
-    if output := os.environ.get(OUTPUT_VARIABLE):
-        files = (Path(directory, name) for directory, _, names in os.walk(output) for name in names)
-        names = {bytes(file.relative_to(output)) for file in itertools.islice(files, MAX_NAMES)} - journal.discarded
-        if names:
-            journal.append(EntryKind.DISCARDED, value=names)
-            warn(_describe_discarded(names))
-
-
-def warn_missing(attempt: Attempt, journal: Journal) -> None:
-    """Store that warning in the last attempt, for the files that the code has not written again."""
-    output = os.environ.get(OUTPUT_VARIABLE, "")
-    if names := {name for name in journal.discarded if not Path(output, os.fsdecode(name)).exists()}:
-        attempt.reporter.warn(WarningTopic.CHECKPOINT_ORDER, _describe_discarded(names))
-
-
-def _describe_discarded(names: set[bytes]) -> str:
-    files = ", ".join(repr(f"out/{os.fsdecode(name)}") for name in sorted(names)[:MAX_NAMES])
-    return f"a wait of the workflow discarded {files}; write output files in a child, or after the last wait"

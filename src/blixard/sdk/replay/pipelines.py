@@ -1,10 +1,11 @@
-"""Submits the maps, chains and groups that a workflow returns, and reports those that it never used."""
+"""Submits the maps, chains and groups that a workflow returns, and refuses those that it never used."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from blixard.domain.job_io.job_warning import WarningTopic
+from blixard.errors import UnsafeRun
 from blixard.job.long_runs import HistoryReporter
 from blixard.sdk.awaiting.lazy_map import LazyMap
 from blixard.sdk.workflow import Pipeline
@@ -33,13 +34,14 @@ def _replace_leaves(value: object, replace: Callable[[object], object]) -> objec
     return replace(value)
 
 
-def warn_unused(unused: dict[object, str], reporter: HistoryReporter) -> None:
-    """Warn about maps and pipelines that were never submitted. It is no error, since code may return early."""
-    warnings = dict.fromkeys(
-        f"{name} was never submitted, because its results were not read; wrap it in list(), or use submit_batch()"
-        if isinstance(item, LazyMap)
-        else f"{name} was never submitted; call .submit() on it, or return it"
-        for item, name in unused.items()
-    )
-    if warnings:
-        reporter.warn(WarningTopic.UNUSED, "; ".join(warnings))
+def check_unused(unused: dict[object, str], reporter: HistoryReporter, *, is_guess: bool) -> None:
+    """Raise ``UnsafeRun`` if a map or pipeline was never submitted. With ``is_guess``, only warn."""
+    if not unused:
+        return
+    item, name = next(iter(unused.items()))
+    message = f"{name} was never submitted"
+    remedy = "wrap it in list(), or use submit_batch()" if isinstance(item, LazyMap) else "call .submit(), or return it"
+    hint = f"{remedy}; if it is not always needed, create it only where it is"
+    if not is_guess:
+        raise UnsafeRun(message, hint=hint)
+    reporter.warn(WarningTopic.UNUSED, f"{message}; {hint}")

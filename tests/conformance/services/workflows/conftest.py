@@ -142,6 +142,11 @@ class Rig:
             await self.plane.maintenance.run_once()
 
 
+async def make_old(rig):
+    """Make all runs count as begun before release 0.10."""
+    await rig.plane.database.transaction([(Statement("age", "UPDATE old_jobs SET last_job = 1000000"), {})])
+
+
 def value_of(job):
     assert job.state is JobState.COMPLETED, job.error and (job.error.traceback or job.error)
     return msgspec.json.decode(job.result or b"null")

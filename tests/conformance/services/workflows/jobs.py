@@ -30,6 +30,13 @@ def echo(value):
 
 
 @app.job
+def refuse(error_class):
+    calls.append(error_class)
+    if error_class in broken:
+        raise getattr(blixard.errors, error_class)("refused")
+
+
+@app.job
 def append(value, suffix):
     return echo(f"{value}{suffix}")
 

@@ -15,6 +15,8 @@ LEAVES = [
     *("sleep", "signal", "timer", "share"),
 ]
 BLOCKS = ["if", "loop", "except", "except", "reraise", "finally", "gather", "gather all", "race", "timeout"]
+CHILDREN = ("child", "map", "chain", "submit")
+"""The prefixes of the labels of calls that submit children."""
 SECONDS = 100
 
 

@@ -300,7 +300,7 @@ def report_timeout():
     try:
         return accept()
     except WaitTimedOut as timeout:
-        echo.submit("reported").result()
+        job().step("report", echo, "reported")
         raise RuntimeError from timeout
 
 

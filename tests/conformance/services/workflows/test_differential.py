@@ -22,7 +22,7 @@ from blixard.testing.inline_run import InlineJob
 from blixard.testing.inline_worker import InlineResult
 from tests.conformance.services.worker import NAMESPACE, completed, failed
 from tests.conformance.services.workflows.conftest import value_of
-from tests.conformance.services.workflows.programs import LEAVES, SECONDS, Plain, Real, World, generate
+from tests.conformance.services.workflows.programs import CHILDREN, LEAVES, SECONDS, Plain, Real, World, generate
 
 # The tasks of a killed attempt never finish.
 pytestmark = [
@@ -92,9 +92,11 @@ class Trial:
         assert error.type in {"WorkFailedError", "OSError"}, error.traceback
         history, before, self.world.fails_at_end = self.program.history, count_runs(), False
         if before:
-            self.excused |= {
-                label for kind, label in history[history.index(("saw", error.message)) :] if kind == "call"
-            }
+            following = {label for kind, label in history[history.index(("saw", error.message)) :] if kind == "call"}
+            self.excused |= following
+            has_child = any(label.startswith(CHILDREN) for label in following)
+            assert error.retryable != has_child, "automatic retries must be skipped exactly after another child"
+            self.stats["stopped retries"] += has_child
         await self.rig.plane.commands.retry_job(NAMESPACE, self.id)
         self.stats["retries"] += 1
         job = await self.finish()
@@ -213,7 +215,8 @@ async def sweep(rig, seeds, trial=Trial):
 
 async def test_random_programs(rig):
     stats = await sweep(rig, [*range(24), 501, 1684])  # The last two leave a handled failure behind on retry.
-    assert all(stats[event] for event in ("Suspended", "Killed", "retries", "StepChanged", "completed")), stats
+    events = "Suspended", "Killed", "retries", "stopped retries", "StepChanged", "completed"
+    assert all(stats[event] for event in events), stats
 
 
 @pytest.mark.release
@@ -262,6 +265,7 @@ WITHOUT = {
     "the exit": (Attempt, "suspend", unwind),
     "forgetting on retry": (Journal, "_retry", lambda _: None),
     "permanent failures": (Journal, "list_failed", lambda _: []),
+    "stopped retries": (Journal, "list_following", lambda _: {}),
 }
 
 

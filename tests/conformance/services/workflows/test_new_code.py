@@ -10,8 +10,8 @@ from blixard.protocol.bulk import NewCodeRequest
 from blixard.sdk.replay import run, scheduler
 from tests.conformance.services.worker import NAMESPACE
 from tests.conformance.services.workflows import jobs
-from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
-from tests.conformance.services.workflows.jobs import bodies, broken, calls, charge, echo
+from tests.conformance.services.workflows.conftest import cluster_in_release, make_old, value_of
+from tests.conformance.services.workflows.jobs import bodies, broken, calls, charge, echo, listen
 
 pytestmark = cluster_in_release
 job = blixard.current_job
@@ -88,7 +88,49 @@ async def test_failed_calls_may_change(rig, way):
     value_of(await retry_with(rig, failed.id, lambda: way(currency="USD")))
 
 
-async def test_renamed_step_raises_an_alert(rig):
+def run_steps(names):
+    for name in names.split():
+        echo.submit(name).result() if name.isupper() else job().step(name, echo, name)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("pay", "charge"), ("a pay B", "a charge B c"), ("PAY", "pay"), ("A PAY b", "A CHARGE b")]
+)
+async def test_replaced_work_needs_confirmation(rig, old, new):
+    job_id = await fail_after(rig, lambda: run_steps(old))
+    stopped = await retry_with(rig, job_id, lambda: run_steps(new))
+    assert stopped.error.type == "StepChanged"
+    assert "pay" in stopped.error.message.partition(" in place of ")[2].lower()
+    assert (await rig.retry(job_id)).error.type == "StepChanged"
+    value_of(await rig.retry(job_id, new_code=True))
+    assert sorted(calls) == sorted({*old.split(), *new.split()})
+
+
+@pytest.mark.parametrize("new", ["x a b C", "a X b C", "C b a", "b C x", "x a C", "a b"])
+async def test_inserted_moved_and_removed_calls_proceed(rig, new):
+    job_id = await fail_after(rig, lambda: run_steps("a b C"))
+    value_of(await retry_with(rig, job_id, lambda: run_steps(new)))
+
+
+@pytest.mark.parametrize(("new", "error"), [("", None), ("audit", "StepChanged")])
+async def test_deploys_change_the_call_before_a_wait(rig, monkeypatch, new, error):
+    def body():
+        child = listen.submit()
+        run_steps("log" if version == "first" else new)
+        child.result()
+        run_steps("ship")
+
+    run_workflow, version = run.run_workflow, "first"
+    monkeypatch.setattr(run, "run_workflow", lambda *args: run_workflow(*args[:3], version))
+    waiting = await rig.run(body)
+    version = "second"
+    await rig.signal((await rig.named("listen"))[0].id, "note")
+    ended = await rig.finish(waiting.id)
+    assert (ended.state.is_terminal, ended.error and ended.error.type) == (True, error)
+
+
+async def test_renamed_step_of_an_old_run_raises_an_alert(rig):
+    await make_old(rig)
     job_id = await fail_after(rig, lambda: job().step("pay", int))
     value_of(await retry_with(rig, job_id, lambda: job().step("charge", int)))
     (alert,) = [each for each in await rig.plane.alerts.find(NAMESPACE) if each.code == "job_warns"]
@@ -115,12 +157,31 @@ async def test_change_accepted_by_the_previous_release(rig, monkeypatch):
     assert value_of(await rig.advance(job_id, 6))[-1] == "1 USD"
 
 
+async def test_an_old_run_continues_after_a_change_that_it_has_passed(rig, monkeypatch):
+    def body():
+        return [charge.submit(1, version).result(), job().sleep(5), job().sleep(5), charge.submit(1, "CHF").result()]
+
+    await make_old(rig)
+    run_workflow, version = run.run_workflow, "EUR"
+    monkeypatch.setattr(run, "run_workflow", lambda *args: run_workflow(*args[:3], version))
+    waiting = await rig.run(body)
+    version = "USD"
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(jobs.app.connection.hooks, "strict_replay", False)
+        await rig.advance(waiting.id, 6)
+    assert value_of(await rig.advance(waiting.id, 6))[-1] == "1 CHF"
+
+
+@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("is_strict", [False, True])
-async def test_installed_deploy(rig, monkeypatch, is_strict):
+async def test_installed_deploy(rig, monkeypatch, is_strict, is_old):
+    if is_old:
+        await make_old(rig)
     run_workflow = run.run_workflow
     version = "EUR"
     monkeypatch.setattr(run, "run_workflow", lambda *args: run_workflow(*args[:3], version))
-    monkeypatch.setattr(jobs.app.connection.hooks, "strict_replay", is_strict)
+    if not is_strict:
+        monkeypatch.setattr(jobs.app.connection.hooks, "strict_replay", False)
     waiting = await rig.run(lambda: [charge.submit(1, version).result(), job().sleep(5)])
     version = "USD"
     ended = await rig.advance(waiting.id, 6)
@@ -211,5 +272,5 @@ async def test_stop_keeps_a_handled_failure(rig):
 
 async def test_the_list_of_skipped_calls_is_limited(rig):
     job_id = await fail_after(rig, lambda: [job().step(f"pay-{number}", int) for number in range(12)])
-    value_of(await retry_with(rig, job_id, lambda: job().step("charge", int)))
-    assert "step('pay-9') and others" in (await rig.detail(job_id)).warnings[0]
+    stopped = await retry_with(rig, job_id, lambda: job().step("charge", int))
+    assert "step('pay-9') and others" in stopped.error.hint

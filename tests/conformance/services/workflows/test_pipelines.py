@@ -57,34 +57,6 @@ async def test_returned_pipelines_are_resolved(rig):
 
 
 @cluster_in_release
-async def test_unused_pipelines_are_reported(rig, caplog):
-    for create in (
-        lambda: (echo.submit(0), echo.map([1])),
-        lambda: echo.map_async([1]),
-        lambda: chain(echo.call(1)),
-        lambda: group(echo.call(1)),
-    ):
-        job = await rig.run(lambda create=create: bool(create()))
-        assert job.state == "completed"
-        assert "flow.echo was never submitted" in (await rig.detail(job.id)).warnings[0]
-    caplog.clear()
-    await rig.result(lambda: bool([echo.map([]), group([]), chain(echo.call(1)).then(echo.call()).submit()]))
-    assert "never submitted" not in caplog.text
-    await rig.result(lambda: chain(echo.call(1)) and echo.submit(2))
-    assert caplog.text.count("the chain that starts with flow.echo was never submitted") == 1
-
-
-@cluster_in_release
-async def test_unused_pipelines_are_reported_on_exit(rig):
-    def body():
-        chain(echo.call(1))
-        raise SystemExit(0)
-
-    job = await rig.run(body)
-    assert "flow.echo was never submitted" in (await rig.detail(job.id)).warnings[0]
-
-
-@cluster_in_release
 async def test_an_empty_group_keeps_a_chain_in_order(rig):
     def body():
         return chain(echo.options(priority=-1).call("first"), group([]), group([]), echo.call())

@@ -6,7 +6,6 @@ import contextvars
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -378,11 +377,6 @@ async def test_an_oversized_submission_is_refused(rig, monkeypatch):
     monkeypatch.setattr(children, "MAX_JOB_CALL_BYTES", 5000)
     failed = await rig.run(lambda: echo.submit("x" * 5000).result())
     assert (failed.error.type, calls) == ("LimitExceeded", [])
-
-
-async def test_discarded_files_are_reported(both, capsys):
-    await both.result(lambda: [job().step("write", Path("out/report.txt").write_text, "x"), echo.submit(1).result()])
-    assert "discarded 'out/report.txt'" in capsys.readouterr().err
 
 
 # The journal

@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, HttpUrl, PrivateAttr, RootMod
 
 from blixard.domain.values.annotations import AnnotationScope, get_converter
 from blixard.domain.values.converters import NotCarried
-from blixard.domain.values.typed_calls import write
+from blixard.domain.values.typed_values import write_inline as write
 
 T = TypeVar("T")
 

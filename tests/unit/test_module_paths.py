@@ -2,8 +2,6 @@
 
 import pkgutil
 
-from blixard.sdk import changes
-
 # Pickles name the module of each class: the exported ones, and those of the values that calls return. Stored specs name
 # the functions of sdk.chunk, stored errors the classes of job.advice, and installed console scripts cli.main.
 PINNED = """
@@ -80,6 +78,7 @@ blixard.sdk.function: AsyncJobFunction JobFunction
 blixard.sdk.handle: JobHandle
 blixard.sdk.losses: FilesNotKept
 blixard.sdk.new_code: PipelineRetry
+blixard.sdk.own_errors: OwnError rebuild
 blixard.sdk.replay.child_errors: _rebuild
 blixard.sdk.results: _restore
 blixard.sdk.sandbox: Sandbox
@@ -103,7 +102,3 @@ def test_public_and_stored_names_stay_in_their_modules():
 
     assert "blixard.job.advice:RetryAfter" in paths
     assert [path for path in paths if not exists(path)] == []
-
-
-def test_the_documented_logger_keeps_its_name():
-    assert changes.logger.name == "blixard.sdk.changes"

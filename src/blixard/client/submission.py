@@ -23,6 +23,7 @@ from blixard.domain.rules.limits import MAX_BATCH_JOBS, MAX_BLOB_BYTES, MAX_INLI
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.quantities import format_sizes
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope, check_unique
+from blixard.domain.values.typed_json import find_types
 from blixard.errors import InvalidRequest, LimitExceeded, NotFound, QuotaExceeded
 from blixard.platforms import to_posix
 from blixard.protocol.jobs import BatchView, SubmitRequest
@@ -145,8 +146,10 @@ async def make_job(
 
     Arguments larger than ``MAX_INLINE_ARGUMENTS_BYTES`` are uploaded as a blob.
     """
+    if (types := find_types(arguments)) is not None:
+        template = msgspec.structs.replace(template, types=types)
     if len(arguments) > MAX_INLINE_ARGUMENTS_BYTES:
-        digest = await client.put_blob(arguments)
+        digest = await client.put_blob(bytes(arguments))
         return msgspec.structs.replace(template, id=job_id, arguments_blob=digest, inputs=tuple(inputs))
     return msgspec.structs.replace(template, id=job_id, arguments=msgspec.Raw(arguments), inputs=tuple(inputs))
 

@@ -145,3 +145,5 @@ class NewJob(
     """Context for the job and its children, such as a trace id. A repeated submission keeps the first headers."""
     sequence: str | None = None
     """A key. The job is ``blocked`` until the namespace's earlier jobs with this key have finished."""
+    types: str | None = None
+    """The Python types of the arguments, which only the SDK writes. They are no part of the job's identity."""

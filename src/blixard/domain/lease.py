@@ -68,6 +68,7 @@ class BoundResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     encoding: Encoding = Encoding.JSON
     value: MaybeJson = None
     blob: str | None = None
+    types: str | None = None
 
 
 class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -96,6 +97,8 @@ class ClaimedJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """The checkpoint's ``CheckpointMetadata`` as JSON."""
     age: RunAge = RunAge.STORED_EARLIER
     """A server of 0.9 omits it."""
+    types: str | None = None
+    """The types that are stored beside the arguments."""
 
     @property
     def scheduled_for(self) -> str:

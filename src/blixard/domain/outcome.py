@@ -129,5 +129,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     output_truncated: bool = False
     not_kept: NotKept | None = None
     times: AttemptTimes | None = None
+    types: str | None = None
+    """The types that are stored beside the result."""
     left_files: bool = False
     """Whether the job left files in ``Execution.output``. Passed only from the backend to the worker."""

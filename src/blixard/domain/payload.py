@@ -18,14 +18,19 @@ class Runtime(enum.StrEnum):
 class Encoding(enum.StrEnum):
     """The serialization format of a Python function's arguments and result.
 
-    ``typed`` is JSON that is converted according to the function's type annotations. ``pickle`` must be selected
-    explicitly, because unpickling can execute code.
+    In a spec, ``json`` is plain JSON, which may have types beside it, and ``typed`` is converted according to the
+    function's annotations. ``pickle`` must be selected explicitly, because unpickling can execute code.
     """
 
     JSON = "json"
     TYPED = "typed"
     MSGPACK = "msgpack"
     PICKLE = "pickle"
+
+
+def get_spec_encoding(declared: Encoding | None) -> Encoding:
+    """Return the encoding for a spec. The default, None, stores plain JSON, so that 0.9 can run its calls."""
+    return declared or Encoding.JSON
 
 
 ELSEWHERE = "_blixard_elsewhere"

@@ -159,6 +159,8 @@ def _check_program(trigger: Trigger) -> None:
             f"additional arguments are limited to {MAX_INLINE_ARGUMENTS_BYTES} bytes (MAX_INLINE_ARGUMENTS_BYTES)",
             field="job.arguments",
         )
+    if trigger.job.types is not None:
+        raise InvalidRequest("a trigger's additional arguments must be plain JSON", field="job.types")
     _read_arguments(trigger.job.arguments)
 
 

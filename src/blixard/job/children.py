@@ -11,7 +11,9 @@ from blixard.domain.job_io.job_call import CHILD_INHERITS, ChildRequest
 from blixard.domain.job_io.log import MESSAGE_PREFIX
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import MAX_NAME_LENGTH
-from blixard.domain.values.json_text import require_json
+from blixard.domain.rules.run_age import RunAge
+from blixard.domain.values.call_values import CallCodec
+from blixard.domain.values.typed_json import find_types
 from blixard.errors import InvalidRequest
 from blixard.job.calls import warn
 from blixard.job.hooks import find_hooks
@@ -21,7 +23,8 @@ from blixard.job.naming import describe_misnamed, find_name, undecorate
 class ChildRequests:
     """Numbers an attempt's child jobs, so that a retry that makes the same calls in order gets the same children."""
 
-    def __init__(self, count_child: Callable[[], int]) -> None:
+    def __init__(self, count_child: Callable[[], int], age: RunAge) -> None:
+        self._age = age
         self._count_child = count_child
         self._checked: dict[str, Mapping[str, object]] = {}
         """The most recently checked options of each function."""
@@ -50,32 +53,24 @@ class ChildRequests:
             raise InvalidRequest(
                 f"child_key must be 1 to {MAX_NAME_LENGTH} printable characters, got {key!r}", field="child_key"
             )
-        is_typed = getattr(function, "__blixard_encoding__", None) == Encoding.TYPED
-        write = _write_typed if is_typed else _write_plain
+        declared = getattr(function, "__blixard_encoding__", None)
+        is_typed = declared == Encoding.TYPED
         name = numbered_key(self._count_child()) if key is None else f"key {key}"
         path, plain = import_path(function), undecorate(function)
         if find_name(plain) is None and (path, "") not in self._reported:
             self._reported.add((path, ""))
             sys.stderr.write(f"{MESSAGE_PREFIX}{describe_misnamed(plain)}\n")
+        keeps_types = declared != Encoding.JSON and self._age is not RunAge.STORED_EARLIER
+        arguments = CallCodec(plain, is_typed, keeps_types).write_call(args, kwargs)
         return ChildRequest(
             function=path,
-            arguments=msgspec.Raw(write(function, args, kwargs)),
+            arguments=msgspec.Raw(arguments),
+            types=find_types(arguments),
             key=name,
             encoding=Encoding.TYPED if is_typed else Encoding.JSON,
             headers=find_hooks(function).make_headers(),
             sequence=getattr(function, "__blixard_sequence__", None),
         )
-
-
-def _write_plain(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-    del function
-    return require_json([list(args), dict(kwargs)], "the arguments", field="arguments")
-
-
-def _write_typed(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-    from blixard.domain.values.typed_calls import get_call_types  # Imported lazily: most jobs do not need it.
-
-    return get_call_types(undecorate(function)).write_call(args, kwargs)
 
 
 def numbered_key(number: int) -> str:

@@ -7,8 +7,9 @@ import threading
 from contextvars import ContextVar
 from typing import NoReturn, Protocol
 
+from blixard.domain.rules.run_age import RunAge
 from blixard.errors import InvalidRequest
-from blixard.job.context import JobContext
+from blixard.job.context import JobContext, get_calls
 
 
 class JobHost(Protocol):
@@ -60,6 +61,12 @@ def find_current_job() -> JobContext | None:
     if context is None and _PROCESS.host is not None and _PROCESS.pid == os.getpid():
         return _PROCESS.host.current()
     return context
+
+
+def find_run_age() -> RunAge:
+    """Return the age of the running job. Code outside a job follows the current rules."""
+    job = find_current_job()
+    return RunAge.CURRENT if job is None else get_calls(job).age
 
 
 def current_job() -> JobContext:

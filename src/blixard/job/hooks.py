@@ -26,13 +26,21 @@ class Hooks:
     def __init__(self) -> None:
         self.on_submit: list[Callable[[dict[str, str]], object]] = []
         self.middleware: list[Middleware] = []
+        self._json_functions: weakref.WeakSet[object] = weakref.WeakSet()
         self.strict_replay = True
         """Whether a workflow stops, instead of warning, before a deploy makes it repeat a child."""
 
-    def attach(self, function: object) -> None:
+    def attach(self, function: object, *, is_json: bool = False) -> None:
         """Apply the hooks to a function. Workers find functions by name, which need not lead through the app."""
         with contextlib.suppress(TypeError):  # Some callables are unhashable or have no weak references.
             _declared[function] = self
+            (self._json_functions.add if is_json else self._json_functions.discard)(function)
+
+    def declares_json(self, function: object) -> bool:
+        """Return whether the function sets ``encoding="json"``, which a spec cannot tell from the default."""
+        return (
+            bool(self._json_functions) and getattr(function, "__blixard_function__", function) in self._json_functions
+        )
 
     def make_headers(self, jobs: int | None = 1) -> dict[str, str]:
         """Run the submit hooks and return the headers. Call this in the submitter's own thread or task."""

@@ -5,18 +5,20 @@ Each yielded value is stored before the generator resumes. The return value beco
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any  # jobs yield arbitrary values
 
 import msgspec
 
 from blixard.domain.job_io.job_call import YieldedValue
-from blixard.domain.values.json_text import require_json
+from blixard.domain.values.converters import NotCarried
+from blixard.domain.values.typed_json import find_types
+from blixard.domain.values.typed_values import ValueCodec
+from blixard.errors import ValueRefused
 from blixard.job.context import get_checkpoints
 from blixard.job.current import current_job
 
 
-def drain(values: Any, encode: Callable[[object], bytes]) -> Any:
+def drain(values: Any, codec: ValueCodec) -> Any:
     """Store each value that a generator yields, and return the generator's result.
 
     Propagates the generator's exceptions. Raises ``LimitExceeded`` if the values exceed a limit.
@@ -29,24 +31,27 @@ def drain(values: Any, encode: Callable[[object], bytes]) -> Any:
                 value = next(values)
             except StopIteration as end:
                 return end.value
-            job.ask("yield", YieldedValue(checkpoints.locate_value(), msgspec.Raw(encode(value))))
+            job.ask("yield", _encode(checkpoints.locate_value(), value, codec))
             checkpoints.count_value()
     finally:
         values.close()
 
 
-async def drain_async(values: Any, encode: Callable[[object], bytes]) -> None:
+async def drain_async(values: Any, codec: ValueCodec) -> None:
     """Store each value that an asynchronous generator yields. Raises the same errors as ``drain``."""
     job = current_job()
     checkpoints = get_checkpoints(job)
     try:
         async for value in values:
-            await job.ask_async("yield", YieldedValue(checkpoints.locate_value(), msgspec.Raw(encode(value))))
+            await job.ask_async("yield", _encode(checkpoints.locate_value(), value, codec))
             checkpoints.count_value()
     finally:
         await values.aclose()
 
 
-def encode_yielded(value: object) -> bytes:
-    """Encode a yielded value as JSON. Raises ``InvalidRequest`` if it is not serializable."""
-    return require_json(value, "the yielded value")
+def _encode(position: int, value: object, codec: ValueCodec) -> YieldedValue:
+    try:
+        data = codec.write(value, is_output=True)
+    except NotCarried as error:
+        raise ValueRefused(f"the yielded value cannot be serialized: {error}", field="value", hint=error.hint) from None
+    return YieldedValue(position, msgspec.Raw(data), find_types(data))

@@ -105,7 +105,7 @@ class App:
         token: str | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         client: Client | None = None,
-        encoding: str = Encoding.JSON,
+        encoding: str | None = None,
         patience: float | dt.timedelta | None = None,
         installed: bool = False,
         lifespan: Lifespan | None = None,
@@ -132,7 +132,7 @@ class App:
         self.connection.hooks.strict_replay = strict_replay
         self.connection.default_patience = INSTALLED_PATIENCE if installed else None
         defaults = JobOptions(app=name, isolation=Isolation.MINIMAL) if installed else JobOptions()
-        self.options = defaults.changed({"encoding": encoding})
+        self.options = defaults if encoding is None else defaults.changed({"encoding": encoding})
         """Default options of the app's jobs."""
         self.scheduled: list[JobFunction[..., Any]] = []  # Return types vary.
         """Functions declared with a schedule."""
@@ -176,7 +176,7 @@ class App:
                 if (name := f"{function.__module__}:{target.__qualname__}") in self.functions:
                     self.replaced.setdefault(name, self.functions[name])
                 self.functions[name] = function
-            self.connection.hooks.attach(target)
+            self.connection.hooks.attach(target, is_json=declared.encoding is Encoding.JSON)
             if declared.schedule is not None:
                 self.scheduled.append(function)
             return function
@@ -292,7 +292,7 @@ class App:
         """Return a reference to a deployed function of any app in the namespace, such as ``"shop.summarize"``."""
         from blixard.sdk.deployment import DeployedFunction
 
-        return DeployedFunction(self.connection, name, {})
+        return DeployedFunction(self.connection, name, {}, self._get_foreign_encoding())
 
     def transaction(self) -> AbstractContextManager[Transaction]:
         """Return a context manager that submits the block's jobs atomically on exit, or none of them if it raises.
@@ -332,16 +332,23 @@ class App:
             name, files=files, idle_timeout=idle_timeout, keep=keep, client=self.client, **options
         )
 
-    def handle(self, job_id: str, *, encoding: str = Encoding.JSON) -> JobHandle[object]:
-        """Return a handle to an existing job. ``encoding`` must match that of the job's function.
+    def handle(self, job_id: str, *, encoding: str | None = None) -> JobHandle[object]:
+        """Return a handle to an existing job. ``encoding`` defaults to ``json`` in a json app, and else to ``typed``.
 
-        With ``encoding="typed"``, this handle returns plain JSON; use ``f.handle(job_id)`` to get the annotated types
-        of ``f``. Raises ``InvalidRequest`` for an unknown encoding. An unknown id raises ``JobNotFound`` on first use.
+        Without the function's annotations, this handle restores only standard types; use ``f.handle(job_id)`` for your
+        own classes. Raises ``InvalidRequest`` for an unknown encoding. An unknown id raises ``JobNotFound`` on first
+        use.
         """
         if isinstance(job_id, JobHandle):
             raise InvalidRequest(f"{job_id!r} is already a handle", field="job_id", hint="use the handle directly")
         make_handle = self.connection.handle_factory or JobHandle
+        if encoding is None:
+            return make_handle(self.client, job_id, self._get_foreign_encoding())
         return make_handle(self.client, job_id, JobOptions().changed({"encoding": encoding}).encoding)
+
+    def _get_foreign_encoding(self) -> Encoding | None:
+        """Return the encoding for jobs whose function is unknown. Nothing is unpickled unless the caller asks."""
+        return Encoding.JSON if self.options.encoding is Encoding.JSON else None
 
     @property
     def client(self) -> Client:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Generic, Literal, TypeVar, cast, overload
+from typing import Generic, Literal, TypeVar, cast, overload
 
-from blixard.domain.payload import Encoding
 from blixard.errors import BlixardError
 from blixard.protocol.jobs import BatchView
 from blixard.sdk.awaiting.lazy_map import iter_results, iter_results_async
@@ -14,9 +13,6 @@ from blixard.sdk.connection import current_workflow
 from blixard.sdk.mapping import StoredBatch
 from blixard.sdk.parent import Parent
 from blixard.sdk.template import JobTemplate
-
-if TYPE_CHECKING:
-    from blixard.domain.values.converters import Converter
 
 R = TypeVar("R")
 
@@ -32,16 +28,9 @@ class Batch(Parent, Generic[R]):
 
     def __init__(self, template: JobTemplate, batch_id: str) -> None:
         self._template = template
+        self._encoding = template.options.encoding
+        self.function = template.function
         self.id = batch_id
-
-    @property
-    def encoding(self) -> Encoding:
-        """Encoding of each result."""
-        return self._template.options.encoding
-
-    @property
-    def result_type(self) -> Converter | None:
-        return None if self._template.types is None else self._template.types.returned
 
     @property
     def later(self) -> list[R]:

@@ -4,23 +4,48 @@ from __future__ import annotations
 
 import importlib
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any  # Values are plain JSON.
 
-from blixard.domain.values.typed_calls import CallTypes, get_call_types, write
+import msgspec
+
+from blixard.domain.payload import Encoding
+from blixard.domain.values.call_values import Arguments, CallCodec
+from blixard.domain.values.converters import NotCarried
+from blixard.domain.values.typed_json import find_types, require_types
+from blixard.domain.values.typed_values import write_inline
+from blixard.job.context import convert_values
 from blixard.job.current import current_job
 from blixard.job.hooks import find_hooks
 from blixard.job.naming import undecorate
 
+_decode_call = msgspec.json.Decoder(tuple[msgspec.Raw, msgspec.Raw]).decode
+
+
+def encode_chunk(function: str, calls: Sequence[bytes], encoding: Encoding | None) -> bytes:
+    """Combine encoded calls into the arguments of ``call_typed_chunk``, or for the default of ``call_chunk``."""
+    arguments: list[object] = [function, list(map(msgspec.Raw, calls))]
+    if encoding is None:
+        parts = [_decode_call(call) for call in calls]
+        arguments = [function, [args for args, _ in parts], parts[0][1]]
+    if not any(types := list(map(find_types, calls))):
+        return msgspec.json.encode([arguments, {}])
+    return require_types(msgspec.json.encode([[*arguments, types], {}]))
+
 
 def call_chunk(
-    function: str, calls: Sequence[Sequence[object]], kwargs: Mapping[str, object]
+    function: str, calls: Sequence[list[Any]], kwargs: dict[str, Any], types: Sequence[str | None] = ()
 ) -> list[object] | Awaitable[list[object]]:
     """Call ``module:qualname`` once per item, in order, with the keyword arguments ``kwargs``.
 
-    An exception in any call fails the job.
+    ``types`` are those of each call. An exception in any call fails the job.
     """
-    target = _add_middleware(_resolve_function(function))
+    target = _resolve_function(function)
+    if find_hooks(target).declares_json(target):
+        convert_values(current_job())
+    if types:
+        calls, kwargs = _read_calls(CallCodec(target), [(call, kwargs) for call in calls], types)
+    target = _add_middleware(target)
     values: list[object] = []
     for number, call in enumerate(calls):
         value = target(*call, **kwargs)
@@ -30,20 +55,29 @@ def call_chunk(
     return values
 
 
-def call_typed_chunk(function: str, calls: list[Any]) -> object:
+def call_typed_chunk(function: str, calls: list[Any], types: Sequence[str | None] = ()) -> object:
     """Call a function once per ``[args, kwargs]`` item, converting values according to its annotations."""
-    types = get_call_types(_resolve_function(function))
-    read = [types.read_arguments(*call) for call in calls]
-    values = call_chunk(function, [args for args, _ in read], read[0][1])
-    return _write_each(types, values) if isinstance(values, list) else _write_each_async(types, values)
+    codec = CallCodec(_resolve_function(function), is_inline=True)
+    values = call_chunk(function, *_read_calls(codec, calls, types or [None] * len(calls)))
+    return _write_each(codec, values) if isinstance(values, list) else _write_each_async(codec, values)
 
 
-def _write_each(types: CallTypes, values: Iterable[object]) -> list[object]:
-    return [write(types.returned, value) for value in values]
+def _read_calls(
+    codec: CallCodec, calls: Sequence[Arguments], types: Sequence[str | None]
+) -> tuple[list[list[Any]], dict[str, Any]]:
+    read = [codec.read_call(*call, own) for call, own in zip(calls, types, strict=True)]
+    return [args for args, _ in read], read[0][1]
 
 
-async def _write_each_async(types: CallTypes, values: Awaitable[list[object]]) -> list[object]:
-    return _write_each(types, await values)
+def _write_each(codec: CallCodec, values: list[object]) -> list[object]:
+    try:
+        return [write_inline(codec.result.get_annotation(), value) for value in values]
+    except NotCarried:  # The executor then stores the list with its types.
+        return values
+
+
+async def _write_each_async(codec: CallCodec, values: Awaitable[list[object]]) -> list[object]:
+    return _write_each(codec, await values)
 
 
 def _add_middleware(function: Callable[..., Any]) -> Callable[..., object]:

@@ -11,7 +11,7 @@ import msgspec
 
 from blixard.client.async_client import AsyncClient
 from blixard.domain.payload import Encoding
-from blixard.domain.values.json_text import require_json
+from blixard.domain.values.typed_json import find_types
 from blixard.errors import InvalidRequest
 from blixard.protocol.jobs.functions import (
     Deployment,
@@ -26,6 +26,7 @@ from blixard.sdk.handle import JobHandle
 from blixard.sdk.scheduling import sync_schedules
 from blixard.sdk.submitting.arguments import find_signature
 from blixard.sdk.transaction import current_transaction
+from blixard.sdk.values import encode_arguments
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +46,7 @@ async def deploy_app(
     for repeated in (each for app in apps for each in app.replaced):
         report(f"{repeated} is declared several times, and only the last one is deployed: use distinct functions")
     for template in (function.template for app in apps for function in app.functions.values()):
-        if template.options.encoding not in {Encoding.JSON, Encoding.TYPED}:
+        if template.options.encoding not in {None, Encoding.JSON, Encoding.TYPED}:
             report(f"{template.name} is skipped: only json and typed functions can be submitted by name")
             continue
         prepared = await template.prepare(client)
@@ -75,9 +76,12 @@ class CallOptions(TypedDict, total=False):
 
 
 class DeployedFunction:
-    """A reference to a deployed function, returned by ``App.function``. Arguments and results are plain JSON."""
+    """A reference to a deployed function, returned by ``App.function``. Its results cannot have your own classes."""
 
-    def __init__(self, connection: AppConnection, name: str, options: Mapping[str, Any]) -> None:
+    def __init__(
+        self, connection: AppConnection, name: str, options: Mapping[str, Any], encoding: Encoding | None
+    ) -> None:
+        self._encoding = encoding
         self.name = name
         self._connection = connection
         self._options = options
@@ -89,18 +93,18 @@ class DeployedFunction:
             raise InvalidRequest(f"a deployed function has no option {name!r}", field=name, hint=hint)
         if isinstance(delay := changes.get("delay"), dt.timedelta):
             changes["delay"] = delay.total_seconds()
-        return DeployedFunction(self._connection, self.name, {**self._options, **changes})
+        return DeployedFunction(self._connection, self.name, {**self._options, **changes}, self._encoding)
 
     def submit(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
         """Durably submit a call. Raises ``NotFound``, or ``InvalidRequest`` if it does not match the parameters."""
         call, client = self._bind(args, kwargs), self._connection.client
-        return JobHandle(client, client.functions.submit(self.name, call), Encoding.JSON)
+        return JobHandle(client, client.functions.submit(self.name, call), self._encoding)
 
     async def submit_async(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
         """Asynchronous version of ``submit``."""
         call, client = self._bind(args, kwargs), self._connection.client
         job_id = await client.call_async(lambda opened: opened.functions.submit(self.name, call))
-        return JobHandle(client, job_id, Encoding.JSON)
+        return JobHandle(client, job_id, self._encoding)
 
     def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> FunctionCall:
         if current_workflow() is not None or current_transaction(self._connection) is not None:
@@ -108,5 +112,7 @@ class DeployedFunction:
                 "a workflow or transaction cannot submit a function by name", hint="import the function and submit it"
             )
         self._connection.announce_submission(self.name)
-        plain, named = msgspec.json.decode(require_json([args, kwargs], "the arguments", field="arguments"))
-        return FunctionCall(args=plain, kwargs=named, headers=self._connection.hooks.make_headers(), **self._options)
+        data = encode_arguments(self._encoding, args, kwargs)
+        plain, named = msgspec.json.decode(data)
+        headers = self._connection.hooks.make_headers()
+        return FunctionCall(args=plain, kwargs=named, types=find_types(data), headers=headers, **self._options)

@@ -60,7 +60,7 @@ class JobFuture(concurrent.futures.Future[R]):
     def __init__(
         self,
         handle: JobHandle[R],
-        decode: Callable[[bytes | None], object],
+        decode: Callable[[bytes | None, str | None], object],
         function: Callable[..., object] | None = None,
     ) -> None:
         super().__init__()
@@ -103,14 +103,14 @@ class JobFuture(concurrent.futures.Future[R]):
     def end(self, result: JobResult, data: bytes | None) -> None:
         """Complete the future with the finished job's result or error."""
         self._job_result = result
-        error = error_from_result(result)
+        error = error_from_result(result, self._function)
         add_globals_hint(error, self._function)
         if isinstance(error, JobCancelled):
             self.end_cancelled()
         elif error is not None:
             self.fail(error)
         else:
-            self._succeed(data)
+            self._succeed(data, result.types)
 
     def fail(self, error: BaseException) -> None:
         """Set the future's exception, unless the future is already done."""
@@ -118,9 +118,9 @@ class JobFuture(concurrent.futures.Future[R]):
             if not self.done():
                 self.set_exception(error)
 
-    def _succeed(self, data: bytes | None) -> None:
+    def _succeed(self, data: bytes | None, types: str | None) -> None:
         try:
-            value = cast("R", self._decode(data))
+            value = cast("R", self._decode(data, types))
         except Exception as error:  # noqa: BLE001 -- decoding runs user code, which may raise anything
             self.fail(error)
             return

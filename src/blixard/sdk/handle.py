@@ -16,24 +16,22 @@ from blixard.domain.artifact import Artifact
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import check_loadable
 from blixard.domain.state_machine import JobState
-from blixard.domain.values.json_text import require_json
+from blixard.domain.values.typed_json import attach_types, find_types
 from blixard.errors import JobFailed
 from blixard.local_paths import parse_local_path
 from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
-from blixard.sdk.changes import warn_if_signal_changes
 from blixard.sdk.connection import current_workflow
 from blixard.sdk.empty_paths import warn_if_empty
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.parent import Parent
 from blixard.sdk.results import fetch_result, inline_result, wait_for_app
 from blixard.sdk.submitting.differences import add_globals_hint
-from blixard.sdk.values import decode_result, get_types
+from blixard.sdk.values import decode_result, decode_yielded, encode_signal
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
     from blixard.client.blocking import Client
-    from blixard.domain.values.converters import Converter
 
 STREAM_WAIT_SECONDS = 30.0
 R_co = TypeVar("R_co", covariant=True)
@@ -90,7 +88,7 @@ class JobHandle(Parent, Generic[R_co]):
         self,
         client: Client,
         job_id: str,
-        encoding: Encoding = Encoding.JSON,
+        encoding: Encoding | None = None,
         function: Callable[..., object] | None = None,
         *,
         is_installed: bool = False,
@@ -98,7 +96,7 @@ class JobHandle(Parent, Generic[R_co]):
         self.client = client
         self._is_installed = is_installed
         self._encoding = encoding
-        self._function = function
+        self.function = function
         self._result: JobResult | None = None
         """The job's outcome, if ``as_completed`` has already received it."""
         self.id = job_id
@@ -136,35 +134,25 @@ class JobHandle(Parent, Generic[R_co]):
         else:
             end = self._result or await client.result(self.id, timeout=timeout)
         try:
-            return end, await fetch_result(client, end)
+            return end, await fetch_result(client, end, self.function)
         except JobFailed as error:
-            add_globals_hint(error, self._function)
+            add_globals_hint(error, self.function)
             raise
 
     def _decode_cached(self, end: JobResult) -> R_co:
         try:
-            return self._decode_result(end, inline_result(end))
+            return self._decode_result(end, inline_result(end, self.function))
         except JobFailed as error:
-            add_globals_hint(error, self._function)
+            add_globals_hint(error, self.function)
             raise
 
     def _decode_result(self, end: JobResult, data: bytes | None) -> R_co:
         warn_discarded_files(end)
-        return cast("R_co", decode_result(self._encoding, data, self._function))
+        return cast("R_co", decode_result(self._encoding, data and attach_types(data, end.types), self.function))
 
     def note_end(self, end: JobResult) -> None:
         """Cache the job's outcome, so that ``result`` does not have to request it."""
         self._result = end
-
-    @property
-    def encoding(self) -> Encoding:
-        """Encoding of the result."""
-        return self._encoding
-
-    @property
-    def result_type(self) -> Converter | None:
-        types = get_types(self._encoding, self._function)
-        return None if types is None else types.returned
 
     @property
     def later(self) -> R_co:
@@ -221,7 +209,7 @@ class JobHandle(Parent, Generic[R_co]):
 
         file = None if new_code is True else Path(new_code)
         retried = self.client.call(
-            lambda client: NewCodeRetrier(client, file, self._function).retry(self.id, NewCodeRequest(reopen=children))
+            lambda client: NewCodeRetrier(client, file, self.function).retry(self.id, NewCodeRequest(reopen=children))
         )
         for warning in retried.warnings:
             logger.warning("%s", warning)
@@ -234,30 +222,27 @@ class JobHandle(Parent, Generic[R_co]):
     def signal(self, name: str, value: object = None, *, key: str | None = None) -> None:
         """Send a signal, which the job receives with ``wait_for(name)``.
 
-        The signal is stored durably, so it can be sent before the job waits. ``value`` must be JSON-serializable.
-        ``key`` is an idempotency key: repeating it does not send a second signal. Raises ``InvalidTransition`` if the
-        job has finished.
+        The signal is stored durably, so it can be sent before the job waits. ``key`` is an idempotency key:
+        repeating it does not send a second signal. Raises ``ValueRefused`` if the value cannot be serialized, and
+        ``InvalidTransition`` if the job has finished.
         """
-        data = require_json(value, "the signal's value")
-        warn_if_signal_changes(value)
-        self.client.signal(self.id, SignalRequest(name=name, value=msgspec.Raw(data), key=key))
+        data = encode_signal(value, self._encoding)
+        self.client.signal(self.id, SignalRequest(name=name, value=msgspec.Raw(data), key=key, types=find_types(data)))
 
-    def _decode_yielded(self, value: msgspec.Raw) -> Any:
-        plain = msgspec.json.decode(value)
-        types = get_types(self._encoding, self._function)
-        return plain if types is None else types.yielded.read(plain)
+    def _decode_page(self, page: StreamPage) -> Iterator[Any]:
+        for index, value in enumerate(page.values):
+            yield decode_yielded(self._encoding, attach_types(bytes(value), page.types.get(index)), self.function)
 
     def stream(self) -> Iterator[Any]:
         """Yield the values of a generator job as they arrive. If the job fails, raise the same errors as ``result``.
 
-        Values are plain JSON unless the job uses ``encoding="typed"``. After a retry, the stream continues from the
-        position it had reached, so a generator with retries must yield the same values in every attempt.
+        After a retry, the stream continues from the position it had reached, so a generator with retries must yield the
+        same values in every attempt.
         """
         after = 0
         while True:
             page = self.client.stream(self.id, after=after, wait=STREAM_WAIT_SECONDS)
-            for value in page.values:
-                yield self._decode_yielded(value)
+            yield from self._decode_page(page)
             after = page.position
             if page.ended:
                 self.result()
@@ -268,8 +253,8 @@ class JobHandle(Parent, Generic[R_co]):
         after = 0
         while True:
             page = await self.client.call_async(partial(_stream_page, job_id=self.id, after=after))
-            for value in page.values:
-                yield self._decode_yielded(value)
+            for value in self._decode_page(page):
+                yield value
             after = page.position
             if page.ended:
                 await self.result_async()

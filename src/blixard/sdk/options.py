@@ -147,7 +147,8 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     vm_mode: VmMode | None = None
     secrets: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
-    encoding: Encoding = Encoding.JSON
+    encoding: Encoding | None = None
+    """None is the default. It is ``typed``, except that JSON without types is not converted by the annotations."""
     include: tuple[str, ...] = ()
     priority: int = 0
     run_at: dt.datetime | None = None
@@ -258,7 +259,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
         default = JobOptions()
         inherited = stored_options(self.spec("any", FunctionPayload(function="any:any")))
         applied = {"schedule", "timezone", *SCHEDULE_POLICIES} if self.schedule else set()  # applied by the schedule
-        applied |= {"encoding"} if self.encoding is Encoding.TYPED else set()
+        applied |= {"encoding"} if self.encoding in {Encoding.TYPED, Encoding.JSON} else set()
         applied.add("sequence")
         return {
             name: inherited.get(name)

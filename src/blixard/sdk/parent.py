@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Self
+from abc import ABC
+from collections.abc import Callable
+from typing import Self
 
 from blixard.domain.dependency import Dependency, On
-from blixard.domain.payload import Encoding
+from blixard.domain.payload import Encoding, get_spec_encoding
 from blixard.errors import InvalidRequest
-
-if TYPE_CHECKING:
-    from blixard.domain.values.converters import Converter
 
 
 class Parent(ABC):
@@ -19,16 +17,18 @@ class Parent(ABC):
     id: str
     is_many = False
     """Whether the result is a list with one item per job."""
+    function: Callable[..., object] | None
+    """The job's function, if it is known."""
+    _encoding: Encoding | None
 
     @property
-    @abstractmethod
     def encoding(self) -> Encoding:
         """The encoding of the result, or of each result of a batch."""
+        return self._encoding or Encoding.TYPED
 
     @property
-    def result_type(self) -> Converter | None:
-        """The converter for the result, or for each result of a batch, with ``encoding="typed"``; None if unknown."""
-        return None
+    def spec_encoding(self) -> Encoding:
+        return get_spec_encoding(self._encoding)
 
     def __deepcopy__(self, memo: object) -> Self:
         return self

@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any  # Arguments and results can be of any type.
 
 import msgspec
 
-from blixard.domain.payload import Encoding
+from blixard.domain.payload import Encoding, get_spec_encoding
 from blixard.domain.rules.limits import MAX_ARGUMENTS_BYTES
+from blixard.domain.rules.run_age import RunAge
 from blixard.domain.values.converters import NotCarried
 from blixard.domain.values.encodings import read_value, suggest_replacement, write_value
-from blixard.domain.values.json_text import encode_json
-from blixard.errors import InvalidRequest, LimitExceeded
-from blixard.sdk.changes import warn_if_arguments_change, warn_if_result_changes
+from blixard.domain.values.json_text import encode_if_plain
+from blixard.domain.values.typed_json import find_types
+from blixard.errors import InvalidRequest, LimitExceeded, ValueRefused
 from blixard.sdk.connection import current_workflow
 from blixard.sdk.parent import Parent
 
 if TYPE_CHECKING:
-    from blixard.domain.values.typed_calls import CallTypes
+    from blixard.domain.values.call_values import CallCodec
+    from blixard.domain.values.typed_values import ValueCodec
 
 
 Function = Callable[..., object]
@@ -28,37 +29,56 @@ _JSON, _TYPED = Encoding.JSON, Encoding.TYPED  # avoids an enum lookup for each 
 _decode_json = msgspec.json.Decoder().decode
 
 
-def get_types(encoding: Encoding, function: Function | None) -> CallTypes | None:
-    """Return the types of a function's arguments and result, if the encoding uses them."""
-    if encoding is not _TYPED or function is None:
+def find_codec(encoding: Encoding | None, function: Function | None, *, keeps_types: bool = True) -> CallCodec | None:
+    """Return the codec of a function whose encoding is the default, None, or ``typed``."""
+    if encoding is not None and encoding is not _TYPED:
         return None
-    from blixard.domain.values.typed_calls import get_call_types  # Imported lazily: only the typed encoding needs it.
+    from blixard.domain.values.call_values import CallCodec  # Imported lazily: plain values do not need it.
 
-    return get_call_types(function)
+    return CallCodec(function, encoding is _TYPED, keeps_types)
 
 
 def encode_arguments(
-    encoding: Encoding,
+    encoding: Encoding | None,
     args: Sequence[object],
     kwargs: Mapping[str, object],
     pickled: Callable[[object], bytes] = pickle.dumps,
     function: Function | None = None,
 ) -> bytes:
     """Encode the arguments of a call. Raises ``InvalidRequest``, naming the argument, if one is not serializable."""
-    if encoding is _TYPED and (types := get_types(encoding, function)) is not None:
-        return check_size(types.write_call(args, kwargs))
     arguments = [list(args), dict(kwargs)]
+    if encoding is None and (plain := encode_if_plain(arguments)) is not None:
+        return check_size(plain)
+    if (codec := find_codec(encoding, function, keeps_types=_may_store_types())) is not None:
+        return check_size(codec.write_call(args, kwargs))
+    assert encoding is not None
     try:
-        data = (
-            encode_json(arguments, partial(warn_if_arguments_change, function, arguments))
-            if encoding is _JSON and function is not None
-            else write_value(encoding, arguments, pickled)
-        )
+        data = write_value(encoding, arguments, pickled)
     except InvalidRequest:
         raise
     except Exception as error:  # Serializing a user-defined type may raise anything.
         raise _serialization_error(encoding, args, kwargs, function, error) from error
     return check_size(data)
+
+
+def encode_signal(value: object, encoding: Encoding | None) -> bytes:
+    """Encode a signal's value. The wait decides whether it accepts its classes. Raises ``ValueRefused``."""
+    from blixard.domain.values.typed_values import ValueCodec  # Imported lazily, as above.
+
+    try:
+        return ValueCodec(keeps_types=encoding is not _JSON and _may_store_types()).write(value)
+    except NotCarried as error:
+        hint = "send plain values, a dataclass or a pydantic model"
+        raise ValueRefused(f"the signal's value cannot be serialized: {error}", field="value", hint=hint) from None
+
+
+def _may_store_types() -> bool:
+    """Return False in a workflow that was stored before 0.10, whose children and continuations keep its conversions."""
+    if current_workflow() is None:
+        return True
+    from blixard.job.current import find_run_age  # Imported lazily: submitters do not need it.
+
+    return find_run_age() is not RunAge.STORED_EARLIER
 
 
 def check_size(data: bytes) -> bytes:
@@ -91,7 +111,7 @@ def _serialization_error(
     others = [
         other
         for other in Encoding
-        if other is not encoding and _is_serializable(other, [args, kwargs], get_types(other, function))
+        if other is not encoding and _is_serializable(other, [args, kwargs], find_codec(other, function))
     ]
     culprit = invalid[1] if invalid else None
     plain = "the handle's .result()" if isinstance(culprit, Parent) else suggest_replacement(culprit)
@@ -101,46 +121,53 @@ def _serialization_error(
     )
 
 
-def _is_serializable(encoding: Encoding, value: Any, types: CallTypes | None = None) -> bool:
-    """Return whether the value is serializable. With ``types``, the value is that function's ``[args, kwargs]``."""
+def _is_serializable(encoding: Encoding, value: Any, codec: CallCodec | None = None) -> bool:
+    """Return whether the value is serializable. With ``codec``, the value is that function's ``[args, kwargs]``."""
     try:
-        write_value(encoding, value) if types is None else types.write_call(*value)
+        write_value(encoding, value) if codec is None else codec.write_call(*value)
     except Exception:  # noqa: BLE001 -- a user's type may raise anything
         return False
     return True
 
 
-def decode_result(encoding: Encoding, data: bytes | None, function: Function | None = None) -> object:
+def decode_result(encoding: Encoding | None, data: bytes | None, function: Function | None = None) -> object:
     """Decode a function's result. Nothing is unpickled unless the job was declared with that encoding.
 
-    Raises ``InvalidRequest`` if the result does not match the function's return annotation.
+    Raises ``ValueRefused`` if the result has a class that the function's return annotation does not name.
     """
     if data is None:
         return None
-    if encoding is _JSON:
-        value = _decode_json(data)
-        if function is not None:
-            warn_if_result_changes(function, value)
-        return value
-    types = get_types(encoding, function)
-    if types is None:
-        return _decode(encoding, data)
+    if encoding is None and find_types(data) is None:
+        return _decode_json(data)
+    if (codec := find_codec(encoding, function)) is None:
+        return _decode(get_spec_encoding(encoding), data)
+    return None if data == b"null" else _read(codec.result, data, "the result", function)
+
+
+def decode_yielded(encoding: Encoding | None, data: bytes, function: Function | None) -> object:
+    """Decode a yielded value, which is JSON in every encoding. Raises ``ValueRefused`` like ``decode_result``."""
+    codec = None if encoding is _JSON else find_codec(_TYPED if encoding is _TYPED else None, function)
+    return _decode_json(data) if codec is None else _read(codec.yielded, data, "a yielded value", function)
+
+
+def _read(codec: ValueCodec, data: bytes, subject: str, function: Function | None) -> object:
     try:
-        return types.read_result(_decode_json(data))
+        return codec.read(data)
     except NotCarried as error:
-        raise InvalidRequest(
-            f"the result does not match the function's annotation: {error}",
-            hint="the function has changed since the job ran; `app.handle(id).result()` returns the result's JSON",
-        ) from None
+        plain = "app.handle(id, encoding='json') returns plain JSON"
+        remedy = "use the function's own handle, f.handle(id)"
+        if function is not None:
+            remedy = error.hint or "the function has changed since the job ran"
+        raise ValueRefused(f"{subject} cannot be read: {error}", hint=f"{remedy}; {plain}") from None
 
 
 def decode_arguments(
     encoding: Encoding, data: bytes, function: Function | None = None
 ) -> tuple[tuple[object, ...], dict[str, object]]:
-    """Decode the arguments of one call as ``function`` receives them."""
+    """Decode the arguments of one call as ``function`` receives them. ``encoding`` is that of the spec."""
     args, kwargs = msgspec.convert(_decode(encoding, data), tuple[list[object], dict[str, object]])
-    if (types := get_types(encoding, function)) is not None:
-        args, kwargs = types.read_arguments(args, kwargs)
+    if (codec := find_codec(None if encoding is _JSON else encoding, function)) is not None:
+        args, kwargs = codec.read_call(args, kwargs, find_types(data))
     return tuple(args), kwargs
 
 

@@ -12,11 +12,12 @@ import msgspec
 from blixard.domain.clock import EPOCH
 from blixard.domain.grants import Grants
 from blixard.domain.job import NewJob
-from blixard.domain.payload import Encoding, FunctionPayload
+from blixard.domain.payload import Encoding, FunctionPayload, get_spec_encoding
 from blixard.domain.rules.options import read_spec
 from blixard.domain.spec import JobSpec
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.domain.values.signatures import get_signature
+from blixard.domain.values.typed_json import attach_types, find_types
 from blixard.errors import InvalidRequest
 from blixard.execution.backends.executor.calls import find_function
 from blixard.execution.worker.bound_results import BoundArguments
@@ -88,7 +89,8 @@ class Submissions:
         Arguments are compared as the function receives them, including its defaults.
         """
         template = function.template
-        call = _received_arguments(template.options.encoding, _function_name(function), template.encode(args, kwargs))
+        encoding = get_spec_encoding(template.options.encoding)
+        call = decode_arguments(encoding, template.encode(args, kwargs), template.function)
         bound = _bind(function, *call)
         for submission in self.of(function):
             if _bind(function, submission.args, submission.kwargs) == bound:
@@ -106,7 +108,7 @@ class Submissions:
     def note(self, spec: JobSpec, payload: FunctionPayload, job: NewJob, job_id: str, arguments: bytes) -> None:
         """Record one submitted job."""
         self._ids.add(job_id)
-        args, kwargs = _received_arguments(payload.encoding, payload.function, arguments)
+        args, kwargs = _received_arguments(payload.encoding, payload.function, attach_types(arguments, job.types))
         options = _job_options(spec, payload, job)
         self._all.append(Submission(id=job_id, function=payload.function, args=args, kwargs=kwargs, options=options))
 
@@ -114,7 +116,8 @@ class Submissions:
         """Record a job that is about to run, if another job submitted it."""
         if job_id not in self._ids and isinstance(spec.payload, FunctionPayload):
             if arguments.startswith(b"{"):  # Record placeholders for other jobs' results, as a submission does.
-                arguments = bytes(msgspec.json.decode(arguments, type=BoundArguments).arguments)
+                bound = msgspec.json.decode(arguments, type=BoundArguments)
+                arguments = attach_types(bytes(bound.arguments), bound.types)
             self.note(spec, spec.payload, job or NewJob(), job_id, arguments)
 
     def _summary(self) -> str:
@@ -129,7 +132,8 @@ def _received_arguments(
     encoding: Encoding, function: str, arguments: bytes
 ) -> tuple[tuple[object, ...], dict[str, object]]:
     """Return the arguments as the function receives them."""
-    return decode_arguments(encoding, arguments, find_function(function) if encoding is Encoding.TYPED else None)
+    has_types = encoding is Encoding.TYPED or find_types(arguments) is not None
+    return decode_arguments(encoding, arguments, find_function(function) if has_types else None)
 
 
 def _function_name(function: JobFunction[..., Any]) -> str:

@@ -1,4 +1,4 @@
-"""``encoding="typed"``: what a function is annotated with comes back equal, and of the same type."""
+"""An explicit ``encoding="typed"``: what a function is annotated with comes back equal, and of the same type."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from blixard.domain.values.call_values import CallCodec
 from blixard.domain.values.converters import WORD, NotCarried
 from blixard.domain.values.typed_calls import get_call_types
 from blixard.errors import InvalidRequest
@@ -167,11 +168,16 @@ def function_of(annotation: Any) -> Any:
     return function
 
 
+def inline(function: Any) -> CallCodec:
+    """Return the codec of a job that was stored before 0.10, which has only the inline layout."""
+    return CallCodec(function, is_inline=True, keeps_types=False)
+
+
 def carried(annotation: Any, value: object) -> Any:
     """Return what a function gets that is given a value, and what its caller gets that it returns to."""
-    types = get_call_types(function_of(annotation))
-    args, _ = types.read_arguments(*msgspec.json.decode(types.write_call((value,), {})))
-    assert alike(types.read_result(msgspec.json.decode(types.write_result(args[0]))), args[0])
+    codec = inline(function_of(annotation))
+    args, _ = codec.read_call(*msgspec.json.decode(codec.write_call((value,), {})), None)
+    assert alike(codec.result.read(codec.result.write(args[0])), args[0])
     return args[0]
 
 
@@ -231,9 +237,9 @@ def test_what_cannot_be_carried_is_refused_with_its_place_and_the_reason(
     annotation: Any, value: object, reason: str
 ) -> None:
     with pytest.raises(InvalidRequest, match=reason):
-        get_call_types(function_of(annotation)).write_call((value,), {})
+        inline(function_of(annotation)).write_call((value,), {})
     with pytest.raises(NotCarried):
-        get_call_types(function_of(annotation)).write_result(value)
+        inline(function_of(annotation)).result.write(value)
 
 
 def test_a_name_that_only_type_checkers_know_hides_no_other_annotation() -> None:
@@ -241,7 +247,7 @@ def test_a_name_that_only_type_checkers_know_hides_no_other_annotation() -> None
     head = "" if sys.version_info >= (3, 14) else "from __future__ import annotations\n"
     names: dict[str, Any] = {"Decimal": Decimal, "__name__": __name__}
     exec(compile(f"{head}def job(x: Unknown, y: Decimal): ...", "job", "exec", dont_inherit=True), names)
-    assert get_call_types(names["job"]).write_arguments([1, Decimal(1)], {}) == ([1, "1"], {})
+    assert inline(names["job"]).write_call([1, Decimal(1)], {}) == b'[[1,"1"],{}]'
     check_signature(names["job"], [1, 2], {})
 
 
@@ -273,7 +279,7 @@ def test_annotations_without_a_meaning_let_plain_json_pass_and_say_why_others_do
 def test_two_classes_of_a_union_with_one_name_cannot_be_told_apart() -> None:
     other = dataclasses.make_dataclass("Node", ["net"])
     with pytest.raises(InvalidRequest, match="two types named Node") as caught:
-        get_call_types(function_of(Node | other)).write_call((other(1),), {})
+        inline(function_of(Node | other)).write_call((other(1),), {})
     assert caught.value.hint == "rename one of the types"
 
 
@@ -282,12 +288,12 @@ def test_a_value_that_holds_itself_is_refused() -> None:
     value.append(value)
     for annotation in (Any, list[Any]):
         with pytest.raises(InvalidRequest, match="the value contains a circular reference"):
-            get_call_types(function_of(annotation)).write_call((value,), {})
+            inline(function_of(annotation)).write_call((value,), {})
 
 
 def test_the_form_is_that_of_json_and_a_type_is_named_only_where_it_would_be_read_as_another() -> None:
     def text(annotation: Any, value: object) -> str:
-        return get_call_types(function_of(annotation)).write_result(value).decode()
+        return inline(function_of(annotation)).result.write(value).decode()
 
     assert text(dict[dt.date, Decimal], {dt.date(2024, 2, 29): Decimal("1.50")}) == '{"2024-02-29":"1.50"}'
     assert text(str | Path, "a.csv") == '"a.csv"'
@@ -305,17 +311,17 @@ def call(plan: Plan, /, net: Decimal, *rest: dt.date, scale: float | None = None
 
 
 def test_each_argument_has_its_own_annotation_however_it_is_passed() -> None:
-    types, day = get_call_types(call), dt.date(2024, 2, 29)
+    types, day = inline(call), dt.date(2024, 2, 29)
     for args, kwargs in (
         ((Plan.PRO, Decimal(1), day, day), {"scale": 1.5, "file": Path("a")}),
         ((Plan.FREE,), {"net": Decimal(1)}),
     ):
-        assert types.read_arguments(*msgspec.json.decode(types.write_call(args, kwargs))) == (list(args), kwargs)
+        assert types.read_call(*msgspec.json.decode(types.write_call(args, kwargs)), None) == (list(args), kwargs)
 
 
 def test_words_of_a_command_line_mean_what_the_annotations_say() -> None:
     words = [{WORD: word} for word in ("free", "0.10", "2024-02-29")]
-    read = get_call_types(call).read_arguments(words, {"scale": {WORD: "2"}, "file": {WORD: "7"}})
+    read = inline(call).read_call(words, {"scale": {WORD: "2"}, "file": {WORD: "7"}}, None)
     assert repr(read) == repr(([Plan.FREE, Decimal("0.10"), dt.date(2024, 2, 29)], {"scale": 2, "file": Path("7")}))
     for annotation, word, value in (
         (str, "123", "123"),
@@ -331,10 +337,10 @@ def test_words_of_a_command_line_mean_what_the_annotations_say() -> None:
         (dt.timedelta, "90", dt.timedelta(seconds=90)),
         (Rates, '{"low": 1.5}', {"low": Decimal("1.5")}),
     ):
-        [found], _ = get_call_types(function_of(annotation)).read_arguments([{WORD: word}], {})
+        [found], _ = inline(function_of(annotation)).read_call([{WORD: word}], {}, None)
         assert (found, type(found)) == (value, type(value))
     with pytest.raises(NotCarried, match=r"argument value: 'x' is not a valid int"):
-        get_call_types(function_of(int)).read_arguments([{WORD: "x"}], {})
+        inline(function_of(int)).read_call([{WORD: "x"}], {}, None)
 
 
 @pytest.mark.parametrize(
@@ -350,11 +356,11 @@ def test_words_of_a_command_line_mean_what_the_annotations_say() -> None:
 )
 def test_json_of_others_that_does_not_fit_is_refused(annotation: Any, plain: object, reason: str) -> None:
     with pytest.raises(NotCarried, match=reason):
-        get_call_types(function_of(annotation)).read_arguments([plain], {})
+        inline(function_of(annotation)).read_call([plain], {}, None)
 
 
 def test_json_of_others_is_read_by_the_annotations() -> None:
-    [node], _ = get_call_types(function_of(Node)).read_arguments([{"net": 1.5, "children": [{"net": "2"}]}], {})
+    [node], _ = inline(function_of(Node)).read_call([{"net": 1.5, "children": [{"net": "2"}]}], {}, None)
     assert node == Node(Decimal("1.5"), (Node(Decimal(2)),))
 
 

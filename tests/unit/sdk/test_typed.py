@@ -1,11 +1,8 @@
-"""``encoding="typed"`` from a program: what is submitted, mapped and streamed has the types of a direct call. And the
-line that ``json`` gives.
-"""
+"""``encoding="typed"`` from a program: what is submitted, mapped and streamed has the types of a direct call."""
 
 from __future__ import annotations
 
 import datetime as dt
-import logging
 import warnings
 from collections.abc import Iterator
 from decimal import Decimal
@@ -13,14 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from blixard import App, Executor, FilesNotKept, InvalidRequest, JobFailed
+from blixard import App, Executor, FilesNotKept, InvalidRequest, ValueRefused
 from blixard.client.results import LostFilesFilter
 from blixard.domain.outcome import NotKept, OutcomeKind
-from blixard.domain.payload import Encoding
 from blixard.domain.state_machine import JobState
 from blixard.protocol.jobs import JobResult
-from blixard.sdk import changes, losses
-from blixard.sdk.values import decode_result
+from blixard.sdk import losses
+from blixard.sdk.values import decode_result, encode_signal
 from blixard.testing import Submissions, inline
 from tests.unit.sdk import typed_jobs
 from tests.unit.sdk.typed_jobs import Plan, app, price
@@ -96,46 +92,31 @@ def test_children_get_the_types_of_their_own_function(jobs: Submissions) -> None
     assert jobs[1].args == (Plan.PRO, Decimal(2))
 
 
-def test_what_has_no_type_is_refused_at_submit_or_fails_the_job(jobs: Submissions) -> None:
-    with pytest.raises(
-        InvalidRequest, match="argument value: the value is of type Decimal, but has no type annotation"
-    ) as caught:
-        untold.submit(Decimal(1))
-    assert "add type annotations" in (caught.value.hint or "")
+def test_standard_values_need_no_annotation_and_other_classes_do(jobs: Submissions) -> None:
+    with pytest.raises(ValueRefused, match="argument value: the value is of type Plan, but has no type annotation"):
+        untold.submit(Plan.PRO)
     assert len(jobs) == 0
-    with pytest.raises(
-        JobFailed, match=r"cannot serialize a result .* as typed: .* is of type set, but is annotated as Decimal"
-    ) as failed:
-        app.job(typed_jobs.wrong).submit().result()
-    assert failed.value.error_type == "ResultNotSerializable"
-    keyed = r"cannot serialize a result of type dict as typed: its key 1 is of type int, but has no type annotation"
-    with pytest.raises(JobFailed, match=keyed):
-        app.job(typed_jobs.keyed).submit().result()
+    assert untold.submit(Decimal(1)).result() == Decimal(1)
+    assert app.job(typed_jobs.wrong).submit().result() == {1: {2}}
+    assert app.job(typed_jobs.keyed).submit().result() == {1: 2}
+    assert lengths.submit((1, 2)).result() == 2
+    with Executor(app) as executor:
+        assert list(executor.map(typed_jobs.untold, [Decimal(1), "1", {2}], chunksize=3)) == [Decimal(1), "1", {2}]
+
+
+def test_functions_with_and_without_the_option_share_results() -> None:
+    default = App("default")
+    with inline():
+        first = price.submit(Plan.PRO, Decimal(1))
+        assert default.job(typed_jobs.total).submit([first.later, Decimal(1)]).result() == 3
+        assert untold.submit(default.job(typed_jobs.by_day).submit(Decimal(1))).result() == by_day(Decimal(1))
+        assert default.job(price.template.function).handle(first.id).result() == Decimal(2)
 
 
 def test_where_json_has_no_such_value_the_option_is_named() -> None:
     with pytest.raises(InvalidRequest) as caught:
-        App("usual").job(typed_jobs.size).submit(Path("a.csv"))
+        App("usual", encoding="json").job(typed_jobs.size).submit(Path("a.csv"))
     assert caught.value.hint == "pass str(path), or choose encoding='typed' or 'pickle' for the job"
-
-
-def test_json_names_the_option_once_for_each_function_and_stays_as_it_is(caplog: pytest.LogCaptureFixture) -> None:
-    changes._check_counts.clear()
-    usual = App("usual")
-    with inline(usual), caplog.at_level(logging.WARNING, "blixard.sdk"):
-        assert usual.job(typed_jobs.untold).submit([(1, 2), {"a": 1.5}]).result() == [[1, 2], {"a": 1.5}]
-        assert usual.job(typed_jobs.text_of).submit(3).result() == "3"
-        assert caplog.messages == []
-        for _ in range(2):
-            assert usual.job(typed_jobs.untold).submit({1: Plan.FREE}).result() == {"1": "free"}
-            assert usual.job(typed_jobs.by_day).submit(3).result() == {"2024-02-29": 3}
-    first, second = caplog.messages
-    assert first.startswith(
-        "tests.unit.sdk.typed_jobs.untold: an argument of type dict with keys of type int arrives as"
-    )
-    assert second.startswith("tests.unit.sdk.typed_jobs.by_day: the result of type dict[date, Decimal] arrives as")
-    assert "encoding='typed'" in first
-    assert "encoding='typed'" in second
 
 
 def test_an_annotation_that_cannot_be_read_costs_no_result() -> None:
@@ -147,8 +128,7 @@ def test_an_annotation_that_cannot_be_read_costs_no_result() -> None:
 
     for annotation in (Broken(), "1 / 0", dict[str, dict[str]]):  # type: ignore[misc]  # that is the mistake
         function.__annotations__ = {"x": dict[str], "return": annotation}  # type: ignore[misc]  # that is the mistake
-        changes._changed_result.cache_clear()
-        assert decode_result(Encoding.JSON, b'{"a":1}', function) == {"a": 1}
+        assert decode_result(None, encode_signal({1: Decimal(2)}, None), function) == {1: Decimal(2)}
 
 
 def test_strict_filters_of_warnings_cost_no_result_unless_they_name_the_warning(

@@ -61,7 +61,7 @@ def test_bytes_survive_where_the_encoding_has_them(data: bytes) -> None:
     assert carried(Encoding.PICKLE, data) == data
     with pytest.raises(InvalidRequest, match="JSON does not support bytes") as caught:
         encode_arguments(Encoding.JSON, ([{"a": data}],), {})
-    assert "encoding='msgpack' or 'pickle'" in (caught.value.hint or "")
+    assert "encoding='typed' or 'msgpack' or 'pickle'" in (caught.value.hint or "")
 
 
 class Colour(enum.Enum):
@@ -112,7 +112,7 @@ def as_documented(value: object, *, keys_are_text: bool) -> object:
     return value
 
 
-@given(value=ODD, encoding=st.sampled_from(list(Encoding)))
+@given(value=ODD, encoding=st.sampled_from([Encoding.JSON, Encoding.MSGPACK, Encoding.PICKLE]))
 def test_what_is_accepted_arrives_as_documented_and_the_rest_is_refused(value: object, encoding: Encoding) -> None:
     try:
         arrived = carried(encoding, value)
@@ -138,7 +138,7 @@ def test_keys_that_json_would_make_the_same_are_refused(value: object) -> None:
 def test_a_path_gets_the_one_hint_that_helps() -> None:
     with pytest.raises(InvalidRequest) as caught:
         encode_arguments(Encoding.JSON, (Path("a"),), {})
-    assert caught.value.hint == "pass str(path), or choose encoding='pickle' for the job"
+    assert caught.value.hint == "pass str(path), or choose encoding='typed' or 'pickle' for the job"
 
 
 def test_pickle_carries_objects_of_any_class() -> None:

@@ -11,9 +11,12 @@ class Feature(enum.StrEnum):
     A member lasts for one release. Then its checks are deleted, and its value moves to ``RELEASED_FEATURES``.
     """
 
+    TYPES = "types"
 
-FIRST_RELEASES: dict[Feature, tuple[int, int]] = {}
+
+FIRST_RELEASES: dict[Feature, tuple[int, int]] = {Feature.TYPES: (0, 10)}
 """The major and minor version that introduced each feature."""
+TYPES_SUBJECT = "a value that is not plain JSON (without encoding='json')"
 RELEASED_FEATURES = (
     "batch_inputs",
     "bulk_changes",

@@ -21,19 +21,21 @@ from typing import Any  # annotations can be arbitrary objects
 
 import msgspec
 
-from blixard.domain.values.converters import (
-    ANYTHING,
-    BytesConverter,
+from blixard.domain.values.container_converters import (
     CollectionConverter,
-    Converter,
     DictConverter,
-    EnumConverter,
-    LeafConverter,
-    PlainConverter,
     RecordConverter,
     RecordField,
     TupleConverter,
     TypedDictConverter,
+)
+from blixard.domain.values.converters import (
+    ANYTHING,
+    BytesConverter,
+    Converter,
+    EnumConverter,
+    LeafConverter,
+    PlainConverter,
     UnconvertibleAnnotation,
     UnionConverter,
     format_datetime,
@@ -190,7 +192,7 @@ def _class_converter(cls: Any, arguments: tuple[Any, ...], scope: AnnotationScop
     bound = tuple(_unwrap(each, scope) for each in arguments)
     return (
         _leaf_converter(cls)
-        or _record_converter(cls, bound)
+        or find_record_converter(cls, bound)
         or PlainConverter(cls.__qualname__, reason=_FOREIGN, hint=_PICKLE)
     )
 
@@ -238,7 +240,7 @@ def _leaf_converter(cls: type) -> Converter | None:
 
 
 @functools.lru_cache(maxsize=4096)
-def _record_converter(cls: Any, arguments: tuple[Any, ...]) -> Converter | None:
+def find_record_converter(cls: Any, arguments: tuple[Any, ...] = ()) -> Converter | None:
     """Return the converter for a dataclass, msgspec struct, attrs class, pydantic model, NamedTuple or TypedDict."""
     if is_model_class(cls):
         return ModelConverter(cls)

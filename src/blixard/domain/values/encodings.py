@@ -1,4 +1,4 @@
-"""Serialization of function arguments and results in each encoding. See ``typed_calls`` for ``typed``."""
+"""Serialization of function arguments and results in each encoding. See ``typed_values`` for ``typed``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import Any  # jobs pass arbitrary values
 import msgspec
 
 from blixard.domain.payload import Encoding
-from blixard.domain.values.converters import ANYTHING, encode_plain
 from blixard.domain.values.json_text import encode_json, to_builtin_scalar
 
 _pack = msgspec.msgpack.Encoder(enc_hook=to_builtin_scalar).encode
@@ -22,10 +21,8 @@ _JSON, _TYPED, _MSGPACK = (each.value for each in (Encoding.JSON, Encoding.TYPED
 
 def write_value(encoding: str, value: object, pickled: Callable[[object], bytes] = pickle.dumps) -> bytes:
     """Serialize the value as JSON; binary encodings become a base64 string. The value's class may raise anything."""
-    if encoding == _JSON:
+    if encoding in (_JSON, _TYPED):
         return encode_json(value)
-    if encoding == _TYPED:
-        return encode_plain(ANYTHING.write(value))
     packed = _pack_lossless(value) if encoding == _MSGPACK else pickled(value)
     return b'"' + base64.b64encode(packed) + b'"'
 
@@ -47,11 +44,12 @@ def read_value(encoding: str, plain: Any, unpickled: Callable[[bytes], object] =
     return _unpack(packed) if encoding == _MSGPACK else unpickled(packed)
 
 
-def set_at_path(container: Any, path: Sequence[str | int], value: Any) -> None:
-    """Set the item at ``path`` in nested lists and dictionaries."""
-    for key in path[:-1]:
-        container = container[key]
-    container[path[-1]] = value
+def set_at_path(container: Any, path: Sequence[str | int], value: Any) -> Any:
+    """Set the item at ``path`` in nested containers, and return the outermost one. Tuples are replaced."""
+    key, *rest = path
+    changed = list(container) if type(container) is tuple else container
+    changed[key] = set_at_path(container[key], rest, value) if rest else value
+    return tuple(changed) if type(container) is tuple else changed
 
 
 def _pack_lossless(value: object) -> bytes:

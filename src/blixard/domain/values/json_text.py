@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import marshal
 import sys
 from collections.abc import Callable
 
@@ -12,22 +13,33 @@ import msgspec
 from blixard.errors import InvalidRequest
 
 _BINARY = (bytes, bytearray, memoryview)
+_MARSHAL_VERSION = 2
+"""Later versions spend time on finding shared objects."""
 
 
-def encode_json(value: object, on_change: Callable[[], None] | None = None) -> bytes:
+def encode_if_plain(value: object) -> bytes | None:
+    """Return the value's JSON if it consists of exactly JSON's types, and otherwise None."""
+    try:
+        text = _encode(value)  # This goes first, because marshal does not stop at a circular reference.
+        # An enum's member may equal its JSON. This is the fastest way to find one, since it rejects all subclasses.
+        marshal.dumps(value, _MARSHAL_VERSION)  # type: ignore[arg-type]  # it raises for other types
+    except (TypeError, ValueError, RecursionError):
+        return None
+    return text if _is_same(value, _decode(text)) else None
+
+
+def encode_json(value: object) -> bytes:
     """Encode a value as JSON.
 
     Dates and similar types become strings, tuples become lists, dataclasses become objects, and numeric keys become
-    strings. ``on_change`` is called if the value does not round-trip. Raise ``ValueError`` for lossy cases: bytes, NaN,
-    infinities and colliding keys. Errors from msgspec propagate.
+    strings. Raise ``ValueError`` for lossy cases: bytes, NaN, infinities and colliding keys. Errors from msgspec
+    propagate.
     """
     text = _encode(value)
     decoded = _decode(text)
     if not _is_same(value, decoded):  # This rarely happens.
         if not _is_same(value, decoded, _normalize_via_msgpack):  # skip the slow check if only container types changed
             _check_values(value)
-        if on_change is not None:
-            on_change()
         if _encode(decoded) != text:
             json.loads(text, object_pairs_hook=_check_keys)
     return text
@@ -60,11 +72,6 @@ _decode = msgspec.json.Decoder().decode
 _pack = msgspec.msgpack.Encoder(enc_hook=_as_json).encode
 _unpack = msgspec.msgpack.Decoder().decode
 _encode_strictly = json.JSONEncoder(allow_nan=False, check_circular=False).encode
-
-
-def survives_round_trip(value: object) -> bool:
-    """Return whether the value survives a JSON round trip unchanged."""
-    return _is_same(value, _decode(_encode(value)))
 
 
 def _is_same(value: object, decoded: object, change: Callable[[object], object] | None = None) -> bool:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from blixard.domain.rules.limits import MAX_TYPES_BYTES
+from blixard.errors import LimitExceeded
+
 
 class TypedJson(bytes):
     """The JSON of a value that needs ``types`` to arrive equal. Identities and other clients use only the JSON."""
 
-    types: str
+    types: str | None
 
 
 def attach_types(data: bytes, types: str | None) -> bytes:
@@ -18,5 +21,16 @@ def attach_types(data: bytes, types: str | None) -> bytes:
     return typed
 
 
+def require_types(arguments: bytes) -> bytes:
+    """Give a call empty types unless it has some, because a worker of 0.9 would get it wrong."""
+    return attach_types(arguments, find_types(arguments) or "[{},{}]")
+
+
 def find_types(data: bytes | None) -> str | None:
     return data.types if isinstance(data, TypedJson) else None
+
+
+def check_types(types: str | None, field: str) -> None:
+    """Raise ``LimitExceeded`` if types are too large to store. Only their reader interprets them."""
+    if types is not None and len(types) > MAX_TYPES_BYTES:
+        raise LimitExceeded(f"the types exceed {MAX_TYPES_BYTES} bytes (MAX_TYPES_BYTES)", field=field)

@@ -16,6 +16,7 @@ from blixard.domain.rules.limits import (
     MAX_NAME_LENGTH,
     MAX_RESULT_BYTES,
     MAX_TIMEOUT_SECONDS,
+    MAX_TYPES_BYTES,
 )
 from blixard.domain.step import SUSPENDED
 from blixard.execution.backends.contract import StopReason
@@ -47,7 +48,11 @@ def outcome_from_result(result: CallResult) -> Outcome:
     The executor has run the job's code and is untrusted, so nothing in the result may break the code that stores it.
     """
     exit_code = min(max(result.exit_code, 0), MAX_EXIT_CODE)
-    if result.result is not None and not exit_code and (error := _check_result(result.result)) is not None:
+    if (
+        result.result is not None
+        and not exit_code
+        and (error := _check_result(result.result, result.types)) is not None
+    ):
         return Outcome(kind=OutcomeKind.FAILED, finished_at=now(), error=error)
     finished_at = now()
     is_suspended = not exit_code and result.error is not None and result.error.type == SUSPENDED
@@ -58,6 +63,7 @@ def outcome_from_result(result: CallResult) -> Outcome:
         finished_at=result.finished_at if times else finished_at,
         exit_code=exit_code,
         result=None if result.result is None or exit_code else msgspec.Raw(result.result),
+        types=None if exit_code else result.types,
         error=None if result.error is None or is_suspended else _truncate_error(result.error),
     )
 
@@ -72,8 +78,10 @@ def extract_timings(result: CallResult, requested_at: float) -> AttemptTimes | N
     return AttemptTimes(round(starting, 6), round(result.duration, 6)) if is_possible else None
 
 
-def _check_result(result: bytes) -> AttemptError | None:
+def _check_result(result: bytes, types: str | None) -> AttemptError | None:
     """Return an error if the result cannot be stored, otherwise None."""
+    if types is not None and len(types) > MAX_TYPES_BYTES:
+        return NO_JSON
     if result == b"null":
         return None
     try:

@@ -105,7 +105,8 @@ class AttemptRunner:
             if ready is None:
                 return False
             held.blobs = ready
-        execution = self._begin_execution(held, held.resolved.with_secrets(held.secrets), bytes(claim.arguments))
+        arguments = bind_results(bytes(claim.arguments), claim, held.read_blob)
+        execution = self._begin_execution(held, held.resolved.with_secrets(held.secrets), arguments)
         try:
             bulk.submit(execution, held)
         except Exception as error:  # One job must not take down the others.
@@ -197,11 +198,11 @@ class AttemptRunner:
                 return outcomes.oversized_arguments_outcome(size)
         arguments = bytes(claim.arguments)
         if claim.arguments_blob is not None:
-            arguments = await asyncio.to_thread(held.blobs[claim.arguments_blob].read_bytes)
+            arguments = await asyncio.to_thread(held.read_blob, claim.arguments_blob)
         if claim.results:
-            arguments = await asyncio.to_thread(
-                bind_results, arguments, claim.results, lambda digest: held.blobs[digest].read_bytes()
-            )
+            arguments = await asyncio.to_thread(bind_results, arguments, claim, held.read_blob)
+        else:
+            arguments = bind_results(arguments, claim, held.read_blob)
         if len(arguments) > MAX_CALL_BYTES:
             return outcomes.oversized_arguments_outcome(len(arguments))
         spec = held.resolved.with_secrets(held.secrets)

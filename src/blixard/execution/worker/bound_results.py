@@ -15,26 +15,29 @@ MAX_CONCURRENT_LOOKUPS = 16
 
 
 class BoundArguments(msgspec.Struct, frozen=True, kw_only=True):
-    """A job's arguments plus the results of other jobs, each as ``[path, encoding, value]``.
+    """A job's arguments plus their types and the results of other jobs, each as ``[path, encoding, value, types]``.
 
     Ordinary arguments are never a JSON object, so the job can tell the two forms apart.
     """
 
     arguments: msgspec.Raw
-    results: list[tuple[tuple[str | int, ...], str, msgspec.Raw]]
+    results: list[tuple[tuple[str | int, ...], str, msgspec.Raw, str | None]]
+    types: str | None
 
 
-def bind_results(arguments: bytes, results: tuple[BoundResult, ...], read_blob: Callable[[str], bytes]) -> bytes:
-    """Serialize the arguments together with the results.
+def bind_results(arguments: bytes, claim: ClaimedJob, read_blob: Callable[[str], bytes]) -> bytes:
+    """Serialize the arguments together with the claim's types and results, if it has any.
 
     The job's own process inserts the results, because they must not be unpickled anywhere else.
     """
-    values = [
-        (item.path, str(item.encoding), msgspec.Raw(read_blob(item.blob)) if item.blob is not None else item.value)
-        for item in results
-    ]
-    bound = [(path, encoding, value or msgspec.Raw(b"null")) for path, encoding, value in values]
-    return msgspec.json.encode(BoundArguments(arguments=msgspec.Raw(arguments), results=bound))
+    if not claim.results and claim.types is None:
+        return arguments
+
+    def read(item: BoundResult) -> msgspec.Raw:
+        return msgspec.Raw(read_blob(item.blob)) if item.blob is not None else item.value or msgspec.Raw(b"null")
+
+    bound = [(item.path, str(item.encoding), read(item), item.types) for item in claim.results]
+    return msgspec.json.encode(BoundArguments(arguments=msgspec.Raw(arguments), results=bound, types=claim.types))
 
 
 async def measure_arguments(claim: ClaimedJob, measure_blob: Callable[[str], Awaitable[int]]) -> int:

@@ -181,5 +181,8 @@ class HeldAttempt:
     def called(self, call: JobCall) -> None:
         self.listener.on_attempt_call(self, call)
 
+    def read_blob(self, digest: str) -> bytes:
+        return self.blobs[digest].read_bytes()
+
     def ended(self, outcome: Outcome) -> None:
         self.listener.on_attempt_finished(self, outcome)

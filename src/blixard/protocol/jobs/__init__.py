@@ -305,6 +305,8 @@ class JobResult(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaul
     attempt: int = 0
     index: int | None = None
     lost: int = 0
+    types: str | None = None
+    """The Python types of the result, which only the SDK reads."""
 
 
 class WaitRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -403,6 +405,8 @@ class SignalRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     name: str
     value: msgspec.Raw = msgspec.field(default_factory=_null)
     key: str | None = None
+    types: str | None = None
+    """The Python types of the value, which only the SDK writes."""
 
 
 class SignalReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
@@ -434,7 +438,7 @@ class InputReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     wanted: int
 
 
-class StreamPage(msgspec.Struct, JsonView, frozen=True, kw_only=True):
+class StreamPage(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaults=True):
     """Values yielded by a generator's latest attempt. Continue at ``position``; ``ended`` marks the final page."""
 
     id: str
@@ -442,6 +446,8 @@ class StreamPage(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     values: list[msgspec.Raw]
     position: int
     ended: bool
+    types: dict[int, str] = {}
+    """The Python types of the values that have some, by their index in ``values``."""
 
     @property
     def has_news(self) -> bool:

@@ -70,6 +70,8 @@ class FunctionCall(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     priority: WireInt | None = None
     headers: dict[str, str] = {}
     sequence: str | None = None
+    types: str | None = None
+    """The Python types of the arguments, which only the SDK writes."""
 
 
 class FunctionCallReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):

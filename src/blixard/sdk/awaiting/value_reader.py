@@ -19,6 +19,7 @@ from blixard.sdk.mapping import CompletionOrder, FinishedCall, InputOrder, MapSo
 from blixard.sdk.results import error_from_result
 from blixard.sdk.submitting.differences import add_globals_hint
 from blixard.sdk.submitting.import_guard import check_not_importing
+from blixard.sdk.values import Function
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -67,8 +68,8 @@ class _PageValues:
         group = list(itertools.islice(self._unfetched, self._group_size))
         self._fetched.extend(await transfer_all(group, partial(_fetch, client)))
 
-    def take(self, item: FinishedCall) -> bytes | BlixardError | None:
-        return self._fetched.popleft() if item.result.result_blob else _get_inline_result(item.result)
+    def take(self, item: FinishedCall, function: Function) -> bytes | BlixardError | None:
+        return self._fetched.popleft() if item.result.result_blob else _get_inline_result(item.result, function)
 
 
 class ValueReader(Generic[R]):
@@ -95,7 +96,7 @@ class ValueReader(Generic[R]):
                 for item in values.items:
                     if values.needs_fetch(item):
                         client.call(values.fetch_next)
-                    value = values.take(item)
+                    value = values.take(item, self._template.function)
                     source.record_yield()
                     add_globals_hint(value, self._template.function)
                     if isinstance(value, BlixardError) and not self._return_exceptions:
@@ -117,7 +118,7 @@ class ValueReader(Generic[R]):
                 for item in values.items:
                     if values.needs_fetch(item):
                         await client.call_async(values.fetch_next)
-                    value = values.take(item)
+                    value = values.take(item, self._template.function)
                     source.record_yield()
                     add_globals_hint(value, self._template.function)
                     if isinstance(value, BlixardError) and not self._return_exceptions:
@@ -131,7 +132,7 @@ class ValueReader(Generic[R]):
     def _decode_value(self, item: FinishedCall, value: bytes | BlixardError | None) -> R:
         """Return a call's decoded result, or its error when ``return_exceptions`` is set."""
         warn_discarded_files(item.result)
-        return cast("R", value if isinstance(value, BlixardError) else self._template.decode(value))
+        return cast("R", value if isinstance(value, BlixardError) else self._template.decode(value, item.result.types))
 
     @property
     def _client(self) -> Client:
@@ -139,9 +140,9 @@ class ValueReader(Generic[R]):
         return self._template.connection.client
 
 
-def _get_inline_result(result: JobResult) -> bytes | BlixardError | None:
+def _get_inline_result(result: JobResult, function: Function) -> bytes | BlixardError | None:
     """Return an inline result as JSON, or the error of a job that did not complete."""
-    return error_from_result(result) or (None if result.result is None else bytes(result.result))
+    return error_from_result(result, function) or (None if result.result is None else bytes(result.result))
 
 
 async def _fetch(client: AsyncClient, result: JobResult) -> bytes | BlixardError | None:

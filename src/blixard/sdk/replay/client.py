@@ -237,7 +237,7 @@ class WorkflowClient(AsyncClient):
 
     async def signal(self, job_id: str, request: SignalRequest) -> SignalReply:
         """Signal a child, with a key that keeps a crash from sending the signal twice."""
-        call = msgspec.json.encode([job_id, request])
+        call = msgspec.json.encode([job_id, msgspec.structs.replace(request, types=None)])
         if request.key is None and not IN_STEP.get():
             self._signals[call] += 1
             key = hashlib.sha256(b"%d %s" % (self._signals[call], call)).hexdigest()

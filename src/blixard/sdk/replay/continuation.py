@@ -6,6 +6,7 @@ import inspect
 
 from blixard.domain.payload import Encoding
 from blixard.errors import InvalidRequest
+from blixard.job.hooks import find_hooks
 from blixard.sdk.replay.functions import find_function
 from blixard.sdk.submitting.arguments import check_signature, contains_handles
 from blixard.sdk.values import encode_arguments
@@ -30,4 +31,5 @@ def encode_continuation(name: str, encoding: Encoding, args: tuple[object, ...],
             field="arguments",
             hint="pass handle.result()",
         )
-    return encode_arguments(encoding, args, kwargs, function=function)
+    is_default = encoding is Encoding.JSON and not find_hooks(function).declares_json(function)
+    return encode_arguments(None if is_default else encoding, args, kwargs, function=function)

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.domain.values.json_text import encode_json
+from blixard.domain.values.converters import NotCarried
+from blixard.domain.values.typed_values import ValueCodec
 from blixard.job.naming import undecorate
 from blixard.sdk.replay.journal import CallShape
 from blixard.sdk.submitting.arguments import find_signature
@@ -51,8 +52,8 @@ def reshape_call(function: Callable[..., object], arguments: bytes, shape: CallS
     positional = [name for name, each in signature.parameters.items() if each.kind <= each.POSITIONAL_OR_KEYWORD]
     defaults = {}
     for name, parameter in signature.parameters.items():
-        with contextlib.suppress(TypeError, ValueError):  # It has no default, or none that can be passed.
-            defaults[name] = msgspec.Raw(encode_json(parameter.default))
+        with contextlib.suppress(NotCarried):  # It has no default, or none that can be passed.
+            defaults[name] = msgspec.Raw(ValueCodec().write(parameter.default))
     values = defaults | dict(zip(positional, args, strict=False)) | kwargs
     passed = {*positional[:count], *keywords}
     if max(count, len(args)) > len(positional) or not passed <= values.keys():

@@ -16,12 +16,13 @@ from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.workflow_call import PAGE_BYTES, ChildCalls, WorkflowState
 from blixard.domain.network.host import PIP
-from blixard.domain.payload import FunctionPayload
+from blixard.domain.payload import FunctionPayload, get_spec_encoding
 from blixard.domain.requirements import DEFAULT_ISOLATION_VARIABLE, Isolation
 from blixard.domain.rules.options import apply_default_isolation
 from blixard.domain.rules.workflow_children import excess_permission_error, unsupported_feature_error
 from blixard.errors import InvalidRequest
 from blixard.job.children import import_path
+from blixard.job.current import find_run_age
 from blixard.sdk.connection import CallTemplate
 from blixard.sdk.options import JobOptions
 
@@ -77,11 +78,14 @@ class ChildSpecs:
             self._load_image(template, options.image) if isinstance(options.image, Image) else (options.image, None)
         )
         options = msgspec.structs.replace(options, allow_read=read, allow_write=write, here=here, image=image)
-        payload = FunctionPayload(function=self.get_function_name(template), encoding=options.encoding)
+        payload = FunctionPayload(
+            function=self.get_function_name(template), encoding=get_spec_encoding(options.encoding)
+        )
         spec = self._inherit_isolation(options).spec(template.name, payload)
         if self._workflow.isolation is Isolation.MINIMAL and options.app is None:
             spec = apply_default_isolation(spec, os.environ.get(DEFAULT_ISOLATION_VARIABLE, ""), options.explicit)
-        template.warn_ineffective(spec, has_inputs=bool(options.input))
+        if not find_run_age().is_old:  # Such a run may have a child that is refused today.
+            template.warn_ineffective(spec, has_inputs=bool(options.input))
         return ChildCalls(spec, [], lock)
 
     def _load_image(self, template: CallTemplate, image: Image) -> tuple[Image, str | None]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -16,9 +15,6 @@ from blixard.domain.rules.limits import MAX_AFTER
 from blixard.domain.values.signatures import get_signature
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.sdk.parent import Parent
-
-if TYPE_CHECKING:
-    from blixard.domain.values.typed_calls import CallTypes
 
 Path = tuple[str | int, ...]
 
@@ -101,48 +97,54 @@ def find_signature(function: Callable[..., object]) -> inspect.Signature | None:
 
 
 def extract_handles(
-    args: Sequence[object], kwargs: Mapping[str, object], encoding: Encoding, types: CallTypes | None = None
+    args: Sequence[object], kwargs: Mapping[str, object], encoding: Encoding | None, function: Callable[..., object]
 ) -> tuple[list[object], dict[str, object], tuple[ResultArgument, ...]]:
     """Replace handles with placeholders, and return the new arguments and the results to substitute at run time.
 
-    A handle may be an argument, or an item of a list or dict argument. ``types`` describes the function's parameters.
-    Raises ``InvalidRequest`` if a result would arrive with the wrong type.
+    A handle may be an argument, or an item of a list or dict argument. Raises ``InvalidRequest`` if a result would
+    arrive with the wrong type.
     """
     found: list[tuple[Path, Parent]] = []
     plain = [_extract(value, (0, index), encoding, found) for index, value in enumerate(args)]
     named = {name: _extract(value, (1, name), encoding, found) for name, value in kwargs.items()}
     for path, handle in found:
-        _check_types(handle, path, (plain, named), encoding, types)
+        _check_encodings(handle, encoding)
+        if handle.spec_encoding is Encoding.TYPED:
+            _check_annotations(handle, (*path, 0) if handle.is_many else path, (plain, named), function)
     return plain, named, tuple(_result_argument(handle, path) for path, handle in found)
 
 
-def _check_types(
-    handle: Parent,
-    path: Path,
-    arguments: tuple[list[object], dict[str, object]],
-    encoding: Encoding,
-    types: CallTypes | None,
+def _check_encodings(handle: Parent, encoding: Encoding | None) -> None:
+    written = handle.spec_encoding
+    is_unconverted = written is Encoding.TYPED and encoding not in {None, Encoding.TYPED}
+    if is_unconverted or (encoding is Encoding.TYPED and written not in {Encoding.TYPED, Encoding.JSON}):
+        raise InvalidRequest(
+            f"the result of {handle.id} is encoded as {written}, but this function's arguments use {encoding}",
+            field="arguments",
+            hint="use the same encoding for both functions",
+        )
+
+
+def _check_annotations(
+    handle: Parent, path: Path, arguments: tuple[list[object], dict[str, object]], function: Callable[..., object]
 ) -> None:
-    """Raise ``InvalidRequest`` if a typed result is passed to an untyped parameter or to one of another type."""
-    if types is None and handle.encoding is not Encoding.TYPED:
+    """Refuse a result in the inline layout if the parameter's annotation would not restore its types."""
+    from blixard.domain.values.typed_calls import get_call_types  # Imported lazily: few calls need it.
+
+    result = None if handle.function is None else get_call_types(handle.function).returned
+    if result is None or not result.changed_by_json():
         return
-    if types is None or handle.encoding not in {Encoding.TYPED, Encoding.JSON}:
+    expected = get_call_types(function).find_converter(path, arguments)
+    if expected is None or not expected.reads(result):
         raise InvalidRequest(
-            f"the result of {handle.id} is encoded as {handle.encoding}, but this function's arguments use {encoding}",
+            f"argument {path[1]}: the result of {handle.id} is {result.name}, which does not match the parameter's "
+            "annotation",
             field="arguments",
-            hint="use the same encoding for both functions: App(…, encoding='typed')",
-        )
-    expected, result = types.find_converter((*path, 0) if handle.is_many else path, arguments), handle.result_type
-    if expected is None or (result is not None and not expected.reads(result)):
-        raise InvalidRequest(
-            f"argument {path[1]}: the result of {handle.id} is {result.name if result else 'JSON'}, which does not "
-            "match the parameter's annotation",
-            field="arguments",
-            hint="use the same annotation for the result and the parameter",
+            hint="use the same annotation for the result and the parameter, or omit encoding='typed'",
         )
 
 
-def _extract(value: object, path: Path, encoding: Encoding, found: list[tuple[Path, Parent]]) -> object:
+def _extract(value: object, path: Path, encoding: Encoding | None, found: list[tuple[Path, Parent]]) -> object:
     if isinstance(value, Parent):
         found.append((path, value))
         return value.hold_place()
@@ -169,4 +171,4 @@ def _extract_each(
 
 
 def _result_argument(handle: Parent, path: Path) -> ResultArgument:
-    return ResultArgument(job=handle.id, path=path, encoding=handle.encoding)
+    return ResultArgument(job=handle.id, path=path, encoding=handle.spec_encoding)

@@ -69,7 +69,7 @@ class FunctionService:
         name, payload, job = function.spec.name, function.spec.payload, function.job
         if not isinstance(payload, FunctionPayload) or payload.encoding not in {Encoding.JSON, Encoding.TYPED}:
             raise InvalidRequest(f"{name} is not a function with the encoding json or typed", field="spec.payload")
-        for field in ("id", "arguments", "arguments_blob", "after", "results", "headers"):
+        for field in ("id", "arguments", "arguments_blob", "after", "results", "headers", "types"):
             if getattr(job, field) != getattr(NewJob(), field):
                 raise InvalidRequest(f"{name}: a deployed function cannot set {field}", field=f"job.{field}")
         if len(msgspec.json.encode(function.parameters)) > MAX_PARAMETERS_BYTES:
@@ -130,7 +130,9 @@ def _make_job(function: FunctionDefinition, call: FunctionCall) -> NewJob:
         job = msgspec.structs.replace(job, sequence=call.sequence)
     priority = job.priority if call.priority is None else call.priority
     arguments = msgspec.Raw(msgspec.json.encode([call.args, call.kwargs]))
-    return msgspec.structs.replace(job, id=call.id, arguments=arguments, priority=priority, headers=call.headers)
+    return msgspec.structs.replace(
+        job, id=call.id, arguments=arguments, priority=priority, headers=call.headers, types=call.types
+    )
 
 
 def _make_signature(function: FunctionDefinition) -> Signature:

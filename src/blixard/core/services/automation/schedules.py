@@ -98,7 +98,7 @@ class ScheduleService:
                 stored = await self._add(namespace, name, request)
             elif _is_equivalent(found.schedule, request.schedule):
                 stored = True
-            elif not request.replace:
+            elif not request.replace and not _is_equivalent(*map(_drop_types, (found.schedule, request.schedule))):
                 raise _name_conflict_error(found, request.schedule)
             else:
                 stored = await self._update(found, request.schedule, origin=request.origin, is_paused=found.is_paused)
@@ -267,7 +267,7 @@ def schedule_view(stored: StoredSchedule, runs: Sequence[ScheduleRun]) -> Schedu
         state=ScheduleState.PAUSED if stored.is_paused else state,
         timing=schedule.timing,
         spec=mask_environment(schedule.spec),
-        job=schedule.job,
+        job=_drop_types(schedule).job,  # A client of 0.9 would reject the field.
         missed=schedule.missed,
         max_missed=schedule.max_missed,
         overlap=schedule.overlap,
@@ -302,6 +302,11 @@ def _describe_turn_deadlines(schedule: Schedule) -> list[str]:
 def _is_equivalent(one: Schedule, other: Schedule) -> bool:
     """Compare two schedules as normalized JSON, so that 1 and 1.0 are equal."""
     return _normalized_json(one) == _normalized_json(other)
+
+
+def _drop_types(schedule: Schedule) -> Schedule:
+    """Return the schedule without the types of its arguments, which are no part of its identity."""
+    return msgspec.structs.replace(schedule, job=msgspec.structs.replace(schedule.job, types=None))
 
 
 def _normalized_json(schedule: Schedule) -> bytes:

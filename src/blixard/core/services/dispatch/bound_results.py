@@ -106,7 +106,7 @@ class ResultBinder:
         size = 0
         for start in range(0, len(job_ids), RESULTS_PER_READ):
             for result in await self._jobs.results(namespace, job_ids[start : start + RESULTS_PER_READ]):
-                size += uses[result.id] * len(result.result or b"")
+                size += uses[result.id] * (len(result.result or b"") + len(result.types or ""))
                 is_needed = uses[result.id] and size <= MAX_BOUND_BYTES
                 found[result.id] = result if is_needed else msgspec.structs.replace(result, result=None)
         return found, size
@@ -155,5 +155,5 @@ def _find_conflicting_batches(artifacts: Sequence[_Artifact]) -> set[str]:
 def _attach_result(item: BoundResult, found: Mapping[str, JobResult]) -> BoundResult:
     """Return the item with its result, which is null if the job has none. Blob results are passed by digest."""
     result = found[item.job]
-    filled = msgspec.structs.replace(item, blob=result.result_blob)
+    filled = msgspec.structs.replace(item, blob=result.result_blob, types=result.types)
     return filled if result.result is None else msgspec.structs.replace(filled, value=result.result)

@@ -19,10 +19,12 @@ from blixard.domain.job_io.checkpoint import HAS_CHILD_CALL
 from blixard.domain.job_io.job_call import CHILD_INHERITS, CHILD_OPTIONS, ChildRequest
 from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.workflow_call import child_id
+from blixard.domain.lease import AttemptRef
 from blixard.domain.payload import FunctionPayload, ScriptPayload
 from blixard.domain.rules.ignored_options import find_overridden, stored_options
 from blixard.domain.spec import JobSpec
-from blixard.errors import Forbidden, IdTaken, InvalidRequest, LeaseLost
+from blixard.domain.state_machine import REOPENABLE
+from blixard.errors import Forbidden, IdTaken, InvalidRequest, LeaseLost, StepChanged
 from blixard.protocol.jobs import SubmitRequest
 
 SUBMIT = "submit"
@@ -101,6 +103,7 @@ class ChildService:
                 priority=parent.priority,
                 headers=headers,
                 sequence=child_request.sequence,
+                types=child_request.types,
             )
             request = SubmitRequest(spec=spec, jobs=[job])
             try:
@@ -115,6 +118,9 @@ class ChildService:
                 await self._workflows.reopen_marked(call, request)
             return job_id
 
+        # The key of a different call at this position. Keys are printable, so a key with line breaks cannot collide
+        # with a user's key.
+        other_key = f"{child_request.key}\n{child_request.function}\n{bytes(child_request.arguments).hex()}"
         try:
             return msgspec.json.encode(await store(child_request.key))
         except IdTaken as conflict:
@@ -125,15 +131,20 @@ class ChildService:
                 )
                 raise
             if not parent.spec.workflow:  # A workflow compares the calls itself.
-                text = (
-                    f"the retry submits {child_request.function} in place of {conflict.job_id}, and may repeat its work"
-                )
-                await self._steps.warn(ref, WarningTopic.NEW_CODE, text)
-        # The updated code makes a different call at this position. Keys are printable, so a key with line breaks cannot
-        # collide with a user's key.
-        return msgspec.json.encode(
-            await store(f"{child_request.key}\n{child_request.function}\n{bytes(child_request.arguments).hex()}")
-        )
+                await self._check_replacement(ref, conflict.job_id, child_request.function, other_key)
+        return msgspec.json.encode(await store(other_key))
+
+    async def _check_replacement(self, ref: AttemptRef, earlier_id: str, function: str, key: str) -> None:
+        """Raise ``StepChanged`` if a new call would replace a child that has completed or still may."""
+        text = f"the retry submits {function} in place of {earlier_id}, and may repeat its work"
+        earlier = await self._jobs.find_by_id(ref.namespace, earlier_id)
+        has_work = earlier is not None and earlier.state not in REOPENABLE
+        is_stored = await self._jobs.find_by_id(ref.namespace, child_id(ref.job_id, key)) is not None
+        if has_work and not is_stored and not await self._workflows.is_old_run(ref):
+            raise StepChanged(
+                text, hint="restore the earlier call, or give the new one its own key with job.child(key, …)"
+            )
+        await self._steps.warn(ref, WarningTopic.NEW_CODE, text)
 
     async def _was_reopened_after(self, parent: Job, job_id: str) -> bool:
         """Return whether a user has retried the parent since it submitted this child."""

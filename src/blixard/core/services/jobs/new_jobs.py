@@ -28,6 +28,7 @@ from blixard.domain.sequence import check_sequence
 from blixard.domain.spec import app_option_error, describe_ineffective, describe_late_start
 from blixard.domain.unique import check_unique
 from blixard.domain.values.json_depth import check_depth
+from blixard.domain.values.typed_json import check_types
 from blixard.errors import InvalidRequest, LimitExceeded
 from blixard.protocol.jobs import SubmitRequest
 
@@ -55,7 +56,7 @@ async def check_jobs(request: SubmitRequest) -> bool:
     if not 1 <= len(jobs) <= MAX_BATCH_JOBS:
         raise LimitExceeded(f"a request must contain 1 to {MAX_BATCH_JOBS} jobs, got {len(jobs)}", field="jobs")
     is_plain = all_arguments_only(jobs)
-    if is_plain and all(_is_short(job.arguments) for job in jobs):
+    if is_plain and all(_is_short(job.arguments) and job.types is None for job in jobs):
         return True
     async for index, job in in_turns(enumerate(jobs), BYTES_PER_TURN, lambda pair: len(pair[1].arguments)):
         _check_job(job, index)
@@ -116,6 +117,7 @@ def _check_job(job: NewJob, index: int) -> None:
             hint="pass large data as an input file (a blob)",
         )
     check_depth("the arguments", job.arguments, f"jobs[{index}].arguments")
+    check_types(job.types, f"jobs[{index}].types")
     if not -MAX_PRIORITY <= job.priority <= MAX_PRIORITY:
         raise InvalidRequest(
             f"priority must be between -{MAX_PRIORITY} and {MAX_PRIORITY}, got {job.priority}",

@@ -34,6 +34,7 @@ from blixard.domain.step import (
     history_limit_error,
     join_digests,
 )
+from blixard.domain.values.typed_json import check_types
 from blixard.errors import InvalidTransition, JobNotFound, LeaseLost, LimitExceeded, StepChanged
 from blixard.protocol.jobs import SignalReply, SignalRequest
 from blixard.protocol.route import Position
@@ -68,6 +69,7 @@ class StepService:
         """
         check_step_name(request.name)
         check_signal_value(len(request.value))
+        check_types(request.types, "types")
         key = check_id(request.key, field="key") if request.key is not None else new_id("signal")
         added = await self._steps.add_signal(
             namespace,
@@ -75,6 +77,7 @@ class StepService:
             key,
             request.name,
             bytes(request.value).decode(),
+            request.types,
             max_signals=MAX_SIGNALS,
             now=self._clock.now(),
         )
@@ -124,7 +127,8 @@ class StepService:
         report = decode_payload(call.payload, StepDone)
         check_step(report.position, report.name)
         check_step_value(len(report.value))
-        counted_bytes = _count_bytes(len(report.value))
+        check_types(report.types, "types")
+        counted_bytes = _count_bytes(len(report.value) + len(report.types or ""))
         total = await self._check_history_size(call, counted_bytes)
         is_large = len(report.value) > MAX_INLINE_RESULT_BYTES
         now = self._clock.now()
@@ -140,6 +144,7 @@ class StepService:
             digest=report.digest,
             object_digest=join_digests(report),
             counted_bytes=counted_bytes,
+            types=report.types,
         )
         await self._add(call, step)
         return msgspec.json.encode(total if total >= NEAR_LIMIT * MAX_HISTORY_BYTES else None)
@@ -236,8 +241,8 @@ class StepService:
     async def _load_outcome(self, step: StoredStep) -> StepAnswer:
         value = (step.value or "null").encode() if step.blob is None else await self._blobs.get(step.blob)
         if step.signal is None:
-            return StepAnswer(True, msgspec.Raw(value), is_timed_out=step.kind is StepKind.WAIT)
-        return StepAnswer(True, msgspec.Raw(value), signal=step.signal_name or step.name)
+            return StepAnswer(True, msgspec.Raw(value), is_timed_out=step.kind is StepKind.WAIT, types=step.types)
+        return StepAnswer(True, msgspec.Raw(value), signal=step.signal_name or step.name, types=step.types)
 
 
 def _count_bytes(size: int) -> int:

@@ -43,6 +43,7 @@ from blixard.core.storage.repositories.teams.sign_ins import SignInRepository
 from blixard.core.storage.repositories.teams.tokens import TokenRepository
 from blixard.core.storage.repositories.tree import TreeRepository
 from blixard.core.storage.repositories.triggers import TriggerRepository
+from blixard.core.storage.repositories.value_types import ValueTypeRepository
 from blixard.core.storage.repositories.webhooks import WebhookRepository
 from blixard.core.storage.repositories.workflows import WorkflowRepository
 from blixard.core.storage.statements import load_statements
@@ -93,6 +94,7 @@ class Repositories:
         self.steps = StepRepository(database, STATEMENTS)
         self.store_facts = StoreFactRepository(database, STATEMENTS)
         self.streams = StreamRepository(database, STATEMENTS)
+        self.value_types = ValueTypeRepository(database, STATEMENTS)
         self.tokens = TokenRepository(database, STATEMENTS)
         self.tree = TreeRepository(database, STATEMENTS)
         self.triggers = TriggerRepository(database, STATEMENTS)

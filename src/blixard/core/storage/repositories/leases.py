@@ -112,6 +112,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         checkpoint,
         checkpoint_metadata,
         age,
+        types,
     ) = row
     return ClaimedJob(
         ref=AttemptRef(namespace, job_id, attempt),
@@ -128,6 +129,7 @@ def _claimed_job_from_row(row: Sequence[Any], now: int) -> ClaimedJob:  # Any, s
         checkpoint=() if checkpoint is None else _checkpoint_decoder.decode(checkpoint),
         checkpoint_metadata=checkpoint_metadata,
         age=_AGES[age],
+        types=types,
     )
 
 
@@ -232,6 +234,11 @@ class LeaseRepository(Repository):
         now: int,
     ) -> FinishResult:
         """Finish attempts and return those that changed. Stale reports are ignored."""
+        if typed := [
+            (*msgspec.structs.astuple(item.ref), item.outcome.types) for item in finished if item.outcome.types
+        ]:
+            # This has its own commit, so that no result is ever stored without its types.
+            await self._database.write(self._sql["add_result_types"], {"session": session, "reports": encode(typed)})
         completed: dict[str, FinishedAttempt] = {}
         others = []
         for item in finished:

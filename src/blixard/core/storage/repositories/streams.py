@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from blixard.core.storage.database import Params
-from blixard.core.storage.repositories.rows import as_int, as_text, encode
+from blixard.core.storage.repositories.rows import as_int, as_optional_text, as_text, encode
 from blixard.core.storage.statements import Repository
+from blixard.domain.job_io.job_call import YieldedValue
 from blixard.domain.lease import AttemptRef
 
 
 class StreamRepository(Repository):
-    async def add(self, session: str, ref: AttemptRef, position: int, value: str, *, size: int, max_bytes: int) -> bool:
+    async def add(self, session: str, ref: AttemptRef, yielded: YieldedValue, *, max_bytes: int) -> bool:
         """Store a value and return whether it was added.
 
         It is not added if it is a duplicate, the session does not hold the lease, an earlier value is missing, or the
@@ -22,9 +23,10 @@ class StreamRepository(Repository):
             "namespace": ref.namespace,
             "id": ref.job_id,
             "attempt": ref.attempt,
-            "position": position,
-            "value": value,
-            "size": size,
+            "position": yielded.position,
+            "value": bytes(yielded.value).decode(),
+            "types": yielded.types,
+            "size": len(yielded.value) + len(yielded.types or ""),
             "most": max_bytes,
         }
         return bool(await self._database.write(self._sql["add_stream_value"], params))
@@ -52,7 +54,8 @@ class StreamRepository(Repository):
         rows = await self._database.read(self._sql["find_advanced_streams"], {"readers": encode(wanted)})
         return [as_int(row[0]) for row in rows]
 
-    async def list_values(self, ref: AttemptRef, *, after: int, limit: int) -> list[str]:
+    async def list_values(self, ref: AttemptRef, *, after: int, limit: int) -> list[tuple[str, str | None]]:
+        """Return the JSON and the types of each value."""
         params: Params = {
             "namespace": ref.namespace,
             "id": ref.job_id,
@@ -60,4 +63,5 @@ class StreamRepository(Repository):
             "after": after,
             "limit": limit,
         }
-        return [as_text(row[0]) for row in await self._database.read(self._sql["list_stream_values"], params)]
+        rows = await self._database.read(self._sql["list_stream_values"], params)
+        return [(as_text(value), as_optional_text(types)) for value, types in rows]

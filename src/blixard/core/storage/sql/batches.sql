@@ -58,7 +58,7 @@ ORDER BY id LIMIT :limit;
 -- The page ends with the job with which its results and errors reach :budget bytes. The last column says whether they have.
 -- local
 SELECT e.seq, jobs.id, jobs.state, jobs.outcome, jobs.exit_code, jobs.result, jobs.result_blob, jobs.error, jobs.attempt, jobs.batch_index, jobs.lost,
-    e.so_far >= :budget
+    (SELECT t.types FROM result_types AS t WHERE t.job = jobs.seq AND t.attempt = jobs.attempt), e.so_far >= :budget
 FROM (
     SELECT *, sum(bytes) OVER (ORDER BY seq ROWS UNBOUNDED PRECEDING) AS so_far FROM (
         SELECT v.seq, v.job, ifnull(octet_length(z.result), 0) + ifnull(octet_length(z.error), 0) AS bytes

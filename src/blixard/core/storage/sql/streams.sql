@@ -1,7 +1,7 @@
 -- name: add_stream_value
 -- Store a yielded value of an attempt at one position, if the session holds it, all earlier ones exist, and there is room. An existing one stays.
-INSERT INTO stream_values (job, attempt, position, value, total)
-SELECT seq, attempt, :position, :value, before + :size FROM (
+INSERT INTO stream_values (job, attempt, position, value, types, total)
+SELECT seq, attempt, :position, :value, :types, before + :size FROM (
     SELECT jobs.seq, jobs.attempt, iif(:position = 0, 0, (
         SELECT b.total FROM stream_values AS b WHERE b.job = jobs.seq AND b.attempt = jobs.attempt AND b.position = :position - 1
     )) AS before
@@ -25,7 +25,7 @@ RETURNING position;
 
 -- name: list_stream_values
 -- Yielded values of an attempt from one position on.
-SELECT v.value FROM jobs CROSS JOIN stream_values AS v ON v.job = jobs.seq AND v.attempt = :attempt AND v.position >= :after
+SELECT v.value, v.types FROM jobs CROSS JOIN stream_values AS v ON v.job = jobs.seq AND v.attempt = :attempt AND v.position >= :after
 WHERE jobs.namespace = :namespace AND jobs.id = :id ORDER BY v.position LIMIT :limit;
 
 -- name: measure_checkpoint_stream

@@ -36,7 +36,7 @@ from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.executor.results import ResultEncodingError, write_result
 from blixard.execution.backends.files.output_limits import DISK_HINT, is_full
 from blixard.job import steps
-from blixard.job.advice import RetryAfter, get_attached_hint, is_retryable
+from blixard.job.advice import RetryAfter, find_stop_class, get_attached_hint, is_retryable
 from blixard.job.callers import OWN_CALLER, await_as_own, record_own_caller
 from blixard.job.context import convert_values, get_checkpoints
 from blixard.job.current import current_job, find_current_job, find_run_age
@@ -378,7 +378,7 @@ def _classify_exception(error: BaseException, memory_mb: int | None, root: str |
         retryable=retryable,
         hint=hint,
         retry_after=_get_retry_after(error),
-        classes=_class_names(type(error)),
+        classes=_list_error_classes(error),
     )
     return CallOutcome(1, error=described)
 
@@ -504,6 +504,12 @@ def _is_missing_program(error: FileNotFoundError) -> bool:
 def _get_retry_after(error: BaseException) -> float | None:
     seconds = getattr(error, "__blixard_retry_after__", None)
     return float(seconds) if isinstance(seconds, int | float) else None
+
+
+def _list_error_classes(error: BaseException) -> tuple[str, ...]:
+    """Include the class that stops automatic retries, even if the error only wraps it. The job's parent checks it."""
+    names, stop = _class_names(type(error)), find_stop_class(error)
+    return names if stop is None or stop in names else (*names[: MAX_ERROR_CLASSES - 1], stop)
 
 
 def _class_names(kind: type[BaseException]) -> tuple[str, ...]:

@@ -108,6 +108,7 @@ class CallResult(msgspec.Struct, frozen=True, array_like=True):
     """Stray files that the job wrote outside its output directory. Set only by reusable executors."""
     has_sent_files: bool = False
     """Whether the files that the job last sent over its channel are its output files."""
+    types: str | None = None
 
 
 encode = msgspec.msgpack.encode

@@ -6,16 +6,18 @@ import importlib.util
 import itertools
 import os
 import pickle
-from typing import IO, TYPE_CHECKING
+from collections.abc import Callable
+from typing import IO
 
 from blixard.domain.artifact import OUTPUT_VARIABLE
 from blixard.domain.outcome import AttemptError
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import LARGE_ARTIFACT_BYTES, MAX_RESULT_BYTES
+from blixard.domain.values.call_values import CallCodec
 from blixard.domain.values.encodings import suggest_replacement, write_value
+from blixard.domain.values.json_text import encode_if_plain
 
-if TYPE_CHECKING:
-    from blixard.domain.values.typed_calls import CallTypes
+_JSON, _TYPED = Encoding.JSON.value, Encoding.TYPED.value
 
 
 class ResultEncodingError(Exception):
@@ -26,19 +28,22 @@ class ResultEncodingError(Exception):
         self.error = error
 
 
-def write_result(value: object, encoding: str, types: CallTypes | None = None) -> bytes:
-    """Encode the result as JSON, using the function's ``types`` for typed encoding. Raises ``ResultEncodingError``."""
+def write_result(value: object, encoding: str, make_codec: Callable[[], CallCodec]) -> bytes:
+    """Encode the result as JSON with its types. Raises ``ResultEncodingError``."""
     try:
-        result = write_value(encoding, value, _pickle) if types is None else types.write_result(value)
+        result = encode_if_plain(value) if encoding == _JSON else None
+        if result is None and encoding in (_JSON, _TYPED):
+            result = make_codec().result.write(value, is_output=True)
+        elif result is None:
+            result = write_value(encoding, value, _pickle)
     except MemoryError:
         raise
     except Exception as error:  # The job's classes may raise anything.
         kind = "JSON" if encoding == Encoding.JSON else encoding
         message = f"cannot serialize a result of type {type(value).__qualname__} as {kind}: {error}"
         advice = getattr(error, "hint", None) or f"return {suggest_replacement(value)}"
-        raise _unencodable_result_error(
-            value, "ResultNotSerializable", message, advice, ", or choose encoding='pickle'"
-        ) from error
+        alternative = "" if "pickle" in advice else ", or choose encoding='pickle'"
+        raise _unencodable_result_error(value, "ResultNotSerializable", message, advice, alternative) from error
     if len(result) > MAX_RESULT_BYTES:
         message = f"the result is {len(result)} bytes; the limit is {MAX_RESULT_BYTES} (MAX_RESULT_BYTES)"
         raise _unencodable_result_error(

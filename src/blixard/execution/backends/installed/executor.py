@@ -14,8 +14,10 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, NoReturn  # Jobs use arbitrary values.
 
 from blixard.domain.outcome import AttemptError
+from blixard.domain.values.typed_json import find_types
 from blixard.execution.backends.executor.calls import CallOutcome, outcome_from_exception
 from blixard.execution.backends.executor.channels import MAX_DELAY_MICROSECONDS, write_journal
+from blixard.execution.backends.executor.final_checks import check_outcome
 from blixard.execution.backends.executor.messages import (
     MAX_JOURNAL_ENTRY_BYTES,
     NUMBER_BYTES,
@@ -199,7 +201,7 @@ class AppExecutor:
 
     async def _await(self, job: AppJob, caller: DeclaredCaller) -> None:
         CURRENT.set(job)
-        self._finish(job, await job.make_cancellable(caller.call_async(job.call.arguments)))
+        self._finish(job, self._check(job, await job.make_cancellable(caller.call_async(job.call.arguments))))
 
     def _run_functions(self) -> None:
         while True:
@@ -219,7 +221,10 @@ class AppExecutor:
         if job.was_interrupted:  # It may have left a lock held, a response half read or a subprocess running.
             self._concurrency = 0
             return CallOutcome(INTERRUPTED, error=outcome.error)
-        return outcome
+        return self._check(job, outcome)
+
+    def _check(self, job: AppJob, outcome: CallOutcome) -> CallOutcome:
+        return check_outcome(job.context, outcome) if "context" in vars(job) else outcome
 
     def _run_on_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine that an ordinary function returned, for example a decorator's wrapper."""
@@ -241,7 +246,8 @@ class AppExecutor:
         job.finish()
         end = now()
         times = job.started_at, end, (end - job.started_at) / 1e6
-        data = encode(CallResult(job.call.number, *times, outcome.exit_code, outcome.result, outcome.error))
+        result, types = outcome.result and bytes(outcome.result), find_types(outcome.result)
+        data = encode(CallResult(job.call.number, *times, outcome.exit_code, result, outcome.error, types=types))
         can_wait = self._pending and end - self._sent_at < MAX_DELAY_MICROSECONDS
         if not (can_wait and len(data) <= MAX_JOURNAL_ENTRY_BYTES and write_journal(self._journal, data)):
             self._sent_at = end

@@ -122,6 +122,7 @@ async def submit_edited(request: PageRequest) -> Response:
         priority=_parse_priority(fields),
         headers=job.headers,
         sequence=job.sequence,
+        types=recipe.types,
     )
     if recipe.arguments_blob is None:
         new_job = msgspec.structs.replace(new_job, arguments=read_json(get_first(fields, "arguments")))

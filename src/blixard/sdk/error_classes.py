@@ -13,12 +13,12 @@ from blixard.errors import BlixardError
 
 E = TypeVar("E", bound=BlixardError)
 _JOB_ERRORS = ("ChildFailed", "JobFailed", "JobTimedOut", "JobExpired", "JobCancelled", "WorkerLost")
-_MISLEADING = (StopIteration, StopAsyncIteration, BaseExceptionGroup)
+MISLEADING = (StopIteration, StopAsyncIteration, BaseExceptionGroup)
 """Exceptions that Python would interpret, instead of only propagating them."""
 BUILTIN_CLASSES: dict[str, type[Exception]] = {
     name: cls
     for name, cls in vars(builtins).items()
-    if isinstance(cls, type) and issubclass(cls, Exception) and not issubclass(cls, _MISLEADING)
+    if isinstance(cls, type) and issubclass(cls, Exception) and not issubclass(cls, MISLEADING)
 }
 CLASSES = {f"{errors.__name__}.{name}": getattr(errors, name) for name in _JOB_ERRORS} | BUILTIN_CLASSES
 """The classes that a job can select, by their names in ``AttemptError.classes``. It must not control imports."""

@@ -26,6 +26,7 @@ from blixard.errors import (
 from blixard.protocol.jobs import JobResult
 from blixard.sdk.connection import current_workflow
 from blixard.sdk.error_classes import BUILTIN_CLASSES, add_classes, combine, list_classes
+from blixard.sdk.values import Function
 
 EXPLAIN_SECONDS = 2.0
 PARENT_ENDED = "ParentEnded"
@@ -55,14 +56,14 @@ async def wait_for_app(client: AsyncClient, job_id: str, seconds: float | None) 
         raise WaitTimedOut(message, hint=error.hint) from error.__cause__
 
 
-async def fetch_result(client: AsyncClient, result: JobResult) -> bytes | None:
+async def fetch_result(client: AsyncClient, result: JobResult, function: Function | None = None) -> bytes | None:
     """Return the result as JSON, or raise the error from ``error_from_result`` if the job did not complete.
 
     If a dependency caused the failure, the error's hint identifies the job that failed first.
     """
     if result.error is not None and result.error.type == PARENT_ENDED:
         result = msgspec.structs.replace(result, error=await _attach_first_failure(client, result.id, result.error))
-    return inline_result(result) if result.result_blob is None else await fetch_result_bytes(client, result)
+    return inline_result(result, function) if result.result_blob is None else await fetch_result_bytes(client, result)
 
 
 async def _attach_first_failure(client: AsyncClient, job_id: str, error: AttemptError) -> AttemptError:
@@ -72,9 +73,9 @@ async def _attach_first_failure(client: AsyncClient, job_id: str, error: Attempt
     return error
 
 
-def inline_result(result: JobResult) -> bytes | None:
+def inline_result(result: JobResult, function: Function | None) -> bytes | None:
     """Return an inline result as JSON, or raise the error from ``error_from_result`` if the job did not complete."""
-    if (error := error_from_result(result)) is not None:
+    if (error := error_from_result(result, function)) is not None:
         raise error
     return None if result.result is None else bytes(result.result)
 
@@ -93,25 +94,29 @@ def _failure_class(name: str) -> type[JobFailed]:
     return cast("type[JobFailed]", combine((*list_classes(JobFailed), name)))
 
 
-def error_from_result(result: JobResult) -> BlixardError | None:
+def error_from_result(result: JobResult, function: Function | None = None) -> BlixardError | None:
     """Return the exception that represents a job's failure, or None if the job completed.
 
-    The error is also an instance of the built-in classes of the job's exception.
+    The error is also an instance of the classes of the job's exception, as far as a caller of ``function`` has them.
     """
     if result.state is JobState.COMPLETED:
         return None
     error, workflow = make_error(result), current_workflow()
     if workflow is not None:
-        return workflow.receive_error(result, error)
+        return workflow.receive_error(result, error, function)
     if isinstance(error, JobFailed) and result.error is not None and result.error.classes:
-        return _add_builtin_classes(error, result.error.classes)
+        return _add_raised_classes(error, result.error.classes, function)
     return error
 
 
-def _add_builtin_classes(error: JobFailed, classes: tuple[str, ...]) -> JobFailed:
-    """Add the built-in ones of an exception's classes. If its own is not among them, say so in the traceback."""
-    error = add_classes(error, [name for name in classes if name in BUILTIN_CLASSES])
-    if not error.hint and classes[0] not in list_classes(type(error)):
+def _add_raised_classes(error: JobFailed, classes: tuple[str, ...], function: Function | None) -> JobFailed:
+    """Add an exception's classes. If its own cannot be among them, say so in the traceback."""
+    from blixard.sdk.own_errors import add_own_classes  # Imported lazily: only failures need it.
+
+    error = add_own_classes(
+        add_classes(error, [name for name in classes if name in BUILTIN_CLASSES]), classes, function
+    )
+    if not error.hint and not any(cls.__name__ == classes[0].rpartition(".")[2] for cls in type(error).__mro__):
         error.add_note(
             f"note: `except {classes[0]}` does not match this error; catch blixard.JobFailed and check that its "
             f"error_type is {error.error_type!r}"

@@ -77,8 +77,16 @@ class Outbox:
         """
         job_id, request = outbox.make_call_row(self._app, call)
         self._bind(session)
-        session.add(self._model(id=job_id, request=request, created_at=dt.datetime.now(dt.UTC)))
-        return job_id
+
+        def add(on_commit: outbox.OnCommit | None) -> None:
+            row = self._model(id=job_id, request=request, created_at=dt.datetime.now(dt.UTC))
+            session.add(row)
+            if on_commit is not None and (owner := orm.object_session(row)) is not None:
+                owner.info.setdefault(outbox.TABLE, []).append((row, on_commit))
+                if not sa.event.contains(owner, "after_commit", _report_commit):
+                    sa.event.listen(owner, "after_commit", _report_commit)
+
+        return outbox.add_once((job_id, request), add)
 
     def flush(self) -> None:
         """Submit the committed rows now, for example in a test that has no worker."""
@@ -113,8 +121,16 @@ class Outbox:
         await outbox.relay(self._app, self._rows)
 
 
+def _report_commit(session: orm.Session) -> None:
+    """Call the callbacks of the rows that have survived until the outermost commit."""
+    if not session.in_nested_transaction():
+        for row, on_commit in session.info.pop(outbox.TABLE, ()):
+            if orm.attributes.instance_state(row).persistent:
+                on_commit()
+
+
 def _watch_steps(engine: sa.Engine) -> None:
-    """Report the writes of steps, so that a job gets a warning if a step returns before they are committed."""
+    """Report the writes of steps, so that a job fails if a step returns before they are committed."""
     begun_inline: weakref.WeakSet[sa.Connection] = weakref.WeakSet()
 
     def on_begin(connection: sa.Connection) -> None:
@@ -137,6 +153,9 @@ def _watch_steps(engine: sa.Engine) -> None:
 def _is_uncommitted(reference: weakref.ref[sa.RootTransaction]) -> bool:
     transaction = reference()
     if transaction is None or not transaction.is_active:
+        return False
+    driver = transaction.connection.connection.dbapi_connection  # It may commit each statement by itself.
+    if getattr(driver, "autocommit", None) is True or getattr(driver, "in_transaction", None) is False:
         return False
     return not transaction.connection._is_autocommit_isolation()  # noqa: SLF001 -- nothing public has the engine's level
 

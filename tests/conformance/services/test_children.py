@@ -17,7 +17,7 @@ from blixard.domain.rules.limits import MAX_CHILDREN
 from blixard.domain.schedule import Schedule, Timing
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
-from blixard.errors import Conflict, IdTaken, InvalidRequest, LeaseLost, LimitExceeded
+from blixard.errors import Conflict, IdTaken, InvalidRequest, LeaseLost, LimitExceeded, StepChanged
 from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.schedules import PutScheduleRequest, RunScheduleRequest
 from blixard.protocol.workers import JobCallRequest
@@ -228,8 +228,9 @@ async def test_a_parent_with_new_code_finds_its_completed_child_and_may_make_ano
     await plane.new_code.retry(NAMESPACE, ref.job_id, NewCodeRequest(code={old: new}))
     again = await worker.claim_one()
     assert await bear(plane, worker, again, "1") == children[0]
-    other = await bear(plane, worker, again, "2", "jobs:other")
-    assert await bear(plane, worker, again, "2", "jobs:other") == other
+    with pytest.raises(StepChanged):
+        await bear(plane, worker, again, "2", "jobs:other")
+    other = await bear(plane, worker, again, "3", "jobs:other")
     stored = await plane.queries.find_by_id(NAMESPACE, other)
     assert stored.spec.payload == FunctionPayload(function="jobs:other", bundle=new)
     assert (await plane.queries.stats(NAMESPACE)).jobs[JobState.COMPLETED] == 2

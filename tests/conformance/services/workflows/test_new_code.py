@@ -139,7 +139,19 @@ async def test_renamed_step_of_an_old_run_raises_an_alert(rig):
     assert alert not in await rig.plane.alerts.find(NAMESPACE)
 
 
-async def test_changed_child_of_an_ordinary_job_warns(rig):
+async def test_changed_child_of_an_ordinary_job_stops_it(rig):
+    job_id = await fail_after(rig, WAYS["job.submit"], workflow=False)
+    assert (await retry_with(rig, job_id, lambda: job().submit(charge, 1, "USD"))).error.type == "StepChanged"
+    value_of(await retry_with(rig, job_id, lambda: job().child("dollars", charge, 1, "USD")))
+    assert calls == [*CHARGED, "1 USD"]
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_changed_child_warns_if_it_has_failed_or_the_run_is_old(rig, is_old):
+    if is_old:
+        await make_old(rig)
+    else:
+        broken.update(CHARGED)
     job_id = await fail_after(rig, WAYS["job.submit"], workflow=False)
     value_of(await retry_with(rig, job_id, lambda: job().submit(charge, 1, "USD")))
     assert "may repeat its work" in (await rig.detail(job_id)).warnings[0]

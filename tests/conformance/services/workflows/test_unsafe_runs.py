@@ -112,6 +112,27 @@ async def test_a_wrapped_error_is_not_retried(rig, body):
     assert calls == ["UnsafeRun"]
 
 
+INNER_JOBS = {
+    "task group": (refuse_in_task_group, False),
+    "wrapped": (refuse_and_wrap, False),
+    "stopped child": (lambda: translate(refuse.submit("UnsafeRun")), True),
+    "compensation": (lambda: order(release), True),
+    "unread": (lambda: watch("unread"), True),
+}
+
+
+@pytest.mark.usefixtures("_collect_tasks")
+@pytest.mark.parametrize(("body", "workflow"), INNER_JOBS.values(), ids=INNER_JOBS)
+async def test_a_stop_reaches_every_enclosing_workflow(rig, body, workflow):
+    broken.update(["UnsafeRun", "ship", "bad"])
+    bodies.update(inner=body, middle=lambda: flow.options(workflow=workflow, retry=TWICE).submit("inner"))
+    failed = await rig.run(lambda: flow.options(retry=TWICE).submit("middle").result(), retry=TWICE)
+    assert [each.metadata.failures for each in await rig.named("flow")] == [1, 1, 1]
+    assert len(calls) == len(set(calls))
+    broken.clear()
+    value_of(await rig.retry(failed.id))
+
+
 # A failure that another child followed
 
 

@@ -234,20 +234,37 @@ async def test_a_coroutine_speaks_without_stopping_its_loop(rig: Rig) -> None:
 
 
 @pytest.mark.requires(Capability.FUNCTIONS)
-async def test_only_so_many_calls_wait_at_a_time(rig: Rig) -> None:
+async def test_calls_beyond_the_limit_wait_for_a_place(rig: Rig) -> None:
     source = (
         "import asyncio, blixard\n"
         "async def job(count):\n"
         "    me = blixard.current_job()\n"
-        "    ends = await asyncio.gather(*(me.ask_async('echo', n) for n in range(count)), return_exceptions=True)\n"
-        "    return sum('MAX_OPEN_JOB_CALLS' in str(end) for end in ends)\n"
+        "    tasks = [asyncio.create_task(me.ask_async('echo', n)) for n in range(count)]\n"
+        "    await asyncio.sleep(0)\n"
+        "    tasks[0].cancel()\n"
+        "    me.tell('ready', None)\n"
+        "    return [me.ask('echo', count), *await asyncio.gather(*tasks[1:])]\n"
     )
-    running = rig.begin(rig.function(source, MAX_OPEN_JOB_CALLS + 3))
-    answer_all(rig, running)
+    count = 3 * MAX_OPEN_JOB_CALLS
+    running = rig.begin(rig.function(source, count))
+    held: list[JobCall] = []
+    open_when_ready: list[int] = []
+
+    def answer(call: JobCall) -> None:
+        if call.kind == "ready":
+            open_when_ready.append(len(held))
+        elif call.kind == "echo":
+            held.append(call)
+        while open_when_ready and held:
+            oldest = held.pop(0)
+            rig.backend.reply(running.ref, JobReply(oldest.number, oldest.payload))
+
+    running.observer.answer = answer
     outcome = await running.end()
     assert outcome.kind is OutcomeKind.COMPLETED, outcome.error
     assert outcome.result is not None
-    assert json.loads(bytes(outcome.result)) == 3
+    assert json.loads(bytes(outcome.result)) == [count, *range(1, count)]
+    assert open_when_ready == [MAX_OPEN_JOB_CALLS]
 
 
 @pytest.mark.requires(Capability.FUNCTIONS)

@@ -615,6 +615,27 @@ async def test_replies_announce_a_shutdown(tmp_path, options, can_pause):
     assert (reply.shutdown is not None) == can_pause
 
 
+async def test_a_reply_frees_the_place_of_its_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    gateway = FakeGateway()
+    async with running(tmp_path, gateway, FakeBackend(held=True)) as rig:
+        gateway.submit("a")
+        observer = await observer_of(rig)
+        store_reply = rig.backend.reply
+
+        def call_again(attempt, reply):
+            store_reply(attempt, reply)
+            if reply.number <= MAX_OPEN_JOB_CALLS:
+                call = JobCall(reply.number + MAX_OPEN_JOB_CALLS, "store")
+                asyncio.get_running_loop().call_soon(observer.called, call)
+
+        monkeypatch.setattr(rig.backend, "reply", call_again)
+        for number in range(1, MAX_OPEN_JOB_CALLS + 1):
+            observer.called(JobCall(number, "store"))
+        replies = await until_replied(rig, 2 * MAX_OPEN_JOB_CALLS)
+        assert not any(reply.problem for reply in replies.values())
+        rig.backend.finish("a")
+
+
 async def test_only_so_many_calls_of_a_job_are_open(tmp_path: Path) -> None:
     gateway = FakeGateway()
     async with running(tmp_path, gateway, FakeBackend(held=True)) as rig:

@@ -7,13 +7,14 @@ import contextlib
 import itertools
 import os
 import threading
+from collections import deque
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from typing import Any, Protocol  # Jobs use arbitrary values.
 
 from blixard.domain.job_io.job_call import ONE_WAY, CallKind, JobCall, JobReply, decode_reply, encode
 from blixard.domain.rules.limits import MAX_OPEN_JOB_CALLS
-from blixard.errors import InvalidRequest, LimitExceeded, ServerUnreachable
+from blixard.errors import InvalidRequest, ServerUnreachable
 from blixard.execution.backends.executor.messages import CallSpec, ExecutorCall
 from blixard.job.context import JobInfo
 
@@ -56,6 +57,7 @@ class JobCallClient:
     """Sends one attempt's job calls and returns the replies. Implements ``blixard.job.calls.WorkerChannel``.
 
     There is no reader thread: a caller that is waiting for its own reply also dispatches the replies of others.
+    Calls beyond ``MAX_OPEN_JOB_CALLS`` are queued, and each reply sends the next one.
     """
 
     def __init__(self, channel: CallChannel) -> None:
@@ -64,6 +66,9 @@ class JobCallClient:
         self._changed = threading.Condition()
         self._is_reading = False
         self._waiting: dict[int, Future[JobReply]] = {}
+        self._open_calls = 0
+        """The calls that the worker has yet to reply to, including those whose callers were cancelled."""
+        self._queued: deque[bytes] = deque()
         self._numbers = itertools.count(1)
         self._was_cancelled = False
         self._announces_cancel = False
@@ -116,17 +121,26 @@ class JobCallClient:
 
     def _send(self, kind: str, payload: bytes) -> tuple[int, Future[JobReply]]:
         self._check_process()
+        number = next(self._numbers)
+        data = encode(JobCall(number, kind, payload))
         with self._changed:
-            if len(self._waiting) >= MAX_OPEN_JOB_CALLS:
-                raise LimitExceeded(
-                    f"this job has {len(self._waiting)} pending calls; the limit is {MAX_OPEN_JOB_CALLS} "
-                    "(MAX_OPEN_JOB_CALLS)",
-                    hint="wait for pending calls to finish",
-                )
-            number = next(self._numbers)
             future = self._waiting[number] = Future()
-        self._channel.send(encode(JobCall(number, kind, payload)))
+            if self._open_calls >= MAX_OPEN_JOB_CALLS and not self._channel.is_over:
+                self._queued.append(data)
+                return number, future
+            self._open_calls += 1
+        self._channel.send(data)
         return number, future
+
+    def _send_queued(self) -> None:
+        """Give the place of a call that has its reply to the oldest queued one."""
+        with self._changed:
+            if not self._queued:
+                self._open_calls -= 1
+                return
+            data = self._queued.popleft()
+        with contextlib.suppress(InvalidRequest, OSError):  # The job or its worker has ended, which fails all calls.
+            self._channel.send(data)
 
     # -- receiving ----------------------------------------------------------------------------------------------------
 
@@ -169,7 +183,9 @@ class JobCallClient:
         reply = decode_reply(data)
         if reply.number == ONE_WAY:
             self._handle_cancel_reply()
-        elif (future := self._waiting.get(reply.number)) is not None and not future.done():
+            return
+        self._send_queued()
+        if (future := self._waiting.get(reply.number)) is not None and not future.done():
             future.set_result(reply)
 
     def _fail_pending(self) -> None:

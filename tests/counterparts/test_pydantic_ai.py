@@ -183,9 +183,7 @@ def test_new_instructions_and_model_replay(function):
 
 
 @pytest.mark.parametrize(("name", "prompt"), [("agent{}", "echo:a"), ("agent", "echo:a{}")], ids=["name", "prompt"])
-def test_changed_run_stops(monkeypatch, name, prompt):
-    monkeypatch.setattr(attempt, "CLAIM_SECONDS", 0)
-
+def test_changed_run_stops(name, prompt):
     async def body(job):
         await run(make_agent(name=name.format(job.attempt)), prompt.format(job.attempt))
         fail_first_attempt()
@@ -193,6 +191,17 @@ def test_changed_run_stops(monkeypatch, name, prompt):
     with pytest.raises(JobFailed, match="StepChanged"):
         submit(body).result()
     assert calls["model"] == 2
+
+
+def test_changed_later_run_fails_its_job():
+    async def body(job):
+        agent = make_agent()
+        await run(agent, "echo:a")
+        await run(agent, f"echo:b{job.attempt}")
+        fail_first_attempt()
+
+    with pytest.raises(JobFailed, match="StepChanged"):
+        submit(body).result()
 
 
 def test_approvals_stay_with_their_runs():

@@ -1,4 +1,4 @@
-"""Reports a step's writes, so that its job gets a warning if an ``atomic`` block around the step holds them back."""
+"""Reports a step's writes, so that its job fails if an ``atomic`` block around the step holds them back."""
 
 from __future__ import annotations
 

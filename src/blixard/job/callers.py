@@ -7,7 +7,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Coroutine, Hashable
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Any, TypeVar  # Tasks return arbitrary values.
 
 import msgspec
@@ -20,10 +20,10 @@ OWN_CALLER: ContextVar[int | None] = ContextVar("blixard thread or task of the j
 """The identifier of the thread that runs the job's function, or the ``id`` of the task that awaits it."""
 
 
-def record_own_caller() -> None:
+def record_own_caller() -> Token[int | None]:
     """Declare that the current task, or else the current thread, runs the job's function."""
     task = _get_task()
-    OWN_CALLER.set(threading.get_ident() if task is None else id(task))
+    return OWN_CALLER.set(threading.get_ident() if task is None else id(task))
 
 
 async def await_as_own(work: Coroutine[Any, Any, R]) -> R:
@@ -77,6 +77,10 @@ class Call(msgspec.Struct):
         is_alive = other is not None and not other.done()
         return (is_alive and not earlier.is_own) or (self.known_since < earlier.ended_at and not self.is_own)
 
+    def may_race(self, earlier: Call) -> bool:
+        has_other_thread = (self.is_thread or earlier.is_thread) and earlier.caller() is not self.caller()
+        return self.races(earlier) or (has_other_thread and not (self.is_own or earlier.is_own))
+
 
 class Callers:
     """The latest call of each step in one attempt. Not thread-safe."""
@@ -85,20 +89,16 @@ class Callers:
         self._clock = itertools.count()
         self._known: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
         self._latest: dict[Hashable, Call] = {}
-        self._first: dict[Hashable, Call] = {}
         self._is_told_apart: dict[Hashable, bool] = {}
-        """For the code that several callers have run, whether their names and plain arguments have always differed."""
+        """For the code that has run concurrently, whether its calls' names and plain arguments have always differed."""
 
     def start(self, code: Hashable, closure: int) -> Call:
         task = _get_task()
         caller = task or threading.current_thread()
         if caller not in self._known:
-            for each in [caller] if task is None else sys.modules["asyncio"].all_tasks():
+            for each in (caller, *(() if task is None else sys.modules["asyncio"].all_tasks())):
                 self._known.setdefault(each, next(self._clock))
-        call = Call(weakref.ref(caller), is_own_caller(), task is None, self._known[caller], code, closure)
-        if self._first.setdefault(code, call).caller() is not caller:
-            self._is_told_apart.setdefault(code, True)
-        return call
+        return Call(weakref.ref(caller), is_own_caller(), task is None, self._known[caller], code, closure)
 
     def end(self, call: Call) -> None:
         call.ended_at = next(self._clock)
@@ -110,17 +110,18 @@ class Callers:
 
     def is_tied(self, call: Call, plain_key: Hashable) -> bool:
         """Record a call that has objects, and return whether only they tell it from that of another task or thread."""
-        earlier, self._latest[plain_key] = self._latest.get(plain_key), call
-        if earlier is None:
-            return False
-        has_thread = call.is_thread or earlier.is_thread
-        if is_tied := call.races(earlier) or (has_thread and earlier.caller() is not call.caller()):
+        equal, similar = self._latest.get(plain_key), self._latest.get(call.code)
+        self._latest[plain_key] = self._latest[call.code] = call
+        if equal is not None and call.may_race(equal):
             self._is_told_apart[call.code] = False
-        return is_tied
+            return True
+        if similar is not None and call.may_race(similar):
+            self._is_told_apart.setdefault(call.code, True)
+        return False
 
     def needs_objects(self, call: Call) -> bool:
         """Return whether a call of another task or thread may yet tie with this one, which is not the job's own."""
         if call.code in self._is_told_apart:
             return not self._is_told_apart[call.code]
         # The job's own task and one more, as under ``asyncio.wait_for``, leave nobody to tie with.
-        return _get_task() is None or len(sys.modules["asyncio"].all_tasks()) > 2  # noqa: PLR2004
+        return _get_task() is None or len(sys.modules["asyncio"].all_tasks()) > 2

@@ -108,15 +108,30 @@ def _digest_attributes(root: object) -> str:
     def list_public(value: object) -> dict[str, object]:
         nonlocal remaining
         remaining -= 1
-        if remaining < 0 or isinstance(value, type | types.ModuleType):
-            return {}
-        slots = [name for cls in type(value).__mro__ for name in vars(cls).get("__slots__", ())]
-        attributes = {name: getattr(value, name, None) for name in slots} | getattr(value, "__dict__", {})
-        return {name: item for name, item in attributes.items() if not name.startswith("_")}
+        return {} if remaining < 0 else _list_public(value)
 
     with contextlib.suppress(Exception):  # Reading attributes may run the object's code.
         return Fingerprint(root, list_public).digest
     return ""
+
+
+def _list_public(value: object) -> dict[str, object]:
+    if isinstance(value, type | types.ModuleType):
+        return {}
+    slots = [name for cls in type(value).__mro__ for name in vars(cls).get("__slots__", ())]
+    attributes = {name: getattr(value, name, None) for name in slots} | getattr(value, "__dict__", {})
+    return {name: item for name, item in attributes.items() if not name.startswith("_")}
+
+
+def is_opaque(value: object) -> bool:
+    """Return whether an object has no public attributes, so that its digest equals that of any other of its type."""
+    with contextlib.suppress(Exception):  # Reading attributes may run the object's code.
+        return not _list_public(value)
+    return True
+
+
+def is_scalar(value: object) -> bool:
+    return type(value) in _SCALARS or _is_value_type(type(value))
 
 
 def _is_value_type(cls: type) -> bool:

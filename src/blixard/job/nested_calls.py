@@ -7,7 +7,6 @@ A summary takes its position only then, so an unfinished step has the same histo
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import threading
 from collections.abc import Iterable, Iterator
@@ -15,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from blixard.domain.step import SUMMARY_DIGEST, StepFailed, StepKind, StepRecord
+from blixard.domain.step import SUMMARY_DIGEST, StepKind, StepRecord
 
 if TYPE_CHECKING:
     from blixard.job.step_records import Ask, StepRecords
@@ -51,8 +50,8 @@ class WatchedStep(msgspec.Struct, frozen=True):
 
     @property
     def owns_new_threads(self) -> bool:
-        """Whether no other thread existed that could have started them."""
-        return len(self.earlier_threads) == 1
+        """Whether no other thread existed that could have started them. Daemon threads belong to libraries."""
+        return sum(not thread.daemon for thread in self.earlier_threads) == 1
 
 
 class StepThreads:
@@ -109,23 +108,18 @@ class NestedCalls:
     def add_child(self, number: int) -> None:
         self._children.add(number)
 
-    async def skip_earlier(self, ask: Ask) -> None:
-        """Mark the step's calls in earlier attempts as used, at any depth."""
-        for record in self._records.list_summaries(self._name):
-            summary = await self._load(record, ask)
-            self._records.mark_used([record.position, *summary.positions])
+    async def skip_earlier(self, ask: Ask) -> list[int]:
+        """Mark the step's calls in earlier attempts as used, at any depth, and return their positions."""
+        skipped: list[int] = []
+        for note in self._records.list_notes(self._name):
+            summary = msgspec.json.decode(await self._records.load_note(note, ask), type=_Summary)
+            self._records.mark_used([note.position, *summary.positions])
             self._numbers.skip(summary.children)
             self._positions.difference_update(summary.positions)
             self._children.difference_update(summary.children)
             for position in summary.positions:
-                await NestedCalls(self._records, self._numbers, position).skip_earlier(ask)
-
-    async def _load(self, record: StepRecord, ask: Ask) -> _Summary:
-        if record.state == "stored":
-            data = await self._records.load(record, ask)
-        else:
-            data = base64.b64decode(await ask("step_error", record.position))
-        return msgspec.json.decode(data, type=_Summary) if isinstance(data, bytes) else _Summary()
+                skipped += [position, *await NestedCalls(self._records, self._numbers, position).skip_earlier(ask)]
+        return skipped
 
     async def store(self, started_at: int, ask: Ask, *, has_failed: bool) -> None:
         """Store a summary of the calls that no earlier one lists."""
@@ -133,10 +127,8 @@ class NestedCalls:
         if not self.is_empty:
             position = self._records.allocate()
             data = msgspec.json.encode(_Summary(sorted(self._positions), sorted(self._children)))
-            if has_failed:  # Stored as an error, because a retry repeats a timed-out wait only if no result follows it.
-                await ask(
-                    "step_failed", StepFailed(position, self._name, SUMMARY_DIGEST, base64.b64encode(data).decode())
-                )
+            if has_failed:
+                await self._records.store_note(position, self._name, data, ask)
             else:
                 record = StepRecord(position, StepKind.STEP, self._name, SUMMARY_DIGEST)
                 await self._records.store_result(record, started_at, data, ask)

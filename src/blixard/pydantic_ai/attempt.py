@@ -11,16 +11,16 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar  # Step results are arbitrary JSON.
 
-from blixard.domain.job_io.checkpoint import UsedRecords
+import msgspec
+
 from blixard.domain.rules.limits import MAX_NAME_LENGTH
-from blixard.domain.step import StepKind, StepRecord
-from blixard.errors import StepChanged
-from blixard.job.advice import STORED_ERROR_NOTE
+from blixard.domain.values.json_text import require_json
+from blixard.job.callers import OWN_CALLER, record_own_caller
 from blixard.job.context import JobContext
 from blixard.job.current import current_job
 from blixard.job.fingerprints import Fingerprint
 from blixard.job.steps import JobSuspended
-from blixard.pydantic_ai.runs import Callers, Run, get_steps
+from blixard.pydantic_ai.runs import Callers, Run
 from blixard.sdk.connection import current_workflow
 
 T = TypeVar("T")
@@ -28,8 +28,6 @@ POLL_SECONDS = 0.05
 """Polling works across event loops, of which a job that calls ``run_sync`` in threads has several."""
 IDLE_SECONDS = 2.0
 """How long a suspension waits for the next step of another run, which may itself be waiting for this one."""
-CLAIM_SECONDS = 10.0
-"""How long a new run waits for another task to replay the step in its way. After that, the job's code has changed."""
 _ATTEMPTS: weakref.WeakKeyDictionary[JobContext, Attempt] = weakref.WeakKeyDictionary()
 
 
@@ -83,49 +81,36 @@ class Attempt:
             explicit_id = None if run.has_default_id else run_id
             identity = Fingerprint((scope.key, agent, list_prompts(), explicit_id)).digest
             scope.callers.claim(identity, run, f"two runs of {agent!r} with the same prompts")
-            key = await self._draw_key(_make_name(f"{agent}: start", f" [{identity[:12]}]"), identity)
+            key = await self._draw_key(_make_name(f"{agent}: start", f" [{identity[:12]}]"), identity, run)
             run.key = run.key or key
         return run.key
 
-    async def _draw_key(self, name: str, identity: str) -> str:
+    async def _draw_key(self, name: str, identity: str, run: Run) -> str:
+        """Run a run's first step. It counts as its caller's, although Pydantic AI starts a task for it."""
+
         async def draw() -> str:
             return secrets.token_hex(16)
 
-        deadline = time.monotonic() + CLAIM_SECONDS
-        while True:
-            try:
-                key: str = await self._step(name, identity, draw, retries=0, may_move=self.active_runs > 0)
-            except StepChanged as error:
-                if current_workflow() is not None:
-                    raise
-                if time.monotonic() > deadline:
-                    hint = "an agent's name, prompts and run_id must not change; compute a changing one inside a step"
-                    raise StepChanged(error.message, hint=hint) from None
-                await asyncio.sleep(POLL_SECONDS)
-            else:
-                return key
+        token = record_own_caller() if run.is_own else OWN_CALLER.set(OWN_CALLER.get())
+        try:
+            key: str = await self._step(name, identity, draw, retries=0)
+        finally:
+            OWN_CALLER.reset(token)
+        return key
 
     async def step(self, label: str, key: object, body: Callable[[], Awaitable[object]], retries: int = 0) -> Any:
-        """Run a step that only an equal ``key`` can replay.
+        """Run a step that only an equal ``key`` can replay. Stored histories have a digest of it in the name."""
+        return await self._step(_make_name(label, f" [{Fingerprint(key).digest[:6]}]"), key, body, retries=retries)
 
-        Its name ends in a digest of the key, because a step with other arguments may get the result of its namesake.
-        """
-        name = _make_name(label, f" [{Fingerprint(key).digest[:6]}]")
-        return await self._step(name, key, body, retries=retries, may_move=True)
-
-    async def _step(
-        self, name: str, key: object, body: Callable[[], Awaitable[object]], *, retries: int, may_move: bool
-    ) -> Any:
+    async def _step(self, name: str, key: object, body: Callable[[], Awaitable[object]], *, retries: int) -> Any:
         if self._suspension is not None:  # asyncio.gather leaves the other tasks running.
             raise JobSuspended(*self._suspension)
-        has_started = False
 
         async def run(_key: object) -> object:
-            nonlocal has_started
-            has_started = True
             token = _STEP_SCOPE.set(_Scope(key, Callers()))
             try:
-                return await body()
+                # The adapter restores the types itself, and workers of release 0.9 can replay only plain JSON.
+                return msgspec.json.decode(require_json(await body(), f"the result of step {name!r}"))
             finally:
                 _STEP_SCOPE.reset(token)
 
@@ -133,25 +118,16 @@ class Attempt:
         self._running_steps += 1
         try:
             return await options.step_async(name, run, key)
-        except StepChanged as error:
-            if has_started or not may_move or not _is_collision(error):
-                raise
-            _reserve_position(StepKind.STEP, name)
-            return await options.step_async(name, run, key)
         finally:
             self._running_steps -= 1
             self._last_step_at = time.monotonic()
 
-    async def wait(self, kind: StepKind, name: str, wait: Callable[[], Awaitable[T]]) -> T:
+    async def wait(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Await a durable sleep or signal. If that suspends an ordinary job, let the other steps finish first."""
         if current_workflow() is not None:
             return await wait()
         try:
-            try:
-                return await wait()
-            except StepChanged:
-                _reserve_position(kind, name)
-                return await wait()
+            return await wait()
         except JobSuspended as suspension:
             await self._drain()
             self._suspension = suspension.args
@@ -168,22 +144,6 @@ class Attempt:
                     return
         finally:
             self._waiting_runs -= 1
-
-
-def _is_collision(error: StepChanged) -> bool:
-    """Return whether the error comes from matching a step, and is not the stored error of its body."""
-    return not any(note.startswith(STORED_ERROR_NOTE) for note in getattr(error, "__notes__", ()))
-
-
-def _reserve_position(kind: StepKind, name: str) -> None:
-    """Give the next new call of this name a position after the whole history.
-
-    An ordinary job gives a new call the first position that the replay has not used. With concurrent tasks, that may
-    hold a record that another task has yet to reach.
-    """
-    records = get_steps()._records  # noqa: SLF001 -- as in get_steps
-    position = max(records._end, records.list_used().end)  # noqa: SLF001 -- as above
-    records.skip(UsedRecords(unfinished=(StepRecord(position, kind, name, None),)))
 
 
 def _make_name(label: str, suffix: str = "") -> str:

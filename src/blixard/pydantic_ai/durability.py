@@ -17,7 +17,6 @@ from pydantic_ai.models import Model
 from pydantic_ai.tools import AgentDepsT
 
 from blixard.domain.rules.limits import MAX_ATTEMPTS
-from blixard.domain.step import StepKind
 from blixard.errors import InvalidRequest, StepChanged
 from blixard.job.advice import attach_hint
 from blixard.job.current import current_job, find_current_job
@@ -155,4 +154,4 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
         async def sleep() -> None:
             current_job().sleep(max(seconds, 0))
 
-        await get_attempt().wait(StepKind.SLEEP, "sleep", sleep)
+        await get_attempt().wait(sleep)

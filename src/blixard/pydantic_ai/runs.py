@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 from pydantic import BaseModel
 
 from blixard.errors import InvalidRequest
+from blixard.job import context
 from blixard.job.advice import NonRetryable
+from blixard.job.callers import is_own_task
 from blixard.job.current import current_job
 from blixard.job.fingerprints import Fingerprint
 from blixard.job.steps import Steps
@@ -23,7 +25,7 @@ class AmbiguousRun(InvalidRequest, NonRetryable):
 
 
 def get_steps() -> Steps:
-    return current_job()._steps  # noqa: SLF001 -- not part of the context's public interface
+    return context.get_steps(current_job())
 
 
 def _is_journaled() -> bool:
@@ -43,12 +45,14 @@ class Run:
     """An agent run. It is created in the task of the run's caller."""
 
     task: weakref.ref[asyncio.Task[object]] = field(default_factory=_get_task)
+    is_own: bool = field(default_factory=is_own_task)
+    """Whether that task awaits the job's function. Only that task exists once per attempt."""
     has_default_id: bool = False
     key: str | None = None
 
     def describe_caller(self, deps: object) -> str | None:
         """Return a digest of ``deps``, unless the run is certain to be the same one in a replay."""
-        if not self.has_default_id or _is_journaled() or _is_task_of_job(self.task()):
+        if not self.has_default_id or _is_journaled() or self.is_own:
             return None
 
         def list_attributes(value: object) -> object:
@@ -56,12 +60,6 @@ class Run:
             return getattr(value, "__dict__", "") if value is deps or isinstance(value, BaseModel) else ""
 
         return Fingerprint((current_job().id, deps), list_attributes).digest
-
-
-def _is_task_of_job(task: asyncio.Task[object] | None) -> bool:
-    """Return whether Blixard created the task to await the job's function. Only that task exists once per attempt."""
-    frame = task and getattr(task.get_coro(), "cr_frame", None)
-    return bool(frame and frame.f_globals["__name__"].startswith(("blixard.execution.", "blixard.testing.")))
 
 
 class Callers:

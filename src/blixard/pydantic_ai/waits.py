@@ -16,7 +16,6 @@ from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from blixard.domain.payload import Encoding
-from blixard.domain.step import StepKind
 from blixard.errors import InvalidRequest, WaitTimedOut
 from blixard.job.current import current_job
 from blixard.job.fingerprints import Fingerprint
@@ -97,7 +96,7 @@ class SignalWaiter(ExternalEventWaiter):
             return received[1]
 
         try:
-            return await attempt.wait(StepKind.WAIT, signal, receive) if answer is None else answer
+            return await attempt.wait(receive) if answer is None else answer
         except WaitTimedOut as error:
             raise ExternalEventError(f"no answer arrived within {timeout}") from error
 

@@ -82,14 +82,13 @@ class Cases:
         result.refresh()
         assert result.return_value is True
 
-    def test_uncommitted_step_warns(self):
+    def test_uncommitted_step_is_refused(self):
         for workflow in (False, True):
-            with self.assertLogs("blixard", "WARNING") as logs:
+            with self.assertRaisesRegex(blixard.JobFailed, "transaction inside the step"):  # noqa: PT027 -- Django runs it
                 step_in_transaction.options(workflow=workflow).submit(writes=True).result()
-            assert "open the transaction inside" in logs.output[0]
             Order.objects.all().delete()
 
-    def test_correct_steps_do_not_warn(self):
+    def test_correct_steps_are_accepted(self):
         with self.assertNoLogs("blixard", "WARNING"), transaction.atomic():
             step_in_transaction.submit(writes=False).result()
             transaction_in_step.submit().result()

@@ -118,8 +118,9 @@ async def test_a_request_inside_a_step_is_not_journaled(scheduler):
 @pytest.mark.parametrize(
     ("waived", "owed", "position"), [((), (), 0), (["step 0"], (), 1), (["step 0"], ["step 0"], 0)]
 )
-def test_a_step_keeps_its_record_unless_a_retry_has_waived_it(scheduler, monkeypatch, waived, owed, position):
-    monkeypatch.setattr(StepRecords, "_read_records", lambda _: [])
-    scheduler.journal.configure_mock(steps={0: StepRecord(0, StepKind.STEP, "report", "old")}, waived=waived, owed=owed)
+def test_a_retried_step_keeps_its_record_unless_a_retry_has_waived_it(scheduler, monkeypatch, waived, owed, position):
+    record = StepRecord(0, StepKind.STEP, "report", "old", "retried")
+    monkeypatch.setattr(StepRecords, "_read_records", lambda _: [record])
+    scheduler.journal.configure_mock(steps={0: record}, waived=waived, owed=owed, find_position=lambda _: None)
     call = StepRecord(0, StepKind.STEP, "report", "new")
-    assert _JournaledRecords(scheduler)._match_position(call).position == position
+    assert _JournaledRecords(scheduler)._match_new(call).position == position

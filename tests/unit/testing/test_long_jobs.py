@@ -1,8 +1,9 @@
-"""A job either replays its steps or resumes from its files, and gets a warning in its first run if it mixes them."""
+"""A job either replays its steps or resumes from its files, and fails if mixing them would make it wrong."""
 
+import asyncio
+import functools
 import itertools
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
@@ -60,6 +61,12 @@ def test_a_checkpoint_flushes_open_files(mode):
     assert not run.detail().warnings
 
 
+def refusal_of(run):
+    error = app.client.result(run.id).error
+    assert (error.type, error.retryable) == ("UnsafeRun", False)
+    return error.message
+
+
 def do_nothing():
     pass
 
@@ -82,10 +89,10 @@ def save_after(call):
 
 
 @pytest.mark.parametrize("call", ["step", "sleep", "child", "yield"])
-def test_a_checkpoint_after_a_replayed_call_warns(call):
+def test_a_checkpoint_after_a_replayed_call_is_refused(call):
     run = save_after.submit(call)
-    run.result()
-    assert "job.checkpoint() follows" in run.detail().warnings[0]
+    assert refusal_of(run).startswith("job.checkpoint() follows")
+    assert run.detail().checkpoint is None
 
 
 def test_a_child_with_a_key_may_precede_a_checkpoint():
@@ -93,38 +100,63 @@ def test_a_child_with_a_key_may_precede_a_checkpoint():
 
 
 @app.job
-def export(writes_in_step):
+def export(then):
     job = blixard.current_job()
-    Path("out/parts").mkdir()
-    with Path("out/parts/rows").open("w") as file:
-        file.writelines(job.step("page", str, number) * 1000 for number in range(60))
-    if writes_in_step:
-        job.step("index", Path("out/parts/index").touch)
+    index = Path("out/parts/index")
+    index.parent.mkdir()
+    for number in range(60):
+        job.step("page", str, number)
+    job.step("outer", lambda: job.step("index", index.touch))
+    if "delete" in then:
+        job.step("delete", index.unlink)
+    if "sleep" in then:
+        job.sleep(1)
+    if "rewrite" in then:
+        index.touch()
 
 
-def test_a_step_that_writes_files_warns():
-    assert "step 'index'" in export.submit(writes_in_step=True).detail().warnings[0]
-    assert not export.submit(writes_in_step=False).detail().warnings
+def test_a_lost_file_of_a_step_fails_the_job():
+    assert "'out/parts/index'" in refusal_of(export.submit("sleep"))
 
 
-@pytest.mark.parametrize("files", [3, 30, 100_000])
-def test_the_check_of_files_has_a_budget(monkeypatch, files):
-    milliseconds = 0
+@pytest.mark.parametrize("then", ["", "sleep rewrite", "delete sleep"])
+def test_a_step_may_write_files_that_are_not_lost(then):
+    run = export.submit(then)
+    run.result()
+    assert not run.detail().warnings
 
-    def iter_entries():
-        nonlocal milliseconds
-        for entry in itertools.repeat(("file", Path(__file__).stat()), files):
-            milliseconds += 1
-            yield entry
 
-    monkeypatch.setattr(step_files.time, "thread_time", lambda: milliseconds / 1000)
-    reporter = mock.Mock()
-    watcher = step_files.StepFiles(iter_entries, reporter)
-    for number in range(100):
-        if check := watcher.watch(f"step {number}"):
-            check()
-    assert milliseconds in {50, 51}
-    reporter.warn.assert_not_called()
+@app.job
+async def log_beside(in_thread):
+    job = blixard.current_job()
+    log = Path(f"out/{job.attempt}.log")
+    is_logged = asyncio.Event()
+
+    async def write():
+        start = functools.partial(log.write_text, "started")
+        await asyncio.to_thread(start) if in_thread else start()
+        is_logged.set()
+
+    await asyncio.gather(job.step_async("wait", is_logged.wait), write())
+    job.sleep(1)
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_a_step_is_not_blamed_for_another_task(in_thread):
+    log_beside.submit(in_thread).result()
+
+
+@pytest.mark.parametrize("files", [3, 1000])
+def test_the_check_of_files_has_a_budget(monkeypatch, tmp_path, files):
+    for number in range(files):
+        (tmp_path / str(number)).touch()
+    milliseconds = itertools.count()
+    monkeypatch.setattr(step_files.time, "thread_time", lambda: next(milliseconds) / 1000)
+    watcher = step_files.StepFiles(str(tmp_path), None)
+    for _ in range(100):
+        with watcher.watch():
+            pass
+    assert 50 <= next(milliseconds) <= 100
 
 
 @app.job(retries=1)

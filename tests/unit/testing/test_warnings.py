@@ -95,8 +95,11 @@ def use_session(actions):
 
 @pytest.mark.parametrize("workflow", [False, True])
 @pytest.mark.parametrize("actions", ["add", "add flush", "delete", "add commit delete"])
-def test_uncommitted_step(check, actions, workflow):
-    check(use_session.options(workflow=workflow).submit(actions), "open the transaction inside", alerts=True)
+def test_uncommitted_step(actions, workflow):
+    run = use_session.options(workflow=workflow, retries=1).submit(actions)
+    with pytest.raises(blixard.JobFailed, match="transaction inside the step"):
+        run.result()
+    assert (run.detail().attempt, run.detail().steps) == (1, [])
 
 
 @pytest.mark.parametrize("actions", ["read", "add commit", "delete commit read", "autocommit delete"])
@@ -177,17 +180,6 @@ def poll(scope):
 def test_unique_job_submits_itself(check):
     check(poll.submit("active"), 'unique_scope="pending"')
     check(poll.options(unique_scope="pending").submit("pending"))
-
-
-@sandboxed.job(workflow=True)
-def render():
-    job = blixard.current_job()
-    job.step("render", int, job.attempt)
-    job.sleep(60)
-
-
-def test_mistakes_in_the_steps_of_a_workflow(check):
-    check(render.submit(), "other arguments")
 
 
 def test_a_thread_without_context_is_named():

@@ -120,8 +120,8 @@ async def test_concurrent_steps_keep_their_results(rig, workflow):
 
 
 @any_job
-@pytest.mark.parametrize(("second", "expected"), [("cab", "CAB"), ("axc", "ABC"), ("xab", None)])
-async def test_steps_match_by_arguments(rig, capsys, workflow, second, expected):
+@pytest.mark.parametrize(("second", "expected"), [("cab", "CAB"), ("axc", None), ("xab", None)])
+async def test_steps_match_by_arguments(rig, workflow, second, expected):
     orders = iter(["abc", second])
 
     def body():
@@ -129,7 +129,6 @@ async def test_steps_match_by_arguments(rig, capsys, workflow, second, expected)
 
     ended = await rig.advance((await rig.run(body, workflow=workflow)).id, 2)
     assert value_of(ended)[0] == expected if expected else ended.error.type == "StepChanged"
-    assert ("inside the step" in capsys.readouterr().err) == ("x" in second)
 
 
 async def test_step_takes_its_parameters_by_name(rig):

@@ -8,7 +8,7 @@ import blixard
 from blixard.core.services.jobs import steps as step_service
 from blixard.errors import LimitExceeded
 from tests.conformance.services.worker import NAMESPACE
-from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
+from tests.conformance.services.workflows.conftest import cluster_in_release, make_old, value_of
 from tests.conformance.services.workflows.jobs import bodies, echo
 
 pytestmark = cluster_in_release
@@ -103,7 +103,9 @@ async def test_only_unconsumed_signals_count(rig, monkeypatch):
     assert value_of(await send(rig, job_id, "aa")) == [0, 1, 0, 1]
 
 
-async def test_wait_in_a_thread_warns(rig):
+async def test_wait_in_a_thread_is_refused(rig):
+    assert "wait_for_any" in (await rig.run(lambda: asyncio.to_thread(job().wait_for, "a"))).error.hint
+    await make_old(rig)
     job_id = await rig.start(lambda: asyncio.to_thread(job().wait_for, "a"))
     value_of(await send(rig, job_id, "a"))
     assert "wait_for_any" in (await rig.detail(job_id)).warnings[0]

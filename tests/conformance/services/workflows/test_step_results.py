@@ -63,14 +63,7 @@ class Site(types.SimpleNamespace):
 
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
-    [
-        ("a1 b2", "a2 b1", "a1 b2"),
-        ("a1 b2 c3", "a2 b3 c1", "a1 b2 c3"),
-        ("1a 2b", "2a 1b", "1a 2b"),
-        ("a1 b1", "b1 a1", "b1 a1"),
-        ("1a 1b", "1b 1a", "1b 1a"),
-        ("1a 1b", "2b 2a", "1b 1a"),
-    ],
+    [("a1 b1", "b1 a1", "b1 a1"), ("1a 1b", "1b 1a", "1b 1a"), ("a1 b2", "a2 b1", None), ("1a 1b", "2b 2a", None)],
 )
 @pytest.mark.parametrize("has_options", [False, True])
 async def test_methods_get_their_own_results(rig, first, second, expected, has_options):
@@ -86,12 +79,11 @@ async def test_methods_get_their_own_results(rig, first, second, expected, has_o
         return results
 
     sleeping = await rig.run(body, workflow=False)
-    assert value_of(await rig.advance(sleeping.id, 2)) == expected.split()
-    assert calls == first.split()
-    is_ambiguous = second in {"a2 b1", "a2 b3 c1", "2a 1b"}
-    assert ["each other's results" in text for text in (await rig.detail(sleeping.id)).warnings] == [
-        True
-    ] * is_ambiguous
+    ended = await rig.advance(sleeping.id, 2)
+    if expected is None:
+        assert ended.error.type == "StepChanged"
+    else:
+        assert (value_of(ended), calls) == (expected.split(), first.split())
 
 
 @pytest.mark.parametrize("workflow", [False, True])

@@ -6,7 +6,8 @@ import stat
 import pytest
 
 from blixard.domain.job_io.checkpoint import DirectoryEntry
-from blixard.errors import InvalidRequest
+from blixard.domain.rules.run_age import RunAge
+from blixard.errors import InvalidRequest, UnsafeRun
 from blixard.execution.backends.executor.output_metadata import apply_entries, list_entries
 from tests.waiting import until
 
@@ -17,8 +18,8 @@ def out(tmp_path):
     return tmp_path / "out"
 
 
-def restore(out, max_bytes=10_000):
-    entries, dropped = list_entries(str(out), max_bytes)
+def restore(out, max_bytes=10_000, age=RunAge.CURRENT):
+    entries, dropped = list_entries(str(out), max_bytes, age)
     copy = out.with_name("copy")
     copy.mkdir()
     for path in sorted(out.iterdir()):
@@ -57,13 +58,27 @@ def test_change_times_keep_their_order(out):
     assert (copy / newer.name).stat().st_ctime > (copy / older.name).stat().st_ctime
 
 
-def test_dropped_entries_are_named(out):
+def test_links_that_leave_keep_their_text(out):
+    links = {"parent": "..", "chain": "parent", "absolute": str(out.parent)}
+    for name, target in links.items():
+        (out / name).symlink_to(target)
+    copy, dropped = restore(out)
+    assert ({name: str((copy / name).readlink()) for name in links}, dropped) == (links, [])
+
+
+def test_an_invalid_name_is_refused(out):
+    (out / "two\nlines").mkdir()
+    with pytest.raises(UnsafeRun, match="invalid name"):
+        restore(out)
+
+
+def test_dropped_entries_of_an_old_run_are_named(out):
     (out / "parent").symlink_to("..")
     (out / "chain").symlink_to("parent")
     (out / "absolute").symlink_to(out.parent)
     (out / "two\nlines").mkdir()
     os.mkfifo(out / "pipe")
-    copy, dropped = restore(out)
+    copy, dropped = restore(out, age=RunAge.BEGUN_EARLIER)
     assert not list(copy.iterdir())
     assert {text.split()[0] for text in dropped} == {repr(path.name) for path in out.iterdir()}
 

@@ -12,7 +12,8 @@ import msgspec
 
 from blixard.domain.artifact import check_artifact_name, has_surrogates
 from blixard.domain.job_io.checkpoint import DirectoryEntry
-from blixard.errors import InvalidRequest
+from blixard.domain.rules.run_age import RunAge
+from blixard.errors import InvalidRequest, UnsafeRun
 
 MAX_ORDERING_SECONDS = 5.0
 """How long a restore may wait in total for the file system's clock, to keep the order of change times."""
@@ -24,8 +25,17 @@ class _NotKept(Exception):
     """The message says why an entry is left out."""
 
 
-def list_entries(directory: str, max_bytes: int) -> tuple[tuple[DirectoryEntry, ...], list[str]]:
-    """Return a directory's entries, up to ``max_bytes`` of JSON, and a description of each one that is left out."""
+class _InvalidName(_NotKept):
+    """The entry holds data that a checkpoint cannot store."""
+
+
+def list_entries(
+    directory: str, max_bytes: int, age: RunAge = RunAge.CURRENT
+) -> tuple[tuple[DirectoryEntry, ...], list[str]]:
+    """Return a directory's entries, up to ``max_bytes`` of JSON, and a description of each one that is left out.
+
+    Raises ``UnsafeRun`` for an invalid name, unless the run began before 0.10.
+    """
     root = os.path.realpath(directory)
     entries: list[DirectoryEntry] = []
     dropped: list[str] = []
@@ -33,8 +43,11 @@ def list_entries(directory: str, max_bytes: int) -> tuple[tuple[DirectoryEntry, 
     # Directories come last, so that a large number of them cannot displace the files' times.
     for name, status in sorted(_walk(root, ""), key=lambda found: stat.S_ISDIR(found[1].st_mode)):
         try:
-            entry = _make_entry(root, name, status, first_names)
+            entry = _make_entry(root, name, status, first_names, age)
         except _NotKept as reason:
+            if isinstance(reason, _InvalidName) and not age.is_old:
+                message = f"the checkpoint cannot keep {name!r} ({reason})"
+                raise UnsafeRun(message, hint="use printable names in out/") from None
             dropped.append(f"{name!r} ({reason})")
             continue
         max_bytes -= len(msgspec.json.encode(entry)) + 1
@@ -69,17 +82,17 @@ def _walk(root: str, prefix: str) -> Iterator[tuple[str, os.stat_result]]:
 
 
 def _make_entry(
-    root: str, name: str, status: os.stat_result, first_names: dict[tuple[int, int], str]
+    root: str, name: str, status: os.stat_result, first_names: dict[tuple[int, int], str], age: RunAge
 ) -> DirectoryEntry:
     try:
         check_artifact_name(name)
     except InvalidRequest:
-        raise _NotKept("an invalid name") from None
+        raise _InvalidName("an invalid name") from None
     attributes = status.st_mode & _PERMISSIONS, status.st_mtime_ns, status.st_ctime_ns
     if stat.S_ISDIR(status.st_mode):
         return DirectoryEntry(name, "directory", *attributes)
     if stat.S_ISLNK(status.st_mode):
-        target, is_absolute = _read_link(root, name)
+        target, is_absolute = _read_link(root, name, age)
         return DirectoryEntry(name, "absolute_link" if is_absolute else "link", *attributes, target)
     if not stat.S_ISREG(status.st_mode):
         raise _NotKept("a special file")
@@ -88,17 +101,20 @@ def _make_entry(
     return DirectoryEntry(name, "file", *attributes)
 
 
-def _read_link(root: str, name: str) -> tuple[str, bool]:
+def _read_link(root: str, name: str, age: RunAge) -> tuple[str, bool]:
     """Return a link's target in a form that does not depend on the root's path, and whether it was absolute."""
     path = os.path.join(root, name)
     text = os.readlink(path)
     parent, last = os.path.split(os.path.join(os.path.dirname(path), text))
     # The last name stays unresolved, so that a link to another link follows later changes of that one.
     target = os.path.relpath(os.path.join(os.path.realpath(parent), last), root)
-    if _leaves(target) or _leaves(os.path.relpath(os.path.realpath(path), root)):
-        raise _NotKept("a link that leaves out/")
     if has_surrogates(text + target):
-        raise _NotKept("a link to an invalid name")
+        raise _InvalidName("a link to an invalid name")
+    # The code of such a run may create the link again whenever it resumes.
+    if age.is_old and (_leaves(target) or _leaves(os.path.relpath(os.path.realpath(path), root))):
+        raise _NotKept("a link that leaves out/")
+    if _leaves(target):
+        return text, False
     if os.path.isabs(text):
         return target, True
     if _leaves(os.path.join(os.path.dirname(name), text)):  # It returns through the root's own name.

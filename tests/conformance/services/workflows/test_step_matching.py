@@ -1,0 +1,266 @@
+"""A step never gets the result of another call, and a run that began before 0.10 goes on while that holds."""
+
+import asyncio
+import contextlib
+import functools
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import blixard
+from blixard.job.step_writes import record_write
+from tests.conformance.services.workflows.conftest import cluster_in_release, make_old, value_of
+from tests.conformance.services.workflows.jobs import broken, calls, echo
+
+pytestmark = cluster_in_release
+job = blixard.current_job
+any_job = pytest.mark.parametrize("workflow", [True, False])
+
+
+async def replay(rig, body, *, workflow=False):
+    """Run a body that sleeps once, and return the job after the replay."""
+    return await rig.advance((await rig.run(body, workflow=workflow)).id, 2)
+
+
+async def fetch(value):
+    await asyncio.sleep(0)
+    return echo(value)
+
+
+async def read(item):
+    return await fetch(item.name)
+
+
+def in_order(first, later):
+    return first if job().attempt == 1 else later
+
+
+# Changed calls
+
+
+@pytest.mark.parametrize("form", ["function", "coroutine", "own loop"])
+async def test_a_sequential_job_stops_before_a_changed_step(rig, form):
+    async def coroutine():
+        await job().step_async("fetch", fetch, job().attempt)
+        job().sleep(1)
+
+    bodies = {
+        "function": lambda: [job().step("fetch", echo, job().attempt), job().sleep(1)],
+        "coroutine": coroutine,
+        "own loop": lambda: asyncio.run(coroutine()),
+    }
+    assert ((await replay(rig, bodies[form])).error.type, calls) == ("StepChanged", [1])
+
+
+async def test_a_caught_refusal_still_fails_the_job(rig):
+    def body():
+        for name in "fetch", "fallback":
+            with contextlib.suppress(Exception):
+                job().step(name, echo, f"{name} {job().attempt}")
+        if job().attempt == 1:
+            job().sleep(1)
+
+    assert ((await replay(rig, body)).error.type, calls) == ("StepChanged", ["fetch 1", "fallback 1"])
+
+
+async def test_a_concurrent_job_fails_at_its_end(rig):
+    async def body():
+        await asyncio.gather(*(job().step_async("fetch", fetch, name) for name in in_order("ab", "cb")))
+        job().sleep(1)
+        job().sleep(1)
+
+    ended = await rig.advance((await replay(rig, body)).id, 2)
+    assert (ended.error.type, calls) == ("StepChanged", ["a", "b", "c"])
+
+
+@any_job
+async def test_a_retried_failure_may_have_other_arguments(rig, workflow):
+    broken.add("1")
+    failed = await rig.run(lambda: job().step("fetch", echo, str(job().attempt)), workflow=workflow)
+    assert value_of(await rig.retry(failed.id)) == "2"
+
+
+async def test_new_code_stops_at_changed_arguments_until_they_are_accepted(rig):
+    def body():
+        job().step("charge", echo, in_order("EUR", "USD"))
+        assert job().attempt > 1
+
+    job_id = (await rig.run(body)).id
+    assert "other arguments" in (await rig.retry(job_id, new_code=True)).error.message
+    assert ((await rig.retry(job_id)).error.type, calls) == ("StepChanged", ["EUR"])
+    value_of(await rig.retry(job_id, new_code=True))
+    assert calls == ["EUR", "USD"]
+
+
+# Tasks
+
+
+async def test_a_history_is_concurrent_from_its_first_task(rig):
+    async def body():
+        names = in_order("a", "ba")
+        reads = [job().step_async("read", read, SimpleNamespace(name=name)) for name in names]
+        result = await asyncio.gather(*reads, asyncio.sleep(0.05))
+        job().sleep(1)
+        return result[:-1]
+
+    assert (value_of(await replay(rig, body)), calls) == (["b", "a"], ["a", "b"])
+
+
+async def test_the_jobs_own_task_may_overtake_a_waiting_one(rig):
+    async def sleep():
+        job().sleep(1)
+
+    async def body():
+        task = asyncio.create_task(sleep())
+        if job().attempt == 1:
+            await task
+        return [job().step("own", echo, "own"), await task]
+
+    assert value_of(await replay(rig, body)) == ["own", None]
+
+
+async def test_a_task_does_not_get_the_result_of_a_call_inside_a_skipped_step(rig):
+    async def outer():
+        return await job().step_async("count", count)
+
+    async def count():
+        return echo(len(calls))
+
+    async def body():
+        steps = in_order([("outer", outer)], [("count", count), ("outer", outer)])
+        result = await asyncio.gather(*(job().step_async(*step) for step in steps))
+        job().sleep(1)
+        return result
+
+    assert value_of(await replay(rig, body)) == [1, 0]
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+async def test_objects_may_change_if_the_names_identify_the_calls(rig, names):
+    async def body():
+        orders = [SimpleNamespace(name=name, is_shipped=name in calls) for name in names]
+        await asyncio.gather(*(job().step_async(f"ship {order.name}", read, order) for order in orders))
+        job().sleep(1)
+
+    value_of(await replay(rig, body))
+    assert calls == list(names)
+
+
+async def test_a_tie_that_only_the_replay_sees_fails(rig):
+    async def save(item, _folder):
+        return await read(item)
+
+    async def body():
+        pairs = in_order(["a1", "b2"], ["c1", "a1", "b2"])
+        await asyncio.gather(*(job().step_async("save", save, SimpleNamespace(name=a), b) for a, b in pairs))
+        job().sleep(1)
+
+    assert (await replay(rig, body)).error.type == "StepChanged"
+
+
+class Private:
+    def __init__(self, name):
+        self._name = name
+
+    async def fetch(self):
+        return await fetch(self._name)
+
+
+CLOSURES = {
+    "lambda": lambda name: [lambda: fetch(name)],
+    "partial": lambda name: [functools.partial(fetch, name)],
+    "method": lambda name: [Private(name).fetch],
+    "private attributes": lambda name: [Private.fetch, Private(name)],
+}
+
+
+@pytest.mark.parametrize("form", CLOSURES)
+@pytest.mark.parametrize("has_options", [False, True])
+async def test_equal_calls_with_other_closures_are_refused(rig, form, has_options):
+    async def body():
+        steps = job().step_options(retries=1) if has_options else job()
+        async with asyncio.TaskGroup() as group:
+            for name in "ab":
+                group.create_task(steps.step_async("fetch", *CLOSURES[form](name)))
+
+    error = (await rig.run(body, workflow=False)).error
+    assert (error.type, error.retryable, "b" in calls) == ("UnsafeRun", False, False)
+
+
+async def test_closures_are_refused_although_one_task_has_finished(rig):
+    async def send(name, turns):
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        job().step("send", lambda: echo(name))
+
+    async def body():
+        await asyncio.gather(send("a", 5), send("b", 0))
+
+    assert ((await rig.run(body, workflow=False)).error.type, calls) == ("UnsafeRun", ["b"])
+
+
+async def test_equal_calls_that_cannot_be_confused_are_accepted(rig):
+    async def body():
+        await asyncio.gather(*(job().step_async("same", *CLOSURES["lambda"]("a")) for _ in range(2)))
+        for name in "bc":
+            await asyncio.create_task(job().step_async("in turn", *CLOSURES["lambda"](name)))
+            await asyncio.to_thread(job().step, "in turn", functools.partial(echo, name))
+        await job().step_async("in turn", *CLOSURES["lambda"]("d"))
+        job().sleep(1)
+
+    value_of(await replay(rig, body))
+    assert calls == list("aabbccd")
+
+
+# Runs that began before 0.10
+
+
+async def test_an_old_run_keeps_its_closures_and_changed_objects(rig):
+    async def body():
+        orders = [SimpleNamespace(name=name, is_shipped=name in calls) for name in "ab"]
+        shipped = await asyncio.gather(*(job().step_async("ship", read, order) for order in orders))
+        fetched = await asyncio.gather(*(job().step_async("fetch", *CLOSURES["lambda"](name)) for name in "cd"))
+        job().sleep(1)
+        return shipped + fetched
+
+    await make_old(rig)
+    assert value_of(await replay(rig, body)) == calls == list("abcd")
+
+
+async def test_an_old_run_fails_once_it_has_had_another_result(rig):
+    async def body():
+        await asyncio.gather(*(job().step_async("read", read, SimpleNamespace(name=n)) for n in in_order("a", "ba")))
+        job().sleep(1)
+
+    await make_old(rig)
+    assert (await replay(rig, body)).error.type == "StepChanged"
+
+
+@any_job
+@pytest.mark.parametrize("waits_inside", [False, True])
+async def test_an_old_run_fails_only_if_a_wait_rolls_a_step_back(rig, workflow, waits_inside):
+    def body():
+        transaction = ["open"]
+        job().step("insert", lambda: record_write("connection", lambda: bool(transaction)))
+        if not waits_inside:
+            transaction.clear()
+        job().sleep(1)
+
+    await make_old(rig)
+    ended = await replay(rig, body, workflow=workflow)
+    assert (ended.error and ended.error.type) == ("UnsafeRun" if waits_inside else None)
+
+
+async def test_an_old_run_may_store_a_checkpoint_after_a_step(rig):
+    def body():
+        job().step("load", echo, "base")
+        Path("out/state").touch()
+        job().checkpoint()
+        job().sleep(1)
+
+    rig.store_checkpoint = rig._worker.store_checkpoint
+    await make_old(rig)
+    ended = await replay(rig, body)
+    value_of(ended)
+    assert "job.checkpoint() follows" in (await rig.detail(ended.id)).warnings[0]

@@ -122,7 +122,8 @@ def _may_declare(module: str, function: str) -> bool:
 
 def _resolve(name: str) -> JobFunction[..., Any] | None:
     app, task = get_app(), find_task(name)  # The import may also declare a function with @app.job.
-    return app.functions.get(name) if task is None else app.job(encoding="json")(wrap_task(task))
+    # Django converts a task's arguments and result itself, so only its steps and waits use the default encoding.
+    return app.functions.get(name) if task is None else app.job(encoding=None)(wrap_task(task))
 
 
 def _reset_state(_: JobContext) -> Iterator[None]:

@@ -88,7 +88,7 @@ class OptionArguments(TypedDict, total=False):
     vm_mode: str
     secrets: Sequence[str]
     tags: Sequence[str]
-    encoding: str
+    encoding: str | None
     include: Sequence[str | os.PathLike[str]]
     priority: int
     run_at: dt.datetime | None

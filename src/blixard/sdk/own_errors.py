@@ -80,7 +80,8 @@ def rebuild(native: tuple[str, ...], own: tuple[str, ...], state: dict[str, obje
 
 
 def _derive_error(native: type[E], classes: Iterable[type], state: dict[str, object]) -> E:
-    error = cast("E", _allocate(_derive_class(native, tuple(dict.fromkeys(classes)))))
+    derived = _derive_class(cast("type", native), tuple(dict.fromkeys(classes)))
+    error = cast("E", _allocate(derived))
     vars(error).update(state)
     error.args = (error.message,)
     if isinstance(error, SyntaxError):  # A traceback prints this instead of str(error).

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from abc import ABC
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Self
 
@@ -29,6 +29,11 @@ class Parent(ABC):
     @property
     def spec_encoding(self) -> Encoding:
         return get_spec_encoding(self._encoding)
+
+    @property
+    @abstractmethod
+    def later(self) -> object:
+        """The same object, typed as its result."""
 
     def __deepcopy__(self, memo: object) -> Self:
         return self

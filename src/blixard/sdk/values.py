@@ -17,7 +17,6 @@ from blixard.domain.values.json_text import encode_if_plain
 from blixard.domain.values.typed_json import find_types
 from blixard.errors import InvalidRequest, LimitExceeded, ValueRefused
 from blixard.sdk.connection import current_workflow
-from blixard.sdk.parent import Parent
 
 if TYPE_CHECKING:
     from blixard.domain.values.call_values import CallCodec
@@ -113,8 +112,7 @@ def _serialization_error(
         for other in Encoding
         if other is not encoding and _is_serializable(other, [args, kwargs], find_codec(other, function))
     ]
-    culprit = invalid[1] if invalid else None
-    plain = "the handle's .result()" if isinstance(culprit, Parent) else suggest_replacement(culprit)
+    plain = suggest_replacement(invalid[1] if invalid else None)
     chosen = f", or choose encoding={' or '.join(repr(str(other)) for other in others)} for the job" if others else ""
     return InvalidRequest(
         f"{what} cannot be serialized as {encoding}: {error}", field="arguments", hint=f"pass {plain}{chosen}"

@@ -185,6 +185,11 @@ def test_a_circular_value_is_refused():
 
 
 @pytest.mark.usefixtures("submitted")
+def test_any_generic_class_names_its_arguments():
+    assert jobs.through_returned_handle.submit(collections.defaultdict(list, row=Row(1))).result() == Row(1)
+
+
+@pytest.mark.usefixtures("submitted")
 def test_a_constructor_does_not_change_the_fields_again():
     assert jobs.grown.submit(jobs.Grown(1)).result().size == 2
 

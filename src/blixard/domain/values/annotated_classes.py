@@ -25,7 +25,7 @@ class ClassNotAnnotated(NotCarried):
     def __init__(self, name: str, annotation: Converter) -> None:
         hint = f"add {name} to the annotation, or choose encoding='json' to get plain JSON"
         reason = f"which the annotation {annotation.name} does not name"
-        if isinstance(annotation, PlainConverter) and annotation.reason:
+        if isinstance(annotation, PlainConverter) and annotation.reason and not annotation.parts:
             reason, hint = annotation.reason, annotation.hint or hint
         super().__init__(f"the value is of type {name}, {reason}", hint)
         self.name = name
@@ -64,4 +64,6 @@ def _list_parts(converter: Converter) -> Iterable[Converter]:
             return [field.converter for field in converter.fields]
         case UnionConverter():
             return converter.members
+        case PlainConverter():
+            return converter.parts
     return []

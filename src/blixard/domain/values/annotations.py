@@ -193,7 +193,9 @@ def _class_converter(cls: Any, arguments: tuple[Any, ...], scope: AnnotationScop
     return (
         _leaf_converter(cls)
         or find_record_converter(cls, bound)
-        or PlainConverter(cls.__qualname__, reason=_FOREIGN, hint=_PICKLE)
+        or PlainConverter(
+            cls.__qualname__, reason=_FOREIGN, hint=_PICKLE, parts=[get_converter(each, scope) for each in bound]
+        )
     )
 
 

@@ -31,6 +31,8 @@ def suggest_replacement(value: object) -> str:
     """Suggest a replacement for the value that every encoding supports, for use in an error hint."""
     if hasattr(value, "__fspath__"):
         return "str(path)"
+    if hasattr(value, "hold_place"):  # a handle or batch of the SDK
+        return "the handle's .result()"
     if isinstance(value, Iterator | MappingView | range | deque):
         return "list(values)"
     return "plain values (numbers, strings, lists, dictionaries)"
@@ -47,7 +49,7 @@ def read_value(encoding: str, plain: Any, unpickled: Callable[[bytes], object] =
 def set_at_path(container: Any, path: Sequence[str | int], value: Any) -> Any:
     """Set the item at ``path`` in nested containers, and return the outermost one. Tuples are replaced."""
     key, *rest = path
-    changed = list(container) if type(container) is tuple else container
+    changed: Any = list(container) if type(container) is tuple else container
     changed[key] = set_at_path(container[key], rest, value) if rest else value
     return tuple(changed) if type(container) is tuple else changed
 

@@ -120,15 +120,12 @@ def _list_distinct(nodes: Sequence[Node]) -> list[Node]:
     return distinct
 
 
-def unpack_nodes(packed: Node, length: int) -> Sequence[Node]:
-    """Reverse ``pack_nodes`` for a container of this length. Raises ``ValueError`` if it had another."""
-    nodes: Sequence[Node] = packed
-    if packed[0] == "table":
-        _, table, selection = packed
-        nodes = [table[ord(mark) - ord("0")] for mark in selection] if selection else table[:1] * length
-    if len(nodes) != length:
-        raise ValueError(f"expected {len(nodes)} items, got {length}")
-    return nodes
+def unpack_nodes(packed: Node) -> tuple[Sequence[Node], Sequence[int] | None]:
+    """Return a table of nodes, and the index in it for each item. Without indexes, all items have the first node."""
+    if packed[0] != "table":
+        return packed, range(len(packed))
+    _, table, selection = packed
+    return table, [ord(mark) - ord("0") for mark in selection] or None
 
 
 def encode_types(node: Node) -> str:

@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import datetime as dt
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any  # Jobs pass arbitrary values.
 
 import msgspec
 
 from blixard.domain.values.annotated_classes import ClassNotAnnotated, ObjectConverter, find_classes
 from blixard.domain.values.container_converters import RecordConverter
-from blixard.domain.values.converters import Converter, EnumConverter, NotCarried
+from blixard.domain.values.converters import Converter, NotCarried
 from blixard.domain.values.pydantic_models import ModelConverter, join_unset
 from blixard.domain.values.stored_types import CLASS, COLLECTIONS, KEY, LEAVES, MAPPINGS, MODEL, Node, unpack_nodes
 
+Read = Callable[[Any], Any]
+"""Restores a value from its decoded JSON, which it does not change."""
 _MISMATCHES = (ValueError, TypeError, LookupError, ArithmeticError, OSError, RecursionError, msgspec.MsgspecError)
 """What malformed types, or types that belong to other JSON, make the reader raise."""
 
 
 class TypeReader:
-    """Reads one value. With ``flattens``, a class that the annotation does not name arrives in its plain form."""
+    """Reads one value. With ``flattens``, a class that the annotation does not name arrives in its plain form.
+
+    Each node becomes a function once, because the items of a large list share their nodes.
+    """
 
     def __init__(self, get_annotation: Callable[[], Converter], *, flattens: bool = False) -> None:
         self._get_annotation = functools.cache(get_annotation)
@@ -28,41 +33,65 @@ class TypeReader:
         self.has_built_object = False
 
     def read(self, form: Any, node: Node) -> Any:
-        """Return the value, or raise ``NotCarried``. ``form`` is not changed."""
+        """Return the value, or raise ``NotCarried``."""
         try:
-            return self._read(form, node)
+            return self._compile(node)(form)
         except NotCarried:
             raise
         except _MISMATCHES as error:
             raise NotCarried(f"the value does not match its stored types: {error!s:.200}") from None
 
-    def _read(self, form: Any, node: Node) -> Any:
-        if type(node) is str:
-            return LEAVES[node].read(_require(str, form))
+    def _compile(self, node: Node) -> Read:
         if node is None:
-            return form
-        name = node[0]
+            return _keep
+        if type(node) is str:
+            read_leaf = LEAVES[node].read
+            return lambda form: read_leaf(form if type(form) is str else _require(str, form))
+        name, *details = node
         if name in MAPPINGS:
-            return MAPPINGS[name](self._read_pairs(_require(dict, form), node[1], node[2]))
+            return self._compile_mapping(MAPPINGS[name], *details)
         if name in COLLECTIONS:
-            return COLLECTIONS[name](self._read_items(_require(list, form), node[1]))
+            cls, read_items = COLLECTIONS[name], self._compile_items(*details)
+            return lambda form: cls(read_items(list(_require(list, form))))
         if name == CLASS:
-            return self._read_instance(form, *node[1:])
-        if name == KEY:
-            return self._read(msgspec.json.decode(form), node[1])
+            return self._compile_instance(*details)
         if name == MODEL:
-            return self._read_model(form, *node[1:])
-        return _read_moment(_require(str, form), *node)
+            return self._compile_model(*details)
+        if name == KEY:
+            read_key = self._compile(*details)
+            return lambda form: read_key(msgspec.json.decode(form))
+        return lambda form: _read_moment(_require(str, form), *node)
 
-    def _read_items(self, forms: Any, packed: Node) -> Iterable[Any]:
+    def _compile_items(self, packed: Node) -> Callable[[list[Any]], list[Any]]:
+        """Return a function that restores the items of a list in place."""
         if packed is None:
-            return forms  # type: ignore[no-any-return]  # a list, or a view of a dictionary
-        read = self._read
-        pairs = zip(forms, unpack_nodes(packed, len(forms)), strict=True)
-        return [form if node is None else read(form, node) for form, node in pairs]
+            return _keep
+        table, selection = unpack_nodes(packed)
+        reads = [None if node is None else self._compile(node) for node in table]
+        if selection is None:
+            read_each = reads[0] or _keep
+            return lambda items: list(map(read_each, items))
+        length = len(selection)
+        changes = [(index, read) for index, choice in enumerate(selection) if (read := reads[choice])]
 
-    def _read_pairs(self, form: dict[str, Any], keys: Node, values: Node) -> dict[Any, Any]:
-        return dict(zip(self._read_items(form, keys), self._read_items(form.values(), values), strict=True))
+        def read_items(items: list[Any]) -> list[Any]:
+            if len(items) != length:
+                raise ValueError(f"expected {length} items, got {len(items)}")
+            for index, read in changes:
+                items[index] = read(items[index])
+            return items
+
+        return read_items
+
+    def _compile_mapping(self, cls: type, keys: Node, values: Node) -> Read:
+        read_keys, read_values = self._compile_items(keys), self._compile_items(values)
+
+        def read(form: Any) -> Any:
+            items = read_values(list(_require(dict, form).values()))
+            pairs = dict(zip(form if keys is None else read_keys(list(form)), items))  # noqa: B905 -- one per key
+            return pairs if cls is dict else cls(pairs)
+
+        return read
 
     def _find_class(self, name: str, *, is_optional: bool) -> Converter | None:
         converter = find_classes(self._get_annotation()).get(name)
@@ -71,21 +100,25 @@ class TypeReader:
         self.has_built_object |= isinstance(converter, ObjectConverter)
         return converter
 
-    def _read_instance(self, form: Any, name: str, is_optional: bool, node: Node) -> Any:
-        converter, content = self._find_class(name, is_optional=is_optional), self._read(form, node)
+    def _compile_instance(self, name: str, is_optional: bool, node: Node) -> Read:
+        converter, read_content = self._find_class(name, is_optional=is_optional), self._compile(node)
         if converter is None:
-            return tuple(content) if is_optional and type(content) is list else content
-        if isinstance(converter, EnumConverter):
-            return converter.from_form(content)
-        if isinstance(converter, RecordConverter):
-            return _build_record(converter, content)
-        return converter.from_form(form)
+            return lambda form: tuple(read_content(form)) if is_optional and type(form) is list else read_content(form)
+        if isinstance(converter, ModelConverter):  # The class has become a model since.
+            return converter.from_form
+        build = _make_builder(converter) if isinstance(converter, RecordConverter) else converter.from_form
+        return lambda form: build(read_content(form))
 
-    def _read_model(self, form: Any, name: str, unset: Node) -> Any:
+    def _compile_model(self, name: str, unset: Node) -> Read:
         converter = self._find_class(name, is_optional=False)
         if converter is None:
-            return form
-        return converter.from_form(join_unset(form, dict(unset)) if isinstance(converter, ModelConverter) else form)
+            return _keep
+        paths = dict(unset) if isinstance(converter, ModelConverter) else {}
+        return lambda form: converter.from_form(join_unset(form, paths))
+
+
+def _keep(form: Any) -> Any:
+    return form
 
 
 def _require(kind: type, form: Any) -> Any:
@@ -94,29 +127,32 @@ def _require(kind: type, form: Any) -> Any:
     return form
 
 
-def _read_moment(text: str, name: str, zone: str | None, fold: int) -> dt.datetime | dt.time:
-    value = {"datetime": dt.datetime, "time": dt.time}[name].fromisoformat(text)  # type: ignore[attr-defined]  # both have it
-    if zone is not None:
-        value = value.replace(tzinfo=LEAVES["ZoneInfo"].read(zone))
-    return value.replace(fold=fold)  # type: ignore[no-any-return]  # as above
+def _read_moment(text: str, name: str, zone: str | None, fold: int) -> Any:
+    value: Any = {"datetime": dt.datetime.fromisoformat, "time": dt.time.fromisoformat}[name](text)
+    return value.replace(fold=fold, tzinfo=value.tzinfo if zone is None else LEAVES["ZoneInfo"].read(zone))
 
 
-def _build_record(converter: RecordConverter, content: Any) -> Any:
-    """Construct an object, and then undo whatever its constructor has done to the fields a second time."""
+def _make_builder(converter: RecordConverter) -> Read:
+    """Return a function that constructs an object, and then undoes what the constructor has done to its fields."""
     config = getattr(converter.cls, "__struct_config__", None)
     tag_field = None if config is None else config.tag_field
-    if type(content) is list:
-        items = content if tag_field is None else content[1:]
-        if len(items) > len(converter.fields):
-            raise NotCarried(f"{converter.name} has fewer than {len(items)} fields")
-        content = {field.key: item for field, item in zip(converter.fields, items, strict=False)}
-    elif tag_field is not None:
-        content = {key: item for key, item in _require(dict, content).items() if key != tag_field}
-    converter.check_keys(content)
-    given = [(field, content[field.key]) for field in converter.fields if field.key in content]
-    instance = converter.construct({field.argument: item for field, item in given if field.argument is not None})
-    if not isinstance(instance, tuple):
-        set_field = object.__setattr__ if config is None else msgspec.structs.force_setattr
-        for field, item in given:
-            set_field(instance, field.name, item)
-    return instance
+    set_field = object.__setattr__ if config is None else msgspec.structs.force_setattr
+    names = {field.key: field.name for field in converter.fields}
+    parameters = {field.key: field.argument for field in converter.fields if field.argument is not None}
+    is_direct = all(field.key == field.argument for field in converter.fields)
+
+    def build(content: Any) -> Any:
+        if type(content) is list:
+            items = content if tag_field is None else content[1:]
+            content = dict(zip(list(names)[: len(items)], items, strict=True))
+        elif tag_field is not None:
+            content = {key: item for key, item in _require(dict, content).items() if key != tag_field}
+        converter.check_keys(content)
+        arguments = content if is_direct else {parameters[key]: content[key] for key in content if key in parameters}
+        instance = converter.construct(arguments)
+        for key, item in () if isinstance(instance, tuple) else content.items():
+            if getattr(instance, names[key], content) is not item:
+                set_field(instance, names[key], item)
+        return instance
+
+    return build

@@ -64,3 +64,15 @@ def test_a_gradual_undo_skips_replaced_jobs(blixard, flag):
     assert "is paused, but the period starts now" in notes
     assert "not due yet" in blixard("why last").stdout
     assert "would change 1 job:" in blixard(f"cancel --queue {name} --dry-run").stdout
+
+
+def test_a_retry_skips_or_refuses_a_job_whose_key_is_held(blixard):
+    for job_id, key in (("free", "other"), ("late", "report"), ("holder", "report")):
+        blixard(f"submit --id {job_id} --queue keys --unique-key {key} --delay 1h work.py:charge")
+        if job_id != "holder":
+            blixard(f"cancel {job_id}")
+    blixard("submit --id follower --queue keys --after free --unique-key report work.py:charge")
+    assert "job holder holds its unique key" in blixard("retry late", code=2).stderr
+    notes = blixard("retry --queue keys --state cancelled --pipeline").stderr
+    assert "job follower cannot be retried: job holder holds" in notes
+    assert "skipped 1 job with a unique key that another job holds" in notes

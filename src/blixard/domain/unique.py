@@ -12,9 +12,6 @@ from blixard.errors import InvalidRequest
 
 REPLACED_ERROR = "Replaced"
 """The error type of a job that was cancelled because a newer one took its key."""
-RELEASED_KEY_WARNING = (
-    "a retry does not take the job's unique key again, so a submission with that key creates a second job"
-)
 
 
 class UniqueScope(enum.StrEnum):
@@ -46,6 +43,9 @@ class Unique(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown
     scope: UniqueScope = UniqueScope.ACTIVE
     seconds: float | None = None
     policy: UniquePolicy = UniquePolicy.RETURN
+    from_job: str | None = None
+    """The running job that makes the submission. If the key is its own, a delayed job takes the key over and waits for
+    that job's end, and an immediate one is refused. The client sets this field."""
 
 
 def check_unique(unique: Unique, field: str) -> None:

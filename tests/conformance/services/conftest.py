@@ -30,6 +30,7 @@ ON_EVERY_STORE = {
     "test_pruned_specs.py",
     "test_races.py",
     "test_unique.py",
+    "test_unique_retries.py",
     "test_waiting.py",
 }
 """CI runs the other files only in memory. The release tier runs them on the other stores."""

@@ -114,14 +114,6 @@ async def test_policy_reject_refuses_and_stores_nothing_beside(plane: ControlPla
     assert await submit(plane, job("a", REJECT)) == ["a"]
 
 
-async def test_a_cancelled_job_lets_go_and_a_retried_one_does_not_take_again(plane: ControlPlane) -> None:
-    await submit(plane, job("a"))
-    await plane.commands.cancel_job(NAMESPACE, "a")
-    assert await submit(plane, job("b", REJECT)) == ["b"]
-    await plane.commands.retry_job(NAMESPACE, "a")
-    assert await submit(plane, job("c")) == ["b"]
-
-
 @pytest.mark.parametrize(
     ("jobs", "field"),
     [

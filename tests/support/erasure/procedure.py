@@ -46,7 +46,8 @@ WITHOUT_MARKER = {
         webhook_deliveries worker_failures.key
     """,
     "in rows that are deleted with their job or map": """
-        batches.request_key blob_refs.owner job_histories.staged_arguments job_warnings jobs.results step_errors.error
+        batches.request_key blob_refs.owner job_histories.staged_arguments job_warnings jobs.results released_keys
+        step_errors.error
     """,
     "about deliveries that started no job": "trigger_deliveries.reason",
     "always empty": "intake",

@@ -29,7 +29,6 @@ class WarningTopic(enum.StrEnum):
     DOWNLOAD = "download"
     STUCK_DOWNLOAD = "stuck_download"
     """Sent by a worker that requeues the job. Only the alerts show it."""
-    UNIQUE_KEY = "unique_key"
     QUOTA_WAIT = "quota_wait"
     """The quota that has suspended a workflow's latest attempt. Only ``why`` shows it."""
     OPEN_TRANSACTION = "open_transaction"
@@ -40,6 +39,7 @@ class WarningTopic(enum.StrEnum):
     REPEATED_ENQUEUE = "repeated_enqueue"
     UNREAD_FAILURE = "unread_failure"
     ERROR_CLASS = "error_class"
+    UNIQUE_KEY = "unique_key"
 
 
 RESULT_TOPICS = frozenset(
@@ -51,7 +51,6 @@ RESULT_TOPICS = frozenset(
         WarningTopic.CHECKPOINT_FILES,
         WarningTopic.CHECKPOINT_ORDER,
         WarningTopic.CHECKPOINT_REPLAY,
-        WarningTopic.UNIQUE_KEY,
     }
 )
 """The warnings about a possibly wrong result, which the worker logs."""

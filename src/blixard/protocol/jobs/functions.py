@@ -72,6 +72,8 @@ class FunctionCall(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     sequence: str | None = None
     types: str | None = None
     """The Python types of the arguments, which only the SDK writes."""
+    from_job: str | None = None
+    """The running job that makes the call, as in ``Unique``."""
 
 
 class FunctionCallReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):

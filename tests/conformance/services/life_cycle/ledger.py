@@ -61,6 +61,7 @@ class Job:
     """The children of the current history."""
 
     was_claimed: bool = False
+    was_claimed_since_reopening: bool = False
     was_reopened: bool = False
     reopened_at: int = 0
     """When it was last reopened, or the end of the period over which that retry was spread."""
@@ -222,5 +223,6 @@ class Ledger:
                 descendant.may_repeat |= descendant.is_stopped
         job.unmet = set(job.request.job.after)
         job.was_reopened = True
+        job.was_claimed_since_reopening = False
         job.may_repeat = job.is_owed_retry = job.is_suspended = job.awaits_signal = False
         job.failures = job.backoff_until = 0

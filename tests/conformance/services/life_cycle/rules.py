@@ -187,11 +187,17 @@ def check_rate(ledger, job, claimed_at):
 
 def _holds_key(job, now):
     unique = job.request.job.unique
-    if unique is None or job.was_reopened or job.was_erased or job.state in {"failed", "cancelled"}:
+    if unique is None or job.was_erased or job.state in {"failed", "cancelled"}:
         return False
     if unique.scope is UniqueScope.TIME:
         return now < job.created_at + unique.seconds * 1e6
-    return not job.is_finished and not (unique.scope is UniqueScope.PENDING and job.was_claimed)
+    return not job.is_finished and not (unique.scope is UniqueScope.PENDING and job.was_claimed_since_reopening)
+
+
+def check_unique_key(ledger, now):
+    """Check that a retry has left the unique key with at most one job."""
+    holders = [job.id for job in ledger.jobs.values() if _holds_key(job, now)]
+    require(len(holders) < 2, LIMITED, f"{holders} hold the same unique key")
 
 
 def check_admission(ledger, job, blocked, now):
@@ -255,9 +261,10 @@ def check_bulk_cancel(matched, changes, *, is_named):
             require(job.is_stopped, BULK, f"{job.id} matches the filter, but was not cancelled")
 
 
-def check_bulk_retry(ledger, matched, changes):
-    """Every matching job is reopened, unless a dependency still has an outcome that excludes it."""
+def check_bulk_retry(ledger, matched, changes, reply):
+    """Every matching job is reopened, unless a dependency still excludes it, or another job has its unique key."""
     reopened = {change.job for change in changes if change.is_reopening}
+    matched = [job for job in matched if not (job.request.job.unique and "unique_key" in reply.skipped)]
     for job in matched:
         edges = job.request.job.after
         is_excluded = any(ledger.get_outcome(edge.job) is not None and not ledger.is_met(edge) for edge in edges)

@@ -11,7 +11,7 @@ from blixard.domain.job_limits import LimitRule, WhenOver
 from blixard.domain.rules.batch import batch_id, batch_job_id
 from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing
 from blixard.domain.state_machine import JobState
-from blixard.errors import BlixardError, Conflict, InvalidRequest, InvalidTransition, NotFound, QuotaExceeded
+from blixard.errors import BlixardError, Conflict, InvalidRequest, InvalidTransition, NotFound, QuotaExceeded, UnsafeRun
 from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.jobs import JobFilter, OpenBatchRequest, SignalRequest, SubmitRequest
 from blixard.protocol.limits import FunctionName
@@ -148,13 +148,14 @@ class User:
 
     async def retry(self, job, *, pipeline):
         with self.request(
-            f"retry {job.id}" + " with its pipeline" * pipeline, is_manual=True, refusals=InvalidTransition
+            f"retry {job.id}" + " with its pipeline" * pipeline, is_manual=True, refusals=(InvalidTransition, UnsafeRun)
         ):
             if pipeline:
                 await self._plane.new_code.retry(NAMESPACE, job.id, NewCodeRequest())
             else:
                 await self._plane.commands.retry_job(NAMESPACE, job.id)
             job.due_at = job.backoff_until = 0
+        rules.check_unique_key(self._world.ledger, self._world.clock.now())
 
     async def list_matching(self, where):
         ledger = self._world.ledger
@@ -191,7 +192,8 @@ class User:
         ) as changes:
             reply = await run_bulk(self._plane, "retry", ended, spread=spread)
         rules.check_selection(selectable, reply)
-        rules.check_bulk_retry(self._world.ledger, matched, changes)
+        rules.check_bulk_retry(self._world.ledger, matched, changes, reply)
+        rules.check_unique_key(self._world.ledger, self._world.clock.now())
         rules.check_skipped(replaced, changes, reply)
         if spread:
             await self._record_spread([change.job for change in changes if change.is_reopening], spread)

@@ -76,7 +76,7 @@ class Workers:
                 rules.check_rate(world.ledger, attempt.job, attempt.claimed_at)
             self.held[attempt] = worker
         for attempt in attempts:
-            attempt.job.was_claimed = True
+            attempt.job.was_claimed = attempt.job.was_claimed_since_reopening = True
             attempt.job.awaits_signal = False
         return attempts
 

@@ -34,7 +34,7 @@ OBSERVE_PLACES = (
 )
 KEPT_TABLES = {
     *("schema_migrations", "namespaces", "queues", "limits", "removed_limits", "quotas", "tokens", "actors"),
-    *("history_place", "history_bounds", "schedule_guard", "events", "store_facts"),
+    *("history_place", "history_bounds", "schedule_guard", "events", "store_facts", "old_jobs"),
 }
 """Settings, tables of a fixed size, and the newest event. Retention must empty every other table."""
 

@@ -25,6 +25,7 @@ class Job:
     children: list = field(default_factory=list)
     state: str = "new"
     finished_at: int | None = None
+    error: str | None = None
     unmet: set = field(default_factory=set)
     """The dependencies that have not finished since it was stored or reopened."""
     is_detached: bool = False
@@ -101,15 +102,24 @@ class Model:
         assert rows.keys() == self.jobs.keys()
         changed = [job for name, job in self.jobs.items() if rows[name][:2] != (job.state, job.finished_at)]
         opened = [job for job in changed if job.state == "new" or job.is_finished]
+        revived = [job for job in opened if job.error == "ParentCancelled"]
         for job in opened:
             self._open(job)
         for job in changed:
-            job.state, job.finished_at, error = rows[job.namespace, job.id]
-            require(error != "ParentEnded" or job.after, RELEASED, f"{job.id} was cancelled without a dependency")
+            job.state, job.finished_at, job.error = rows[job.namespace, job.id]
+            require(job.error != "ParentEnded" or job.after, RELEASED, f"{job.id} was cancelled without a dependency")
         self._pass_on_places()
+        for job in revived:
+            self._check_descendant(job, opened)
         for job in self.list_unfinished():
             job.unmet = {other for other in job.unmet if not self._has_finished(job.namespace, other)}
         return changed
+
+    def _check_descendant(self, job, opened):
+        """Check that a job was not reopened together with a workflow further up that waits for its turn."""
+        for above in job.list_lineage()[2:]:
+            if above in opened and above.is_workflow and not above.is_finished and not job.parent.is_workflow:
+                require(not self.list_ahead(above), IN_TURN, f"{job.id} was reopened before the turn of {above.id}")
 
     def _open(self, job):
         """Put a new or reopened job at the end of its sequence."""

@@ -10,8 +10,11 @@ from blixard.domain.job import NewJob
 from blixard.domain.job_io.workflow_call import ChildCalls, ChildSubmission, Suspension, WorkflowCall
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.errors import InvalidRequest
+from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.jobs import OpenBatchRequest, SubmitRequest
 from tests.conformance.services.worker import NAMESPACE, call, failed, make_spec, submit
+from tests.support.bulk import run_bulk
+from tests.support.services import bear
 
 KEY = "account:7"
 WORKFLOW = make_spec("flow", workflow=True)
@@ -82,6 +85,53 @@ async def test_child_cannot_follow_a_reopened_workflow_above_it(plane, worker):
         await plane.commands.retry_job(NAMESPACE, ref.job_id)
     with pytest.raises(InvalidRequest, match="the workflow flow above it"):
         await submit_child(plane, worker, await worker.claim_one(), make_spec(), sequence=KEY)
+
+
+async def cancel_above_grandchildren(plane, worker):
+    """Cancel a workflow whose completed child has left two jobs, start another job of its key, and return those."""
+    await submit(plane, spec=WORKFLOW, id="flow", sequence=KEY)
+    workflow = await worker.claim_one()
+    child = await start_child(plane, worker, workflow, make_spec())
+    grandchildren = [await bear(plane, worker, child, key) for key in "12"]
+    await worker.finish(child)
+    await plane.commands.cancel_job(NAMESPACE, "flow")
+    await worker.finish(workflow, CANCELLED)
+    await submit(plane, id="head", sequence=KEY)
+    return grandchildren, await worker.claim_one()
+
+
+async def begin_workflow(plane, worker):
+    """Start the workflow, and return the jobs that can be claimed afterwards."""
+    await call(plane, worker, await worker.claim_one(), WorkflowCall.BEGIN, 0)
+    return [job.ref.job_id for job in await worker.claim(4)]
+
+
+@pytest.mark.parametrize("way", ["id", "pipeline", "filter", "twice"])
+async def test_descendants_wait_for_the_turn_of_a_retried_workflow(plane, worker, monkeypatch, way):
+    monkeypatch.setattr("blixard.core.storage.repositories.jobs.MAX_GRAPH_JOBS", 1)
+    grandchildren, head = await cancel_above_grandchildren(plane, worker)
+    if way == "pipeline":
+        await plane.new_code.retry(NAMESPACE, "flow", NewCodeRequest())
+    elif way == "filter":
+        await run_bulk(plane, "retry", {"states": ("cancelled",)})
+    else:
+        await plane.commands.retry_job(NAMESPACE, "flow")
+    if way == "twice":
+        await plane.commands.cancel_job(NAMESPACE, "flow")
+        await plane.commands.retry_job(NAMESPACE, "flow")
+    await plane.maintenance.run_once()
+    assert not await worker.claim()
+    await worker.finish(head)
+    assert await begin_workflow(plane, worker) == grandchildren
+
+
+async def test_a_descendant_that_a_user_stops_meanwhile_stays_stopped(plane, worker):
+    (stopped, other), head = await cancel_above_grandchildren(plane, worker)
+    for job_id in ("flow", stopped):
+        await plane.commands.retry_job(NAMESPACE, job_id)
+    await plane.commands.cancel_job(NAMESPACE, stopped)
+    await worker.finish(head)
+    assert await begin_workflow(plane, worker) == [other]
 
 
 async def test_next_job_is_due_although_a_node_with_a_fast_clock_stored_it(plane, worker):

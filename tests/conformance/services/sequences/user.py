@@ -7,7 +7,7 @@ import msgspec
 from blixard.domain.rules.batch import batch_job_id
 from blixard.domain.state_machine import REOPENABLE
 from blixard.domain.unique import Unique, UniquePolicy
-from blixard.errors import Conflict, InvalidRequest, InvalidTransition
+from blixard.errors import Conflict, InvalidRequest, InvalidTransition, UnsafeRun
 from blixard.protocol.bulk import NewCodeRequest
 from blixard.protocol.jobs import GraphRequest, JobFilter, OpenBatchRequest, SubmitRequest
 from tests.conformance.services.life_cycle.rules import require
@@ -17,6 +17,7 @@ from tests.support.bulk import run_bulk
 
 MAP_SIZE = 4
 MAP_PAGE = 2
+NOT_RETRIED = (InvalidTransition, UnsafeRun)
 
 
 class User:
@@ -110,12 +111,12 @@ class User:
 
     async def retry(self):
         if job := self._draw_job("failed", "cancelled"):
-            async with self._world.operation(f"retry {job.id}", refusals=(InvalidTransition,)):
+            async with self._world.operation(f"retry {job.id}", refusals=NOT_RETRIED):
                 await self._plane.commands.retry_job(job.namespace, job.id)
 
     async def retry_pipeline(self):
         if job := self._draw_job("failed", "cancelled"):
-            async with self._world.operation(f"retry the pipeline of {job.id}", refusals=(InvalidTransition,)):
+            async with self._world.operation(f"retry the pipeline of {job.id}", refusals=NOT_RETRIED):
                 await self._plane.new_code.retry(job.namespace, job.id, NewCodeRequest())
 
     async def rerun(self):

@@ -21,7 +21,7 @@ QUEUES = ("default", "other")
 FUNCTIONS = ("f", "g")
 HOUR = 3600
 DAY = 24 * HOUR
-TABLES = ("jobs", "job_sequences", "sequence_places", "dependencies", "settling")
+TABLES = ("jobs", "job_sequences", "sequence_places", "dependencies", "settling", "deferred_retries", "released_keys")
 """Pruning must empty these."""
 OBSERVE = Statement("observe", "SELECT namespace, id, state, finished_at, error ->> 'type' FROM jobs")
 

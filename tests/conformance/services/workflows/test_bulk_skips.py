@@ -21,9 +21,9 @@ async def test_undo_skips_replaced_jobs(plane):
     assert (planned.matched, set(planned.skipped_ids)) == ({"cancelled": 1}, set(ids[:4]))
     done = await run_bulk(plane, "retry", CANCELLED)
     assert (done.changed, done.skipped) == (1, {"replaced": 4})
-    assert (await plane.commands.retry_job(NAMESPACE, ids[0])).state == "pending"
+    await plane.commands.cancel_job(NAMESPACE, ids[4])
     named = await run_bulk(plane, "retry", CANCELLED, error_type="Replaced")
-    assert (named.changed, named.skipped) == (3, {})
+    assert (named.changed, named.skipped) == (1, {"unique_key": 3})
 
 
 @pytest.mark.parametrize("page", [1, 1000])
@@ -33,11 +33,12 @@ async def test_a_dependent_does_not_revive_a_replaced_job(rig, monkeypatch, page
     await submit(plane, id="old", unique=REPLACING)
     await submit(plane, id="next", after=[{"job": "old"}])
     await submit(plane, after=[{"job": "next"}])
-    await submit(plane, unique=REPLACING)
+    await submit(plane, id="new", unique=REPLACING)
     await rig.maintain()
     done = await run_bulk(plane, "retry", CANCELLED)
     assert (done.matched, done.changed, done.skipped) == ({"cancelled": 2}, 0, {"replaced": 1, "dependency": 2})
     assert (await plane.new_code.retry(NAMESPACE, "next", NewCodeRequest(skip_replaced=True))).jobs == []
+    await plane.commands.cancel_job(NAMESPACE, "new")
     assert len((await plane.new_code.retry(NAMESPACE, "next", NewCodeRequest())).jobs) == 3
 
 

@@ -9,7 +9,6 @@ from blixard.core.services.maintenance.config import DAY
 from blixard.domain.dependency import Dependency, On
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.state_machine import JobState
-from blixard.domain.unique import RELEASED_KEY_WARNING
 from blixard.errors import InvalidTransition
 from blixard.execution.worker.outcomes import shutdown_outcome
 from blixard.protocol.bulk import BulkAction, BulkRequest, NewCodeRequest
@@ -188,15 +187,6 @@ async def test_non_retryable_covers_only_the_job_that_raises_it(rig, is_passed_o
     for _ in range(2):
         job = await rig.advance(job.id, DAY)
     assert (job.state, len(calls)) == (JobState.FAILED, runs)
-
-
-async def test_a_retry_warns_of_the_released_key(rig):
-    for job_id, key in (("keyed", "order"), ("plain", None)):
-        await rig.start(lambda: None, job_id, unique_key=key)
-        await cancel(rig, job_id)
-        await rig.plane.commands.retry_job(NAMESPACE, job_id)
-        assert list((await rig.detail(job_id)).warnings) == ([RELEASED_KEY_WARNING] if key else [])
-    assert await rig.start(lambda: None, "second", unique_key="order") == "second"
 
 
 async def start_line(plane, worker, length):

@@ -128,6 +128,8 @@ def _make_job(function: FunctionDefinition, call: FunctionCall) -> NewJob:
         job = msgspec.structs.replace(job, delay=call.delay, run_at=None)
     if call.sequence is not None:
         job = msgspec.structs.replace(job, sequence=call.sequence)
+    if job.unique is not None:
+        job = msgspec.structs.replace(job, unique=msgspec.structs.replace(job.unique, from_job=call.from_job))
     priority = job.priority if call.priority is None else call.priority
     arguments = msgspec.Raw(msgspec.json.encode([call.args, call.kwargs]))
     return msgspec.structs.replace(

@@ -9,8 +9,10 @@ import msgspec
 
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.celery_tasks import REVOKE, CeleryTasks
+from blixard.core.services.jobs.unique_keys import UniqueKeys
 from blixard.domain.state_machine import JobState
 from blixard.domain.unique import REPLACED_ERROR
+from blixard.errors import UnsafeRun
 from blixard.protocol.bulk import (
     CHORD_WARNING,
     MAX_WARNINGS,
@@ -27,12 +29,15 @@ class Selection(msgspec.Struct, frozen=True):
 
     jobs: dict[str, JobState]
     skipped: dict[str, SkipReason]
+    refusals: dict[str, UnsafeRun] = {}
+    """Why a retry of each job that is skipped for its unique key would be refused."""
 
 
 class BulkSelector:
     def __init__(self, core: Core) -> None:
         self._stored = core.repositories
         self._celery = CeleryTasks(core)
+        self._keys = UniqueKeys(core)
 
     async def select(self, namespace: str, request: BulkRequest, ids: Sequence[str]) -> Selection:
         """Apply the request's error type and the action's exemptions to jobs that match its filter."""
@@ -47,7 +52,12 @@ class BulkSelector:
         matching = await self._stored.jobs.filter_states(namespace, ids, error_type)
         exempt = await self._find_exempt(namespace, request, list(matching))
         skipped = {job_id: reason for reason, jobs in exempt.items() for job_id in sorted(jobs)}
-        return Selection({job_id: state for job_id, state in matching.items() if job_id not in skipped}, skipped)
+        refusals = {}
+        if request.action is BulkAction.RETRY:
+            refusals = await self._keys.find_refusals(namespace, [each for each in matching if each not in skipped])
+            skipped |= dict.fromkeys(refusals, SkipReason.UNIQUE_KEY)
+        jobs = {job_id: state for job_id, state in matching.items() if job_id not in skipped}
+        return Selection(jobs, skipped, refusals)
 
     async def _find_exempt(
         self, namespace: str, request: BulkRequest, ids: Sequence[str]
@@ -96,4 +106,5 @@ class BulkSelector:
             for job_id, name, state in await self._stored.bulk.find_failed_workflows(namespace, children)
             if job_id not in selection.jobs
         ]
+        warnings += [refusal.message for refusal in selection.refusals.values()]
         return list(dict.fromkeys(warnings))[:MAX_WARNINGS]

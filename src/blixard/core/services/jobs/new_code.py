@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 import msgspec
 
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.retry_order import check_spread, chunk_levels, drop_with_dependents, group_by_level
+from blixard.core.services.jobs.unique_keys import UniqueKeys
 from blixard.core.storage.database import Params, Statement
 from blixard.core.storage.repositories.dependencies import PipelineJob
 from blixard.domain.identifiers.ids import check_id
@@ -27,6 +29,7 @@ class NewCodeService:
         self._specs = core.repositories.placement
         self._schedules = core.repositories.schedules
         self._workflows = core.repositories.workflows
+        self._keys = UniqueKeys(core)
         self._placement = core.placement
         self._blobs = core.blobs
         self._blob_access = core.blob_access
@@ -42,8 +45,8 @@ class NewCodeService:
         Each commit covers up to ``MAX_GRAPH_JOBS`` jobs, parents first. If the call fails between commits, the
         remaining jobs stay failed or cancelled.
 
-        Raises ``JobNotFound``, ``BlobNotFound``, ``InvalidTransition``, ``LimitExceeded``, or ``InvalidRequest`` if no
-        job uses the code to be replaced.
+        Raises ``JobNotFound``, ``BlobNotFound``, ``InvalidTransition``, ``LimitExceeded``, ``UnsafeRun`` if a job
+        cannot take its unique key, or ``InvalidRequest`` if no job uses the code to be replaced.
         """
         check_spread(request.spread)
         run_now = None if request.keep_time else job_id
@@ -66,6 +69,7 @@ class NewCodeService:
             raise InvalidRequest(
                 "these jobs form a dependency cycle", field="job", hint="resubmit the jobs without the cycle"
             )
+        await self._keys.check_retry(namespace, [job.id for job in pipeline])
         specs = await self._placement.get_specs({job.spec_id for job in pipeline})
         marks = await self._mark_reopened(namespace, retried, request.reopen)
         if not request.dry_run:
@@ -146,11 +150,13 @@ class NewCodeService:
         if code or any(spec.requirements.app for spec in specs.values()):  # A deploy changes no digest.
             writes.append(self._workflows.announce_new_code(namespace, job_id))
             writes.append(self._workflows.record_code_change(namespace, job_id, now))
+        spread = request.spread or 0.0
+        write = partial(
+            self._jobs.retry_levels, namespace, now=now, run_now=run_now, spread=spread, specs=digests, preceding=writes
+        )
         reopened = 0
         for part in chunk_levels([job.id for job in level] for level in levels):
-            reopened += await self._jobs.retry_levels(
-                namespace, part, now, run_now=run_now, spread=request.spread or 0.0, specs=digests, preceding=writes
-            )
+            reopened += await self._keys.reopen(namespace, part, write)
         if any(job.sequence for level in levels for job in level):
             await self._resolver.resolve()
         if not reopened:  # A concurrent call has already retried these jobs.

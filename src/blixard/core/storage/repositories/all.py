@@ -43,6 +43,7 @@ from blixard.core.storage.repositories.teams.sign_ins import SignInRepository
 from blixard.core.storage.repositories.teams.tokens import TokenRepository
 from blixard.core.storage.repositories.tree import TreeRepository
 from blixard.core.storage.repositories.triggers import TriggerRepository
+from blixard.core.storage.repositories.unique_keys import UniqueKeyRepository
 from blixard.core.storage.repositories.value_types import ValueTypeRepository
 from blixard.core.storage.repositories.webhooks import WebhookRepository
 from blixard.core.storage.repositories.workflows import WorkflowRepository
@@ -98,6 +99,7 @@ class Repositories:
         self.tokens = TokenRepository(database, STATEMENTS)
         self.tree = TreeRepository(database, STATEMENTS)
         self.triggers = TriggerRepository(database, STATEMENTS)
+        self.unique_keys = UniqueKeyRepository(database, STATEMENTS)
         self.webhooks = WebhookRepository(database, STATEMENTS)
         self.workflows = WorkflowRepository(database, STATEMENTS)
 

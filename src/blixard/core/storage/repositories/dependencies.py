@@ -193,7 +193,7 @@ class DependencyRepository(Repository):
 
         Raises ``ConstraintFailed``, storing nothing, if a key is taken under another policy or a dependency is missing.
         """
-        wanted = encode([(placed.id, u.key, u.policy) for placed in jobs if (u := placed.job.unique) is not None])
+        wanted = encode([(placed.id, u.key, u.policy, u.from_job) for placed in jobs if (u := placed.job.unique)])
         keys: Params = {"namespace": namespace, "wanted": wanted, "now": now}
         rows: Params = {
             "namespace": namespace,
@@ -207,6 +207,7 @@ class DependencyRepository(Repository):
                 (self._sql["free_unique_keys"], keys),
                 (self._sql["replace_unique_jobs"], keys),
                 (self._sql["add_linked_jobs"], rows),
+                (self._sql["record_untaken_keys"], keys),
                 *([build_cancel_excess(self._sql, now, classes=strict)] if strict else []),
                 *following,
             ]
@@ -216,11 +217,6 @@ class DependencyRepository(Repository):
         """Build the writes that mark new children as inheriting their parent's options, and apply pauses to them."""
         params: Params = {"namespace": namespace, "ids": encode(ids)}
         return [(self._sql[name], params) for name in ("mark_inheriting_children", "hold_inheriting_children")]
-
-    async def find_key_holders(self, namespace: str, keys: Sequence[str]) -> dict[str, tuple[str, JobState]]:
-        """Return the id and state of the job that holds each of these unique keys."""
-        rows = await self._database.read(self._sql["find_key_holders"], {"namespace": namespace, "keys": encode(keys)})
-        return {as_text(row[0]): (as_text(row[1]), JobState(as_text(row[2]))) for row in rows}
 
     async def get_states(self, namespace: str, ids: Sequence[str]) -> dict[str, JobState]:
         """Return the states of the jobs that exist."""

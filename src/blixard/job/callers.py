@@ -43,6 +43,13 @@ def is_own_caller() -> bool:
     return OWN_CALLER.get() in {threading.get_ident(), id(task)}
 
 
+def is_only_caller() -> bool:
+    """Return whether the job's own task calls, and no other task or thread exists. Daemons belong to libraries."""
+    has_other_task = _get_task() is not None and len(sys.modules["asyncio"].all_tasks()) > 1
+    threads = [thread for thread in threading.enumerate() if not thread.daemon or thread is threading.current_thread()]
+    return is_own_caller() and not has_other_task and len(threads) == 1
+
+
 def _get_task() -> asyncio.Task[Any] | None:
     module = sys.modules.get("asyncio")  # Importing it would slow down synchronous jobs.
     is_running = module is not None and module._get_running_loop() is not None  # noqa: SLF001 -- exported

@@ -7,9 +7,11 @@ import dataclasses
 import enum
 import functools
 import hashlib
+import sys
 import types
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any  # The rows of any model.
 
 import msgspec
 
@@ -66,20 +68,42 @@ class Fingerprint:
 
 
 class ObjectDigests:
-    """Digests of objects' public attributes. Each is read once, since a replay skips the steps that change it."""
+    """Digests of objects' attributes and keys. Each is read once, since a replay skips the steps that change it."""
 
     def __init__(self, salt: str) -> None:
         self._salt = salt
-        self._known: dict[int, tuple[Callable[[], object], str]] = {}
+        self._known: dict[Hashable, tuple[Callable[[], object], str]] = {}
 
     def digest(self, objects: Iterable[object]) -> str:
-        return Fingerprint([self._salt, *map(self._digest_one, objects)]).digest
+        return Fingerprint([self._salt, *(self._read_once(_digest_attributes, each) for each in objects)]).digest
 
-    def _digest_one(self, value: object) -> str:
-        known = self._known.get(id(value))
+    def find_key(self, value: object) -> str:
+        """Return the text that identifies a stored database row or an IP address, or an empty one."""
+        read = _find_key_reader(type(value))
+        return "" if read is None else self._read_once(read, value)
+
+    def _read_once(self, read: Callable[[Any], str], value: object) -> str:
+        known = self._known.get((read, id(value)))
         if known is None or known[0]() is not value:
-            known = self._known[id(value)] = _make_reference(value), _digest_attributes(value)
+            known = self._known[read, id(value)] = _make_reference(value), read(value)
         return known[1]
+
+
+def _find_key_reader(cls: type) -> Callable[[Any], str] | None:
+    if issubclass(cls, getattr(sys.modules.get("django.db.models"), "Model", ())):
+        return _read_django_key
+    if hasattr(cls, "_sa_class_manager"):
+        return _read_sqlalchemy_key
+    return str if cls.__module__ == "ipaddress" else None
+
+
+def _read_django_key(row: Any) -> str:
+    return "" if row._state.adding else str(row.pk)  # noqa: SLF001 -- documented
+
+
+def _read_sqlalchemy_key(row: Any) -> str:
+    identity = sys.modules["sqlalchemy"].inspect(row).identity
+    return "" if identity is None else Fingerprint(identity).digest
 
 
 def find_owner(function: object) -> object | None:

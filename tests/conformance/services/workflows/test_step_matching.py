@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -72,6 +73,36 @@ async def test_a_concurrent_job_fails_at_its_end(rig):
 
     ended = await rig.advance((await replay(rig, body)).id, 2)
     assert (ended.error.type, calls) == ("StepChanged", ["a", "b", "c"])
+
+
+@pytest.fixture
+def own_process(monkeypatch):
+    """Hide the threads of the test's process, as if the job had its own."""
+    monkeypatch.setattr("blixard.job.callers.threading.enumerate", lambda: [threading.current_thread()])
+
+
+@pytest.mark.usefixtures("own_process")
+async def test_a_job_stops_before_a_changed_step_once_its_tasks_have_ended(rig):
+    async def body():
+        await asyncio.gather(*(job().step_async("fetch", fetch, name) for name in "ab"))
+        job().step("charge", echo, job().attempt)
+        job().sleep(1)
+
+    assert ((await replay(rig, body)).error.type, calls) == ("StepChanged", ["a", "b", 1])
+
+
+@pytest.mark.usefixtures("own_process")
+async def test_an_unfinished_step_of_a_concurrent_job_runs_again(rig):
+    async def body():
+        await asyncio.gather(job().step_async("other", fetch, "task"))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await job().step_async("wait", asyncio.sleep, 60)
+        await job().step_async("wait", fetch, "fallback")
+        job().sleep(1)
+
+    value_of(await replay(rig, body))
+    assert calls == ["task", "fallback"]
 
 
 @any_job

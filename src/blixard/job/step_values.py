@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 from collections.abc import Callable
 from typing import Any  # Steps return arbitrary values.
 
+import msgspec
+
 from blixard.domain.step import check_step_value
 from blixard.domain.values.annotated_classes import ClassNotAnnotated
 from blixard.domain.values.annotations import AnnotationScope, get_converter
 from blixard.domain.values.converters import ANYTHING, Converter, NotCarried
+from blixard.domain.values.pydantic_models import is_model_class
+from blixard.domain.values.stored_types import REFUSED, encode_types
 from blixard.domain.values.typed_calls import CallTypes
+from blixard.domain.values.typed_json import attach_types
 from blixard.domain.values.typed_values import ValueCodec
 from blixard.errors import InvalidRequest, ValueRefused
 
@@ -33,10 +39,18 @@ class StepCodec:
         try:
             data = self._codec.write(value)
         except NotCarried as error:
-            hint = "return plain values, a dataclass or a pydantic model"
-            raise ValueRefused(f"{self._subject} cannot be stored: {error}", field="value", hint=hint) from None
+            data = self._write_refused(value, error)
         check_step_value(len(data))
         return data
+
+    def _write_refused(self, value: object, error: NotCarried) -> bytes:
+        """Return the plain form of a value that would not arrive equal, with types that make its reader refuse it."""
+        if self._codec.keeps_types:
+            with contextlib.suppress(TypeError, ValueError, RecursionError):
+                plain = msgspec.json.encode(value, enc_hook=_dump_model)
+                return attach_types(plain, encode_types((REFUSED, str(error))))
+        hint = "return plain values, such as a row's ID, or a dataclass or pydantic model of them"
+        raise ValueRefused(f"{self._subject} cannot be stored: {error}", field="value", hint=hint) from None
 
     def read(self, data: bytes) -> Any:
         try:
@@ -45,8 +59,17 @@ class StepCodec:
             hint = self._remedy.format(error.name)
             raise ValueRefused(f"{self._subject} cannot be read: {error}", field="returns", hint=hint) from None
         except NotCarried as error:
-            hint = "declare the type that the value has; to discard a step's stored result, rename the step"
+            hint = (
+                "declare the type that the value has, or get its plain JSON with returns=dict or returns=list; "
+                "`blixard retry --new-code` then continues with the stored value"
+            )
             raise ValueRefused(f"{self._subject} cannot be read: {error}", field="returns", hint=hint) from None
+
+
+def _dump_model(value: Any) -> object:
+    if not is_model_class(type(value)):
+        raise TypeError(type(value))
+    return value.model_dump(mode="json", warnings=False)
 
 
 _STEP_REMEDY = (

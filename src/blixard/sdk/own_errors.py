@@ -49,6 +49,8 @@ class OwnError(Exception):
         state = BaseException.__getattribute__(self, "__dict__")
         if name in state:
             return state[name]
+        if name == "code" and any(map(_has_own_code, type(self).__mro__)):
+            raise AttributeError(name)  # A handler would take Blixard's error code for that of its own class.
         owner = next((cls for cls in type(self).__mro__ if name in vars(cls)), OwnError)
         is_native = name.startswith("__") or owner.__module__ in {"builtins", errors.__name__}
         if not is_native and not isinstance(vars(owner).get(name), FunctionType):
@@ -64,6 +66,12 @@ class OwnError(Exception):
     def __reduce__(self) -> tuple[object, ...]:
         own = tuple(f"{cls.__module__}.{cls.__qualname__}" for cls in type(self).__bases__[2:])
         return rebuild, (tuple(list_classes(cast("type[BlixardError]", type(self)))), own, vars(self))
+
+
+def _has_own_code(cls: type) -> bool:
+    constructor = getattr(vars(cls).get("__init__"), "__code__", None)
+    names = (*vars(cls), *(() if constructor is None else (*constructor.co_names, *constructor.co_varnames)))
+    return "code" in names and cls.__module__ != errors.__name__
 
 
 def add_own_classes(error: E, names: Iterable[str], function: Callable[..., object] | None) -> E:

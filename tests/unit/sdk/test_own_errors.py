@@ -43,7 +43,7 @@ class ShopError(Exception, metaclass=Registry):
 class CardDeclined(ShopError, blixard.NonRetryable):
     def __init__(self, reason):
         ran.append("init")
-        self.reason, self.is_final = reason, True
+        self.reason, self.is_final, self.code = reason, True, 51
 
     def __str__(self):
         return f"declined: {self.reason}"
@@ -115,10 +115,11 @@ def test_no_code_of_the_class_runs_and_attributes_do_not_travel():
         assert CardDeclined in type(each).__mro__
         assert (str(each), each.job_id) == ("job job_1 failed: CardDeclined: no", "job_1")
         assert is_retryable(each)
-        for name in ("reason", "is_final"):
+        for name in ("reason", "is_final", "code"):
             with pytest.raises(AttributeError, match="do not travel"):
                 getattr(each, name)
     assert ran == []
+    assert fail(f"{__name__}.ShopError").code == "job_failed"
 
 
 def test_a_frozen_class_with_its_own_layout_is_an_ordinary_error():

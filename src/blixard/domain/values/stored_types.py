@@ -13,6 +13,7 @@ A name in ``LEAVES``                        the text of such a value
 ``["class", name, is_optional, node]``      an enum's value, or an object's fields
 ``["model", name, unset]``                  a pydantic model, without the list of its unset fields
 ``["as-is", node]``                         a value that its annotation must not convert
+``["refused", reason]``                     the plain form of a step's result that cannot be restored
 ``"annotated"``                             in the format of ``converters``, which needs the annotation
 ==========================================  ==========================================================================
 
@@ -36,7 +37,7 @@ from blixard.domain.values.converters import NotCarried
 
 Node = Any
 """Written nodes are tuples, so that equal ones can be shared. Decoded nodes are lists."""
-KEY, CLASS, MODEL, AS_IS, ANNOTATED = "key", "class", "model", "as-is", "annotated"
+KEY, CLASS, MODEL, AS_IS, REFUSED, ANNOTATED = "key", "class", "model", "as-is", "refused", "annotated"
 COLLECTIONS: Mapping[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, collections.deque)}
 MAPPINGS: Mapping[str, type] = {cls.__name__: cls for cls in (dict, collections.Counter, collections.OrderedDict)}
 _MAX_LISTED_NODES = 16

@@ -13,7 +13,17 @@ from blixard.domain.values.annotated_classes import ClassNotAnnotated, ObjectCon
 from blixard.domain.values.container_converters import RecordConverter
 from blixard.domain.values.converters import Converter, NotCarried
 from blixard.domain.values.pydantic_models import ModelConverter, join_unset
-from blixard.domain.values.stored_types import CLASS, COLLECTIONS, KEY, LEAVES, MAPPINGS, MODEL, Node, unpack_nodes
+from blixard.domain.values.stored_types import (
+    CLASS,
+    COLLECTIONS,
+    KEY,
+    LEAVES,
+    MAPPINGS,
+    MODEL,
+    REFUSED,
+    Node,
+    unpack_nodes,
+)
 
 Read = Callable[[Any], Any]
 """Restores a value from its decoded JSON, which it does not change."""
@@ -57,6 +67,10 @@ class TypeReader:
             return self._compile_instance(*details)
         if name == MODEL:
             return self._compile_model(*details)
+        if name == REFUSED:
+            if not self._flattens:
+                raise NotCarried(f"{details[0]!s:.500}")
+            return _keep
         if name == KEY:
             read_key = self._compile(*details)
             return lambda form: read_key(msgspec.json.decode(form))

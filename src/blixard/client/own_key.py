@@ -28,7 +28,7 @@ async def choose_from_job(link: Link, running: str | None) -> str | None:
     return running if running is not None and await supports_feature(link, Feature.SUCCESSORS) else None
 
 
-def set_from_job(job: NewJob, from_job: str | None) -> NewJob:
+def _set_from_job(job: NewJob, from_job: str | None) -> NewJob:
     if job.unique is None:
         return job
     return msgspec.structs.replace(job, unique=msgspec.structs.replace(job.unique, from_job=from_job))
@@ -40,7 +40,7 @@ async def name_running_job(link: Link, requests: list[SubmitRequest]) -> tuple[l
         return requests, None
     from_job = await choose_from_job(link, running)
     named = [
-        msgspec.structs.replace(part, jobs=[set_from_job(job, from_job) for job in part.jobs]) for part in requests
+        msgspec.structs.replace(part, jobs=[_set_from_job(job, from_job) for job in part.jobs]) for part in requests
     ]
     return named, running
 

@@ -262,7 +262,7 @@ def test_bytes_travel_in_msgpack_and_any_object_in_pickle(app: App) -> None:
 def test_a_result_that_json_cannot_hold_is_an_error_and_no_other_value(app: App) -> None:
     for function, words in ((jobs.unwritable, "object"), (jobs.lost_number, "NaN")):
         with pytest.raises(JobFailed, match=rf"ResultNotSerializable.*{words}"):
-            app.job(isolation="minimal")(function).submit().result(PATIENCE)
+            app.job(isolation="minimal", encoding="json")(function).submit().result(PATIENCE)
 
 
 def test_a_result_that_cannot_travel_is_kept(app: App) -> None:
@@ -301,7 +301,7 @@ def test_what_cannot_be_sent_is_refused_before_anything_is_stored(app: App) -> N
     measure = app.job(isolation="minimal", name="refused")(jobs.measure)
     with pytest.raises(LimitExceeded, match="MAX_ARGUMENTS_BYTES"):
         measure.submit("x" * MAX_ARGUMENTS_BYTES)
-    with pytest.raises(InvalidRequest, match=r"argument 0 \(object\)"):
+    with pytest.raises(InvalidRequest, match="argument text: the value is of type object"):
         measure.submit(object())  # type: ignore[arg-type]  # that is the mistake
     assert "refused" not in {job.name for job in app.client.jobs().jobs}
 

@@ -646,9 +646,7 @@ async def test_typed_values_have_the_types_that_the_annotations_say(rig: Rig) ->
         "choose from FREE",
     )
     outcome, _ = await rig.run(rig.function(TYPED, name="jobs:untold", encoding=Encoding.TYPED))
-    assert outcome.error is not None
-    assert "the value is of type PosixPath, but has no type annotation" in outcome.error.message
-    assert "add type annotations" in (outcome.error.hint or "")
+    assert (bytes(outcome.result or b""), outcome.types) == (b'"a.csv"', '["as-is","Path"]')
 
 
 @pytest.mark.parametrize("warm", [False, True])

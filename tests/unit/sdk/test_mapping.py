@@ -173,7 +173,7 @@ def test_large_arguments_travel_as_blobs_and_small_ones_inline(app: App, client:
 
 
 def test_an_input_that_does_not_serialise_submits_nothing(app: App, client: FakeClient) -> None:
-    with pytest.raises(InvalidRequest, match=r"argument 0 \(object\)"):
+    with pytest.raises(InvalidRequest, match="argument value: the value is of type object"):
         list(app.job(jobs.double).map([1, object()]))
     assert client.requests == []
 

@@ -107,6 +107,7 @@ def test_children_are_checked_at_intervals_and_before_a_timer_ends(scheduler, ag
 
 
 async def test_a_request_inside_a_step_is_not_journaled(scheduler):
+    scheduler.journal.reset_mock()
     token = IN_STEP.set(True)
     try:
         assert await scheduler.request("signal", "signal()", lambda: b"sent") == b"sent"

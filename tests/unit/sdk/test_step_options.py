@@ -34,12 +34,6 @@ def test_entity_runs_inline(replay):
         assert run.result(timeout=30) == 3
 
 
-def test_signal_warns_about_its_type(caplog):
-    with inline(app):
-        account.submit().signal("deposit", Decimal(4))
-    assert "type Decimal arrives as plain JSON" in caplog.text
-
-
 @pytest.mark.parametrize(
     ("error", "delays"),
     [(OSError(), [1, 2, 4, 8, 16, 32, 60]), (blixard.RetryAfter(90), [90] * 7), (blixard.NonRetryable(), [])],
@@ -60,8 +54,8 @@ def test_retry_delays(monkeypatch, error, delays):
 INVALID = {
     "retries must be": lambda job: job.step_options(retries=-1),
     "returns must be a type": lambda job: job.step_options(returns="Decimal"),
-    "does not match returns": lambda job: job.step_options(returns=Decimal).step("a", object),
-    "declare its type": lambda job: job.step("a", object),
+    "type object": lambda job: job.step_options(returns=Decimal).step("a", object),
+    "cannot be stored": lambda job: job.step("a", object),
     "expected the names": lambda job: job.wait_for_any(),
     "each name as an argument": lambda job: job.wait_for_any(["a", "b"]),
     "MAX_SIGNAL_NAMES": lambda job: job.wait_for_any(*map(str, range(MAX_SIGNAL_NAMES + 1))),

@@ -100,6 +100,11 @@ def through_workflow(value: Own, histories: int) -> Own:
     return value
 
 
+@app.job(workflow=True)
+def through_returned_handle(value: collections.defaultdict[str, Row]) -> blixard.JobHandle[Row]:
+    return echo.submit(value["row"])
+
+
 @app.job
 def unannotated(value):
     return value

@@ -51,7 +51,8 @@ def test_what_a_test_replaces_is_replaced_in_the_job(monkeypatch: pytest.MonkeyP
 
 def test_values_travel_as_they_do_in_reality() -> None:
     with inline(shop.app) as jobs:
-        assert shop.place.submit(shop.Order(3, ("bread",))).result() == {"id": 3, "items": ["bread"]}
+        converted = shop.place.options(encoding="json")
+        assert converted.submit(shop.Order(3, ("bread",))).result() == {"id": 3, "items": ["bread"]}
         assert shop.double_set.submit({1, 2}).result() == {2, 4}
         with pytest.raises(InvalidRequest, match=r"argument 0 \(set\)"):
             shop.double_set.options(encoding="msgpack").submit({object()})  # type: ignore[arg-type]  # that is the mistake

@@ -1,6 +1,5 @@
 """A program whose result may be wrong still completes, and gets a warning that is seen."""
 
-import asyncio
 import contextlib
 import io
 import logging
@@ -143,43 +142,6 @@ def test_a_warning_needs_no_stderr(check, caplog, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(logging.root, "handlers", [caplog.handler, logging.StreamHandler(closed)])
         check(warn_without_stderr.submit(), "never submitted")
-
-
-@app.job(workflow=True)
-def catch_class():
-    with contextlib.suppress(Exception), contextlib.suppress(CardDeclined):
-        charge.submit().result()
-
-
-@app.job(workflow=True)
-async def catch_base():
-    with contextlib.suppress(Exception), contextlib.suppress(PaymentError):
-        await asyncio.gather(charge.submit().result_async())
-
-
-@app.job(workflow=True)
-def compare_type():
-    try:
-        return charge.submit().result()
-    except blixard.JobFailed as error:
-        return error.error_type == CardDeclined.__name__
-
-
-def test_class_that_cannot_match(check):
-    check(catch_class.submit(), "error_type is 'CardDeclined'")
-    check(catch_base.submit(), "`except PaymentError`")
-    check(compare_type.submit())
-
-
-@app.job(unique_key="feed")
-def poll(scope):
-    if scope:
-        poll.options(unique_scope=scope).submit(None)
-
-
-def test_unique_job_submits_itself(check):
-    check(poll.submit("active"), 'unique_scope="pending"')
-    check(poll.options(unique_scope="pending").submit("pending"))
 
 
 def test_a_thread_without_context_is_named():

@@ -15,7 +15,7 @@ from blixard.errors import ChildFailed, InvalidRequest, JobCancelled, JobFailed
 from blixard.sdk.submitting.plain_pickle import pickle_plain
 from blixard.testing import inline
 from tests.conformance.services.worker import NAMESPACE
-from tests.conformance.services.workflows.conftest import cluster_in_release
+from tests.conformance.services.workflows.conftest import cluster_in_release, make_old
 from tests.conformance.services.workflows.jobs import app, append, bodies, calls, echo, flow, next_day
 
 task = flow.options(workflow=False)
@@ -150,7 +150,7 @@ def test_handles_work_under_inline_and_in_a_rerun(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     bodies.update(write=write, list=list_files, days=lambda: next_day.submit(next_day.submit(dt.date(2030, 1, 1))))
     with inline(app):
-        assert flow.submit("days").result() == "2030-01-03"
+        assert flow.submit("days").result() == dt.date(2030, 1, 3)
         for name in ("a.csv", "b.csv"):
             reader = task.options(input=[task.submit("write", name)])
             assert list(reader.map(["list"], resume=True)) == [{name: name}]
@@ -204,7 +204,8 @@ async def test_errors_have_the_classes_of_their_first_cause(rig, fail, base):
 
 
 @cluster_in_release
-async def test_a_child_cannot_select_a_user_defined_class(rig):
+async def test_an_old_run_gets_no_user_defined_class(rig):
+    await make_old(rig)
     bodies["fail"] = lambda: throw(OutOfStockError())
 
     def body():
@@ -213,7 +214,7 @@ async def test_a_child_cannot_select_a_user_defined_class(rig):
 
     error = (await rig.run(body)).error
     assert error.type == "ChildFailed"
-    assert "error_type is 'OutOfStockError'" in error.hint
+    assert "OutOfStockError" in error.message
 
 
 def locked_work():

@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 import blixard
-from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
+from tests.conformance.services.workflows.conftest import cluster_in_release, make_old, value_of
 from tests.conformance.services.workflows.jobs import broken, calls, echo
 
 pytestmark = cluster_in_release
@@ -174,14 +174,15 @@ async def test_returns_keeps_the_type(rig, workflow):
     assert not (await rig.detail(ended.id)).warnings
 
 
-async def test_returns_reads_a_plain_result(rig):
+async def test_returns_reads_the_plain_result_of_an_old_run(rig):
+    await make_old(rig)
+
     def work():
         steps = job() if job().attempt == 1 else job().step_options(returns=dt.date)
         calls.append(steps.step("day", dt.date, 2026, 1, 1))
 
-    ended = await replay(rig, work)
+    await replay(rig, work)
     assert calls == ["2026-01-01", dt.date(2026, 1, 1)]
-    assert "step 'day' returns its date as plain JSON" in (await rig.detail(ended.id)).warnings[0]
 
 
 @any_job

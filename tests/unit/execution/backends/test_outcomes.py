@@ -13,6 +13,7 @@ import pytest
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import ELSEWHERE
 from blixard.domain.rules.limits import MAX_ERROR_BYTES, MAX_JSON_DEPTH, MAX_RESULT_BYTES
+from blixard.domain.values.call_values import CallCodec
 from blixard.errors import InvalidRequest
 from blixard.execution.backends.executor.calls import (
     FunctionCaller,
@@ -88,17 +89,16 @@ def test_an_argument_that_has_lost_its_class_on_the_way_is_told(
     assert caller.load() is None
     error = caller.call(arguments).error
     assert error is not None
-    assert ("encoding='pickle'" in (error.hint or "")) is is_told
+    assert ("encoding='typed'" in (error.hint or "")) is is_told
 
 
 @pytest.mark.parametrize(
     ("value", "advice"),
     [
-        (Path("out/a.csv"), "next time, return str(path), or choose encoding='pickle'"),
-        (range(3), "next time, return list(values), or"),
-        ({"a": 1}.keys(), "return list(values)"),
-        (3j, "next time, return plain values"),
-        ([lambda: 1], "return plain values (numbers, strings, lists, dictionaries)"),
+        (range(3), "next time, use list(values), or choose encoding='pickle'"),
+        ({"a": 1}.keys(), "use list(values)"),
+        (ValueError(), "next time, use plain values"),
+        ([lambda: 1], "use plain values (numbers, strings, lists, dictionaries)"),
     ],
 )
 def test_a_result_that_cannot_travel_is_told_with_a_form_that_can(
@@ -106,10 +106,10 @@ def test_a_result_that_cannot_travel_is_told_with_a_form_that_can(
 ) -> None:
     monkeypatch.setenv("BLIXARD_OUTPUT", str(tmp_path / "out"))
     with pytest.raises(ResultEncodingError) as caught:
-        write_result(value, "json")
+        write_result(value, "json", lambda: CallCodec(None))
     hint = caught.value.error.hint or ""
     assert advice in hint
-    assert ("pickle" in hint) is bool(list(tmp_path.glob("out/*")))
+    assert ("pickle.load" in hint) is bool(list(tmp_path.glob("out/*")))
 
 
 @pytest.mark.parametrize("depth", [MAX_JSON_DEPTH + 1, 20_000])

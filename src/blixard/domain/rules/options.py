@@ -404,7 +404,7 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
         ),
         "encoding": Option(
             kind="`str`",
-            default='`"json"`',
+            default='`"typed"`',
             takes=f"one of {', '.join(Encoding)}",
             means="how arguments and results are serialized ([encodings](#encodings)); defaults to the encoding of "
             "the `App`",

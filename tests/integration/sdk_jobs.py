@@ -34,8 +34,8 @@ def make_text(size: int) -> str:
     return "x" * size
 
 
-def make_bytes(size: int) -> bytes:
-    return bytes(size)
+def make_range(size: int) -> range:
+    return range(size)
 
 
 def fail(text: str) -> None:

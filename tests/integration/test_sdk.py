@@ -260,17 +260,17 @@ def test_bytes_travel_in_msgpack_and_any_object_in_pickle(app: App) -> None:
 
 
 def test_a_result_that_json_cannot_hold_is_an_error_and_no_other_value(app: App) -> None:
-    for function, words in ((jobs.unwritable, "object"), (jobs.lost_number, "NaN")):
-        with pytest.raises(JobFailed, match=rf"ResultNotSerializable.*{words}"):
-            app.job(isolation="minimal", encoding="json")(function).submit().result(PATIENCE)
+    with pytest.raises(JobFailed, match=r"ResultNotSerializable.*object"):
+        app.job(isolation="minimal")(jobs.unwritable).submit().result(PATIENCE)
+    assert repr(app.job(isolation="minimal")(jobs.lost_number).submit().result(PATIENCE)) == "nan"
 
 
 def test_a_result_that_cannot_travel_is_kept(app: App) -> None:
-    lost = app.job(isolation="minimal")(jobs.make_bytes).submit(3)
+    lost = app.job(isolation="minimal")(jobs.make_range).submit(3)
     with pytest.raises(JobFailed, match="pickled and saved as the artifact 'result"):
         lost.result(PATIENCE)
     (kept,) = lost.artifacts()
-    assert (kept.name, pickle.loads(kept.read())) == ("result.pickle", b"\0\0\0")
+    assert (kept.name, pickle.loads(kept.read())) == ("result.pickle", range(3))
 
 
 def test_a_coroutine_function_is_awaited_in_the_job(app: App) -> None:

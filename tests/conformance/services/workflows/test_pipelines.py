@@ -84,7 +84,7 @@ async def test_children_inherit_env(rig):
 
 @cluster_in_release
 async def test_hints_name_what_works(rig):
-    bodies["make"] = lambda: Fraction(1, 3)
+    bodies["make"] = lambda: range(3)
     for body, hint in (
         (lambda: echo.map(echo.submit([1])), ".result()"),
         (lambda: echo.map([echo.submit(1)]), ".result()"),

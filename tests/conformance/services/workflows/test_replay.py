@@ -392,7 +392,9 @@ async def test_run_without_a_journal(rig, monkeypatch, diverges):
         old.setattr(run, "identify_arguments", lambda _encoding, _arguments, data: data)
         old.setattr(journal.Journal, "flush", lambda _: None)
         old.setattr(journal.Journal, "carry", lambda *_, **__: contextlib.nullcontext())
-        old.setattr("blixard.job.step_records.Fingerprint", lambda _: type("Absent", (), {"digest": None}))
+        old.setattr(
+            "blixard.job.step_records.Fingerprint", lambda _: type("Absent", (), {"digest": None, "objects": []})
+        )
         await rig.step()
     ended = await rig.finish(job_id)
     assert ended.error.type == "StepChanged" if diverges else value_of(ended) == "step"

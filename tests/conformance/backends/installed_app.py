@@ -18,7 +18,7 @@ def install(name):
         sys.path.insert(0, directory)
         for module in ("jobs", "program"):
             sys.modules.pop(module, None)
-    return app.job(encoding=encoding)(find_function(function))
+    return app.job(encoding=None if encoding == "json" else encoding)(find_function(function))  # As in a spec.
 
 
 app.installation.resolvers.append(install)

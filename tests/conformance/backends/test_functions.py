@@ -633,6 +633,11 @@ def untold(): return Path("a.csv")
 """
 
 
+async def test_a_result_keeps_its_types_by_default(rig: Rig) -> None:
+    outcome, _ = await rig.run(rig.function("def job(): return {7}"))
+    assert (bytes(outcome.result), outcome.types) == (b"[7]", '["set",null]')
+
+
 async def test_typed_values_have_the_types_that_the_annotations_say(rig: Rig) -> None:
     arguments = b'[["free",{"day":"2024-02-29","items":{"1":"0.10"}}],{"file":{"$Path":"a.csv"}}]'
     outcome, _ = await rig.run(rig.function(TYPED, encoding=Encoding.TYPED, arguments=arguments))

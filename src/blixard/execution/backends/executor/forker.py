@@ -17,6 +17,7 @@ from typing import NoReturn
 
 import msgspec
 
+from blixard.domain.values.typed_json import attach_types, find_types
 from blixard.execution.backends.executor.calls import CallOutcome
 from blixard.execution.backends.fork_safety import ForkCheck
 from blixard.execution.backends.generators import RandomStateMonitor, seed_generators
@@ -29,7 +30,8 @@ from blixard.system.processes import IS_FORK_SAFE
 PerformedCall = tuple[CallOutcome, float, str | None]
 """A call's ending, its duration in seconds, and the reason why its process must not be reused, if any."""
 _encode = msgspec.msgpack.encode
-_decode = msgspec.msgpack.Decoder(PerformedCall).decode
+_decode = msgspec.msgpack.Decoder(tuple[CallOutcome, float, str | None, str | None]).decode
+"""Decodes a ``PerformedCall``, followed by the types of its result."""
 RESULT_DESCRIPTOR = 4
 """File descriptor of the memfd to which a fork writes its result. It follows that of the job's channel."""
 _MAX_FD = 1 << 20
@@ -89,7 +91,9 @@ class Forker:
     @staticmethod
     def exit_child(performed: PerformedCall) -> NoReturn:
         """Write the call's result and exit the child."""
-        result = _encode(performed)
+        outcome, duration, retire = performed
+        plain = msgspec.structs.replace(outcome, result=outcome.result and bytes(outcome.result))
+        result = _encode((plain, duration, retire, find_types(outcome.result)))
         while result:
             result = result[os.write(RESULT_DESCRIPTOR, result) :]
         os._exit(0)
@@ -104,12 +108,13 @@ class Forker:
         else:
             kill_descendants()
         try:
-            performed: PerformedCall = _decode(read_memfd(self._ipc_info))
+            outcome, duration, retire, types = _decode(read_memfd(self._ipc_info))
         except msgspec.DecodeError:  # the child exited in the middle of its call
             return exit_with_status(status)
         finally:
             os.close(self._ipc_info)
-        return performed
+        result = outcome.result and attach_types(outcome.result, types)
+        return msgspec.structs.replace(outcome, result=result), duration, retire
 
 
 def _keep_temporary_directories() -> None:

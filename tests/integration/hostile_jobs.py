@@ -59,7 +59,7 @@ def result_of_many_digits() -> object:
     return 10**4_000
 
 
-@ends_by("ResultNotSerializable")
+@ends_by(None)
 def result_that_is_no_number() -> object:
     return float("nan")
 

@@ -89,7 +89,7 @@ def continues(is_second=False):
 
 EXPECTED = [
     (iso_string, 2026),
-    (changing_arguments, [1, 1, 1]),
+    (changing_arguments, "StepChanged"),
     (changing_object, [1, 1, 1]),
     (mutated_object, [0, 1, 2, 3]),
     (own_keywords, {"retries": 1, "returns": 2}),
@@ -107,4 +107,8 @@ if __name__ == "__main__" and sys.argv[1] == "start":
 elif __name__ == "__main__":
     for (function, expected), run in zip(EXPECTED, map(app.handle, sys.argv[1:]), strict=True):
         run.signal("go")
-        assert run.result(timeout=60) == expected, function
+        try:
+            outcome = run.result(timeout=60)
+        except blixard.JobFailed as error:
+            outcome = error.error_type
+        assert outcome == expected, function

@@ -198,7 +198,7 @@ async def test_bad_jobs(tmp_path):
         errors = [(await results(backend, [each]))[0] for each in calls]
     assert [error.type for error in errors] == ["InvalidRequest", "InvalidArguments", "FileNotFoundError", "WorkerLost"]
     assert errors[2].hint is None
-    assert opaque.message.endswith("list or dictionary")
+    assert opaque.message.endswith("is not serializable")
 
 
 @pytest.mark.parametrize(

@@ -143,6 +143,9 @@ def test_sigterm_and_deploy(project):
         project.work()
     assert (waiting.result()["version"], added.result()) == (2, "new")
     flow.signal("go")
+    with pytest.raises(blixard.JobFailed, match=r"StepChanged(.|\n)*retry --new-code"):
+        flow.result()  # The deploy has changed the argument of its child.
+    flow.retry(new_code=True)
     assert flow.result()[0] == 4
 
 

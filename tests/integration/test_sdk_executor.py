@@ -467,7 +467,7 @@ def test_what_a_worker_could_not_find_is_refused_at_once(ours: Executor) -> None
     with pytest.raises(InvalidRequest, match="refers to a different object"):
         ours.submit(calls._make(), 3)
     assert ours.submit(calls.HIDDEN, 3).result() == 3  # Its top-level name leads to it.
-    with pytest.raises(InvalidRequest, match=r"argument 0 .*Counter"):
+    with pytest.raises(InvalidRequest, match=r"argument self: .*Counter"):
         ours.submit(calls.Counter(3).add, 4)
     with pytest.raises(InvalidRequest) as caught:
         Executor(retrys=3)  # type: ignore[call-arg]  # that is the mistake

@@ -121,6 +121,7 @@ RESULTS = {
     "groups_chains": ["a!", "b!"],
     "passes_an_array_and_a_file": "6.0",
     "passes_text_by_handle": 2_000_000,
+    "catches_its_own_class": "caught",
     "catches_by_class": ["ValueError", "ConnectionError", "JobFailed"],
 }
 ERRORS = {
@@ -131,7 +132,6 @@ ERRORS = {
     ("drops_a_chain",): "never submitted",
     ("drops_a_chain", True): "never submitted",
     ("lists_artifacts",): r"input=\[handle\]",
-    ("catches_its_own_class",): "error_type is 'OutOfStockError'",
     ("gets_no_json",): "ResultNotSerializable.*pickle",
 }
 

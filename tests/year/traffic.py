@@ -92,7 +92,7 @@ async def workflows(year):
     def body():
         with pytest.raises(ValueError, match="invalid literal"):
             blixard.current_job().step("parse", int, "x")
-        return echo.submit(1).result() + sum(echo.map([2, 3]))
+        return len(echo.submit({1}).result()) + sum(echo.map([2, 3]))
 
     def count_down(left=2):
         echo.submit(left).result()
@@ -181,7 +181,8 @@ async def jobs(year):
     await year.submit("later", NewJob(delay=20 * DAY))
     await year.submit("expires", requirements=JobRequirements(labels={"zone": year.word()}), expires=60)
     await year.submit("customer", queue=year.word())
-    await year.plane.commands.cancel_job(NAMESPACE, await year.submit("cancelled"))
+    unique = NewJob(unique=Unique(key=year.word()))
+    await year.plane.commands.cancel_job(NAMESPACE, await year.submit("cancelled", unique))
     embedded = SubmitRequest(spec=year.spec(year.word()), jobs=[NewJob()])
     await year.plane.submissions.submit(NAMESPACE, embedded, submitter=year.word())
 

@@ -13,6 +13,8 @@ from tests.migrated_store import copy_migrated_content
 
 pytestmark = pytest.mark.integration
 
+WITH_AGE = "add_signal claim_jobs claim_limited_jobs defer_retries find_claimed is_old_run list_typed_runs retry_jobs"
+"""The statements that read the view ``run_ages``. It checks a cluster's few nodes, and a table with one row."""
 MAY_SCAN = {
     "actors": "list_retired_actors " + " ".join((*Index, "scan_by_id")),
     "audit": "delete_old_audit list_token_creations",
@@ -35,7 +37,8 @@ MAY_SCAN = {
     "members": "list_tree_members",
     "namespaces": "add_namespace find_claim_rules has_namespaces list_open_namespaces list_sandbox_namespaces "
     "list_token_creations",
-    "nodes": "admit_node find_nodes list_nodes list_removed_nodes readmit_node",
+    "nodes": "admit_node find_nodes list_nodes list_removed_nodes readmit_node " + WITH_AGE,
+    "old_jobs": WITH_AGE,
     "people": "end_logins_of list_people note_person set_person_disabled",
     "placement_classes": "list_closed_submitters list_namespaces list_unused_homes",
     "queues": "find_interrupted_sessions list_recalled reset_virtual_times",

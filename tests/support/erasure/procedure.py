@@ -49,6 +49,9 @@ WITHOUT_MARKER = {
         batches.request_key blob_refs.owner job_histories.staged_arguments job_warnings jobs.results released_keys
         step_errors.error
     """,
+    "the names of classes, in rows that are deleted with their job": """
+        .types job_histories.continued_types job_histories.staged_types
+    """,
     "about deliveries that started no job": "trigger_deliveries.reason",
     "always empty": "intake",
 }

@@ -295,3 +295,12 @@ async def test_an_old_run_may_store_a_checkpoint_after_a_step(rig):
     ended = await replay(rig, body)
     value_of(ended)
     assert "job.checkpoint() follows" in (await rig.detail(ended.id)).warnings[0]
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_an_old_run_may_have_a_child_that_is_refused_today(rig, is_old):
+    if is_old:
+        await make_old(rig)
+    child = echo.options(allow_net=False, isolation="minimal")
+    ended = await rig.run(lambda: child.submit("child").result(), isolation="minimal")
+    assert (ended.error and ended.error.type) == (None if is_old else "InvalidRequest")

@@ -16,7 +16,7 @@ class Replacements:
         The code may still repeat them later.
         """
         self.ahead: OrderedDict[str, None] = OrderedDict()
-        """Those that it has not reached yet."""
+        """The earlier commands that the new code has yet to repeat or skip."""
         self._new: dict[str, str] = {}
         """The new calls since the latest repeated command."""
 

@@ -36,7 +36,7 @@ from blixard.protocol.jobs import SubmitRequest
 
 pytestmark = pytest.mark.integration
 
-JOBS = 600
+JOBS = 800
 
 
 async def fill(data_dir: Path) -> None:
@@ -137,7 +137,7 @@ def spoil_list_of_tables(content: bytearray) -> None:
 
 
 def cut_short(content: bytearray) -> None:
-    del content[len(content) // 4096 * 15 // 16 * 4096 :]
+    del content[len(content) // 4096 * 7 // 8 * 4096 :]
 
 
 @pytest.mark.parametrize("spoil", [spoil_first_page, spoil_list_of_tables, cut_short])

@@ -92,6 +92,17 @@ async def test_a_job_stops_before_a_changed_step_once_its_tasks_have_ended(rig):
 
 
 @pytest.mark.usefixtures("own_process")
+async def test_a_retry_stops_before_a_changed_step_once_its_tasks_have_ended(rig):
+    async def body():
+        await asyncio.gather(*(job().step_async("fetch", fetch, name) for name in "ab"))
+        job().step("charge", echo, job().attempt)
+        assert job().attempt > 1
+
+    failed = await rig.run(body, workflow=False)
+    assert ((await rig.retry(failed.id)).error.type, calls) == ("StepChanged", ["a", "b", 1])
+
+
+@pytest.mark.usefixtures("own_process")
 async def test_an_unfinished_step_of_a_concurrent_job_runs_again(rig):
     async def body():
         await asyncio.gather(job().step_async("other", fetch, "task"))

@@ -393,10 +393,8 @@ def _check_image_supported(spec: JobSpec) -> None:
 
 
 def describe_ineffective(spec: JobSpec, *, has_inputs: bool) -> list[str]:
-    """Return a warning for each option that this kind of job cannot use."""
+    """Return a warning if the job cannot use ``warm``, which affects only its speed."""
     warnings = []
-    if spec.grants.network and spec.runtime is Runtime.WASM:
-        warnings.append("network access (allow_net) is ignored: a Wasm module has no sockets")
     if spec.warm and (cause := _get_cold_start_reason(spec)):
         warnings.append(f"warm is ignored: a job {cause} always runs in a new process")
     elif spec.warm and spec.warm != "keep" and has_inputs:
@@ -407,15 +405,19 @@ def describe_ineffective(spec: JobSpec, *, has_inputs: bool) -> list[str]:
     return warnings
 
 
-def describe_late_start(spec: JobSpec, run_at: int | None, now: int) -> list[str]:
-    """Return a warning if a job that is submitted ``now`` times out before ``run_at``. Both are in microseconds."""
-    if run_at is None or spec.total_timeout is None or run_at - now < spec.total_timeout * 1e6:
-        return []
-    warning = (
-        f"the job will fail without running: total_timeout ({spec.total_timeout:g} s) counts from submission, and "
-        "ends before run_at; increase it, or use timeout or expires instead"
-    )
-    return [warning]
+def check_applicable(spec: JobSpec, run_at: int | None, now: int) -> None:
+    """Raise ``InvalidRequest`` if an option cannot apply to a job that is submitted ``now``, in microseconds.
+
+    This is not part of ``check_spec``, because the stored schedules of older releases may have such options.
+    """
+    if spec.grants.network and spec.runtime is Runtime.WASM:
+        raise InvalidRequest("Wasm modules do not support sockets", field="grants.network", hint="omit allow_net")
+    if run_at is not None and spec.total_timeout is not None and run_at - now >= spec.total_timeout * 1e6:
+        raise InvalidRequest(
+            f"total_timeout ({spec.total_timeout:g} s) counts from submission, and ends before run_at",
+            field="total_timeout",
+            hint="increase it, or use timeout or expires instead",
+        )
 
 
 def _get_cold_start_reason(spec: JobSpec) -> str | None:

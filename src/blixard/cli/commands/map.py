@@ -32,7 +32,6 @@ from blixard.cli.run.submission import (
     make_job_template,
     make_payload,
     map_input_files,
-    warn_late_start,
 )
 from blixard.cli.run.target import Target, TargetKind
 from blixard.cli.views.progress import ProgressDisplay, Tally, choose_view, suggest_warm, summarize
@@ -44,7 +43,7 @@ from blixard.client.maps.stale_results import find_modified_file
 from blixard.client.submission import check_readable, describe_ignored_options, upload_inputs
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation
-from blixard.domain.spec import JobSpec, describe_ineffective, replace_image
+from blixard.domain.spec import JobSpec, check_applicable, describe_ineffective, replace_image
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
@@ -145,8 +144,7 @@ def map(  # noqa: A001 - the command's name
         _warn_about_list(inputs, list_name, files=files, null_terminated=null_terminated, quiet=invocation.quiet)
         invocation.expect_worker(request.spec.requirements.isolation, is_map=True)
         template = make_job_template(options)
-        if not invocation.quiet:
-            warn_late_start(request.spec, template)
+        check_applicable(request.spec, template.run_at, time.time_ns() // 1000)
         return invocation.call(lambda client: _map(client, invocation, request, template))
 
 

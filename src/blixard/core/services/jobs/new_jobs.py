@@ -25,7 +25,7 @@ from blixard.domain.rules.limits import (
     MAX_START_DELAY_SECONDS,
 )
 from blixard.domain.sequence import check_sequence
-from blixard.domain.spec import app_option_error, describe_ineffective, describe_late_start
+from blixard.domain.spec import app_option_error, check_applicable, describe_ineffective
 from blixard.domain.unique import check_unique
 from blixard.domain.values.json_depth import check_depth
 from blixard.domain.values.typed_json import check_types
@@ -72,7 +72,7 @@ def describe_ignored(request: SubmitRequest, now: int, *, is_plain: bool) -> lis
     has_inputs = not is_plain and any(job.inputs for job in request.jobs)
     latest_start = None if is_plain else max(job.run_at or 0 for job in request.jobs)
     warnings = describe_ineffective(request.spec, has_inputs=has_inputs)
-    warnings += describe_late_start(request.spec, latest_start, now)
+    check_applicable(request.spec, latest_start, now)
     if request.batch is not None and any(job.id is not None for job in request.jobs):
         warnings.append("id is ignored: job ids in a batch are derived from batch and first_index")
     if not is_plain and any(job.arguments_blob is not None and bytes(job.arguments) != b"[]" for job in request.jobs):

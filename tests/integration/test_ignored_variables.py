@@ -1,4 +1,4 @@
-"""A variable that lacks its section is named on standard error, and changes nothing else."""
+"""A variable that lacks its section is refused, instead of leaving the default in place."""
 
 import subprocess
 import sys
@@ -8,8 +8,8 @@ import pytest
 from tests.integration.terminal_rig import PROGRAM
 from tests.support.shell import environment
 
-WARNING = "BLIXARD_DATA_DIR is not a setting and is ignored; use BLIXARD_STORAGE__DATA_DIR"
-SCRIPT = "import blixard\nfor _ in range(2):\n with blixard.Client() as client: client.jobs()"
+ERROR = "BLIXARD_DATA_DIR: there is no such setting; use BLIXARD_STORAGE__DATA_DIR"
+SCRIPT = "import blixard\nwith blixard.Client() as client: client.jobs()"
 
 
 @pytest.mark.parametrize(
@@ -17,13 +17,9 @@ SCRIPT = "import blixard\nfor _ in range(2):\n with blixard.Client() as client: 
     [[PROGRAM, "jobs", "--json"], [PROGRAM, "config", "show"], [PROGRAM, "verify"], [sys.executable, "-c", SCRIPT]],
     ids=["jobs", "config", "verify", "python"],
 )
-def test_a_program_warns_once(tmp_path, command):
-    def run(**variables):
-        env = environment(tmp_path) | variables
-        return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
-
-    plain = run()
-    warned = run(BLIXARD_DATA_DIR=str(tmp_path / "other"))
-    assert (warned.returncode, warned.stdout) == (plain.returncode, plain.stdout)
-    assert warned.stderr.count(WARNING) == 1
-    assert not (tmp_path / "other").exists()
+def test_a_program_is_refused(tmp_path, command):
+    env = environment(tmp_path) | {"BLIXARD_DATA_DIR": str(tmp_path / "other")}
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert ERROR in done.stdout + done.stderr
+    assert not list(tmp_path.rglob("*.db"))

@@ -17,16 +17,14 @@ from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import check_loadable
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.typed_json import attach_types, find_types
-from blixard.errors import JobFailed
 from blixard.local_paths import parse_local_path
 from blixard.protocol.bulk import NewCodeRequest, PipelineJobView
 from blixard.protocol.jobs import JobDetail, JobResult, ProgressView, SignalRequest, StreamPage, WhyView
 from blixard.sdk.connection import current_workflow
-from blixard.sdk.empty_paths import warn_if_empty
+from blixard.sdk.empty_paths import refuse_empty_path
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.parent import Parent
 from blixard.sdk.results import fetch_result, inline_result, wait_for_app
-from blixard.sdk.submitting.differences import add_globals_hint
 from blixard.sdk.values import decode_result, decode_yielded, encode_signal
 
 if TYPE_CHECKING:
@@ -69,7 +67,7 @@ class JobArtifact:
         If ``path`` is a directory, the file is saved in it under its own name. Raises ``BlobNotFound`` if the content
         is no longer stored, and ``InvalidRequest`` if the path is not writable.
         """
-        warn_if_empty(path, "download")
+        refuse_empty_path(path, "download")
         target = parse_local_path(path, "path")
         if target.is_dir():
             target = artifact_path(target, msgspec.structs.replace(self._artifact, name=self.name.rpartition("/")[2]))
@@ -133,18 +131,10 @@ class JobHandle(Parent, Generic[R_co]):
             end = await wait_for_app(client, self.id, timeout)
         else:
             end = self._result or await client.result(self.id, timeout=timeout)
-        try:
-            return end, await fetch_result(client, end, self.function)
-        except JobFailed as error:
-            add_globals_hint(error, self.function)
-            raise
+        return end, await fetch_result(client, end, self.function)
 
     def _decode_cached(self, end: JobResult) -> R_co:
-        try:
-            return self._decode_result(end, inline_result(end, self.function))
-        except JobFailed as error:
-            add_globals_hint(error, self.function)
-            raise
+        return self._decode_result(end, inline_result(end, self.function))
 
     def _decode_result(self, end: JobResult, data: bytes | None) -> R_co:
         warn_discarded_files(end)

@@ -42,12 +42,12 @@ from blixard.domain.spec import (
 )
 from blixard.domain.unique import Unique, UniquePolicy, UniqueScope
 from blixard.errors import InvalidRequest, LimitExceeded
-from blixard.sdk.empty_paths import warn_if_empty
+from blixard.sdk.empty_paths import empty_path_error
 from blixard.sdk.parent import Parent
 from blixard.sdk.submitting.arguments import BoundCall
 
 SCHEDULE_POLICIES = ("missed", "max_missed", "overlap", "jitter")
-SCHEDULE_IGNORED = "schedule is ignored here: declare it with @app.job(schedule=…), or call app.schedule(…)"
+_PATH_OPTIONS = frozenset({"allow_read", "allow_write", "input", "include"})
 
 
 RetryKinds = type[BaseException] | str | Sequence[type[BaseException] | str]
@@ -109,6 +109,7 @@ class OptionArguments(TypedDict, total=False):
     cleanup: bool
     at_most_once: bool
     wait_for_quota: bool
+    job_globals: Sequence[str]
 
 
 class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -169,6 +170,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     cleanup: bool = False
     at_most_once: bool = False
     wait_for_quota: bool = False
+    job_globals: tuple[str, ...] = ()
     app: str | None = None
     """Not an option: the name of the installed app that declared the function."""
     here: str | None = None
@@ -177,6 +179,8 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Not an option: the grants that were passed as relative paths, by their absolute form."""
     explicit: frozenset[str] = frozenset()
     """Not an option: the names of the options that the caller set, even if to their defaults."""
+    with_empty_path: frozenset[str] = frozenset()
+    """Not an option: the names of the options that contain an empty path."""
 
     def changed(self, arguments: OptionArguments) -> JobOptions:
         """Return a copy with some options replaced. Raises ``InvalidRequest`` for an unknown or invalid option."""
@@ -202,6 +206,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
             relative = {make_absolute(path): path for path in paths if not path.startswith("/")}
             changes["relative_grants"] = {**self.relative_grants, **relative}
         _normalize_schedule(changes, self)
+        changes["with_empty_path"] = self.with_empty_path.difference(arguments) | _find_empty_paths(arguments)
         changes["explicit"] = self.explicit.union(arguments)
         values = {**msgspec.structs.asdict(self), **changes}
         run_at = values.pop("run_at")  # It is already validated, and msgspec rejects subclasses of datetime.
@@ -250,7 +255,7 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
         return BoundCall(b"", artifacts).apply_dependencies(model)
 
     def values(self, names: Iterable[str]) -> dict[str, object]:
-        """Return the values of some options, in the form that ``find_overridden`` compares."""
+        """Return the values of some options, in a form that can be compared."""
         stored = stored_options(self.spec("any", FunctionPayload(function="any:any")))
         return {name: stored[name] if name in stored else getattr(self, name) for name in sorted(names)}
 
@@ -279,8 +284,30 @@ class JobOptions(msgspec.Struct, frozen=True, kw_only=True):
             hint = error.hint or (f"{field} takes {ACCEPTED_VALUES[field]}" if field in ACCEPTED_VALUES else None)
             raise type(error)(error.message, field=field, hint=hint) from None
 
-    def check_network(self, subject: str = "the job") -> None:
-        """Raise ``InvalidRequest`` if the options deny network access to a job that has no sandbox."""
+    def check_paths(self) -> None:
+        """Raise ``InvalidRequest`` if an option contains an empty path."""
+        if self.with_empty_path:
+            raise empty_path_error(min(self.with_empty_path))
+
+    def check_submission(self, subject: str = "the job", *, is_child: bool = False) -> None:
+        """Raise ``InvalidRequest`` if an option cannot be applied to a job that is being submitted.
+
+        The decorator cannot do this. It runs again in every job, which lacks the submitter's variables, and whose code
+        may have been stored by an older release.
+        """
+        self.check_paths()
+        if self.timezone != "UTC" and not isinstance(self.schedule, str):
+            raise InvalidRequest(
+                f"timezone applies only to a cron expression in the schedule option, and {subject} has none",
+                field="timezone",
+                hint="remove it, or pass it to app.schedule(…)",
+            )
+        if self.cleanup and not is_child:
+            raise InvalidRequest(
+                f"cleanup applies only to the children of a workflow, and {subject} is not submitted by one",
+                field="cleanup",
+                hint='use options(cleanup=False); to run after any outcome of a job, add after=job.when("ended")',
+            )
         if "allow_net" in self.explicit and not self.allow_net and self.isolation is Isolation.MINIMAL:
             raise InvalidRequest(
                 f"allow_net=False cannot be enforced: {subject} has no sandbox, and so always has network access",
@@ -359,6 +386,7 @@ def _check_known(changes: Mapping[str, object]) -> None:
         "here",
         "relative_grants",
         "explicit",
+        "with_empty_path",
     }
     for name in sorted(set(changes) - known):
         close = [_CLI_EQUIVALENTS[name]] if name in _CLI_EQUIVALENTS else difflib.get_close_matches(name, known, n=1)
@@ -441,8 +469,22 @@ def _path_list(field: str, value: object) -> tuple[str, ...]:
 def _path_to_str(field: str, path: object) -> str:
     if not isinstance(path, str | os.PathLike):
         raise InvalidRequest(f"{field}: {path!r} is not a path", field=field, hint=_expected_hint(field))
-    warn_if_empty(path, field)
     return os.fspath(path)
+
+
+def _find_empty_paths(arguments: Mapping[str, object]) -> set[str]:
+    """Return the names of the options, already validated, that contain an empty path."""
+    listed = {name: arguments[name] for name in _PATH_OPTIONS.intersection(arguments)}
+    paths = {name: list(value.values()) if isinstance(value, Mapping) else value for name, value in listed.items()}
+    return {name for name, items in paths.items() if isinstance(items, Sequence) and "" in items}
+
+
+def check_not_scheduled(arguments: OptionArguments) -> None:
+    """Raise ``InvalidRequest`` for a schedule in a place that cannot declare one."""
+    for name in ("schedule", "timezone"):
+        if arguments.get(name) is not None:
+            hint = f"declare it with @app.job({name}=…), or call app.schedule(…)"
+            raise InvalidRequest(f"{name} cannot be set here", field=name, hint=hint)
 
 
 def _normalize_start_time(changes: dict[str, object]) -> None:

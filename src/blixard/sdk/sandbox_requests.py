@@ -123,6 +123,7 @@ def build_sandbox_request(
     if isinstance(image, Image):  # Unlike a job's image, a sandbox's image may include files.
         options = {**options, "image": msgspec.structs.replace(image, files=None)}
     parsed = JobOptions().changed(cast("OptionArguments", options))
+    parsed.check_paths()
     check_supported(parsed.isolation)
     request = request_from_spec(
         parsed.spec("sandbox", FunctionPayload(function="sandbox:keep")),

@@ -104,9 +104,9 @@ def test_invalid_exclude():
         bundle_job()
 
 
-@pytest.mark.parametrize("key", ["exlude", "include_hidden", "exclude-files"])
+@pytest.mark.parametrize("key", ["exlude", "include_hidden", "exclude-files", "include"])
 def test_misspelled_key(key):
-    write("pyproject.toml", f'{INSTALLED}[tool.blixard]\nteam = "data"\n{key} = ["*.sql"]')
+    write("pyproject.toml", f'{INSTALLED}[tool.blixard]\n{key} = ["*.sql"]')
     with pytest.raises(InvalidRequest, match=f"unknown key tool.blixard.{key}"):
         bundle_job()
 
@@ -158,13 +158,6 @@ def test_git_cannot_answer(rules, has_git, monkeypatch):
     assert list_uploaded() == {"own_shop/__init__.py"}
     assert f"{rules} ignores; make `git status` work" in notices.describe_upload(bundle_job().project)
     assert set(get_bundler().bundle_command().files) == PACKAGE
-
-
-@pytest.mark.parametrize("key", ["include", "includes", "execute"])
-def test_own_key_causes_a_warning(key):
-    write("pyproject.toml", f'{INSTALLED}[tool.blixard]\n{key} = "mine"')
-    assert list_uploaded() == PACKAGE
-    assert f"tool.blixard.{key} is ignored" in notices.describe_upload(bundle_job().project)
 
 
 def ignore(patterns, directory="."):

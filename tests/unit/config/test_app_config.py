@@ -96,7 +96,7 @@ def test_service_links_are_ignored(service, tmp_path):
     links = {"SERVICE_HOST": "10.0.0.1", "SERVICE_PORT": "80", "SERVICE_PORT_HTTP": "80", "PORT_80_TCP_PORT": "80"}
     links |= {"PORT": "tcp://10.0.0.1:80", "PORT_80_TCP": "tcp://10.0.0.1:80", "PORT_80_TCP_ADDR": "10.0.0.1"}
     config = load(tmp_path, **{f"{service}_{name}": value for name, value in links.items()})
-    assert (config.settings, config.ignored) == (Settings(), ())
+    assert config.settings == Settings()
     assert "BLIXARD_SERVER__PORT" in complaint(tmp_path, "", BLIXARD_SERVER_PORT="80")
 
 
@@ -104,21 +104,21 @@ def test_service_links_are_ignored(service, tmp_path):
     ("variable", "real"),
     [("BLIXARD_DATA_DIR", "BLIXARD_STORAGE__DATA_DIR"), ("BLIXARD_DISK", "BLIXARD_SANDBOX__DISK")],
 )
-def test_a_variable_without_its_section_warns(variable, real, tmp_path):
-    config = load(tmp_path, **{variable: "value"})
-    assert config.settings == Settings()
-    assert config.ignored == (f"{variable} is not a setting and is ignored; use {real}",)
+def test_a_variable_without_its_section_is_refused(variable, real, tmp_path):
+    assert f"{variable}: there is no such setting; use {real}" in complaint(tmp_path, "", **{variable: "value"})
 
 
-def test_a_warning_names_every_section_with_the_key(tmp_path):
-    (warning,) = load(tmp_path, BLIXARD_MEMORY="1G").ignored
-    assert warning.endswith("use BLIXARD_WORKER__MEMORY or BLIXARD_SANDBOX__MEMORY or BLIXARD_VM__MEMORY")
+def test_the_error_names_every_section_with_the_key(tmp_path):
+    error = complaint(tmp_path, "", BLIXARD_MEMORY="1G")
+    assert "use BLIXARD_WORKER__MEMORY or BLIXARD_SANDBOX__MEMORY or BLIXARD_VM__MEMORY" in error
 
 
-def test_a_variable_of_a_script_does_not_warn(tmp_path):
+def test_a_variable_of_a_script_is_accepted(tmp_path):
     overrides = {"storage.data_dir": "/srv/jobs"}
-    assert not load_overridden(tmp_path, overrides, BLIXARD_DATA_DIR="/srv/jobs", BLIXARD_VERSION="1").ignored
-    assert load_overridden(tmp_path, overrides, BLIXARD_DATA_DIR="/srv/other").ignored
+    config = load_overridden(tmp_path, overrides, BLIXARD_DATA_DIR="/srv/jobs", BLIXARD_VERSION="1")
+    assert config.settings.storage.data_dir == Path("/srv/jobs")
+    with pytest.raises(ConfigError, match="BLIXARD_DATA_DIR"):
+        load_overridden(tmp_path, overrides, BLIXARD_DATA_DIR="/srv/other")
 
 
 def test_shutdown_grace_allows_a_week(tmp_path):

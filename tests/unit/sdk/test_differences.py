@@ -93,7 +93,6 @@ def test_a_decorator_around_a_job_function():
     [
         (([1, 2, 3], {"width": 9}), False, "itertools.repeat"),
         (([1, 2], itertools.repeat(9), range(10**30), "ab"), False, None),
-        ((set("abc"),), True, "sorted"),
         ((set("abc"),), False, None),
         (({1, 2},), True, None),
     ],
@@ -102,6 +101,11 @@ def test_map_inputs(caplog, inputs, resume, hint):
     with inline(other := blixard.App("maps")):
         other.job(echo.__wrapped__).submit_batch(*inputs, resume=resume)
     assert hint in caplog.text if hint else not caplog.messages
+
+
+def test_a_set_of_strings_cannot_be_resumed():
+    with inline(app), pytest.raises(InvalidRequest, match="another order in each run"):
+        echo.submit_batch(set("abc"), resume=True)
 
 
 def test_every_keyword_is_forwarded():

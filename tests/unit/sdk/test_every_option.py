@@ -1,7 +1,6 @@
-"""Every option, through every way to submit from Python: it reaches the control plane, is refused, or warns."""
+"""Every option, through every way to submit from Python: it is applied or refused."""
 
 import datetime as dt
-import re
 
 import msgspec
 import pytest
@@ -69,6 +68,7 @@ VALUES = {
     "cleanup": True,
     "at_most_once": True,
     "wait_for_quota": True,
+    "job_globals": ["RATE"],
 }
 UNIQUE = {"unique_key", "unique_scope", "unique_policy"}
 POLICIES = {"missed", "max_missed", "overlap", "jitter"}
@@ -100,47 +100,26 @@ def with_executor(use):
     return way
 
 
-def as_child(app, options):
-    errors = []
-
-    def submit():
-        try:
-            blixard.current_job().submit(declared(app, options), 2)
-        except InvalidRequest as error:
-            errors.append(error)
-
-    run_as_parent(app, submit)
-    raise errors[0]
-
-
-def run_as_parent(app, function, **options):
-    jobs.hooks.append(function)
-    app.job(**options)(jobs.call_hook).submit().result()
-
-
-IGNORED = {"schedule", "timezone", "cleanup"}
-EVERYTHING = set(OPTIONS)
-CONFINING = {"isolation", "image", "vm_mode"}
-# The way to submit, the options that it refuses, and those that it warns about. It must apply all others.
+ALWAYS_REFUSED = {"schedule", "timezone", "cleanup"} | POLICIES
+NOT_SENT = {"job_globals"}
+"""The submitter applies it. See tests/integration/test_globals.py."""
+# The way to submit, and the further options that it refuses. It must apply all others.
 WAYS = {
-    "submit": (lambda app, o: declared(app, o).submit(2), set(), IGNORED),
-    "windowed map": (lambda app, o: list(declared(app, o).map([2], max_in_flight=1)), UNIQUE, IGNORED),
-    "batch or map": (lambda app, o: declared(app, o).submit_batch([2]), UNIQUE, IGNORED),
-    "chain": (lambda app, o: blixard.chain(declared(app, o).call(2)).submit(), set(), IGNORED),
-    "group": (lambda app, o: blixard.group(declared(app, o).call(2)).submit(), set(), IGNORED),
-    "transaction": (in_transaction, set(), IGNORED),
-    "executor": (with_executor(lambda executor, _: executor.submit(jobs.double, 2)), UNIQUE, IGNORED),
-    "chunks": (with_executor(lambda executor, _: executor.map(jobs.double, [2], chunksize=2)), UNIQUE, IGNORED),
+    "submit": (lambda app, o: declared(app, o).submit(2), set()),
+    "windowed map": (lambda app, o: list(declared(app, o).map([2], max_in_flight=1)), UNIQUE),
+    "batch or map": (lambda app, o: declared(app, o).submit_batch([2]), UNIQUE),
+    "chain": (lambda app, o: blixard.chain(declared(app, o).call(2)).submit(), set()),
+    "group": (lambda app, o: blixard.group(declared(app, o).call(2)).submit(), set()),
+    "transaction": (in_transaction, set()),
+    "executor": (with_executor(lambda executor, _: executor.submit(jobs.double, 2)), UNIQUE),
+    "chunks": (with_executor(lambda executor, _: executor.map(jobs.double, [2], chunksize=2)), UNIQUE),
     "executor of a job function": (
         with_executor(lambda executor, app: executor.submit(app.job(jobs.double), 2)),
-        CONFINING,
-        EVERYTHING - CONFINING,
+        set(OPTIONS),
     ),
-    "child": (as_child, CONFINING, EVERYTHING - CONFINING - {"sequence"}),
     "schedule": (
         lambda app, o: app.schedule("pulse", declared(app, o), 60, args=[2]),
         UNIQUE | {"after", "run_at"},
-        IGNORED,
     ),
 }
 
@@ -154,12 +133,10 @@ def app():
 
 @pytest.fixture
 def requests(monkeypatch):
-    """Record each submission that reaches the control plane, except a parent's, and stop it there."""
-    found, check = [], submissions.check_jobs
+    """Record each submission that reaches the control plane, and stop it there."""
+    found = []
 
     def capture(request):
-        if request.spec.payload.function.endswith(":call_hook"):
-            return check(request)
         found.append((request.spec, msgspec.structs.replace(request.jobs[0], id=None)))
         raise InvalidRequest(CAPTURED)
 
@@ -172,10 +149,9 @@ def test_every_option_has_a_value_here():
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_no_option_is_silently_dropped(app, requests, caplog, capsys, way):
-    submit, refused, warned = WAYS[way]
-    refused = refused | POLICIES
-    warned = warned - POLICIES
+def test_each_option_is_applied_or_refused(app, requests, caplog, capsys, way):
+    submit, refused = WAYS[way]
+    refused = refused | ALWAYS_REFUSED
 
     def outcome(name):
         others = REQUIRES.get(name, {})
@@ -183,37 +159,59 @@ def test_no_option_is_silently_dropped(app, requests, caplog, capsys, way):
             submit(app, others | {name: VALUES[name]})
         if caught.value.message != CAPTURED:
             return "refused"
-        if re.search(rf"\b{name} is ignored|ignored options.*\b{name}\b.*\(", caplog.text + capsys.readouterr().err):
-            return "warned"
         with pytest.raises(InvalidRequest, match=CAPTURED):
             submit(app, others)
-        return "dropped" if requests[-1] == requests[-2] else "applied"
+        return "dropped" if requests[-1] == requests[-2] and name not in NOT_SENT else "applied"
 
-    expected = {name: "refused" if name in refused else "warned" if name in warned else "applied" for name in OPTIONS}
+    expected = {name: "refused" if name in refused else "applied" for name in OPTIONS}
     assert {name: outcome(name) for name in OPTIONS} == expected
+    assert (caplog.text, capsys.readouterr().err) == ("", "")
 
 
-def test_a_child_that_repeats_the_options_of_its_parent_is_silent(app, capsys):
-    options = {"isolation": "minimal", "retries": 2, "allow_read": ["tests"], "encoding": "typed", "priority": 0}
-    run_as_parent(app, lambda: blixard.current_job().submit(declared(app, options), 2), **options)
-    assert capsys.readouterr().err == ""
+def test_an_executor_accepts_a_function_that_has_its_options(app):
+    options = {"retries": 2, "queue": "default", "allow_net": False}
+    with blixard.Executor(app, **options) as executor:
+        assert executor.submit(declared(app, options | {"timeout": 9}), 2).result() == 4
 
 
 @pytest.mark.parametrize(
     ("actual", "requested", "field"),
     [
         ({"isolation": "minimal"}, {"isolation": "standard"}, "isolation"),
+        ({"isolation": "minimal"}, {"allow_net": False}, "allow_net"),
         ({"isolation": "minimal"}, {"allow_net": ["a.org:443"]}, "allow_net"),
         ({"allow_net": True}, {"allow_net": False}, "allow_net"),
         ({"allow_net": ["a.org:443", "b.org:443"]}, {"allow_net": ["a.org:443"]}, "allow_net"),
     ],
 )
-def test_a_restriction_that_would_be_weakened_is_refused(app, actual, requested, field):
-    with pytest.raises(blixard.JobFailed, match=f"{field}=.* cannot be enforced: a child job"):
-        run_as_parent(app, lambda: blixard.current_job().submit(declared(app, requested), 2), **actual)
-    with pytest.raises(InvalidRequest, match="cannot be enforced") as caught:
+def test_a_restriction_of_an_executor_is_not_weakened(app, actual, requested, field):
+    with pytest.raises(InvalidRequest) as caught:
         blixard.Executor(app, **requested).submit(declared(app, actual), 2)
     assert caught.value.field == field
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"allow_read": [""]}, {"allow_write": ["/data", ""]}, {"include": [""]}, {"input": {"all": ""}}],
+    ids=lambda options: next(iter(options)),
+)
+def test_an_empty_path_is_refused_when_the_job_is_submitted(app, options):
+    """A job evaluates the decorator again, without the variable that held the path."""
+    function, (name,) = app.job(**options)(jobs.double), options
+    with pytest.raises(InvalidRequest, match=f"{name}: an empty path"):
+        function.submit(2)
+    assert function.options(**{name: []}).submit(2).result() == 4
+
+
+@pytest.mark.parametrize("options", [{"timezone": "Asia/Tokyo"}, {"timezone": "Asia/Tokyo", "schedule": 60}])
+def test_a_time_zone_needs_a_cron_expression(app, options):
+    with pytest.raises(InvalidRequest, match="timezone applies only to a cron expression"):
+        app.job(**options)(jobs.double).submit(2)
+
+
+def test_a_scheduled_function_can_also_be_submitted(app):
+    function = app.job(schedule="@daily", timezone="Asia/Tokyo", missed="skip")(jobs.double)
+    assert function.options(priority=1).submit(2).result() == 4
 
 
 def test_isolation_minimal_refuses_to_deny_the_network(app):
@@ -232,6 +230,6 @@ def test_an_option_that_the_job_cannot_use_warns_once(app, caplog):
     assert 'warm="keep"' in message
 
 
-def test_a_start_after_the_total_timeout_warns(app, caplog):
-    declared(app, {"run_at": dt.datetime(2099, 1, 1, tzinfo=dt.UTC), "total_timeout": 3}).submit(2)
-    assert "will fail without running" in caplog.text
+def test_a_start_after_the_total_timeout_is_refused(app):
+    with pytest.raises(InvalidRequest, match="ends before run_at"):
+        declared(app, {"run_at": dt.datetime(2099, 1, 1, tzinfo=dt.UTC), "total_timeout": 3}).submit(2)

@@ -97,6 +97,7 @@ EVERY_OPTION: list[tuple[Options, Options]] = [
 ELSEWHERE = {
     "encoding",
     "include",
+    "job_globals",
     "input",
     "priority",
     "run_at",
@@ -129,7 +130,7 @@ def test_every_option_lands_in_the_spec(options: Options, fields: Options) -> No
 
 def test_no_option_is_forgotten_here() -> None:
     assert {name for options, _ in EVERY_OPTION for name in options} | ELSEWHERE == set(get_type_hints(OptionArguments))
-    assert {*get_type_hints(OptionArguments), "app", "here", "relative_grants", "explicit"} == {
+    assert {*get_type_hints(OptionArguments), "app", "here", "relative_grants", "explicit", "with_empty_path"} == {
         *JobOptions.__struct_fields__,
         *("retries", "retry_on", "no_retry_on"),
     }

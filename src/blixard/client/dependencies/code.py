@@ -75,7 +75,7 @@ def _list_package_files(found: Collection, modules: Iterable[Found], search: Pac
         manifest = found.read_toml(directory / MANIFEST)
         if _get_strings(manifest, "project.name") != ["blixard"]:
             project = _Project(directory.resolve(), manifest, is_installed=directory in found.stubs)
-            search.warnings += project.rules.check()
+            project.rules.check()
             for root in reversed(project.roots):
                 yield from project.list_files(root, modules, search)
 

@@ -21,7 +21,7 @@ def describe_upload(project: ProjectFiles) -> str | None:
     if project.problem is not None:
         hint = project.hint or _EXCLUDE
         return f"the project's packages are not uploaded, except for imported modules: {project.problem}; {hint}"
-    notices = list(project.warnings)
+    notices = []
     if new := _record_files(project.data):
         notices.append(f"the project's data files are uploaded with its code: {_format_paths(new)}; {_EXCLUDE}")
     if new := _record_files(project.hidden, prefix=b"hidden:"):  # If one is included later, that is reported too.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from functools import cached_property
 from pathlib import Path
@@ -15,7 +14,6 @@ from blixard.domain.values.dependency_files import Table
 
 MANIFEST = "pyproject.toml"
 _OWN_KEYS = ("exclude", "include-hidden")
-_TYPO_SIMILARITY = 0.8
 
 
 class UploadRules:
@@ -33,22 +31,14 @@ class UploadRules:
     def _included(self) -> list[str]:
         return _read_patterns(self.directory, self._manifest, "include-hidden")
 
-    def check(self) -> list[str]:
-        """Refuse a misspelled key, which could upload private files, and return warnings about similar keys.
-
-        Other keys are allowed, because projects could use the table for their own data before Blixard read it.
-        """
+    def check(self) -> None:
+        """Refuse an unknown key, since a misspelled one could upload private files."""
         table = get_value(self._manifest, "tool.blixard")
-        file = self.directory / MANIFEST
-        warnings = []
         for key in table if isinstance(table, dict) else ():
-            if key in _OWN_KEYS:
-                _read_patterns(self.directory, self._manifest, key)
-            elif get_close_matches(key, _OWN_KEYS):
-                if "excl" in key or get_close_matches(key.lower(), _OWN_KEYS, cutoff=_TYPO_SIMILARITY):
-                    raise file_error(file, f"unknown key tool.blixard.{key}", f"use {' or '.join(_OWN_KEYS)}")
-                warnings.append(f"{file}: tool.blixard.{key} is ignored; Blixard reads only {' and '.join(_OWN_KEYS)}")
-        return warnings
+            if key not in _OWN_KEYS:
+                hint = f"use {' or '.join(_OWN_KEYS)}"
+                raise file_error(self.directory / MANIFEST, f"unknown key tool.blixard.{key}", hint)
+            _read_patterns(self.directory, self._manifest, key)
 
     def is_included(self, path: Path) -> bool:
         """Return whether a hidden path is listed. ``*`` does not match ``/``, so that it reaches no nested secrets."""

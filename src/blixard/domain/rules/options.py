@@ -415,6 +415,12 @@ OPTIONS: Mapping[str, Option] = MappingProxyType(
             takes="a list of paths",
             means="data files to bundle with the code; relative paths are resolved from the code's root",
         ),
+        "job_globals": Option(
+            kind="names",
+            default="none",
+            takes="a list of the names of global variables",
+            means="globals whose [value in the job](#globals) may differ from the submitter's",
+        ),
         "priority": _integer_option("priority", "higher values run first", "Higher values run first:"),
         "run_at": Option(
             kind="`datetime`",

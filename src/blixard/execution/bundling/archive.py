@@ -43,7 +43,6 @@ class ProjectFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The same for the lock of the job's image."""
     links: tuple[Path, ...] = ()
     """The links that were left out because their targets are private."""
-    warnings: tuple[str, ...] = ()
     data: tuple[Path, ...] = ()
     """The local paths of those that are not Python code."""
     hidden: tuple[Path, ...] = ()

@@ -1,12 +1,13 @@
 """Finds globals that a function reads and that will have another value in a job, which imports the module again.
 
 The module cannot be imported a second time to compare, because imports have side effects. A global is reported if it
-no longer equals its literal, if only the submitting program sets it, or if it derives from the command line or from a
-variable that the job lacks. Globals that the function itself writes, such as caches, are not reported.
+no longer equals its literal, if only the submitting program sets it, or if it derives from the command line
+or from a variable that the job lacks. Changes that only the function's own code makes, as to a cache, are not reported.
 """
 
 from __future__ import annotations
 
+import argparse
 import ast
 import collections
 import functools
@@ -58,6 +59,22 @@ class _Global(NamedTuple):
 
 
 _Attribute = tuple[_Global, str]
+_Input = tuple[str, str]
+"""The ``cause`` and ``variable`` of a ``Difference``."""
+_FROM_COMMAND_LINE = "comes from the command line", ""
+
+
+class Difference(NamedTuple):
+    """A global, or a parameter's default, that has another value in a job."""
+
+    name: str
+    subject: str
+    cause: str
+    variable: str = ""
+    """The environment variable that the job needs, if that is the cause."""
+
+    def describe(self) -> str:
+        return f"the {self.subject} {self.cause}"
 
 
 class GlobalsCheck:
@@ -68,13 +85,14 @@ class GlobalsCheck:
         start = list(program.find_bodies(function))
         job = program.follow(start)
         self._attributes = {name for usage in job for name in usage.identifiers}
-        written = program.find_writes(job)
         main = program.follow(program.main, calls_only=True)
         self._set_by_program = program.find_writes(main, self._attributes) | program.find_changed_objects(main, job)
-        passed = program.find_reads(usage for usage in main if usage not in job)
+        only_main = [usage for usage in main if usage not in job]
+        passed = program.find_reads(only_main)
+        caches = program.find_writes(job) - program.find_writes(only_main)
         self._unchanged: dict[_Global, object] = {}
         """The globals to watch, each with an object that is known to be the job's value."""
-        for found in program.find_reads(job) - written:
+        for found in program.find_reads(job) - caches:
             literal = program.get_literal(found)
             is_constant = literal is not _MISSING and not isinstance(literal, _CONTAINERS)
             # The main block may fill a container by passing it to a function.
@@ -82,39 +100,37 @@ class GlobalsCheck:
             if is_constant or is_filled or found in self._set_by_program:
                 self._unchanged[found] = _MISSING
         own = program.follow(start, other_jobs=False)
-        self._inputs = {
-            (f"global {found.name}", source)
-            for found in program.find_reads(own) - written
-            for source in self._find_inputs(program.find_assignments(found, self._attributes), {found})
+        self._derived = {
+            Difference(found.name, f"global {found.name}", *source)
+            for found in program.find_reads(own)
+            for source in self._find_inputs(
+                program.find_assignments(found, self._attributes), {found}, own if _is_namespace(found) else []
+            )
         } | {
-            (f"default {parameter}", source)
-            for parameter, default in program.find_defaults(own)
-            for source in self._find_inputs([default], set())
+            Difference(parameter, f"default {owner}({parameter}=…)", *source)
+            for owner, parameter, default in program.find_defaults(own)
+            for source in self._find_inputs([default], set(), [])
         }
-        self._changed: set[str] = set()
 
-    def describe(self, variables: Container[str]) -> list[str]:
-        """Return one warning per global. ``variables`` are the names in the job's environment."""
-        for found, known in list(self._unchanged.items()):
-            if (value := found.value) is not known:
-                self._compare(found, value)
-        reasons = dict.fromkeys(self._changed, "was set after the import, but a job imports the module again")
-        for name, source in sorted(self._inputs):
-            if not source:
-                reasons[name] = "comes from the command line, which a job does not get"
-            elif source not in variables:
-                reasons[name] = f"comes from ${source}, which a job gets only through env={{…}} or secrets=[…]"
-        return [f"the {name} {reason}; pass it as an argument" for name, reason in sorted(reasons.items())]
+    def find_differences(self, variables: Container[str]) -> list[Difference]:
+        """Return what differs now. ``variables`` are the names in the job's environment."""
+        changed = {
+            Difference(found.name, f"global {found.name}", "is set after the import")
+            for found, known in list(self._unchanged.items())
+            if found.value is not known and self._is_changed(found)
+        }
+        return sorted(changed.union(each for each in self._derived if each.variable not in variables))
 
-    def _compare(self, found: _Global, value: object) -> None:
-        literal = self._program.get_literal(found)
+    def _is_changed(self, found: _Global) -> bool:
+        value, literal = found.value, self._program.get_literal(found)
         if type(value) is type(literal) and value == literal:
             if not isinstance(value, _CONTAINERS):
                 self._unchanged[found] = value
-            return
-        self._unchanged.pop(found, None)
+            return False
         if found in self._set_by_program if literal is _MISSING else self._is_literal_in_job(found):
-            self._changed.add(f"global {found.name}")
+            return True
+        self._unchanged.pop(found, None)
+        return False
 
     def _is_literal_in_job(self, found: _Global) -> bool:
         """Return whether imports leave the literal alone. A registry, for example, is filled again in the job."""
@@ -125,20 +141,36 @@ class GlobalsCheck:
         is_certain = program.is_complete or found in self._set_by_program
         return found in program.find_writes(program.main) or (writers <= 1 and is_certain)
 
-    def _find_inputs(self, statements: list[Usage], seen: set[_Global]) -> Iterator[str]:
-        """Yield the environment variables on which statements depend, and "" for the command line."""
-        program, waiting = self._program, list(statements)
+    def _find_inputs(self, statements: list[Usage], seen: set[_Global], readers: list[Usage]) -> Iterator[_Input]:
+        """Yield what statements take from the submitter's process. ``readers`` use what they assign."""
+        program, waiting, readers = self._program, list(statements), list(readers)
         for statement in waiting:  # The loop appends to this list.
             code = program.follow([statement], calls_only=True)
             for found in program.find_reads(code) - seen:
                 seen.add(found)
                 waiting += program.find_assignments(found, None)
-            if len(sys.argv) > 1 and any(usage.identifiers & _COMMAND_LINE for usage in code):
-                yield ""
-            if any(usage.identifiers & _ENVIRONMENT for usage in code):
-                yield from self._find_variables(code)
+            yield from self._find_variables(code)
+            if not any(usage.identifiers & _COMMAND_LINE for usage in code):
+                readers += code
+            elif len(sys.argv) > 1 and not any(map(_is_namespace, program.find_writes([statement]))):
+                yield _FROM_COMMAND_LINE
+        for found, attribute in program.find_attributes(readers)[0]:
+            if found in seen and _is_namespace(found):
+                yield from self._find_options(vars(found.value), attribute)
 
-    def _find_variables(self, code: list[Usage]) -> Iterator[str]:
+    def _find_options(self, values: dict[str, object], attribute: str) -> Iterator[_Input]:
+        """Yield what an attribute of a namespace of ``argparse`` takes from the submitter's process."""
+        declared = [(usage, option) for usage in self._program.on_import for option in usage.options]
+        for name in values.keys() if attribute == ANY else values.keys() & {attribute}:
+            own = [(usage, option) for usage, option in declared if option.name == name]
+            yield from self._find_variables([usage for usage, _ in own])
+            is_changed = any(option.is_changed(values[name], sys.argv[1:]) for _, option in own)
+            if len(sys.argv) > 1 and (is_changed or not own):
+                yield _FROM_COMMAND_LINE
+
+    def _find_variables(self, code: list[Usage]) -> Iterator[_Input]:
+        if not any(usage.identifiers & _ENVIRONMENT for usage in code):
+            return
         for name in {text for usage in code for text in usage.strings} & os.environ.keys() - _SET_FOR_JOBS:
             is_same = name.startswith("BLIXARD_") or any(
                 (name, os.environ[name]) in usage.defaults
@@ -146,7 +178,7 @@ class GlobalsCheck:
                 for usage in (*code, *self._program.on_import)
             )
             if not is_same:
-                yield name
+                yield f"comes from ${name}", name
 
 
 class _Program:
@@ -260,20 +292,20 @@ class _Program:
                     written.add(found)
         return written
 
-    def find_defaults(self, code: list[Usage]) -> list[tuple[str, Usage]]:
+    def find_defaults(self, code: list[Usage]) -> list[tuple[str, str, Usage]]:
         """Return the computed default arguments of the functions in ``code``."""
         return [each for usage in code for each in self._sources[usage.module].find_defaults(usage.definition)]
 
     def find_changed_objects(self, main: list[Usage], job: list[Usage]) -> set[_Global]:
         """Return the objects with an attribute that ``main`` changes and ``job`` only reads, also through methods."""
-        read, own = self._find_attributes(job)
+        read, own = self.find_attributes(job)
         return {
             found
-            for found, name in self._find_attributes(main)[1] - own
+            for found, name in self.find_attributes(main)[1] - own
             if name == ANY or read & {(found, name), (found, ANY)}
         }
 
-    def _find_attributes(self, code: Iterable[Usage]) -> tuple[set[_Attribute], set[_Attribute]]:
+    def find_attributes(self, code: Iterable[Usage]) -> tuple[set[_Attribute], set[_Attribute]]:
         """Return the attributes of globals that the code reads, and those that it changes."""
         read, changed = set[_Attribute](), set[_Attribute]()
         for usage in code:
@@ -304,9 +336,13 @@ class _Program:
         return [usage for usage in candidates if found in self._find_targets(usage, attributes)]
 
     def _find_targets(self, statement: Usage, attributes: Container[str] | None) -> set[_Global]:
-        changed = self._find_attributes([statement])[1]
+        changed = self.find_attributes([statement])[1]
         objects = {found for found, name in changed if attributes is None or name == ANY or name in attributes}
         return objects | self.find_writes(self.follow([statement], calls_only=True), attributes)
+
+
+def _is_namespace(found: _Global) -> bool:
+    return type(found.value) is argparse.Namespace
 
 
 def _select_changes(

@@ -9,6 +9,7 @@ import importlib.util
 from collections.abc import Iterable, Iterator, Sequence
 
 from blixard.domain.rules.decorators import FunctionNode, job_decorators
+from blixard.execution.bundling.parsed_options import ParsedOption
 from blixard.job.naming import is_main_guard
 
 Dotted = tuple[str, ...]
@@ -34,6 +35,7 @@ class Usage:
         self.strings: set[str] = set()
         self.defaults: set[tuple[object, str]] = set()
         """The literal arguments of calls such as ``getenv("NAME", "default")``."""
+        self.options: list[ParsedOption] = []
         waiting = [(node, frozenset[str]()) for node in nodes]
         while waiting:
             node, local = waiting.pop()
@@ -56,6 +58,8 @@ class Usage:
         elif isinstance(node, ast.Call):
             if (name := _split(node.func)[0])[0] not in local:
                 self.calls.add(name)
+            if name[-1] == "add_argument" and (option := ParsedOption.read(node)):
+                self.options.append(option)
             match [*node.args, *(keyword.value for keyword in node.keywords)]:
                 case [ast.Constant(value=key), ast.Constant(value=default)]:
                     self.defaults.add((key, str(default)))
@@ -95,14 +99,14 @@ class ModuleSource:
             self._bodies[name] = Usage(self.name, self.definitions.get(name, ()), name)
         return self._bodies[name]
 
-    def find_defaults(self, name: str) -> Iterator[tuple[str, Usage]]:
-        """Yield the parameters of a function or of a class's methods that have a computed default."""
+    def find_defaults(self, name: str) -> Iterator[tuple[str, str, Usage]]:
+        """Yield each computed default of a function or of a class's methods, after its function and parameter."""
         for function in self.definitions.get(name, ()):
             args = function.args
             positional = zip(reversed([*args.posonlyargs, *args.args]), reversed(args.defaults), strict=False)
             for arg, default in (*positional, *zip(args.kwonlyargs, args.kw_defaults, strict=True)):
                 if default is not None and not isinstance(default, ast.Constant):
-                    yield f"{function.name}({arg.arg}=…)", Usage(self.name, [default])
+                    yield function.name, arg.arg, Usage(self.name, [default])
 
     def find_methods(self, cls: str, name: str) -> Iterator[tuple[str, Usage]]:
         """Yield the name of a method's ``self``, and its body, in which local names count as globals."""

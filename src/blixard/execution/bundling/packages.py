@@ -35,7 +35,6 @@ class PackageSearch(msgspec.Struct, kw_only=True):
     """The private files that release 0.5 uploaded."""
     withheld_from_image: set[Path] = set()
     former_lock: str | None = None
-    warnings: list[str] = []
 
 
 PackageLister = Callable[[Collection[Found], PackageSearch], Iterable[Found]]
@@ -46,7 +45,7 @@ def extend_bundle(
     bundle: Bundle, listed: Mapping[str, Path], withheld: Mapping[str, Path], search: PackageSearch
 ) -> Bundle:
     """Add the ``listed`` files by their paths in the bundle, unless it cannot hold them. Raises ``OSError``."""
-    if not (listed or withheld or search.hidden or search.ignored or search.withheld_from_image or search.warnings):
+    if not (listed or withheld or search.hidden or search.ignored or search.withheld_from_image):
         return bundle
     known = set(bundle.files)
     added = {name: path for name, path in listed.items() if name not in known}
@@ -66,7 +65,6 @@ def extend_bundle(
         former_digest=former_digest,
         former_lock=search.former_lock,
         links=tuple(sorted(filter(Path.is_symlink, private))),
-        warnings=tuple(search.warnings),
         data=tuple(sorted(set(filter(is_data, added.values())))),
         hidden=tuple(sorted(search.hidden)),
         ignored=tuple(sorted(search.ignored - set(listed.values()))),

@@ -17,7 +17,6 @@ from blixard.sdk.connection import get_transfer_limit
 from blixard.sdk.losses import warn_discarded_files
 from blixard.sdk.mapping import CompletionOrder, FinishedCall, InputOrder, MapSource, check_timeout
 from blixard.sdk.results import error_from_result
-from blixard.sdk.submitting.differences import add_globals_hint
 from blixard.sdk.submitting.import_guard import check_not_importing
 from blixard.sdk.values import Function
 
@@ -98,7 +97,6 @@ class ValueReader(Generic[R]):
                         client.call(values.fetch_next)
                     value = values.take(item, self._template.function)
                     source.record_yield()
-                    add_globals_hint(value, self._template.function)
                     if isinstance(value, BlixardError) and not self._return_exceptions:
                         raise _add_note(value, client.call(source.describe_unfinished))
                     yield self._decode_value(item, value)
@@ -120,7 +118,6 @@ class ValueReader(Generic[R]):
                         await client.call_async(values.fetch_next)
                     value = values.take(item, self._template.function)
                     source.record_yield()
-                    add_globals_hint(value, self._template.function)
                     if isinstance(value, BlixardError) and not self._return_exceptions:
                         raise _add_note(value, await client.call_async(source.describe_unfinished))
                     yield self._decode_value(item, value)

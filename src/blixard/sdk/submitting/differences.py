@@ -1,4 +1,4 @@
-"""Describes why a job may compute something other than the direct call."""
+"""Finds the reasons why a job may compute something other than the direct call."""
 
 from __future__ import annotations
 
@@ -10,28 +10,47 @@ from collections.abc import Callable, Container, Iterable, Sequence, Sized
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from blixard.errors import JobFailed
+from blixard.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from blixard.execution.bundling.changed_globals import GlobalsCheck
+    from blixard.execution.bundling.changed_globals import Difference, GlobalsCheck
 
 MAX_FUNCTIONS = 1_024
+_UNORDERED = "a set has another order in each run, so this map cannot be resumed"
 logger = logging.getLogger(__name__)
 
 
 class _FunctionState:
     check: GlobalsCheck | None = None
     has_failed = False
-    warnings: Sequence[str] = ()
 
 
 @functools.lru_cache(MAX_FUNCTIONS)
-def _get_state(_function: Callable[..., object] | None) -> _FunctionState:
+def _get_state(_function: Callable[..., object]) -> _FunctionState:
     return _FunctionState()
 
 
-def describe_changed_globals(function: Callable[..., object], variables: Container[str]) -> Sequence[str]:
-    """Return a warning for each global that will differ in a job that gets these environment variables."""
+def check_globals(
+    function: Callable[..., object], name: str, variables: Container[str], accepted: Container[str]
+) -> None:
+    """Raise ``InvalidRequest`` if a global would differ in a job that gets these environment variables."""
+    found = [each for each in _find_differences(function, variables) if each.name not in accepted]
+    if not found:
+        return
+    reasons = "; ".join(each.describe() for each in found)
+    remedies = ["pass the value as an argument"]
+    if missing := sorted({each.variable for each in found if each.variable}):
+        pairs = ", ".join(f"{variable!r}: os.environ[{variable!r}]" for variable in missing)
+        remedies.append(f"pass the variable with env={{{pairs}}}, or with secrets={missing} if it is a credential")
+    remedies.append(f"or accept the job's own value with job_globals={sorted({each.name for each in found})}")
+    raise InvalidRequest(
+        f"{name} would compute with other values, because a job imports its module again: {reasons}",
+        field="job_globals",
+        hint="; ".join(remedies),
+    )
+
+
+def _find_differences(function: Callable[..., object], variables: Container[str]) -> Sequence[Difference]:
     state = _get_state(function)
     if state.has_failed:
         return ()
@@ -40,11 +59,11 @@ def describe_changed_globals(function: Callable[..., object], variables: Contain
             from blixard.execution.bundling.changed_globals import GlobalsCheck  # Jobs import this module too.
 
             state.check = GlobalsCheck(function)
-        state.warnings = state.check.describe(variables)
+        return state.check.find_differences(variables)
     except Exception:  # A diagnostic must not prevent the submission.
         logger.debug("cannot check the globals of %r", function, exc_info=True)
         state.has_failed = True
-    return state.warnings
+        return ()
 
 
 @functools.lru_cache(MAX_FUNCTIONS)
@@ -60,13 +79,13 @@ def describe_unsafe_clocks(function: Callable[..., object], *, is_workflow: bool
         return ()
 
 
-def add_globals_hint(error: object, function: Callable[..., object] | None) -> None:
-    """Repeat the warnings about a function's globals as the hint of a failed job that has none."""
-    if isinstance(error, JobFailed) and not error.hint and (warnings := _get_state(function).warnings):
-        error.hint = "; ".join(warnings)
+def check_resumable(inputs: Sequence[Iterable[object]]) -> None:
+    """Raise ``InvalidRequest`` if a later run could not recognize a map of these inputs."""
+    if any(map(_has_varying_order, inputs)):
+        raise InvalidRequest(_UNORDERED, field="resume", hint="pass sorted(…) instead")
 
 
-def describe_map_inputs(inputs: Sequence[Iterable[object]], *, resumes: bool = False) -> list[str]:
+def describe_map_inputs(inputs: Sequence[Iterable[object]], *, is_replayed: bool = False) -> list[str]:
     """Return warnings about inputs that a map would drop, or that it could not recognize when it runs again."""
     warnings = []
     lengths = set[int]()
@@ -78,8 +97,8 @@ def describe_map_inputs(inputs: Sequence[Iterable[object]], *, resumes: bool = F
             "the inputs differ in length, so the map stops at the shortest; to pass one value to every call, "
             "use itertools.repeat(value)"
         )
-    if resumes and any(map(_has_varying_order, inputs)):
-        warnings.append("a set has another order in each run, so this map cannot be resumed; pass sorted(…) instead")
+    if is_replayed and any(map(_has_varying_order, inputs)):
+        warnings.append(f"{_UNORDERED}; pass sorted(…) instead")
     return warnings
 
 

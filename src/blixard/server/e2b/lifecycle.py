@@ -206,7 +206,7 @@ class Lifecycle:
         hosts, tags = self._get_allowed_hosts(params), build_tags(params)
         check_network(params.network or {}, has_hosts=bool(hosts))
         if (params.retention or 0) > DEFAULT_KEEP_SECONDS:
-            warn_once("pausedRetentionSeconds", "paused sandboxes are retained for at most one week")
+            raise NotSupportedHere("a paused sandbox is kept for at most one week", hint="shorten the retention")
         if params.auto_pause and params.auto_pause_memory is not False:
             _warn_about_memory(self._isolation)
         context, needs_setup = TemplateContext.of(image), image is not None and has_saved_home(image)

@@ -1,4 +1,4 @@
-"""E2B options that have no effect here. Restrictions are rejected; the others are logged once."""
+"""E2B options that cannot be applied here. They are refused, unless E2B's clients send them without being asked."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from blixard.errors import NotSupportedHere
 from blixard.server.e2b.request import E2bRequest
 from blixard.telemetry import Logger
 
-_IGNORED_NETWORK = {
-    "egressProxy": "the sandbox has no network",
-    "rules": "outgoing requests are not modified",
-    "httpsPorts": "ports are accessed over plain HTTP",
-    "dnsServers": "the server resolves the allowed hosts",
+_OUTGOING_OPTIONS = {
+    "egressProxy": "would bypass the proxy",
+    "rules": "would not be modified",
+    "dnsServers": "uses the server's resolver",
 }
+"""The options that concern only outgoing traffic, and what would happen to it."""
 _OWN_USERS = ("", "user", "job")
 """Names for the sandbox's only user: unspecified, E2B's name, and the actual name."""
 _log = Logger("blixard.e2b")
@@ -28,23 +28,26 @@ def warn_once(option: str, effect: str) -> None:
 
 
 def check_network(network: Mapping[str, object], *, has_hosts: bool) -> None:
-    """Raise ``NotSupportedHere`` for a network restriction that cannot be enforced.
+    """Raise ``NotSupportedHere`` for a network option that cannot be applied.
 
     ``has_hosts`` is true if the sandbox may reach any host.
     """
-    if has_hosts and network.get("egressProxy"):
-        raise NotSupportedHere(
-            "network.egressProxy is not supported: traffic to the hosts in `server.e2b_hosts` would bypass the proxy",
-            hint="omit the option, or pass allow_internet_access=False",
-        )
+    for name, effect in _OUTGOING_OPTIONS.items():
+        if has_hosts and network.get(name):
+            raise NotSupportedHere(
+                f"network.{name} is not supported: traffic to the hosts in `server.e2b_hosts` {effect}",
+                hint="omit the option, or pass allow_internet_access=False",
+            )
     if network.get("exposeLocalhostPorts") is False:
         raise NotSupportedHere(
             "network.exposeLocalhostPorts=false is not supported: ports on the sandbox's loopback are always reachable",
             hint="omit the option; with allow_public_traffic=False, every port requires a token",
         )
-    for name, effect in _IGNORED_NETWORK.items():
-        if network.get(name):
-            warn_once(f"network.{name}", effect)
+    if network.get("httpsPorts"):
+        raise NotSupportedHere(
+            "network.httpsPorts is not supported: the server reaches a sandbox's ports over plain HTTP",
+            hint="omit the option, and serve HTTP in the sandbox",
+        )
 
 
 def check_user(request: E2bRequest, *, is_root: bool = False) -> None:

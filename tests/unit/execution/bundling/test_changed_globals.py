@@ -63,6 +63,8 @@ CASES = [
     ("class C:\n    a = b = 1\ndef f(): return C.a", "C.b = 2", ""),
     ("X = None\ndef f():\n    global X\n    X = X or 5\n    return X", "f()", ""),
     ("X = {}\ndef f(): return X.setdefault(1, 2)", "f()", ""),
+    ("X = {}\ndef f(): return X.setdefault(1, 2)", "X[1] = 3", "X"),
+    ("X = {'db': os.getenv('SHOP_DB')}\ndef f(): return X.pop('db')", "pass", "X"),
     ("X = []\ndef register(g): X.append(1)\n@register\ndef a(): pass" + READ, "pass", ""),
     ("import shop_config\ndef f(): return shop_config.X", "shop_config.configure()", "X"),
     ("import shop_config\nfrom shop_config import X" + READ, "shop_config.X = 2", ""),
@@ -113,7 +115,7 @@ def test_against_a_fresh_import(run_main, monkeypatch, module, block, name):
     main = run_main(
         f"import functools, os, sys\n{module}\nif __name__ == '__main__':\n{textwrap.indent(block, '    ')}"
     )
-    reported = [warning.split()[2] for warning in GlobalsCheck(main.f).describe({"SHOP_PASSED"})]
+    reported = [each.subject.split()[1] for each in GlobalsCheck(main.f).find_differences({"SHOP_PASSED"})]
     direct = main.f()
     sys.modules.pop("shop_config", None)
     monkeypatch.setattr(sys, "argv", [""])
@@ -128,6 +130,63 @@ def test_against_a_fresh_import(run_main, monkeypatch, module, block, name):
 def test_a_change_between_submissions(run_main):
     main = run_main("X = 1" + READ)
     check = GlobalsCheck(main.f)
-    assert not check.describe(())
+    assert not check.find_differences(())
     main.X = 2
-    assert check.describe(())
+    assert check.find_differences(())
+    main.X = 1
+    assert not check.find_differences(())
+
+
+PARSER = """
+import argparse, os, pathlib
+parser = argparse.ArgumentParser()
+parser.add_argument("-e", "--epochs", type=int, default=1)
+parser.add_argument("-v", "--verbose", action="store_true")
+parser.add_argument("--out-dir", type=pathlib.Path, default="runs")
+parser.add_argument("--seed", type=int, default=len("seed"))
+parser.add_argument("--cache", action=argparse.BooleanOptionalAction, default=True)
+parser.add_argument("--quiet", dest="level", action="store_const", const=0, default=1)
+parser.add_argument("name", nargs="?", default="all")
+"""
+SHAPES = [
+    PARSER + "args = parser.parse_args()\ndef f(): return args.{}",
+    PARSER + "args, _ = parser.parse_known_args()\nX = [args.{}]\ndef f(): return X",
+    "def parse():"
+    + textwrap.indent(PARSER, " ")
+    + " return parser.parse_args()\nargs = parse()\ndef f(): return args.{}",
+]
+COMMAND_LINES = [
+    "",
+    "--epochs 1 --out-dir runs all",
+    "--epochs 50",
+    "--ep=50",
+    "-ve50",
+    "--verbose",
+    "--out-dir other",
+    "--seed 7",
+    "--no-cache",
+    "--quiet",
+    "one",
+]
+
+
+@pytest.mark.parametrize("shape", SHAPES, ids=["namespace", "derived", "function"])
+@pytest.mark.parametrize("read", ["epochs", "verbose", "out_dir", "seed", "cache", "level", "name", "__dict__"])
+def test_only_a_parsed_option_that_differs_is_reported(run_main, monkeypatch, shape, read):
+    def run(line):
+        monkeypatch.setattr(sys, "argv", ["shop_main.py", *line.split()])
+        function = run_main(shape.format(read)).f
+        return function(), bool(GlobalsCheck(function).find_differences(()))
+
+    in_job, _ = run("")
+    for line in COMMAND_LINES:
+        direct, is_reported = run(line)
+        assert is_reported == (direct != in_job), line
+
+
+def test_the_default_of_an_option_may_come_from_a_variable(run_main, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["shop_main.py"])
+    source = PARSER + "parser.add_argument('--db', default=os.getenv('SHOP_DB'))\nargs = parser.parse_args()\n"
+    main = run_main(source + "def f(): return args.db\ndef g(): return args.seed")
+    assert [each.variable for each in GlobalsCheck(main.f).find_differences(())] == ["SHOP_DB"]
+    assert not GlobalsCheck(main.g).find_differences(())

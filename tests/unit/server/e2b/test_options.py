@@ -1,18 +1,32 @@
-"""Options of E2B that have no effect here."""
+"""Options of E2B that cannot be applied here."""
 
 from unittest import mock
 
+import pytest
+
+from blixard.errors import NotSupportedHere
 from blixard.server.e2b import options
 
 
-def test_each_ignored_option_is_logged_once_and_without_its_value(monkeypatch):
+@pytest.mark.parametrize("name", ["egressProxy", "rules", "dnsServers"])
+def test_an_option_for_outgoing_traffic_is_refused_if_there_is_any(name):
+    network = {name: {"password": "secret"}}
+    options.check_network(network, has_hosts=False)
+    with pytest.raises(NotSupportedHere, match=f"network.{name} is not supported") as caught:
+        options.check_network(network, has_hosts=True)
+    assert "secret" not in str(caught.value)
+
+
+def test_https_ports_are_refused():
+    options.check_network({"httpsPorts": []}, has_hosts=False)
+    with pytest.raises(NotSupportedHere, match="plain HTTP"):
+        options.check_network({"httpsPorts": [443]}, has_hosts=False)
+
+
+def test_another_name_for_the_only_user_is_logged_once(monkeypatch):
     log = mock.Mock()
     monkeypatch.setattr(options, "_log", log)
     options.warn_once.cache_clear()
-    network = {"egressProxy": {"password": "secret"}, "rules": {"a": []}, "dnsServers": ["a"], "httpsPorts": []}
     for _ in range(2):
-        options.check_network(network, has_hosts=False)
         options.check_user(mock.Mock(query={"username": "root"}))
-    logged = [call.kwargs["option"] for call in log.warning.call_args_list]
-    assert logged == ["network.egressProxy", "network.rules", "network.dnsServers", "user=root"]
-    assert "secret" not in str(log.mock_calls)
+    assert [call.kwargs["option"] for call in log.warning.call_args_list] == ["user=root"]

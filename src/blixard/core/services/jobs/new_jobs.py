@@ -25,7 +25,7 @@ from blixard.domain.rules.limits import (
     MAX_START_DELAY_SECONDS,
 )
 from blixard.domain.sequence import check_sequence
-from blixard.domain.spec import app_option_error, check_applicable, describe_ineffective
+from blixard.domain.spec import app_option_error, check_applicable
 from blixard.domain.unique import check_unique
 from blixard.domain.values.json_depth import check_depth
 from blixard.domain.values.typed_json import check_types
@@ -67,17 +67,17 @@ async def check_jobs(request: SubmitRequest) -> bool:
     return is_plain
 
 
-def describe_ignored(request: SubmitRequest, now: int, *, is_plain: bool) -> list[str]:
-    """Return a warning for each field of the request that has no effect, or keeps a job from running."""
-    has_inputs = not is_plain and any(job.inputs for job in request.jobs)
+def check_fields_apply(request: SubmitRequest, now: int, *, is_plain: bool) -> None:
+    """Raise ``InvalidRequest`` for a field of the request that would have no effect, or keep a job from running."""
     latest_start = None if is_plain else max(job.run_at or 0 for job in request.jobs)
-    warnings = describe_ineffective(request.spec, has_inputs=has_inputs)
     check_applicable(request.spec, latest_start, now)
     if request.batch is not None and any(job.id is not None for job in request.jobs):
-        warnings.append("id is ignored: job ids in a batch are derived from batch and first_index")
+        hint = "omit it: the ids are derived from batch and first_index"
+        raise InvalidRequest("a job in a batch cannot have its own id", field="jobs.id", hint=hint)
     if not is_plain and any(job.arguments_blob is not None and bytes(job.arguments) != b"[]" for job in request.jobs):
-        warnings.append("arguments is ignored: arguments_blob replaces it")
-    return warnings
+        raise InvalidRequest(
+            "arguments and arguments_blob are mutually exclusive", field="jobs.arguments", hint="omit one of them"
+        )
 
 
 def assign_ids(request: SubmitRequest) -> tuple[list[NamedJob], list[NamedJob]]:

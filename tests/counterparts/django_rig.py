@@ -35,6 +35,7 @@ TASKS = dict(
     default=dict(BACKEND="blixard.django.Backend", QUEUES=["default", "mail"], OPTIONS=dict(retries=0, tasks={{
         "shop.tasks.fail_once": dict(retry=blixard.RetryPolicy(retries=1, delay=0.01)),
         "shop.tasks.find_order": dict(retry=blixard.RetryPolicy(max_lost=100)),
+        "shop.tasks.create_in_transaction": dict(retries=2),
         "shop.tasks.limited": dict(limits=["api"]),
         "shop.tasks.describe_process": dict(schedule="0 3 29 2 *"),
     }})),

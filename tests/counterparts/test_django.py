@@ -40,6 +40,9 @@ class BackendCases:
             "divide_async.enqueue(1, 0)",
             "return_object.enqueue()",
             "describe_context.enqueue(value=1)",
+            "describe_context.using(priority=5, queue_name='mail', run_after=PAST).enqueue(value=1)",
+            "leave.enqueue(3)",
+            "leave.enqueue(0)",
         ],
     )
     def test_matches_immediate_backend(self, site, call):
@@ -69,12 +72,30 @@ class BackendCases:
         result = site.call("tasks.asyncio.run(tasks.fail_once.aenqueue())")
         assert (result["value"], result["attempts"], result["errors"]) == (1, 2, ["ZeroDivisionError"])
 
+    @pytest.mark.parametrize("begin", ["raw", "atomic", "manual"])
+    def test_open_transaction_is_rolled_back(self, site, begin):
+        for end in ("return", "raise"):
+            job_id = site.eval(f"tasks.create_in_transaction.enqueue('{begin} lost', {begin!r}, {end!r}).id")
+            result = site.wait(job_id)
+            assert (result["status"], result["attempts"], result["errors"]) == ("FAILED", 1, ["UnsafeRun"])
+            assert "SUCCESSFUL" not in str(site.signals(job_id))
+        assert site.call(f"tasks.create_in_transaction.enqueue('{begin} kept', {begin!r}, 'commit')")["errors"] == []
+        keys = site.eval(f"[order.key for order in Order.objects.filter(key__startswith={begin!r})]")
+        assert keys == [f"{begin} kept"]
+
+    def test_open_transaction_of_an_app_job(self, site):
+        with pytest.raises(ProjectError, match="raised ValueError and left a transaction open"):
+            site.eval("job = tasks.begin_and_fail.submit(); job.result()")
+        assert site.eval("len(job.detail().attempts)") == 1
+        assert site.eval("tasks.wait_in_transaction.submit().result()") == 0
+
     def test_deferred_and_cancelled(self, site):
         deferred = site.eval(
             "import datetime as dt; tasks.echo.using(run_after=dt.datetime(2100, 1, 1, tzinfo=dt.UTC)).enqueue().id"
         )
         site.wait(running := site.eval("tasks.hang.enqueue().id"), ["RUNNING"])
-        assert site.wait(deferred, ["READY"])["attempts"] == 0
+        waiting = site.wait(deferred, ["READY"])
+        assert (waiting["attempts"], waiting["run_after"]) == (0, "2100-01-01T00:00:00+00:00")
         assert site.client.job(deferred).run_at.isoformat() == "2100-01-01T00:00:00+00:00"
         for job_id in (deferred, running):
             site.client.cancel(job_id)
@@ -164,6 +185,7 @@ class BackendCases:
 
     def test_system_checks(self, site):
         assert site.eval("check({'retries': 3})") == ""
+        assert site.eval("check({'app': 'one', 'timezone': 'Asia/Tokyo', 'tasks': {'shop.tasks.echo': {}}}, {})") == ""
         assert "No changes" in site.eval("manage('makemigrations', 'blixard', '--dry-run')")
         for expected, *options in (
             ("did you mean retries?", {"retires": 3}),
@@ -176,9 +198,9 @@ class BackendCases:
             ("E003", {"tasks": {"shop.tasks.echo": {"encoding": "pickle"}}}),
             ("E004", {"database": "other"}),
             ("E005", {"app": "one"}, {"app": "two"}),
+            ("E005", {}, {"strict_replay": False}),
         ):
             assert expected in site.eval(f"check(*{options})")
-        assert "W001" in site.eval("override_settings(DATABASES={'default': {'OPTIONS': {'pool': True}}})(check)()")
         assert "E001" in site.eval(
             "override_settings(INSTALLED_APPS=[])(lambda: str([*default_task_backend.check()]))()"
         )
@@ -256,15 +278,10 @@ class TestBackport(BackendCases):
         site.run(site.python, "manage.py", "test", "shop.inline_cases", "--settings", "testing", "--parallel", "2")
         assert len(site.jobs()) == before
 
-    def test_sqlite_check(self, site):
-        warns = "lambda: 'blixard.W002' in str(checks.run_checks())"
-        assert site.eval(f"({warns})()")
-        immediate = "mock.patch.dict(settings.DATABASES['default']['OPTIONS'], transaction_mode='IMMEDIATE')"
-        assert not site.eval(f"{immediate}({warns})()")
-
-    def test_default_sqlite_options_pass_the_check(self, site):
-        site.run(site.python, "manage.py", "check", "--fail-level", "WARNING")
-        until(lambda: "(blixard.W002)" in site.log("worker"))
+    def test_sqlite_locks_when_a_transaction_begins(self, site):
+        assert site.eval("is_locked_by_atomic()")
+        deferred = "mock.patch.dict(db.connection.settings_dict['OPTIONS'], transaction_mode='DEFERRED')"
+        assert not site.eval(f"{deferred}(is_locked_by_atomic)()")
 
     def test_outbox_is_visible(self, site, capfd):
         job_id = site.eval("tasks.blixard.django.enqueue(tasks.count_orders.options(limits=['none']).call(1))")

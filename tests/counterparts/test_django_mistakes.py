@@ -14,18 +14,9 @@ from tests.counterparts.web_rig import WebProject
 from tests.support.processes import ProcessTree, stop
 from tests.waiting import PATIENCE, until
 
-NOTICE = "to the real queue, whose workers do not use the test database. Set BLIXARD_INLINE = True"
-WARNING = "uses another database"
+REFUSAL = "to a real queue, whose workers do not use the test database"
 DJANGO = ("manage.py", "test")
 PYTEST = ("-m", "pytest", "--ds=club.settings", "-pdjango", "-pxdist", "--disable-plugin-autoload", "club/cases.py")
-CHECK = """
-import threading
-from blixard.django import app, other_projects
-other_projects.POLL_DELAYS = [0]
-check = other_projects.ProjectCheck(app, ["default"])
-print(check.find_labels())
-check.warn_about_others(threading.Event())
-"""
 
 
 @pytest.fixture(scope="module")
@@ -39,45 +30,50 @@ def project(tmp_path_factory):
         yield project
 
 
-def run(project, *arguments, directory=None, **settings):
+def run(project, *arguments, directory=None, fails=False, **settings):
     """Run Python in a copy of the project, and return its output."""
     environment = project.environment | {"CLUB_SETTINGS": json.dumps(settings)}
     options = {"cwd": directory or project.home, "env": environment, "timeout": PATIENCE, "text": True}
     done = subprocess.run([sys.executable, *arguments], capture_output=True, check=False, **options)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert bool(done.returncode) == fails, done.stdout + done.stderr
     return done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(
-    "command",
+    ("command", "settings"),
     [
-        pytest.param((*DJANGO, "--buffer", "club.cases.Submits"), id="django"),
-        pytest.param((*DJANGO, "--parallel=2", "club.cases.OtherApp", "club.cases.Enqueues"), id="parallel"),
-        pytest.param((*PYTEST, "-kSubmits"), id="pytest"),
-        pytest.param((*PYTEST, "-kOtherApp", "-n1"), id="xdist"),
+        pytest.param((*DJANGO, "club.cases.Submits"), {}, id="django"),
+        pytest.param((*DJANGO, "--parallel=2", "club.cases.OtherApp", "club.cases.Enqueues"), {}, id="parallel"),
+        pytest.param((*PYTEST, "-kSubmits"), {}, id="pytest"),
+        pytest.param((*PYTEST, "-kOtherApp", "-n1"), {}, id="xdist"),
+        pytest.param((*DJANGO, "club.cases.OwnClient"), {"BLIXARD_INLINE": True}, id="cannot-be-inline"),
     ],
 )
-def test_first_real_job_prints_a_notice(project, command):
+def test_real_job_is_refused(project, command, settings):
     before = len(project.client.jobs().jobs)
-    assert run(project, *command).count(NOTICE) == 1
-    assert len(project.client.jobs().jobs) == before + 2
+    output = run(project, *command, fails=True, **settings)
+    assert REFUSAL in output
+    assert "BLIXARD_INLINE = True" in output
+    assert len(project.client.jobs().jobs) == before
 
 
 @pytest.mark.parametrize(
-    ("case", "settings"),
+    ("case", "settings", "real_jobs"),
     [
-        pytest.param("Enqueues", {}, id="outbox"),
-        pytest.param("Submits", {"BLIXARD_INLINE": True}, id="inline"),
-        pytest.param("Submits", {"SILENCED_SYSTEM_CHECKS": ["blixard.W003"]}, id="silenced"),
+        pytest.param("Enqueues", {}, 0, id="outbox"),
+        pytest.param("Submits", {"BLIXARD_INLINE": True}, 0, id="inline"),
+        pytest.param("Submits", {"BLIXARD_INLINE": False}, 2, id="real"),
     ],
 )
-def test_no_notice(project, case, settings):
-    assert NOTICE not in run(project, *DJANGO, f"club.cases.{case}", **settings)
+def test_job_is_accepted(project, case, settings, real_jobs):
+    before = len(project.client.jobs().jobs)
+    run(project, *DJANGO, f"club.cases.{case}", **settings)
+    assert len(project.client.jobs().jobs) == before + real_jobs
 
 
-def test_no_notice_outside_tests(project):
+def test_job_is_accepted_outside_tests(project):
     code = "import django.test, django.core.mail as mail, club.tasks; mail.outbox = []; club.tasks.erase.submit(1)"
-    assert NOTICE not in run(project, "manage.py", "shell", "-c", code)
+    run(project, "manage.py", "shell", "-c", code)
 
 
 @pytest.fixture(scope="module")
@@ -102,37 +98,36 @@ def copy(tmp_path):
     return shutil.copytree(HERE / "django_club", tmp_path / "garage")
 
 
-@pytest.mark.usefixtures("start_worker")
-def test_deploy_does_not_warn(project, copy):
+def test_worker_of_another_release_directory_starts(project, start_worker, copy):
     (copy / "db.sqlite3").symlink_to(project.home / "db.sqlite3")
-    output = run(project, "manage.py", "shell", "-c", CHECK, directory=copy, USE_TZ=False)
-    (worker,) = project.client.workers()
-    assert worker.offer.labels["blixard-databases"] in output
-    assert WARNING not in output
-
-
-@pytest.mark.usefixtures("start_worker")
-def test_unmigrated_database_does_not_warn(project, copy):
-    output = run(project, "manage.py", "shell", "-v0", "-c", CHECK, directory=copy)
-    assert output == "{}\n"
-
-
-def test_other_database_warns(project, start_worker, copy):
-    run(project, "manage.py", "migrate", directory=copy)
     worker = start_worker(copy)
-    log = copy / "worker.log"
-    line = until(lambda: next((line for line in log.read_text().splitlines() if WARNING in line), None))
-    assert str(copy) in line
-    assert str(project.home) in line
-    assert worker.poll() is None
+    until(lambda: "opened session" in (copy / "worker.log").read_text())
     stop(worker)
     until(lambda: len(project.client.workers()) == 1)
 
 
+@pytest.mark.usefixtures("start_worker")
+@pytest.mark.parametrize("database", ["other", "copied", "unmigrated"])
+def test_worker_with_another_database_is_refused(project, copy, database):
+    if database == "copied":
+        shutil.copy(project.home / "db.sqlite3", copy)
+    if database == "other":
+        run(project, "manage.py", "migrate", directory=copy)
+        run(project, "manage.py", "shell", "-c", "from club.tasks import greet; greet.enqueue()", directory=copy)
+    before = len(project.client.jobs().jobs)
+    output = run(project, "manage.py", "blixard", "worker", "--processes=1", directory=copy, fails=True)
+    error = json.loads(output.splitlines()[-1])
+    assert f"in {copy} already has the worker" in output
+    assert f"in {project.home} uses another database, so each" in output
+    assert 'its own "app"' in error["hint"]
+    assert (len(project.client.workers()), len(project.client.jobs().jobs)) == (1, before)
+
+
 def test_silent_database_does_not_block_the_start(project):
     code = (
-        "import django.db.backends.sqlite3.base as base, blixard.django.other_projects as module\n"
+        "import django.db.backends.sqlite3.base as base, blixard.django.labels as module\n"
         "base.DatabaseWrapper.connect = lambda self: module.threading.Event().wait()\n"
         "module.QUERY_SECONDS = 0.1\n"
+        "print(module.find_labels(['default']))"
     )
-    assert run(project, "manage.py", "shell", "-v0", "-c", code + CHECK) == "{}\n"
+    assert run(project, "manage.py", "shell", "-v0", "-c", code) == "{}\n"

@@ -4,7 +4,8 @@ from django.apps import AppConfig
 from django.core import checks
 from django.db.backends.signals import connection_created
 
-from blixard.django.checks import check_settings, check_sqlite, check_tests
+from blixard.django.checks import check_settings
+from blixard.django.database import lock_sqlite_early
 from blixard.django.step_writes import watch_connection
 from blixard.django.testing import apply_setting
 
@@ -15,7 +16,6 @@ class BlixardConfig(AppConfig):
 
     def ready(self) -> None:
         checks.register(check_settings, "blixard")
-        checks.register(check_sqlite, checks.Tags.compatibility)
-        checks.register(check_tests, "blixard")
+        connection_created.connect(lock_sqlite_early)
         connection_created.connect(watch_connection)
         apply_setting()

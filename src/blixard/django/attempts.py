@@ -2,27 +2,51 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import functools
 import inspect
 import socket
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any  # Tasks have any signature.
 
 from asgiref.sync import sync_to_async
 from django.utils import timezone
 
 from blixard.django.framework import CONTEXT_CLASS, Task, base, make_result, normalize_json, send_signal, set_fields
+from blixard.django.open_transactions import refuse_open_transactions
+from blixard.django.task_header import restore_task, to_django_time
+from blixard.domain.identifiers.new_ids import read_job_time
 from blixard.domain.values.signatures import get_signature
+from blixard.job.context import JobContext
 from blixard.job.current import current_job
 from blixard.job.interruptions import JobInterrupted, get_interruption
 from blixard.job.steps import is_suspension
 
 
+def _estimate_enqueue_time(job: JobContext) -> dt.datetime | None:
+    seconds = read_job_time(job.id)
+    return to_django_time(job.scheduled_for if seconds is None else dt.datetime.fromtimestamp(seconds, dt.UTC))
+
+
+@contextmanager
+def _fail_on_exit() -> Iterator[None]:
+    """In Django, any ``SystemExit`` fails a task, whereas a job completes if the status is 0."""
+    try:
+        yield
+    except SystemExit as error:
+        if error.code:
+            raise
+        raise SystemExit("the task called sys.exit() instead of returning") from error
+
+
 class _Attempt:
     def __init__(self, task: Task, args: object, kwargs: object) -> None:
         job, now = current_job(), timezone.now()
+        task, enqueued_at = restore_task(task, job.headers)
         self._result = make_result(task, job.id, args, kwargs, started_at=now, last_attempted_at=now)
+        set_fields(self._result, enqueued_at=enqueued_at or _estimate_enqueue_time(job) or now)
         # Django counts attempts by their workers. A job does not know the earlier ones.
         self._result.worker_ids.extend([""] * (job.attempt - 1) + [socket.gethostname()])
         self.context = [CONTEXT_CLASS(task_result=self._result)] if task.takes_context else []
@@ -61,7 +85,8 @@ def wrap_task(task: Task) -> Callable[..., Any]:
         attempt = _Attempt(task, args, kwargs)
         attempt.start()
         try:
-            value = normalize_json(task.func(*attempt.context, *args, **kwargs))
+            with refuse_open_transactions(), _fail_on_exit():  # The receivers must learn the true outcome.
+                value = normalize_json(task.func(*attempt.context, *args, **kwargs))
         except BaseException as error:
             attempt.fail(error)
             raise
@@ -72,7 +97,8 @@ def wrap_task(task: Task) -> Callable[..., Any]:
         attempt = _Attempt(task, args, kwargs)
         await sync_to_async(attempt.start)()  # Receivers may use the ORM.
         try:
-            value = normalize_json(await task.func(*attempt.context, *args, **kwargs))
+            with _fail_on_exit():
+                value = normalize_json(await task.func(*attempt.context, *args, **kwargs))
         except BaseException as error:
             await sync_to_async(attempt.fail)(error)
             raise

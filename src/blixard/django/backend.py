@@ -8,7 +8,6 @@ from typing import Any  # Tasks have any signature.
 
 import msgspec
 from django.apps import apps
-from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
@@ -19,13 +18,16 @@ from blixard.django.database import NOT_INSTALLED, add_row, get_rows
 from blixard.django.framework import Task, TaskResult, base, make_result, set_fields
 from blixard.django.options import load_options, parse_options
 from blixard.django.project import find_task, get_app
+from blixard.django.task_header import make_headers, restore_task, to_django_time
 from blixard.django.testing import relay_in_test
 from blixard.domain.identifiers.ids import check_id
+from blixard.domain.job import NewJob
 from blixard.domain.outcome import AttemptError, OutcomeKind
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.errors import InvalidRequest, JobNotFound
+from blixard.protocol.jobs import JobDetail
 from blixard.sdk.installed import outbox
 from blixard.sdk.template import JobTemplate
 from blixard.sdk.workflow import PlannedCall
@@ -83,16 +85,18 @@ class Backend(framework.BaseTaskBackend):
         backend, result = parse_options(self.options), make_result(task, "", args, kwargs)
         options = get_app().options.changed(backend.for_task(task))
         template = JobTemplate(get_app().connection, wrap_task(declared), options)
-        job_id, request = outbox.make_row(template, template.bind(result.args, result.kwargs))
+        call, now = template.bind(result.args, result.kwargs), timezone.now()
+        headers = call.headers | make_headers(task, declared, now)
+        job_id, request = outbox.make_row(template, msgspec.structs.replace(call, headers=headers))
 
         def add(on_commit: outbox.OnCommit | None) -> None:
-            row = add_row(backend.database, job_id, request, on_commit)
-            set_fields(result, id=job_id, enqueued_at=row.created_at)
+            add_row(backend.database, job_id, request, on_commit)
+            set_fields(result, id=job_id, enqueued_at=now)
             framework.send_signal("task_enqueued", result)
             relay_in_test(get_app(), backend.database, job_id)
 
         if (found := outbox.add_once((job_id, request), add)) != job_id:
-            set_fields(result, id=found, enqueued_at=timezone.now())
+            set_fields(result, id=found, enqueued_at=now)
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
@@ -111,8 +115,11 @@ class Backend(framework.BaseTaskBackend):
         if (row := get_rows(parse_options(self.options).database).filter(id=job_id).first()) is None:
             return None
         request = outbox.decode_request(row.request)
-        task = self._find_task(job_id, request.spec, request.jobs[0].priority)
-        result = make_result(task, job_id, *msgspec.json.decode(request.jobs[0].arguments), enqueued_at=row.created_at)
+        (job,) = request.jobs
+        task, enqueued_at = self._find_task(job_id, request.spec, job)
+        result = make_result(
+            task, job_id, *msgspec.json.decode(job.arguments), enqueued_at=enqueued_at or row.created_at
+        )
         if row.error is not None:
             error = base.TaskError(exception_class_path="blixard.errors.InvalidRequest", traceback=row.error)
             set_fields(result, status=base.TaskResultStatus.FAILED, errors=[error])
@@ -121,7 +128,7 @@ class Backend(framework.BaseTaskBackend):
     def _read_job(self, job_id: str) -> TaskResult:
         client = get_app().client
         job = client.job(job_id)
-        task = self._find_task(job_id, job.spec, job.priority)
+        task, enqueued_at = self._find_task(job_id, job.spec, job)
         arguments = client.get_blob(job.arguments_blob) if job.arguments_blob else job.arguments
         value = client.get_blob(job.result_blob) if job.result_blob else job.result
         started = [attempt for attempt in job.attempts if attempt.started_at is not None]
@@ -133,32 +140,32 @@ class Backend(framework.BaseTaskBackend):
             job.id,
             *msgspec.json.decode(arguments),
             status=_STATUSES.get(job.state, base.TaskResultStatus.READY),
-            enqueued_at=_to_django_time(job.created_at),
-            started_at=_to_django_time(started[0].started_at) if started else None,
-            last_attempted_at=_to_django_time(started[-1].started_at) if started else None,
-            finished_at=_to_django_time(job.finished_at),
+            enqueued_at=enqueued_at or to_django_time(job.created_at),
+            started_at=to_django_time(started[0].started_at) if started else None,
+            last_attempted_at=to_django_time(started[-1].started_at) if started else None,
+            finished_at=to_django_time(job.finished_at),
             worker_ids=[attempt.worker for attempt in started],
             errors=[_to_task_error(outcome, error) for outcome, error in outcomes if outcome in _EXCEPTIONS],
             _return_value=None if value is None else msgspec.json.decode(value),
         )
 
-    def _find_task(self, job_id: str, spec: JobSpec, priority: int) -> Task:
+    def _find_task(self, job_id: str, spec: JobSpec, job: NewJob | JobDetail) -> tuple[Task, dt.datetime | None]:
+        """Return a job's task, with the queue and priority that the job has now, and its header's time."""
         is_own = spec.requirements.app == get_app().name
         task = find_task(spec.payload.function) if is_own and isinstance(spec.payload, FunctionPayload) else None
         if task is None:
             raise framework.TaskResultDoesNotExist(f"{job_id} is not a task of this project")
-        task = task.using()  # A copy. Passing the values would validate them against today's settings.
-        set_fields(task, backend=self.alias, queue_name=spec.queue, priority=priority)
-        return task
-
-
-def _to_django_time(moment: dt.datetime | None) -> dt.datetime | None:
-    return moment if moment is None or settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
+        task, enqueued_at = restore_task(task, job.headers)
+        backend = self.alias if enqueued_at is None else task.backend
+        set_fields(task, backend=backend, queue_name=spec.queue, priority=job.priority)
+        return task, enqueued_at
 
 
 def _to_task_error(outcome: OutcomeKind | None, error: AttemptError | None) -> base.TaskError:
     path = f"blixard.errors.{_EXCEPTIONS[outcome]}"
     if outcome is OutcomeKind.FAILED and error is not None and error.classes:
         path = error.classes[0] if "." in error.classes[0] else f"builtins.{error.classes[0]}"
+    elif outcome is OutcomeKind.FAILED and error is not None and error.type == "SystemExit":  # It has no classes.
+        path = "builtins.SystemExit"
     text = _EXCEPTIONS[outcome] if error is None else error.traceback or describe_error(error)
     return base.TaskError(exception_class_path=path, traceback=text)

@@ -27,7 +27,7 @@ class BackendOptions(msgspec.Struct, frozen=True):
     database: str = DEFAULT_DB_ALIAS
     strict_replay: bool = True
     tasks: dict[str, dict[str, Any]] = {}
-    main_thread: bool = False
+    main_thread: bool | None = None
     defaults: dict[str, Any] = {}
     """All other keys, which are job options."""
 
@@ -46,6 +46,8 @@ class BackendOptions(msgspec.Struct, frozen=True):
         for name, other in (("retry", "retries"), ("retries", "retry")):
             if name in own:  # The two cannot be passed together.
                 changes.pop(other, None)
+        if not isinstance(own.get("schedule"), str):  # A default time zone is meant for the cron expressions.
+            changes["timezone"] = "UTC"
         changes |= own
         if changes["encoding"] != "json":
             raise InvalidRequest("Django's tasks always use JSON", field="encoding", hint="use @app.job instead")
@@ -83,5 +85,18 @@ def find_backends() -> dict[str, Mapping[str, Any]]:
 
 
 def load_options() -> list[BackendOptions]:
-    """Return the options of each backend, or the defaults if there is none. The first one configures the app."""
-    return [parse_options(options) for options in find_backends().values()] or [BackendOptions()]
+    """Return the options of each backend, or the defaults if there is none. The first one configures the app.
+
+    Raises ``InvalidRequest`` if a later one tries to configure it differently.
+    """
+    backends = find_backends()
+    loaded = [parse_options(options) for options in backends.values()] or [BackendOptions()]
+    for alias, options in backends.items():
+        for name in ("app", "main_thread", "strict_replay"):
+            if name in options and options[name] != getattr(loaded[0], name):
+                raise InvalidRequest(
+                    f"the backend {alias!r} sets {name} differently from the first one, whose app it shares",
+                    field=name,
+                    hint="set it only in the first backend; to separate their tasks, use queues",
+                )
+    return loaded

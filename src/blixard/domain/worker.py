@@ -16,6 +16,12 @@ APP_LABEL = "blixard-installed"
 """Label that names the installed app of a worker or a placement class."""
 ROTATION_LABEL = "blixard-rotate-queues"
 """Label of a worker whose queues take turns, one claim each."""
+DATABASES_LABEL = "blixard-databases"
+"""Label of a Django project's worker: the time of Blixard's first migration in each database that has had it."""
+DATABASE_NAMES_LABEL = "blixard-database-names"
+"""Label with the name of each of those databases, or its inode in SQLite. It tells a copy from its original."""
+DIRECTORY_LABEL = "blixard-directory"
+"""Label with the directory of that project, for messages."""
 
 
 class SessionState(enum.StrEnum):

@@ -1,6 +1,7 @@
 """Evaluates a test's expressions inside the project, one per line."""
 
 import contextlib
+import datetime as dt
 import io
 import json
 import sys
@@ -12,12 +13,16 @@ from django import db, forms
 from django.conf import settings
 from django.core import checks, management
 from django.test import TestCase, override_settings
+from django.test.utils import CaptureQueriesContext
+from django.utils.module_loading import import_string
 from django_tasks import default_task_backend
 
 from blixard.job.step_errors import dump_error
 from blixard.sdk.installed.step_errors import load_plain_error
 
 from . import tasks, urls
+
+PAST = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
 
 
 def describe(result):
@@ -28,13 +33,15 @@ def describe(result):
         "value": result.return_value if result.status == "SUCCESSFUL" else None,
         "errors": [error.exception_class.__name__ for error in result.errors],
         "call": [result.task.module_path, result.args, result.kwargs, result.task.queue_name, result.task.priority],
+        "run_after": result.task.run_after and result.task.run_after.isoformat(),
         "attempts": result.attempts,
         "times": [time and time.tzinfo is not None for time in times],
     }
 
 
 def enqueue_immediately(expression):
-    with override_settings(TASKS={"default": settings.TASKS["immediate"]}):
+    defers = mock.patch.object(import_string(settings.TASKS["immediate"]["BACKEND"]), "supports_defer", True)
+    with defers, override_settings(TASKS={"default": settings.TASKS["immediate"]}):
         result = eval(expression)
     return result.id, describe(result)
 
@@ -64,6 +71,11 @@ def replay_validation_error():
     except forms.ValidationError as error:
         loaded, _ = load_plain_error(dump_error(error))
         return error.messages, loaded.messages
+
+
+def is_locked_by_atomic():
+    with CaptureQueriesContext(db.connection) as queries, db.transaction.atomic():
+        return queries[0]["sql"] == "BEGIN IMMEDIATE"
 
 
 def manage(*arguments):

@@ -3,7 +3,6 @@
 import contextlib
 
 from django.conf import settings
-from django.core import checks
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
@@ -111,9 +110,6 @@ class Cases:
         with override_settings(TASKS={"default": settings.TASKS["immediate"]}):
             create_order.submit("immediate")
             assert Order.objects.count() == 1
-            assert checks.run_checks(tags=["blixard"]) == []
-            with override_settings(BLIXARD_INLINE=False):
-                assert [message.id for message in checks.run_checks(tags=["blixard"])] == ["blixard.W003"]
 
 
 class InTransaction(Cases, TestCase):

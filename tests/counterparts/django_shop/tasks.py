@@ -1,6 +1,7 @@
 import asyncio
 import os
 import signal
+import sys
 from contextvars import ContextVar
 from pathlib import Path
 
@@ -119,7 +120,43 @@ def return_object():
 
 @task(takes_context=True)
 def describe_context(context, value):
-    return context.attempt, context.task_result.status, context.task_result.kwargs
+    result, used = context.task_result, context.task_result.task
+    values = [used.priority, used.queue_name, used.run_after and used.run_after.isoformat()]
+    return context.attempt, result.status, result.kwargs, values, result.enqueued_at <= result.started_at
+
+
+@task
+def leave(status):
+    sys.exit(status)
+
+
+@task
+def create_in_transaction(key, begin, end):
+    """Begin a transaction in one of three ways, and then commit it, raise or return."""
+    block = db.transaction.atomic()
+    start, commit = {
+        "raw": (lambda: db.connection.cursor().execute("BEGIN"), lambda: db.connection.cursor().execute("COMMIT")),
+        "atomic": (block.__enter__, lambda: block.__exit__(None, None, None)),
+        "manual": (lambda: db.transaction.set_autocommit(False), db.transaction.commit),
+    }[begin]
+    start()
+    Order.objects.create(key=key)
+    if end == "raise":
+        db.connection.cursor().execute("SELECT * FROM missing")
+    if end == "commit":
+        commit()
+
+
+@app.job(retries=2)
+def begin_and_fail():
+    db.connection.cursor().execute("BEGIN")
+    raise ValueError
+
+
+@app.job(workflow=True)
+def wait_in_transaction():
+    with db.transaction.atomic():
+        return count_orders.submit("none").result()
 
 
 @task(takes_context=True)

@@ -12,6 +12,7 @@ import time
 import pytest
 
 from blixard.domain.identifiers.ids import IdGenerator, check_id, new_id
+from blixard.domain.identifiers.new_ids import read_job_time
 from blixard.domain.identifiers.short_ids import shorten_id, shorten_ids, split_short_id
 from blixard.domain.rules.batch import batch_job_id
 from tests.seeds import choose_seed, seeded
@@ -37,6 +38,13 @@ def test_ids_are_distinct_and_sort_in_the_order_they_were_made() -> None:
     within = [second - first == 1 for first, second in itertools.pairwise(numbers)]
     # all but the first of each millisecond are counted up by one: every carry is right
     assert sum(within) > MANY / 2
+
+
+def test_a_generated_id_has_its_time() -> None:
+    before = time.time()
+    assert before - 0.001 <= (read_job_time(IdGenerator().next("job")) or 0) <= time.time()
+    for chosen in ("job_7", "0" * 26, "job_" + "z" * 26, "job_0-" + "0" * 24):
+        assert read_job_time(chosen) is None
 
 
 def test_the_count_within_a_millisecond_carries_into_every_digit() -> None:

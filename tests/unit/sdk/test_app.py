@@ -128,6 +128,20 @@ def test_a_function_inside_of_another_is_refused_with_the_way_out(app: App) -> N
         app.job(lambda: 1).submit()
 
 
+@pytest.mark.parametrize("installed", [False, True])
+def test_a_partial_is_refused_with_the_way_out(app: App, installed: bool) -> None:
+    app = App("shop", installed=installed, client=app.client)
+    function = app.job(functools.partial(jobs.add, 2))
+    for submit in (
+        function.submit,
+        lambda value: list(function.map([value])),
+        lambda value: blixard.group(function.call(value)).submit(),
+    ):
+        with pytest.raises(InvalidRequest, match="is not a named function") as caught:
+            submit(10)
+        assert "`def`" in (caught.value.hint or "")
+
+
 def test_a_wrong_setting_is_told_at_the_first_use_and_not_at_import(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BLIXARD_WORKER__SLOTS", "many")
     app = App("shop")

@@ -72,6 +72,14 @@ def new_job_ids(count: int) -> list[str]:
     return _generator.next_many("job", count)
 
 
+def read_job_time(job_id: str) -> float | None:
+    """Return the Unix time at which a job's id was generated, or None if its submitter chose another form."""
+    digits = job_id.removeprefix("job_")
+    if len(digits) != 26 or digits == job_id or digits[0] != "0" or digits.strip(_ALPHABET):
+        return None
+    return sum(_ALPHABET.index(digit) << 5 * place for place, digit in enumerate(reversed(digits[:10]))) / 1000
+
+
 def new_id(prefix: str) -> str:
     """Return a new id such as ``worker_01jd…``."""
     return _generator.next(prefix)

@@ -24,6 +24,7 @@ from blixard.execution.worker.home import WorkerHome
 from blixard.execution.worker.options import WorkerOptions
 from blixard.execution.worker.warning_log import WarningLog
 from blixard.execution.worker.worker import Worker
+from blixard.protocol.workers import RegisterReply
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
@@ -49,6 +50,7 @@ class AppWorker(Worker):
         super().__init__(gateway, {(WorkerType.PROCESS, Isolation.MINIMAL): backend}, options, clock, home)
         self._backend, self._reloads = backend, reload
         backend.on_start_failure = self._stop_if_directory_deleted
+        backend.may_run_services = False
 
     async def run(self) -> None:
         """Run jobs until stopped. Raises ``ConfigError`` if the app cannot start."""
@@ -80,6 +82,12 @@ class AppWorker(Worker):
             for task in (*tasks, starting, stopping):
                 task.cancel()
             await self._backend.stop()
+
+    async def _run_session(self, reply: RegisterReply) -> None:
+        """Start the app's services only now. A refused worker's relay would hand its tasks to another project."""
+        self._backend.may_run_services = True
+        self._backend.on_slot_free()
+        await super()._run_session(reply)
 
     def is_ready(self) -> bool:
         return super().is_ready() and self._backend.can_claim()

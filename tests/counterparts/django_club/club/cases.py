@@ -1,5 +1,3 @@
-import warnings
-
 from club.tasks import erase, greet
 from django.test import TestCase
 
@@ -7,10 +5,17 @@ import blixard
 
 
 class Submits(TestCase):
-    def test_twice(self):
-        with warnings.catch_warnings(action="error", category=UserWarning):
-            erase.submit(1)
-            erase.submit(2)
+    def test_submit(self):
+        erase.submit(1)
+
+    def test_batch(self):
+        erase.submit_batch([2])
+
+
+class OwnClient(TestCase):
+    def test_submit(self):
+        with blixard.Client() as client:
+            client.submit(erase.template.installed_spec())
 
 
 class OtherApp(TestCase):

@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -260,19 +261,16 @@ def test_who_can_allow_the_network_is_told_at_once_and_then_it_is_there(tmp_path
 
 
 @pytest.mark.parametrize("share", [".", "..", "", "sub/..", "~"])
-def test_a_share_that_turns_out_to_be_everything_opens_nothing(tmp_path: Path, share: str) -> None:
-    (tmp_path / "project/sub").mkdir(parents=True)
-    (tmp_path / "project/secret.txt").write_text("mine")
-    options = ("--share", share, "--allow-read", ".")
-    agent = Agent(tmp_path, *options, environment={**os.environ, "HOME": str(tmp_path / "project")})
-    for said in (
-        agent.use("copy_in", source="secret.txt"),
-        agent.use("copy_out", source=".", target=str(tmp_path / "project/out")),
-    ):
-        assert f"--share-dir {share or repr(share)}` resolves to {tmp_path}" in said[1]
-        assert "blixard mcp --share-dir /home/NAME/PROJECT" in said[1]
-    assert agent.use("run_command", command=f"cat {tmp_path}/project/secret.txt")[1] == "exit code 1"
-    agent.close()
+@pytest.mark.parametrize("option", ["--share-dir", "--allow-read", "--allow-write"])
+def test_a_share_that_turns_out_to_be_everything_opens_nothing(tmp_path: Path, option: str, share: str) -> None:
+    home = tmp_path / "project"
+    (home / "sub").mkdir(parents=True)
+    command = [sys.executable, "-m", "blixard", "--data-dir", str(tmp_path / "data"), "mcp", option, share]
+    environment = {**os.environ, "HOME": str(home)}
+    done = subprocess.run(command, cwd=home, env=environment, input="", capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert f"{option} {share or repr(share)}` would share all of {tmp_path}" in done.stderr
+    assert f"{option} /home/NAME/PROJECT" in done.stderr
 
 
 def test_what_is_written_out_is_shared_even_if_it_is_the_home_directory(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from blixard.protocol.jobs.functions import (
 from blixard.sdk.connection import AppConnection, current_workflow
 from blixard.sdk.function import JobFunction
 from blixard.sdk.handle import JobHandle
-from blixard.sdk.scheduling import sync_schedules
+from blixard.sdk.scheduling import name_schedules, sync_schedules
 from blixard.sdk.submitting.arguments import find_signature
 from blixard.sdk.transaction import current_transaction
 from blixard.sdk.values import encode_arguments
@@ -43,6 +43,7 @@ async def deploy_app(
 ) -> Deployment:
     """Upload and store the functions of apps that share a name, and then sync their schedules."""
     name, definitions = apps[0].name, []
+    scheduled = name_schedules([each for app in apps for each in app.scheduled])  # This raises before any change.
     for repeated in (each for app in apps for each in app.replaced):
         report(f"{repeated} is declared several times, and only the last one is deployed: use distinct functions")
     for template in (function.template for app in apps for function in app.functions.values()):
@@ -53,7 +54,7 @@ async def deploy_app(
         job = msgspec.structs.replace(prepared.model, inputs=prepared.inputs)
         definitions.append(FunctionDefinition(spec=prepared.spec, job=job, parameters=_describe(template.function)))
     deployment = await client.functions.deploy(name, definitions)
-    await sync_schedules(name, [each for app in apps for each in app.scheduled], client, prune=prune, report=report)
+    await sync_schedules(name, list(scheduled.values()), client, prune=prune, report=report)
     return deployment
 
 
@@ -111,7 +112,7 @@ class DeployedFunction:
             raise InvalidRequest(
                 "a workflow or transaction cannot submit a function by name", hint="import the function and submit it"
             )
-        self._connection.announce_submission(self.name)
+        self._connection.check_test_submission(self.name)
         data = encode_arguments(self._encoding, args, kwargs)
         plain, named = msgspec.json.decode(data)
         headers = self._connection.hooks.make_headers()

@@ -87,6 +87,7 @@ def test_a_uv_lock_is_exported_without_the_project_and_blixard():
         ("requirements.txt", "-f https://a.example/${hunter2}", "variables"),
         ("requirements.txt", "--require-hashes\nrich==2", "has no hash"),
         ("requirements.txt", "--no-such-option", "not an option"),
+        ("requirements.txt", "--pre", "does not apply --pre"),
         ("pyproject.toml", f'{PROJECT}[[tool.uv.index]]\nurl = "https://hunter2@a.example"', "password"),
         ("pyproject.toml", "project = 1", "is invalid"),
     ],

@@ -123,14 +123,6 @@ def test_every_keyword_is_forwarded():
     assert [kwargs for _, (_, kwargs) in job.children] == [named] * 3 + [{"x": 1}] * 2
 
 
-def test_inline_warns_about_a_nested_submit(caplog):
-    with inline(app):
-        app.job(env={"BLIXARD_SERVER": "http://localhost"})(nested).submit().result()
-        assert not caplog.messages
-        assert app.job(nested).submit().result() == 10
-    assert caplog.text.count("shop.nested submits or reads other jobs") == 1
-
-
 def test_patience(monkeypatch):
     monkeypatch.setattr("blixard.client.blocking.Client", lambda factory: factory.args[0].server.patience)
     assert [blixard.App("a", patience=value).client for value in (0, dt.timedelta(seconds=5), None)] == [0, 5, 60]

@@ -63,19 +63,14 @@ def mcp(
     from blixard.protocol.boxes import check_supported
     from blixard.server.mcp.limits import AgentLimits
     from blixard.server.mcp.server import McpServer
-    from blixard.server.mcp.sharing import ABSOLUTE_PATH_HINT, filter_shared, real_path
+    from blixard.server.mcp.sharing import check_intended, real_path
     from blixard.server.mcp.tools import Toolset
 
     check_supported(options.isolation)
-    withheld: list[str] = []
-    directories = [real_path(path) for path in filter_shared("--share-dir", shared or [], withheld)]
-    options = msgspec.structs.replace(
-        options,
-        allow_read=filter_shared("--allow-read", options.allow_read, withheld),
-        allow_write=filter_shared("--allow-write", options.allow_write, withheld),
-    )
-    for message in withheld:
-        note(f"{message}\nhint: {ABSOLUTE_PATH_HINT}")
+    check_intended("--share-dir", shared or [])
+    check_intended("--allow-read", options.allow_read)
+    check_intended("--allow-write", options.allow_write)
+    directories = [real_path(path) for path in shared or []]
     for path in directories:
         if not path.is_dir():
             raise InvalidRequest(f"directory not found: {path}", field="--share-dir")
@@ -85,7 +80,6 @@ def mcp(
     limits = AgentLimits(
         spec=spec,
         shared=tuple(directories),
-        withheld=tuple(withheld),
         max_sandboxes=max_sandboxes,
         idle_timeout=parse_seconds(idle, "--idle"),
         jobs=not no_jobs,

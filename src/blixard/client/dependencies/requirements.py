@@ -20,10 +20,9 @@ _LONG_NAMES = {"-r": "--requirement", "-c": "--constraint", "-i": "--index-url",
 _WITH_VALUE = {*_LONG_NAMES.values(), "--extra-index-url", "--trusted-host", "--no-binary", "--only-binary"}
 _IGNORED = {
     "--prefer-binary": "use --only-binary :all:",
-    "--pre": 'set prerelease = "allow" in uv.toml',
     "--use-feature": "remove it",
 }
-"""The options of pip that uv ignores in a file, with their alternatives."""
+"""The options of pip that uv ignores in a file, with their alternatives. They serve to speed up an installation."""
 _LOCATION = re.compile(
     r"(?P<editable>(-e|--editable)[= ]?\s*)?(?P<name>[\w.-]+\s*(\[[^]]*\])?\s*@\s*)?"
     r"[\"']?(?P<location>.*?)(?P<extras>\[[^]]*\])?[\"']?(?P<rest>(\s;|;\s|\s--).*)?"
@@ -101,6 +100,8 @@ class RequirementsScanner:
             case "--require-hashes":
                 self.requires_hashes = True
                 return ""
+            case "--pre":
+                raise InvalidRequest("uv does not apply --pre in a file", hint='set prerelease = "allow" in uv.toml')
             case _ if option in _IGNORED:
                 self._found.files.notes.append(f"uv ignores {option} in {path.name}; {_IGNORED[option]}")
                 return ""

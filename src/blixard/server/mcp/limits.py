@@ -17,13 +17,11 @@ class AgentLimits(msgspec.Struct, frozen=True, kw_only=True):
     - ``spec``: the permissions of sandboxes and jobs, expressed as a job spec.
     - ``shared``: the host directories available for copying. None for a remote agent, which cannot copy files and gets
       its limits from the server URL.
-    - ``withheld``: explanations of options that were ignored because the user cannot have intended their paths.
     - ``is_served``: whether a server runs the jobs, so that they outlive the session.
     """
 
     spec: JobSpec
     shared: tuple[Path, ...] | None = ()
-    withheld: tuple[str, ...] = ()
     max_sandboxes: int = 10
     idle_timeout: float = DEFAULT_IDLE_SECONDS
     jobs: bool = True
@@ -55,7 +53,7 @@ class AgentLimits(msgspec.Struct, frozen=True, kw_only=True):
                 "Unless the user runs `blixard serve`, a job stops when this session ends, and starts over at the next "
                 "`wait`."
             )
-        return "\n".join([*lines, *self.withheld])
+        return "\n".join(lines)
 
     def _describe_files(self) -> list[str]:
         grants = self.spec.grants

@@ -10,34 +10,24 @@ from blixard.client.grants import split_grant
 from blixard.errors import Conflict, Forbidden, InvalidRequest
 from blixard.server.mcp.limits import AgentLimits
 
-ABSOLUTE_PATH_HINT = (
-    "use the directory's absolute path in the MCP client's configuration: blixard mcp --share-dir /home/NAME/PROJECT"
-)
-
 
 def real_path(path: str) -> Path:
     """Expand ``~`` and resolve symlinks in a path."""
     return Path(os.path.expanduser(path)).resolve()  # noqa: PTH111 - Path.expanduser() raises RuntimeError for an unknown home
 
 
-def is_shareable(path: str) -> bool:
-    """Return whether the user can have intended this path. An absolute path is always accepted.
+def check_intended(option: str, paths: Iterable[str]) -> None:
+    """Raise ``InvalidRequest`` for a relative path that contains the home directory.
 
     Desktop applications start MCP servers in ``/`` or the home directory, where ``.`` would share everything.
     """
-    return Path(path).is_absolute() or (path != "" and not real_path("~").is_relative_to(real_path(path)))
-
-
-def filter_shared(option: str, paths: Iterable[str], withheld: list[str]) -> list[str]:
-    """Return the intended paths, and append an explanation for each of the others to ``withheld``."""
-    intended = []
-    for text in paths:
-        path, _ = split_grant(text)
-        if is_shareable(path):
-            intended.append(text)
-        else:
-            withheld.append(f"`{option} {path or repr(path)}` resolves to {real_path(path)} here, so it is ignored")
-    return intended
+    for path, _ in map(split_grant, paths):
+        if not Path(path).is_absolute() and (not path or real_path("~").is_relative_to(real_path(path))):
+            raise InvalidRequest(
+                f"`{option} {path or repr(path)}` would share all of {real_path(path)}",
+                field=option,
+                hint=f"use an absolute path in the MCP client's configuration: {option} /home/NAME/PROJECT",
+            )
 
 
 def resolve_shared_path(path: str, limits: AgentLimits) -> Path:
@@ -56,9 +46,9 @@ def resolve_shared_path(path: str, limits: AgentLimits) -> Path:
         return inside
     shared = [f"{each}{'' if each.exists() else ' (moved or deleted since)'}" for each in directories]
     others = [f"shared directories: {', '.join(shared)}"] if shared else []
-    hint = f"ask the user to {ABSOLUTE_PATH_HINT}" if limits.withheld else limits.option_hint("share-dir", "DIR")
+    hint = limits.option_hint("share-dir", "DIR")
     raise Forbidden(
-        "; ".join([f"{found} is not shared with you", *others, *limits.withheld]),
+        "; ".join([f"{found} is not shared with you", *others]),
         hint=f"use a path in a shared directory, or {hint}" if shared else hint,
     )
 

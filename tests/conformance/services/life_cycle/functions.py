@@ -80,6 +80,7 @@ IRRELEVANT = {
     "Files are only copied, and a handle is a dependency like a result": {"input"},
     "The SDK only repeats a refused call, and the machine draws refusals and timers": {"wait_for_quota"},
     "It is only displayed and filtered by, as tags are": {"name"},
+    "Only the submitter reads it": {"job_globals"},
 }
 """The other job options, by the reason why they cannot affect the rules."""
 

@@ -22,7 +22,6 @@ class Endless:
     """Its tool waits until it is stopped."""
 
     names = ("wait",)
-    withheld = ()
 
     def __init__(self) -> None:
         self.begun, self.stopped = threading.Event(), threading.Event()

@@ -22,7 +22,14 @@ if TYPE_CHECKING:
     from blixard.domain.person import MemberKind
     from blixard.domain.requirements import Isolation, JobRequirements, VmMode, WorkerType
     from blixard.domain.retry import RetryPolicy
-    from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, ScheduleOrigin, Timing
+    from blixard.domain.schedule import (
+        MissedPolicy,
+        OverlapPolicy,
+        Schedule,
+        ScheduleDeclaration,
+        ScheduleOrigin,
+        Timing,
+    )
     from blixard.domain.spec import JobSpec
     from blixard.domain.state_machine import JobState, StateWord
     from blixard.domain.trigger import Trigger
@@ -159,6 +166,7 @@ __all__ = [
     "Sandbox",
     "SandboxState",
     "Schedule",
+    "ScheduleDeclaration",
     "ScheduleOrigin",
     "Scope",
     "ScriptPayload",
@@ -257,6 +265,7 @@ HOMES = {
     "Sandbox": "blixard.sdk.sandbox",
     "SandboxState": "blixard.protocol.boxes",
     "Schedule": "blixard.domain.schedule",
+    "ScheduleDeclaration": "blixard.domain.schedule",
     "ScheduleOrigin": "blixard.domain.schedule",
     "Scope": "blixard.protocol.route",
     "ScriptPayload": "blixard.domain.payload",

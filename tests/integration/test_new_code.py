@@ -196,7 +196,7 @@ import blixard
 app = blixard.App("shop")
 LIMIT = 50
 
-@app.job(isolation="minimal", retries=2)
+@app.job(isolation="minimal")
 def child():
     return 3
 
@@ -214,8 +214,6 @@ if __name__ == "__main__":
 def test_a_parent_is_retried_and_options_that_do_not_apply_are_named(run, tmp_path):
     (tmp_path / "work" / "pipeline.py").write_text(PARENT)
     parent = run("pipeline.py", module=None).stdout.strip()
-    log = run("logs", parent)
-    assert (log.stdout + log.stderr).count("ignored options of pipeline:child: retries (") == 1
     mend(tmp_path, "][2]", "][1]")
     mend(tmp_path, "LIMIT = 50", "LIMIT = 90")
     assert "changed options of pipeline:parent do not apply: timeout." in run("retry", "--new-code", parent).stderr

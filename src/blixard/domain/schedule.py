@@ -21,7 +21,7 @@ from blixard.domain.rules.limits import (
 )
 from blixard.domain.spec import JobSpec, check_text
 from blixard.domain.values.json_view import JsonView
-from blixard.errors import InvalidRequest, LimitExceeded
+from blixard.errors import Conflict, InvalidRequest, LimitExceeded
 
 if TYPE_CHECKING:
     from zoneinfo import ZoneInfo
@@ -32,6 +32,9 @@ SECOND = 1_000_000
 MINUTE_SECONDS = 60
 ON_TIME_SECONDS = 30
 """A tick counts as missed if the scheduler handles it more than this many seconds late."""
+UNDECLARED = "a sync paused this schedule because it was no longer declared"
+"""The ``problem`` of such a schedule. Every other change clears it, so it also records that no user has paused it."""
+_JITTER_HINT = "reduce the jitter, or use timeout instead"
 CRON_ALIASES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -108,6 +111,16 @@ class ScheduleOrigin(
     read_at: dt.datetime | None = None
 
 
+class ScheduleDeclaration(
+    msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
+):
+    """The ``app`` and ``module`` that declared a schedule. ``file`` is the module's path on the host that synced it."""
+
+    app: str
+    module: str
+    file: str | None = None
+
+
 class DueTicks(msgspec.Struct, frozen=True, kw_only=True):
     """The ticks to ``run``, oldest first. ``latest`` is the last tick handled and ``next_at`` is the next one."""
 
@@ -129,18 +142,42 @@ def check_schedule(schedule: Schedule) -> None:
             hint="omit them",
         )
     check_policy_limits(schedule.max_missed, schedule.jitter)
+    check_settings_apply(schedule)
+
+
+def check_settings_apply(schedule: Schedule) -> None:
+    """Raise ``InvalidRequest`` for a setting that would be ignored, or that would keep ticks from running."""
+    if schedule.timing.cron is None and schedule.timing.timezone != "UTC":
+        hint = "omit the time zone, or use a cron expression instead of an interval"
+        raise InvalidRequest("a timezone applies only to a cron expression", field="timezone", hint=hint)
+    if schedule.max_missed != DEFAULT_MAX_MISSED and schedule.missed is not MissedPolicy.ALL:
+        hint = "set missed to `all`, or omit max_missed"
+        raise InvalidRequest("max_missed applies only if missed is `all`", field="max_missed", hint=hint)
+    if problem := _describe_excess_jitter(schedule):
+        raise InvalidRequest(problem, field="jitter", hint=_JITTER_HINT)
+
+
+def active_schedule_error(name: str) -> Conflict:
+    return Conflict(
+        f"schedule {name!r} already exists and is not paused",
+        hint=f"omit paused, pass --replace, or run `blixard schedule pause {name}`",
+    )
 
 
 def describe_rejected_ticks(schedule: Schedule) -> list[str]:
-    """Return a warning if jitter can delay a tick's job beyond its total timeout."""
+    """Return a warning if a schedule that was stored before release 0.10 has too much jitter."""
+    problem = _describe_excess_jitter(schedule)
+    return [f"some ticks will be rejected: {problem}; {_JITTER_HINT}"] if problem else []
+
+
+def _describe_excess_jitter(schedule: Schedule) -> str | None:
     total_timeout = schedule.spec.total_timeout
-    if total_timeout is None or (schedule.job.delay or 0) + schedule.jitter <= total_timeout:
-        return []
-    warning = (
-        f"some ticks will be rejected: jitter ({schedule.jitter:g} s) can delay a job beyond its total_timeout "
-        f"({total_timeout:g} s), which counts from submission; reduce the jitter, or use timeout instead"
+    if total_timeout is None or not schedule.jitter or (schedule.job.delay or 0) + schedule.jitter <= total_timeout:
+        return None
+    return (
+        f"jitter ({schedule.jitter:g} s) can delay a job beyond its total_timeout ({total_timeout:g} s), which counts "
+        "from submission"
     )
-    return [warning]
 
 
 def check_policy_limits(max_missed: int, jitter: float) -> None:

@@ -27,6 +27,21 @@ def undecorate(function: T) -> T:
     return plain if plain is not None and plain is getattr(function, "__wrapped__", plain) else function
 
 
+def find_job_function(function: object) -> object:
+    """Return the outermost ``@app.job`` among a function and those that it wraps, or None."""
+    return next((layer for layer in _unwrap(function) if hasattr(type(layer), "__blixard_options__")), None)
+
+
+def check_named(function: Callable[..., object]) -> None:
+    """Raise ``InvalidRequest`` for a callable without a name, such as a partial."""
+    if not all(isinstance(getattr(function, name, None), str) for name in ("__module__", "__qualname__")):
+        raise InvalidRequest(
+            f"{function!r} is not a named function",
+            field="function",
+            hint="define a function with `def` at the top level of a file",
+        )
+
+
 def find_name(function: Callable[..., object]) -> tuple[str, str] | None:
     """Return the module and qualified name that lead to exactly this function, or None if there are none.
 

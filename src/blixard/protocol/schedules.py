@@ -8,7 +8,7 @@ import enum
 import msgspec
 
 from blixard.domain.job import NewJob
-from blixard.domain.schedule import DEFAULT_MAX_MISSED, MissedPolicy, OverlapPolicy, Schedule, ScheduleOrigin, Timing
+from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, ScheduleDeclaration, ScheduleOrigin, Timing
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.domain.values.json_view import JsonView
@@ -28,13 +28,16 @@ class ScheduleState(enum.StrEnum):
 class PutScheduleRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Create a schedule, or ``replace`` an existing one with the same name.
 
-    ``paused`` applies only to a new schedule. ``origin`` lists the source files that its code and inputs came from.
+    With ``paused``, the schedule is paused, which needs ``replace`` if it is active. Without, it keeps its state.
+    ``origin`` lists the source files that its code and inputs came from. A sync sends a ``declaration``, which resumes
+    the schedule if a sync has paused it.
     """
 
     schedule: Schedule
     paused: bool = False
     replace: bool = False
     origin: ScheduleOrigin | None = None
+    declaration: ScheduleDeclaration | None = None
 
 
 class ScheduleRun(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaults=True):
@@ -78,18 +81,8 @@ class ScheduleView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     last_run: ScheduleRun | None = None
     failures: int = 0
     origin: ScheduleOrigin | None = None
+    declaration: ScheduleDeclaration | None = None
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
-
-    def describe_ignored(self, *, paused: bool, timezone: str) -> list[str]:
-        """Return ``warnings``, and one for each setting that had no effect when the schedule was stored."""
-        warnings = list(self.warnings or ())
-        if paused and self.state is not ScheduleState.PAUSED:
-            warnings.append(f"paused is ignored for an existing schedule; use `blixard schedule pause {self.name}`")
-        if self.timing.cron is None and timezone != "UTC":
-            warnings.append("timezone is ignored: it applies only to a cron expression")
-        if self.max_missed != DEFAULT_MAX_MISSED and self.missed is not MissedPolicy.ALL:
-            warnings.append("max_missed is ignored: it applies only if missed is `all`")
-        return warnings
 
     def say_end(self) -> str:
         """Describe the state of the last run and any consecutive failures."""
@@ -153,6 +146,12 @@ class SchedulesQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     cursor: str | None = None
 
 
+class PauseScheduleQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """With ``undeclared``, an active schedule is paused only until a sync declares it again."""
+
+    undeclared: bool = False
+
+
 PUT_SCHEDULE = Route(
     name="put_schedule",
     summary="Create or replace a schedule",
@@ -211,6 +210,7 @@ PAUSE_SCHEDULE = Route(
     reply=ScheduleView,
     served_by="schedules.pause",
     scopes=SUBMIT_SCOPE,
+    query=PauseScheduleQuery,
 )
 RESUME_SCHEDULE = Route(
     name="resume_schedule",

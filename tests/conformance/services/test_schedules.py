@@ -85,7 +85,7 @@ async def test_intervals_are_counted_from_the_second_it_was_made_in(plane: Contr
     [(MissedPolicy.SKIP, []), (MissedPolicy.ONCE, [20]), (MissedPolicy.ALL, [18, 19, 20])],
 )
 async def test_missed_ticks(plane: ControlPlane, clock: FakeClock, policy: MissedPolicy, hours: list[int]) -> None:
-    view = await put(plane, hourly(missed=policy, max_missed=3))
+    view = await put(plane, hourly(missed=policy, max_missed=3 if policy is MissedPolicy.ALL else 100))
     clock.advance(5 * 3600)
     assert await fire(plane) == len(hours)
     assert await ids(plane) == [f"{view.id}.{moment(hour)}" for hour in hours]
@@ -534,12 +534,32 @@ async def test_ticks_continue_without_a_removed_limit(plane, clock):
         await plane.submissions.submit(NAMESPACE, SubmitRequest(spec=spec, jobs=[NewJob()]))
 
 
-@pytest.mark.parametrize(("jitter", "count"), [(60, 0), (600, 1)])
-async def test_jitter_beyond_the_total_timeout_warns(plane, jitter, count):
-    view = await put(plane, hourly(spec=make_spec(total_timeout=60), jitter=jitter))
-    assert ["will be rejected" in text for text in view.describe_ignored(paused=False, timezone="UTC")] == [
-        True
-    ] * count
+@pytest.mark.parametrize(
+    ("field", "changes"),
+    [
+        ("jitter", {"spec": make_spec(total_timeout=60), "jitter": 61}),
+        ("timezone", {"timing": Timing(every=3600, timezone="Europe/Berlin")}),
+        ("max_missed", {"max_missed": 5}),
+    ],
+)
+async def test_a_setting_that_cannot_apply_is_refused_unless_it_is_stored(plane, clock, field, changes):
+    with pytest.raises(InvalidRequest) as caught:
+        await put(plane, hourly(**changes))
+    assert caught.value.field == field
+    await plane.schedules._add(NAMESPACE, "old", PutScheduleRequest(schedule=hourly(**changes), paused=True))
+    view = await plane.schedules.resume(NAMESPACE, "old")
+    assert bool(view.warnings) == (field == "jitter")
+    clock.advance(3600)
+    await fire(plane)
+    assert (await plane.schedules.show(NAMESPACE, "old")).last_tick is not None
+
+
+async def test_pausing_an_active_schedule_with_put_needs_replace(plane):
+    await put(plane, hourly())
+    with pytest.raises(Conflict, match="is not paused"):
+        await put(plane, hourly(), paused=True)
+    assert (await put(plane, hourly(), paused=True, replace=True)).state == "paused"
+    assert (await put(plane, hourly(), paused=True)).state == "paused"
 
 
 @pytest.mark.parametrize(("hours", "count"), [(1, 0), (3, 1)])

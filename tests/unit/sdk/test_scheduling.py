@@ -117,37 +117,26 @@ def test_code_that_was_removed_since_it_was_uploaded_is_uploaded_again(
     assert code.is_file()
 
 
-def test_a_sync_names_the_schedules_that_are_no_longer_declared(app, caplog):
-    app.job(schedule=60, name="old")(jobs.process_id)
-    app.schedule("by-hand", app.job(jobs.process_id), 60)
-    app.sync_schedules()
-    assert not caplog.messages
-    app.scheduled.clear()
-    app.job(schedule=60, name="new")(jobs.process_id)
-    app.sync_schedules()
-    (warning,) = caplog.messages
-    assert "paused: old; remove them with `schedule sync --prune`" in warning
-    assert len(app.client.schedules.list().schedules) == 3
-    app.sync_schedules(prune=True)
-    app.sync_schedules()
-    assert caplog.messages == [warning]
-
-
-def test_two_functions_with_one_schedule_name_are_reported(app, caplog):
-    app.job(schedule=60, name="same")(jobs.process_id)
-    app.job(schedule=90, name="same")(jobs.process_id)
-    app.sync_schedules()
-    assert "several functions declare the schedule same" in caplog.text
-
-
-@pytest.mark.parametrize("setting", [{"paused": True}, {"timezone": "Europe/Berlin"}, {"max_missed": 5}], ids=str)
-def test_a_schedule_setting_without_effect_is_reported_once(app, caplog, setting):
-    function = app.job(jobs.process_id)
-    app.schedule("pulse", function, 60)
+def test_two_declarations_of_one_schedule_are_refused(app):
     for _ in range(2):
-        app.schedule("pulse", function, 60, replace=True, **setting)
-    (warning,) = caplog.messages
-    assert f"{next(iter(setting))} is ignored" in warning
+        app.job(schedule=60, name="same")(jobs.process_id)
+    assert len(app.sync_schedules()) == 1
+    app.job(schedule=90, name="same")(jobs.process_id)
+    for store in (app.sync_schedules, app.deploy):
+        with pytest.raises(InvalidRequest, match="the schedule same is declared twice"):
+            store()
+    assert not app.client.functions.list()
+
+
+@pytest.mark.parametrize("setting", [{"timezone": "Europe/Berlin"}, {"max_missed": 5}], ids=str)
+def test_a_schedule_setting_without_effect_is_refused(app, setting):
+    with pytest.raises(InvalidRequest, match="applies only") as caught:
+        app.schedule("pulse", app.job(jobs.process_id), 60, **setting)
+    assert caught.value.field in setting
+    app.job(schedule=60, **setting)(jobs.process_id)
+    with pytest.raises(InvalidRequest, match="applies only"):
+        app.sync_schedules()
+    assert not app.client.schedules.list().schedules
 
 
 def redeclare(app, **policies):

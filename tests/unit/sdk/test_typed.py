@@ -87,7 +87,7 @@ def test_results_arrive_below_what_has_no_annotation(jobs: Submissions) -> None:
 
 
 def test_children_get_the_types_of_their_own_function(jobs: Submissions) -> None:
-    child = app.job(typed_jobs.submits).submit(Decimal(2)).result()
+    child = app.job(isolation="minimal")(typed_jobs.submits).submit(Decimal(2)).result()
     assert price.handle(child).result() == 4
     assert jobs[1].args == (Plan.PRO, Decimal(2))
 

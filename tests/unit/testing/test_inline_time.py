@@ -23,13 +23,6 @@ def accept():
     return current_job().wait_for("accept", timeout=3600)
 
 
-@app.job(secrets=["KEY"])
-def leak():
-    import os
-
-    return os.environ["KEY"]
-
-
 @app.job(workflow=True)
 def subscribe():
     echo.submit("bill").result()
@@ -125,14 +118,6 @@ def test_advancing_runs_no_recorded_job():
         handle = echo.submit()
         jobs.advance(5)
         assert (jobs.clock.monotonic(), handle.state()) == (5, JobState.PENDING)
-
-
-def test_a_returned_secret_warns(caplog):
-    with inline(app):
-        app.client.secrets.set("KEY", "a long secret")
-        assert leak.submit().result() == "a long secret"
-    assert "SecretInResult" in caplog.text
-    assert "a long secret" not in caplog.text
 
 
 def test_children_are_recorded_with_their_options():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import posixpath
 from collections.abc import Iterator, Sequence
 
 import msgspec
@@ -84,7 +85,7 @@ def resolve_child_spec(parent: JobSpec, priority: int, spec: JobSpec, jobs: Sequ
     highest = max((job.priority for job in jobs), default=0)
     if highest > max(priority, 0):
         raise excess_permission_error(spec.name, f"priority {highest}", f"priority={highest}")
-    for wanted, option in _find_excess(parent, spec):
+    for wanted, option in find_excess(parent, spec):
         raise excess_permission_error(spec.name, wanted, option)
     if spec.requirements.app is not None:
         return msgspec.structs.replace(spec, share=parent.share)
@@ -141,7 +142,16 @@ def check_downloads(parent: JobSpec, spec: JobSpec, lock: str | None) -> None:
         raise excess_permission_error(spec.name, f"{excess} to build its image", option)
 
 
-def _find_excess(parent: JobSpec, child: JobSpec) -> Iterator[tuple[str, str]]:
+def resolve_granted_path(grants: Grants, path: str) -> str | None:
+    """Return the absolute form that a child's path had for its parent's submitter, or None if that is unknown."""
+    if path.startswith("/") or (grants.here is not None and not path.startswith("~")):
+        return posixpath.normpath(posixpath.join(grants.here or "/", path))
+    ending = posixpath.normpath(posixpath.join("/", path.partition("/")[2] if path.startswith("~") else path))
+    found = {own for own in (*grants.read, *grants.write) if own.endswith(ending)}
+    return found.pop() if len(found) == 1 else None
+
+
+def find_excess(parent: JobSpec, child: JobSpec) -> Iterator[tuple[str, str]]:
     """Yield each permission that the parent lacks, with the option that would grant it."""
     if _isolation_rank(child.requirements) < _isolation_rank(parent.requirements):
         level = child.requirements.isolation

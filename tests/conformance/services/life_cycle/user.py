@@ -9,7 +9,7 @@ import msgspec
 
 from blixard.domain.job_limits import LimitRule, WhenOver
 from blixard.domain.rules.batch import batch_id, batch_job_id
-from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing
+from blixard.domain.schedule import DEFAULT_MAX_MISSED, MissedPolicy, OverlapPolicy, Schedule, Timing
 from blixard.domain.state_machine import JobState
 from blixard.errors import BlixardError, Conflict, InvalidRequest, InvalidTransition, NotFound, QuotaExceeded, UnsafeRun
 from blixard.protocol.bulk import NewCodeRequest
@@ -109,7 +109,7 @@ class User:
             job=request.job,
             timing=Timing(cron=options["schedule"], timezone=options["timezone"]),
             missed=MissedPolicy(options["missed"]),
-            max_missed=options["max_missed"],
+            max_missed=options["max_missed"] if options["missed"] == MissedPolicy.ALL else DEFAULT_MAX_MISSED,
             overlap=OverlapPolicy(options["overlap"]),
             jitter=options["jitter"],
         )

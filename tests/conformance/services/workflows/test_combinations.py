@@ -14,7 +14,7 @@ from blixard.domain.rules.limits import MAX_LIMITS
 from blixard.errors import Conflict, InvalidRequest, WaitTimedOut
 from blixard.protocol.jobs import SubmitRequest
 from tests.conformance.services.worker import NAMESPACE, make_spec, submit
-from tests.conformance.services.workflows.conftest import cluster_in_release, value_of
+from tests.conformance.services.workflows.conftest import cluster_in_release, make_old, value_of
 from tests.conformance.services.workflows.jobs import bodies, broken, calls, echo, flow
 
 pytestmark = cluster_in_release
@@ -143,6 +143,7 @@ async def test_a_new_job_competes_with_queued_children(rig, policy, expected):
 
 @any_policy
 async def test_a_nested_workflow_does_not_compete_with_its_family(rig, policy):
+    await make_old(rig)  # A later run is refused such a limit.
     await set_limit(rig, policy)
     bodies["nested"] = lambda: echo.options(**LIMITED).submit(1).result()
     root = await rig.start(lambda: flow.options(**LIMITED).submit("nested").result(), **LIMITED)
@@ -163,13 +164,28 @@ async def test_children_of_other_runs_ignore_a_held_place(rig):
     assert await rig.result(lambda: echo.options(**LIMITED).submit("other").result()) == "other"
 
 
-@pytest.mark.parametrize(("rule", "count"), [(LimitRule(concurrency=1), 1), (LimitRule(rate="9/s"), 0)])
-async def test_a_limit_on_a_nested_workflow_warns(rig, rule, count):
-    await rig.plane.limits.set(NAMESPACE, "api", rule)
+async def test_a_concurrency_limit_on_a_nested_workflow_is_refused(rig):
+    await set_limit(rig)
+    bodies["nested"] = lambda: calls.append("nested")
+    root = await rig.run(lambda: flow.options(**LIMITED).submit("nested"), retries=1)
+    assert (root.state, root.error.type, calls) == ("failed", "UnsafeRun", [])
+    assert "'api' cannot count the nested workflow flow.flow" in root.error.message
+
+
+async def test_a_nested_workflow_may_have_a_rate_limit(rig):
+    await rig.plane.limits.set(NAMESPACE, "api", LimitRule(rate="9/s"))
+    bodies["nested"] = int
+    assert await rig.result(lambda: flow.options(**LIMITED).submit("nested").result()) == 0
+
+
+async def test_a_limit_on_a_nested_workflow_of_an_old_run_warns(rig):
+    await set_limit(rig)
+    await make_old(rig)
     bodies["nested"] = int
     root = await rig.run(lambda: [flow.options(**LIMITED).submit("nested") for _ in range(3)])
-    warnings = (await rig.detail(root.id)).warnings or []
-    assert ["'api' counts the nested workflow flow.flow" in text for text in warnings] == [True] * count
+    (warning,) = (await rig.detail(root.id)).warnings
+    assert root.state == "completed"
+    assert "'api' cannot count the nested workflow flow.flow" in warning
 
 
 @any_job
@@ -345,11 +361,11 @@ async def test_expiry_names_the_dependencies(rig):
     assert "waiting for its dependencies" in expired.error.hint
 
 
-@pytest.mark.parametrize(("seconds", "count"), [(2, 0), (86_400, 1)])
-async def test_run_at_beyond_the_total_timeout_warns(rig, seconds, count):
-    late = NewJob(run_at=rig.clock.now() + seconds * 10**6)
-    reply = await rig.plane.submissions.submit(NAMESPACE, SubmitRequest(spec=make_spec(total_timeout=3), jobs=[late]))
-    assert ["fail without running" in text for text in reply.warnings or ()] == [True] * count
+async def test_run_at_beyond_the_total_timeout_is_refused(rig):
+    spec, now = make_spec(total_timeout=3), rig.clock.now()
+    await rig.plane.submissions.submit(NAMESPACE, SubmitRequest(spec=spec, jobs=[NewJob(run_at=now + 2 * 10**6)]))
+    with pytest.raises(InvalidRequest, match="ends before run_at"):
+        await rig.plane.submissions.submit(NAMESPACE, SubmitRequest(spec=spec, jobs=[NewJob(run_at=now + 4 * 10**6)]))
 
 
 async def test_an_unconsumed_signal_warns(rig):

@@ -12,8 +12,7 @@ from blixard.execution.worker.job_calls import _check_payload
 
 
 def check(kind, payload):
-    held = SimpleNamespace(masker=Masker(["5400"]))
-    _check_payload(held, SimpleNamespace(kind=kind, payload=msgspec.json.encode(payload)))
+    _check_payload(Masker(["5400"]), SimpleNamespace(kind=kind, payload=msgspec.json.encode(payload)))
 
 
 def test_a_secret_may_occur_in_generated_fields():

@@ -23,7 +23,7 @@ app = CommandGroup()
 def deploy(
     ctx: Context,
     file: Annotated[str, argument(metavar="FILE.py", help="Python file that defines the app, or MODULE:NAME.")],
-    prune: Annotated[bool, option("--prune", help="Remove schedules that the app no longer declares.")] = False,
+    prune: Annotated[bool, option("--prune", help="Delete undeclared schedules instead of pausing them.")] = False,
     as_json: Json = False,
 ) -> int:
     from blixard.cli.commands.automation.schedule import load_apps

@@ -19,9 +19,10 @@ from blixard.domain.identifiers.ids import check_id, new_id
 from blixard.domain.rules.limits import MAX_SCHEDULES
 from blixard.domain.schedule import (
     SECOND,
+    UNDECLARED,
     OverlapPolicy,
     Schedule,
-    ScheduleOrigin,
+    active_schedule_error,
     check_schedule,
     describe_rejected_ticks,
     next_tick,
@@ -94,14 +95,7 @@ class ScheduleService:
         await self._submissions.check(namespace, SubmitRequest(spec=request.schedule.spec, jobs=[request.schedule.job]))
         for _ in range(MAX_RETRIES):
             found = await self._schedules.find(namespace, name)
-            if found is None:
-                stored = await self._add(namespace, name, request)
-            elif _is_equivalent(found.schedule, request.schedule):
-                stored = True
-            elif not request.replace and not _is_equivalent(*map(_drop_types, (found.schedule, request.schedule))):
-                raise _name_conflict_error(found, request.schedule)
-            else:
-                stored = await self._update(found, request.schedule, origin=request.origin, is_paused=found.is_paused)
+            stored = await (self._add(namespace, name, request) if found is None else self._replace(found, request))
             if stored:
                 self._changes.wake()  # wakes the scheduler of this process
                 return await self.show(namespace, name)
@@ -129,18 +123,33 @@ class ScheduleService:
             created_at=now,
             updated_at=now,
             origin=request.origin,
+            declaration=request.declaration,
         )
         first = None if request.paused else next_tick(request.schedule.timing, now, anchor=new.anchor)
         return await self._schedules.add(msgspec.structs.replace(new, next_at=first))
 
-    async def _update(
-        self, old: StoredSchedule, schedule: Schedule, *, origin: ScheduleOrigin | None, is_paused: bool
-    ) -> bool:
-        now = self._clock.now()
-        next_at = None if is_paused else next_tick(schedule.timing, now, anchor=old.anchor)
-        if next_at is not None and old.next_at is not None and schedule.timing == old.schedule.timing:
+    async def _replace(self, found: StoredSchedule, request: PutScheduleRequest) -> bool:
+        schedule, is_same = request.schedule, _is_equivalent(found.schedule, request.schedule)
+        if not (request.replace or is_same or _is_equivalent(*map(_drop_types, (found.schedule, schedule)))):
+            raise _name_conflict_error(found, schedule)
+        if request.paused and not found.is_paused and not request.replace:
+            raise active_schedule_error(found.name)
+        is_declared_again = request.declaration is not None and found.problem == UNDECLARED
+        is_paused = request.paused or (found.is_paused and not is_declared_again)
+        declaration = request.declaration or (found.declaration if is_same else None)
+        if is_same and (is_paused, declaration) == (found.is_paused, found.declaration):
+            return True
+        changed = msgspec.structs.replace(
+            found, schedule=schedule, origin=request.origin, declaration=declaration, is_paused=is_paused
+        )
+        return await self._update(found, changed)
+
+    async def _update(self, old: StoredSchedule, new: StoredSchedule, problem: str | None = None) -> bool:
+        now, timing = self._clock.now(), new.schedule.timing
+        next_at = None if new.is_paused else next_tick(timing, now, anchor=old.anchor)
+        if next_at is not None and old.next_at is not None and timing == old.schedule.timing:
             next_at = min(next_at, old.next_at)  # A tick that is already due must still fire.
-        return await self._schedules.update(old, schedule, origin=origin, is_paused=is_paused, next_at=next_at, now=now)
+        return await self._schedules.update(msgspec.structs.replace(new, next_at=next_at, problem=problem), now)
 
     async def schedules(self, namespace: str, *, limit: int = 100, cursor: str | None = None) -> SchedulePage:
         """Return up to ``limit`` (1 to 1,000) schedules after the name ``cursor``."""
@@ -169,11 +178,20 @@ class ScheduleService:
     async def export_request(self, namespace: str, name: str) -> PutScheduleRequest:
         """Return a request that recreates the schedule, with its environment unmasked. Raises ``ScheduleNotFound``."""
         found = await self._find(namespace, name)
-        return PutScheduleRequest(schedule=found.schedule, paused=found.is_paused, replace=True, origin=found.origin)
+        return PutScheduleRequest(
+            schedule=found.schedule,
+            paused=found.is_paused,
+            replace=True,
+            origin=found.origin,
+            declaration=found.declaration,
+        )
 
-    async def pause(self, namespace: str, name: str) -> ScheduleView:
-        """Pause a schedule until ``resume`` is called. Idempotent. Raises ``ScheduleNotFound``."""
-        return await self._set_paused(namespace, name, is_paused=True)
+    async def pause(self, namespace: str, name: str, *, undeclared: bool = False) -> ScheduleView:
+        """Pause a schedule until ``resume`` is called. Idempotent. Raises ``ScheduleNotFound``.
+
+        With ``undeclared``, a sync that declares it also resumes it, unless it was already paused.
+        """
+        return await self._set_paused(namespace, name, is_paused=True, problem=UNDECLARED if undeclared else None)
 
     async def resume(self, namespace: str, name: str) -> ScheduleView:
         """Resume a schedule from its next tick. Idempotent. Raises ``ScheduleNotFound``.
@@ -182,10 +200,13 @@ class ScheduleService:
         """
         return await self._set_paused(namespace, name, is_paused=False)
 
-    async def _set_paused(self, namespace: str, name: str, *, is_paused: bool) -> ScheduleView:
+    async def _set_paused(
+        self, namespace: str, name: str, *, is_paused: bool, problem: str | None = None
+    ) -> ScheduleView:
         for _ in range(MAX_RETRIES):
             found = await self._find(namespace, name)
-            if await self._update(found, found.schedule, origin=found.origin, is_paused=is_paused):
+            changed = msgspec.structs.replace(found, is_paused=is_paused)
+            if (problem and found.is_paused) or await self._update(found, changed, problem):
                 self._changes.wake()
                 return await self.show(namespace, name)
         raise _contention_error(name)
@@ -283,6 +304,7 @@ def schedule_view(stored: StoredSchedule, runs: Sequence[ScheduleRun]) -> Schedu
         updated_at=to_datetime(stored.updated_at),
         last_run=runs[0] if runs else None,
         origin=stored.origin,
+        declaration=stored.declaration,
         warnings=describe_rejected_ticks(schedule) or msgspec.UNSET,
         failures=len(list(itertools.takewhile(lambda state: state is JobState.FAILED, ended))),
     )

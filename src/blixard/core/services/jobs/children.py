@@ -21,7 +21,16 @@ from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.workflow_call import child_id
 from blixard.domain.lease import AttemptRef
 from blixard.domain.payload import FunctionPayload, ScriptPayload
+from blixard.domain.rules.child_options import (
+    ChildOptions,
+    apply_child_options,
+    check_child_spec,
+    child_option_error,
+    make_child_job,
+)
 from blixard.domain.rules.ignored_options import find_overridden, stored_options
+from blixard.domain.rules.limits import MAX_AFTER, MAX_NAME_LENGTH
+from blixard.domain.rules.run_age import RunAge
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import REOPENABLE
 from blixard.errors import Forbidden, IdTaken, InvalidRequest, LeaseLost, StepChanged
@@ -29,6 +38,7 @@ from blixard.protocol.jobs import SubmitRequest
 
 SUBMIT = "submit"
 EVENTS_PER_READ = 1_000
+OLD_WORKER = "a worker before release 0.10 gives a child the options of its parent"
 
 
 class ChildService:
@@ -58,7 +68,8 @@ class ChildService:
     async def check_options(self, call: LeasedCall) -> bytes:
         """Return the names of the requested options that a child would not inherit.
 
-        Raises the same errors as ``find_overridden``.
+        Workers of 0.9 make this call for every parent, because they cannot pass on a child's options. Raises
+        ``InvalidRequest`` for such options unless the parent was stored before 0.10, and as ``find_overridden`` does.
         """
         try:
             requested = msgspec.json.decode(call.payload, type=dict[str, object])
@@ -72,16 +83,25 @@ class ChildService:
             "wait_for_quota": False,
             "priority": parent.priority,
         }
-        return msgspec.json.encode(find_overridden(requested, inherited, CHILD_INHERITS))
+        may_ignore = await self._workflows.get_run_age(call.ref) is RunAge.STORED_EARLIER
+        ignored = find_overridden(requested, inherited, CHILD_INHERITS if may_ignore else OLD_WORKER)
+        if ignored and not may_ignore:
+            raise InvalidRequest(
+                f"the child job cannot have its own {', '.join(ignored)}: {OLD_WORKER}",
+                field=ignored[0],
+                hint="upgrade the worker, or declare the same options on the parent and the child",
+            )
+        return msgspec.json.encode(ignored)
 
     async def submit(self, call: LeasedCall) -> bytes:
         """Submit a child job that runs a function from the parent's code, and return its id. Idempotent per key.
 
-        Raises ``LeaseLost`` for a stale attempt, ``Conflict`` for a cancelled parent, ``LimitExceeded`` or
-        ``InvalidRequest``.
+        Raises ``LeaseLost`` for a stale attempt, ``Conflict`` for a cancelled parent, ``LimitExceeded``,
+        ``UnsafeRun`` for an option that the child cannot have, or ``InvalidRequest``.
         """
         try:
             child_request = msgspec.json.decode(call.payload, type=ChildRequest)
+            options = msgspec.convert(child_request.options, ChildOptions)
         except msgspec.ValidationError as error:
             raise InvalidRequest(f"the request for a child job is malformed: {error}", field="payload") from None
         ref = call.ref
@@ -92,20 +112,12 @@ class ChildService:
             raise LeaseLost(f"job {ref.job_id!r} no longer exists")
         if parent.spec.cleanup:  # Otherwise a cancelled workflow could keep itself alive.
             raise Forbidden("a job with cleanup=True cannot submit jobs", hint="submit them from the workflow")
-        spec, lease = _child_spec(parent.spec, child_request), ParentLease(ref.job_id, call.session, ref.attempt)
+        spec, job = await self._build_child(parent, child_request, options)
+        lease = ParentLease(ref.job_id, call.session, ref.attempt)
 
         async def store(key: str) -> str:
             job_id = child_id(ref.job_id, key)
-            headers = parent.headers | child_request.headers
-            job = NewJob(
-                id=job_id,
-                arguments=child_request.arguments,
-                priority=parent.priority,
-                headers=headers,
-                sequence=child_request.sequence,
-                types=child_request.types,
-            )
-            request = SubmitRequest(spec=spec, jobs=[job])
+            request = SubmitRequest(spec=spec, jobs=[msgspec.structs.replace(job, id=job_id)])
             try:
                 await self._submissions.submit_children(
                     ref.namespace, [request], lease, placement_class.submitter, are_inheriting=True
@@ -134,13 +146,31 @@ class ChildService:
                 await self._check_replacement(ref, conflict.job_id, child_request.function, other_key)
         return msgspec.json.encode(await store(other_key))
 
+    async def _build_child(self, parent: Job, request: ChildRequest, options: ChildOptions) -> tuple[JobSpec, NewJob]:
+        """Return the child's spec, and its job without an id. Raises ``UnsafeRun`` or ``InvalidRequest``."""
+        spec = apply_child_options(_inherit_spec(parent.spec, request), options)
+        spec = await self._submissions.resolve_image(parent.namespace, spec)
+        check_child_spec(parent.spec, spec)
+        if options.after:  # A dependency would reveal how another submitter's job ends.
+            found = await self._jobs.find_many(parent.namespace, [edge.job for edge in options.after[:MAX_AFTER]])
+            if others := {edge.job for edge in options.after} - {job.id for job in found if job.parent == parent.id}:
+                problem = f"cannot wait for {min(others)[:MAX_NAME_LENGTH]!r}, which is not a child of its parent"
+                raise child_option_error(spec.name, "after", problem, "set `after` on the parent")
+        return spec, msgspec.structs.replace(
+            make_child_job(spec.name, parent.priority, options),
+            arguments=request.arguments,
+            headers=parent.headers | request.headers,
+            sequence=request.sequence,
+            types=request.types,
+        )
+
     async def _check_replacement(self, ref: AttemptRef, earlier_id: str, function: str, key: str) -> None:
         """Raise ``StepChanged`` if a new call would replace a child that has completed or still may."""
         text = f"the retry submits {function} in place of {earlier_id}, and may repeat its work"
         earlier = await self._jobs.find_by_id(ref.namespace, earlier_id)
         has_work = earlier is not None and earlier.state not in REOPENABLE
         is_stored = await self._jobs.find_by_id(ref.namespace, child_id(ref.job_id, key)) is not None
-        if has_work and not is_stored and not await self._workflows.is_old_run(ref):
+        if has_work and not is_stored and not (await self._workflows.get_run_age(ref)).is_old:
             raise StepChanged(
                 text, hint="restore the earlier call, or give the new one its own key with job.child(key, …)"
             )
@@ -165,7 +195,7 @@ def _is_same_call(child: Job | None, child_request: ChildRequest) -> bool:
     )
 
 
-def _child_spec(parent: JobSpec, child_request: ChildRequest) -> JobSpec:
+def _inherit_spec(parent: JobSpec, child_request: ChildRequest) -> JobSpec:
     """Return the parent's spec with the child's function, so that the child inherits the parent's permissions."""
     payload = parent.payload
     if not isinstance(payload, FunctionPayload | ScriptPayload):

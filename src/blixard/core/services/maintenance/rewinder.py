@@ -6,6 +6,8 @@ keep refilling the buckets of the others.
 
 from __future__ import annotations
 
+import msgspec
+
 from blixard.core.services.core import Core
 from blixard.core.services.maintenance.config import DAY
 from blixard.core.storage.repositories.schedules import StoredSchedule
@@ -51,9 +53,7 @@ class Rewinder:
         # Ticks that the clock skipped have fired only since that step, if at all.
         fired_since = self._skipped.stop if now in self._skipped else now
         if stored.updated_at - fired_since < self._max_rewind:
-            await self._repositories.schedules.update(
-                stored, stored.schedule, origin=stored.origin, is_paused=False, next_at=tick, now=now
-            )
+            await self._repositories.schedules.update(msgspec.structs.replace(stored, next_at=tick, problem=None), now)
         else:
             problem = (
                 "the clock was set back, and earlier ticks may already have run; if the clock is right, run "

@@ -19,12 +19,13 @@ from blixard.core.storage.repositories.rows import (
 from blixard.core.storage.slices import map_in_turns
 from blixard.core.storage.statements import Repository
 from blixard.domain.rules.limits import MAX_AFTER
-from blixard.domain.schedule import Schedule, ScheduleOrigin
+from blixard.domain.schedule import Schedule, ScheduleDeclaration, ScheduleOrigin
 from blixard.domain.state_machine import JobState
 from blixard.protocol.schedules import ScheduleRun
 
 _decoder = msgspec.json.Decoder(Schedule)
 _origin_decoder = msgspec.json.Decoder(ScheduleOrigin)
+_declaration_decoder = msgspec.json.Decoder(ScheduleDeclaration)
 
 
 class StoredSchedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +49,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, kw_only=True):
     created_at: int
     updated_at: int
     origin: ScheduleOrigin | None = None
+    declaration: ScheduleDeclaration | None = None
 
     @property
     def anchor(self) -> int:
@@ -83,6 +85,7 @@ def _schedule_from_row(row: Row) -> StoredSchedule:
         created_at=as_int(row[12]),
         updated_at=as_int(row[13]),
         origin=None if row[14] is None else _origin_decoder.decode(as_text(row[14])),
+        declaration=None if row[15] is None else _declaration_decoder.decode(as_text(row[15])),
     )
 
 
@@ -98,28 +101,22 @@ class ScheduleRepository(Repository):
             "next_at": new.next_at,
             "now": new.created_at,
             "origin": encode(new.origin) if new.origin else None,
+            "declaration": encode(new.declaration) if new.declaration else None,
         }
         return bool(await self._database.write(self._sql["add_schedule"], params))
 
-    async def update(
-        self,
-        old: StoredSchedule,
-        schedule: Schedule,
-        *,
-        origin: ScheduleOrigin | None,
-        is_paused: bool,
-        next_at: int | None,
-        now: int,
-    ) -> bool:
-        """Replace a schedule. Return False if it was changed since it was read."""
+    async def update(self, changed: StoredSchedule, now: int) -> bool:
+        """Store a changed copy of a schedule. Return False if it was changed since it was read."""
         params: Params = {
-            "id": old.id,
-            "revision": old.revision,
-            "body": encode(schedule),
-            "is_paused": is_paused,
-            "next_at": next_at,
+            "id": changed.id,
+            "revision": changed.revision,
+            "body": encode(changed.schedule),
+            "is_paused": changed.is_paused,
+            "next_at": changed.next_at,
+            "problem": changed.problem,
             "now": now,
-            "origin": encode(origin) if origin else None,
+            "origin": encode(changed.origin) if changed.origin else None,
+            "declaration": encode(changed.declaration) if changed.declaration else None,
         }
         return bool(await self._database.write(self._sql["change_schedule"], params))
 

@@ -1,15 +1,15 @@
 -- name: add_schedule
 -- Store a schedule, unless its name is taken.
-INSERT INTO schedules (id, namespace, name, body, is_paused, next_at, created_at, updated_at, origin)
-VALUES (:id, :namespace, :name, :body, :is_paused, :next_at, :now, :now, :origin)
+INSERT INTO schedules (id, namespace, name, body, is_paused, next_at, created_at, updated_at, origin, declaration)
+VALUES (:id, :namespace, :name, :body, :is_paused, :next_at, :now, :now, :origin, :declaration)
 ON CONFLICT (namespace, name) DO NOTHING
 RETURNING id;
 
 -- name: change_schedule
 -- Replace a schedule if it has not changed since it was read.
 UPDATE schedules SET
-    body = :body, is_paused = :is_paused, next_at = :next_at, problem = NULL, revision = revision + 1, updated_at = :now,
-    origin = :origin
+    body = :body, is_paused = :is_paused, next_at = :next_at, problem = :problem, revision = revision + 1, updated_at = :now,
+    origin = :origin, declaration = :declaration
 WHERE id = :id AND revision = :revision
 RETURNING id;
 
@@ -24,12 +24,12 @@ DELETE FROM schedules WHERE namespace = :namespace AND name = :name RETURNING id
 -- name: find_schedule
 -- One schedule by its name.
 -- quick
-SELECT id, namespace, name, body, is_paused, revision, next_at, last_tick, last_job, fired, skipped, problem, created_at, updated_at, origin
+SELECT id, namespace, name, body, is_paused, revision, next_at, last_tick, last_job, fired, skipped, problem, created_at, updated_at, origin, declaration
 FROM schedules WHERE namespace = :namespace AND name = :name;
 
 -- name: list_schedules
 -- Schedules behind a name, in the order of names.
-SELECT id, namespace, name, body, is_paused, revision, next_at, last_tick, last_job, fired, skipped, problem, created_at, updated_at, origin
+SELECT id, namespace, name, body, is_paused, revision, next_at, last_tick, last_job, fired, skipped, problem, created_at, updated_at, origin, declaration
 FROM schedules WHERE namespace = :namespace AND name > :after ORDER BY name LIMIT :limit;
 
 -- name: find_schedule_name
@@ -48,7 +48,7 @@ SELECT id, name FROM schedules WHERE id IN (SELECT value FROM json_each(:ids)) A
 -- Active schedules whose last tick became no job, or whose newest job that has ended failed: among the newest 20, since more may wait.
 -- The plus lets the index be used: a column would be compared as text, which the expression in the index is not declared to be.
 -- local
-SELECT id, namespace, name, body, is_paused, revision, next_at, last_tick, last_job, fired, skipped, problem, created_at, updated_at, origin
+SELECT id, namespace, name, body, is_paused, revision, next_at, last_tick, last_job, fired, skipped, problem, created_at, updated_at, origin, declaration
 FROM schedules WHERE namespace = :namespace AND next_at IS NOT NULL AND (problem IS NOT NULL OR 'failed' = (
     SELECT state FROM (
         SELECT state, finished_at FROM jobs INDEXED BY jobs_of_schedules
@@ -82,7 +82,7 @@ SELECT count(*) FROM schedules WHERE namespace = :namespace;
 
 -- name: list_due_schedules
 -- Schedules whose next tick has come, the longest due first.
-SELECT id, namespace, name, body, is_paused, revision, next_at, last_tick, last_job, fired, skipped, problem, created_at, updated_at, origin
+SELECT id, namespace, name, body, is_paused, revision, next_at, last_tick, last_job, fired, skipped, problem, created_at, updated_at, origin, declaration
 FROM schedules WHERE next_at <= :now ORDER BY next_at, id LIMIT :limit;
 
 -- name: next_schedule_at

@@ -10,7 +10,15 @@ import msgspec
 
 from blixard.domain.job import NewJob
 from blixard.domain.payload import CommandPayload
-from blixard.domain.schedule import MissedPolicy, OverlapPolicy, Schedule, Timing, iter_ticks, lacks_timezone
+from blixard.domain.schedule import (
+    DEFAULT_MAX_MISSED,
+    MissedPolicy,
+    OverlapPolicy,
+    Schedule,
+    Timing,
+    iter_ticks,
+    lacks_timezone,
+)
 from blixard.domain.spec import JobSpec
 from blixard.domain.text.spec_text import describe_call, describe_options
 from blixard.errors import Conflict, InvalidRequest
@@ -75,13 +83,15 @@ async def update(request: PageRequest) -> Response:
         spec = msgspec.structs.replace(spec, payload=CommandPayload(argv=_read_command(fields)))
     if "arguments" in fields:
         job = msgspec.structs.replace(job, arguments=read_json(get_first(fields, "arguments")))
+    missed = MissedPolicy(get_first(fields, "missed", old.missed))
     new = msgspec.structs.replace(
         old,
         spec=spec,
         job=job,
         timing=_read_timing(fields, old.timing),
         overlap=OverlapPolicy(get_first(fields, "overlap", old.overlap)),
-        missed=MissedPolicy(get_first(fields, "missed", old.missed)),
+        missed=missed,
+        max_missed=old.max_missed if missed is MissedPolicy.ALL else DEFAULT_MAX_MISSED,  # The form has no such field.
     )
     await request.call(routes.PUT_SCHEDULE, msgspec.structs.replace(stored, schedule=new), schedule=name)
     return request.redirect(f"schedules/{url_quote(name)}", "Schedule updated.")

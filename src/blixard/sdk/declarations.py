@@ -1,0 +1,82 @@
+"""Records which module declares a schedule, so that a sync can tell a removed schedule from that of another file."""
+
+from __future__ import annotations
+
+import importlib.util
+import inspect
+import sys
+import traceback
+import weakref
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from blixard.domain.payload import FunctionPayload
+from blixard.domain.schedule import ScheduleDeclaration
+
+if TYPE_CHECKING:
+    from blixard.protocol.schedules import ScheduleView
+    from blixard.sdk.function import JobFunction
+
+_modules: weakref.WeakKeyDictionary[JobFunction[..., Any], str] = weakref.WeakKeyDictionary()
+
+
+def record_declaring_module(function: JobFunction[..., Any]) -> None:
+    """Record the module whose top-level code is running. It need not be the one that defines the function."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code.co_name == "<module>" and "__name__" in frame.f_globals:
+            _modules[function] = frame.f_globals["__name__"]
+            return
+
+
+def describe_declaration(app: str, function: JobFunction[..., Any]) -> ScheduleDeclaration:
+    module = _modules.get(function, function.__module__)
+    file = getattr(sys.modules.get(module), "__file__", None)
+    name = _get_main_name() if module == "__main__" else module
+    return ScheduleDeclaration(app=app, module=name, file=file and str(Path(file).absolute()))
+
+
+def find_declaration(view: ScheduleView) -> ScheduleDeclaration | None:
+    """Return a stored schedule's declaration. Before release 0.10, only its app and its function were stored."""
+    if view.declaration is not None or not view.source:
+        return view.declaration
+    payload = view.spec.payload
+    module = payload.function.partition(":")[0] if isinstance(payload, FunctionPayload) else ""
+    return ScheduleDeclaration(app=view.source, module=module)
+
+
+def is_withdrawn(name: str, declaration: ScheduleDeclaration) -> bool:
+    """Return whether the module of a schedule that this sync lacks has stopped declaring it, or is gone."""
+    is_main = declaration.module == _get_main_name()
+    module = None if declaration.module == "__main__" else sys.modules.get(declaration.module)
+    if (module := sys.modules["__main__"] if is_main else module) is not None:
+        return not _declares(module, declaration.app, name)
+    if declaration.module == "__main__":  # An interactive session declared it.
+        return False
+    return not (declaration.file and Path(declaration.file).exists()) and not _can_import(declaration.module)
+
+
+def _get_main_name() -> str:
+    from blixard.execution.bundling.bundler import main_module_name  # Imported lazily: jobs only record modules.
+
+    return main_module_name() or "__main__"
+
+
+def _declares(module: ModuleType, app: str, name: str) -> bool:
+    """Return whether a module declares the schedule on an ``App`` of its own, which has the same name."""
+    # Ask the type, because lazy proxies run code on any attribute access.
+    apps = [value for value in list(vars(module).values()) if hasattr(type(value), "sync_schedules")]
+    return any(function.schedule_name == name for each in apps if each.name == app for function in each.scheduled)
+
+
+def _can_import(module: str) -> bool:
+    """Return whether a module exists on the import path, without running it or its packages."""
+    top, *rest = module.split(".")
+    try:
+        spec = importlib.util.find_spec(top)
+    except ValueError:  # The name is empty, or that of a module that was created in memory.
+        return top in sys.modules
+    if spec is None or not rest:
+        return spec is not None
+    paths = [Path(directory, *rest) for directory in spec.submodule_search_locations or ()]
+    return any(path.with_suffix(".py").exists() or (path / "__init__.py").exists() for path in paths)

@@ -26,7 +26,7 @@ if __name__ == "__main__":
 """
 SUBMIT = f"-m blixard submit --id may {PROJECT} job.py:draw"
 COMMAND = f"-m blixard submit --id command {PROJECT} -- true"
-MAP = f"-m blixard map {PROJECT} job.py:draw list"
+MAP = f"-m blixard map --resume {PROJECT} job.py:draw list"
 TRANSACTION = "-m blixard transaction jobs"
 DEFINITIONS = [
     f"-m blixard schedule add weekly --cron '0 3 29 2 *' {PROJECT} job.py:draw",

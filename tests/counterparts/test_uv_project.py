@@ -133,7 +133,7 @@ def test_a_header_is_honored_or_causes_one_warning(project):
 
 
 def test_a_name_pins_its_versions_until_it_is_rebuilt(project):
-    command = ("map", "--image", "tools", "jobs.py:greet", "inputs.txt")
+    command = ("map", "--resume", "--image", "tools", "jobs.py:greet", "inputs.txt")
     project.blixard("image", "build", "tools", "--with", "greeting")
     make_wheel(project.packages, "greeting", "3.0")
 

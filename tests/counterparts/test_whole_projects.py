@@ -68,11 +68,11 @@ def test_map_of_0_4_resumes(shop):
     shop.write({"job.py": MAP, "list": "a\n"})
     command = f"map {PROJECT} job.py:draw list"
     first = shop.run(f"{previous_release.blixard('0.4.0')} {command}")
-    second = shop.run(f"blixard {command}")
+    second = shop.run(f"blixard {command} --resume")
     assert second.stdout == first.stdout
     assert "started without the project's data files" in second.stderr
     shop.write({"src/shop/sql/a.sql": "edited"})
-    assert shop.run(f"blixard {command}").stdout != first.stdout
+    assert shop.run(f"blixard {command} --resume").stdout != first.stdout
 
 
 @pytest.mark.release

@@ -64,7 +64,7 @@ def test_a_map_killed_again_and_again_completes_every_input_once(tmp_path: Path)
 
 def map_all(site: Plant, marks: Marks) -> subprocess.Popen[bytes]:
     grants = ("--allow-write", str(marks.path), "--env", f"MARKS={marks.path}")
-    return site.start("map", "--json", *grants, "doubling.py:double", "list", name="map")
+    return site.start("map", "--resume", "--json", *grants, "doubling.py:double", "list", name="map")
 
 
 def kill_at_random(site: Plant, marks: Marks, chance: random.Random) -> float:

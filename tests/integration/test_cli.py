@@ -206,7 +206,10 @@ def test_a_map_killed_half_way_carries_on(terminal: Terminal) -> None:
     seen = [json.loads(read_line(first)) for _ in range(10)]
     first.kill()
     first.communicate()
-    second = terminal.run(*command)
+    refused = terminal.run(*command)
+    assert (refused.code, refused.out) == (2, "")
+    assert "add --resume to continue it, or --fresh" in refused.err
+    second = terminal.run(*command, "--resume")
     assert second.code == 0
     assert "attached to map_" in second.err
     lines = [json.loads(line) for line in second.out.splitlines()]
@@ -220,17 +223,17 @@ def test_a_map_killed_half_way_carries_on(terminal: Terminal) -> None:
     assert all(job["attempt"] == 1 for job in completed if job["id"] in again)
 
 
-def test_the_same_map_again_runs_nothing_and_fresh_runs_all(terminal: Terminal) -> None:
+def test_a_resumed_map_runs_nothing_and_a_repeated_one_runs_all(terminal: Terminal) -> None:
     terminal.write("count.py", COUNTER)
     terminal.write("list.txt", "1\n2\n3\n")
     command = ("map", "--isolation", "minimal", "count.py:work", "list.txt")
     first = terminal.run(*command)
     assert sorted(first.out.splitlines()) == ["1\t2", "2\t4", "3\t6"]
-    again = terminal.run(*command)
+    again = terminal.run(*command, "--resume")
     assert again.out == first.out
     assert "3 of 3 already completed" in again.err
     assert "0 ran now" in again.err
-    fresh = terminal.run(*command[:1], "--fresh", *command[1:])
+    fresh = terminal.run(*command)
     assert sorted(fresh.out.splitlines()) == sorted(first.out.splitlines())
     assert len(terminal.jobs()) == 6
     assert terminal.run("submit", "--id", "job_1", "count.py").code == 0
@@ -352,19 +355,20 @@ def test_the_name_of_a_schedule_where_that_of_a_job_is_wanted_is_pointed_out(ter
     assert terminal.run("jobs", "--schedule", "nightyl").code == 2
 
 
-def test_a_map_that_goes_on_says_that_a_file_which_it_read_has_changed(terminal: Terminal) -> None:
+def test_a_resume_is_refused_if_a_file_that_the_map_read_has_changed(terminal: Terminal) -> None:
     (terminal.directory / "rows.py").write_text("def rows(name):\n    return len(open(name).readlines())\n")
     (terminal.directory / "list").write_text("a.csv\n")
     data = terminal.directory / "a.csv"
     data.write_text("1\n")
     line = ("map", "--isolation", "minimal", "--allow-read", ".", "rows.py:rows", "list")
     assert terminal.run(*line).out == "a.csv\t1\n"
-    assert "has changed" not in terminal.run(*line).err
+    assert "1 of 1 already completed" in terminal.run(*line, "--resume").err
     data.write_text("1\n2\n")
     os.utime(data, (data.stat().st_mtime + 5,) * 2)
-    said = terminal.run(*line)
-    assert "a.csv has changed since that map was started: use --fresh to recompute everything" in said.err
-    assert terminal.run(*line, "--fresh").out == "a.csv\t2\n"
+    said = terminal.run("--quiet", *line, "--resume")
+    assert (said.code, said.out) == (2, "")
+    assert "are stale: a.csv has changed" in said.err
+    assert terminal.run(*line).out == "a.csv\t2\n"
 
 
 def test_a_schedule_says_that_what_it_runs_was_edited(terminal: Terminal) -> None:

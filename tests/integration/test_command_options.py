@@ -27,6 +27,20 @@ def save_and_fail():
     Path("out/weights").write_text("12345")
     blixard.current_job().checkpoint()
     raise ConnectionError
+
+app = blixard.App("work")
+
+class Busy(Exception): ...
+
+@app.job(retry=blixard.RetryPolicy(retries=2, delay=0), retry_on=Busy, env={"MODE": "declared"})
+def flaky(line=None):
+    import os
+    if blixard.current_job().attempt == 1:
+        raise Busy
+    return os.environ["MODE"]
+
+@app.job(unique_key="invoices", delay=3600, isolation="maximum")
+def invoices(event=None): ...
 """
 
 
@@ -70,6 +84,53 @@ def test_schedule_policies(blixard, ask):
     period = "--since 2026-01-01T00:00:00Z --until 2026-01-03T00:00:00Z"
     assert blixard(f"schedule backfill nightly {period} --dry-run").count("sch_") == 2
     assert ask("jobs --schedule nightly") == []
+
+
+def test_declared_options_apply(home, blixard, ask):
+    (home / "one").write_text("a\n")
+    assert "declared" in blixard("--quiet run --isolation minimal work.py:flaky")
+    assert blixard("map --isolation minimal --env MODE=flag work.py:flaky one") == 'a\t"flag"\n'
+    job = blixard("submit work.py:invoices").strip()
+    assert blixard("submit work.py:invoices").strip() == job
+    assert (ask(f"job {job}")["isolation"], ask(f"job {job}")["state"]) == ("maximum", "pending")
+    blixard("schedule add flaky --every 1h --paused work.py:flaky")
+    assert ask("schedule show flaky")["spec"]["retry"]["retry_on"] == ["Busy"]
+    blixard(f"cancel {job}")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "schedule add refused --every 1h --timezone Europe/Berlin -- true",
+        "schedule add refused --every 1h --max-missed 5 -- true",
+        "schedule add refused --every 1h work.py:measure",
+        "schedule add refused --every 1h work.py:invoices",
+        "trigger add refused --from github work.py:invoices",
+        "retry --json last",
+        "cancel --json last",
+    ],
+)
+def test_an_option_that_cannot_apply_is_refused(blixard, command):
+    assert blixard(f"--quiet {command}", code=2) == ""
+
+
+def test_paused_is_refused_for_an_active_schedule(blixard):
+    for _ in range(2):
+        blixard("schedule add weekly --every 7d --paused -- true")
+    blixard("schedule resume weekly")
+    blixard("--quiet schedule add weekly --every 7d --paused -- true", code=2)
+
+
+def test_a_resume_keeps_the_options_of_the_existing_jobs(home, blixard):
+    (home / "failing").write_text("a\n")
+    for name in ("first", "second"):
+        blixard(f"run --isolation minimal --id {name} -- true")
+    command = "--quiet map --resume --isolation minimal --name resumed work.py:flaky failing --retries 0"
+    for code in (1, 0):  # The function fails in its first attempt.
+        blixard(f"{command} --priority 1 --delay 10ms --after first", code=code)
+    blixard(f"{command} --tag other --priority 1", code=1)
+    for option in ("--priority 2", "--delay 1h", "--at 2100-01-01T00:00Z", "--after second"):
+        blixard(f"{command} --tag other {option}", code=2)
 
 
 def test_map_splits_its_list_at_nul(home, blixard):

@@ -112,12 +112,14 @@ def test_of_a_map_with_a_damaged_result_the_others_are_printed(terminal: Termina
     else:
         blob.unlink()
     for _ in range(2):
-        again = terminal.run("map", "large.py:f", "list")
+        again = terminal.run("map", "--resume", "large.py:f", "list")
         assert again.code == 1
         assert sorted(again.out.splitlines()) == [whole["a"], whole["c"]]
         assert re.search(f"its result cannot be read: {'' if damage == 'spoilt' else 'blob .+ not found'}", again.err)
         assert "run the job again" in again.err
-    lines = [json.loads(line) for line in terminal.run("map", "--json", "large.py:f", "list").out.splitlines()]
+    lines = [
+        json.loads(line) for line in terminal.run("map", "--resume", "--json", "large.py:f", "list").out.splitlines()
+    ]
     assert {line["input"]: line["state"] for line in lines} == {"a": "completed", "b": "failed", "c": "completed"}
 
 

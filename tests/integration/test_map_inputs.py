@@ -27,7 +27,7 @@ if __name__ == "__main__":
         if isinstance(result, int):
             print(name, result)
 """
-COMMAND = "-m blixard map --keep-order --warm=keep --input data shop.py:read list"
+COMMAND = "-m blixard map --resume --keep-order --warm=keep --input data shop.py:read list"
 
 
 @pytest.mark.parametrize("command", [COMMAND, pytest.param("shop.py", marks=pytest.mark.release)], ids=["cli", "sdk"])

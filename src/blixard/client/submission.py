@@ -271,23 +271,6 @@ async def submit_batch(
             await asyncio.gather(in_flight, return_exceptions=True)
 
 
-def describe_ignored_options(batch: BatchView, template: NewJob) -> str | None:
-    """Return a warning if a resumed map has options that will not apply to its existing unfinished jobs."""
-    explicit = [
-        name for name in ("priority", "run_at", "delay", "after") if getattr(template, name) != getattr(PLAIN, name)
-    ]
-    if (
-        not explicit
-        or batch.created
-        or not any(count and not state.is_terminal for state, count in batch.counts.items())
-    ):
-        return None
-    return (
-        f"the existing jobs of this map keep their original {', '.join(explicit)}; start a fresh map to apply the new "
-        "values"
-    )
-
-
 async def submit_within_quota(
     jobs: Sequence[J],
     send: Callable[[int, Sequence[J]], Awaitable[object]],

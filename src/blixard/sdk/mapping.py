@@ -15,11 +15,10 @@ from blixard.client.async_client import AsyncClient
 from blixard.client.maps.former_maps import choose_former_map, describe_former_map, list_former_maps
 from blixard.client.maps.map_notices import MapNotices
 from blixard.client.maps.poll_throttle import PollThrottle
-from blixard.client.maps.similar_maps import RequestedMap
-from blixard.client.maps.stale_results import find_modified_file
+from blixard.client.maps.similar_maps import RequestedMap, Resumption
 from blixard.client.maps.unlisted_results import fetch_unlisted
 from blixard.client.results import index_in_batch
-from blixard.client.submission import check_readable, describe_ignored_options, submit_batch
+from blixard.client.submission import check_readable, submit_batch
 from blixard.domain.image import Image
 from blixard.domain.job import NewJob
 from blixard.domain.job_io.headers import measure_headers
@@ -232,21 +231,19 @@ class BatchMap(StoredBatch):
                     )
             if bundle is not None and bundle.project is not None:
                 requested = msgspec.structs.replace(requested, project=bundle)
-        ignores_files = self._resume == IGNORE_PROJECT_FILES
-        self._batch = await requested.open(
-            client, identity, self._template.warn, fresh=not self._resume, ignores_files=ignores_files
-        )
-        self.batch_id = self._batch.id
-        if self._resume and self._batch.created:
-            notice = await requested.explain_new_map(client, self._batch, f"resume={IGNORE_PROJECT_FILES!r}")
-            if notice:
-                self._template.warn(notice)
-        if kept := describe_ignored_options(self._batch, prepared.model):
-            self._template.warn(kept)
-        if newer := find_modified_file(spec, self._batch, _iter_string_inputs(self._arguments)):
-            logger.warning(
-                "%s has changed since this map started; run without resume=True to recompute everything", newer
+        if self._resume:
+            how = Resumption(
+                template=prepared.model,
+                names=None if self._template.connection.is_in_process else _iter_string_inputs(self._arguments),
+                ignores_files=self._resume == IGNORE_PROJECT_FILES,
+                warn=self._template.warn,
+                fresh_hint="omit resume to recompute everything",
+                ignore_option=f"resume={IGNORE_PROJECT_FILES!r}",
             )
+            self._batch = await requested.resume(client, identity, how)
+        else:
+            self._batch = await requested.start(client, identity)
+        self.batch_id = self._batch.id
 
     async def submit_all(self, client: AsyncClient) -> None:
         """Durably submit the remaining jobs."""
@@ -364,11 +361,11 @@ class WindowMap:
         return [FinishedCall(self._index_of.pop(result.id), result) for result in results]
 
 
-def _iter_string_inputs(arguments: Sequence[bytes]) -> Iterator[str]:
-    """Yield the inputs that are strings, since these may be file names."""
-    for data in arguments:
+def _iter_string_inputs(arguments: Sequence[bytes]) -> Iterator[tuple[int, str]]:
+    """Yield the inputs that are strings, since these may be file names, each with its index."""
+    for index, data in enumerate(arguments):
         if data.startswith(b'[["') and len(data) <= MAX_NAME_BYTES:
-            yield str(msgspec.json.decode(data)[0][0])
+            yield index, str(msgspec.json.decode(data)[0][0])
 
 
 async def _await_with_deadline(request: Awaitable[R], deadline: Deadline) -> R:

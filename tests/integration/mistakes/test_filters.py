@@ -1,7 +1,5 @@
 """A bulk operation applies its whole filter or refuses it."""
 
-import json
-
 import httpx
 import pytest
 
@@ -68,11 +66,11 @@ def test_the_prune_route_refuses_a_filter(http):
     assert http.post("/api/v1/prune?tag=customer:77").status_code == 400
 
 
-def test_a_listing_warns(home, http):
+def test_a_listing_refuses_a_repeated_filter(home, http):
     done = run(home, "jobs", "--json", "--tag", "customer:77", "--tag", "export")
-    assert len(json.loads(done.stdout)) == 2
-    assert "only the last one applies" in done.stderr
-    assert "only the last one applies" in run(home, "problems", "--search", "a", "--search", "b").stderr
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "--tag takes one value" in done.stderr
+    assert "--search takes one value" in run(home, "problems", "--search", "a", "--search", "b").stderr
 
 
 @pytest.mark.parametrize(("path", "action"), [("manage", "delete"), ("bulk", "cancel")])

@@ -235,7 +235,7 @@ class FakeClient(AsyncClient):
         known = batch_id(request.identity, generation)
         if known in self.store.batches and not request.fresh:
             for job in self._jobs_of(known):
-                if job.state in {JobState.FAILED, JobState.CANCELLED}:
+                if request.rerun and job.state in {JobState.FAILED, JobState.CANCELLED}:
                     job.state, job.ending = JobState.PENDING, None
             return await self.batch(known)
         others = [k for k, b in self.store.batches.items() if b.name == request.name and b.identity != request.identity]

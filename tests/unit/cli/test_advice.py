@@ -22,26 +22,6 @@ from tests.unit.cli.fake_client import Ending, FakeClient, FakeStore
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
-    [
-        (["greet.py", "--name", "Ada"], "greet.py -- --name Ada"),
-        (["--tag", "a", "greet.py", "--name=Ada B", "--", "x"], "--tag a greet.py -- '--name=Ada B' x"),
-        (["greet.py", "--timeout", "5"], ""),
-        (["--name", "Ada", "greet.py"], ""),
-        (["greet.py", "--", "--name", "Ada"], ""),
-    ],
-)
-def test_an_option_that_the_script_has_too_is_told_to_be_ours(
-    shell: Shell, here: Path, words: list[str], told: str
-) -> None:
-    (here / "greet.py").write_text("import argparse\nargparse.ArgumentParser().add_argument('--name')\n")
-    said = shell.run("submit", *words)
-    assert said.code == 0
-    assert said.err.partition("after `--`: ")[2].partition("\n")[0] == told
-    assert ("--name was parsed as a Blixard option" in said.err) is bool(told)
-
-
-@pytest.mark.parametrize(
     ("code", "found"),
     [
         ("Path('.').glob('*.csv')", "'*.csv', such as a.csv"),

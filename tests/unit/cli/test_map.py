@@ -40,7 +40,7 @@ def _length(spec: JobSpec, job: NewJob) -> Ending:
 @pytest.fixture
 def mapping(shell: Shell, here: Path) -> Shell:
     shell.runner = _length
-    (here / "list.txt").write_text("a\nbbb\n\ndd\r\nbbb\n")
+    (here / "list.txt").write_text("a\nbbb\n0\ndd\r\nbbb\n")
     return shell
 
 
@@ -52,7 +52,7 @@ def test_each_line_is_one_job_and_json_tells_input_id_state_and_result(mapping: 
     said = mapping.run("map", "--json", "facts.py:measure", "list.txt")
     assert said.code == 0
     assert [(line["input"], line["state"], line["result"]) for line in _json(said)] == [
-        ("a", "completed", 1), ("bbb", "completed", 3), ("", "completed", 0),
+        ("a", "completed", 1), ("bbb", "completed", 3), ("0", "completed", 1),
         ("dd", "completed", 2), ("bbb", "completed", 3),
     ]  # fmt: skip
     assert {line["id"] for line in _json(said)} == set(mapping.store.jobs)
@@ -96,12 +96,12 @@ def test_only_so_many_jobs_are_submitted_and_not_ended_at_a_time(mapping: Shell)
 
     mapping.on_connect = watch
     said = mapping.run("map", "-j", "2", "facts.py:measure", "list.txt")
-    assert (said.code, said.out) == (0, "a\t1\nbbb\t3\n\t0\ndd\t2\nbbb\t3\n")
+    assert (said.code, said.out) == (0, "a\t1\nbbb\t3\n0\t1\ndd\t2\nbbb\t3\n")
     assert most == 2
 
 
 def test_without_json_a_line_has_input_and_result(mapping: Shell) -> None:
-    assert mapping.run("map", "facts.py:measure", "list.txt").out == "a\t1\nbbb\t3\n\t0\ndd\t2\nbbb\t3\n"
+    assert mapping.run("map", "facts.py:measure", "list.txt").out == "a\t1\nbbb\t3\n0\t1\ndd\t2\nbbb\t3\n"
 
 
 def test_the_list_may_come_from_standard_input(mapping: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,14 +191,14 @@ def test_not_every_one_of_many_failures_is_told(mapping: Shell, here: Path) -> N
     assert "--state failed --batch map_" in said.err
 
 
-def test_a_fresh_map_that_was_interrupted_continues_without_fresh(mapping: Shell) -> None:
+def test_a_fresh_map_that_was_interrupted_continues_with_resume(mapping: Shell) -> None:
     mapping.most = 2
     mapping.on_connect = lambda client: send_when_waiting(client, signal.SIGINT)
     said = mapping.run("map", "--fresh", "facts.py:measure", "list.txt")
-    assert "the same command without --fresh to resume" in said.err
+    assert "the same command with --resume instead of --fresh to resume" in said.err
     mapping.most = None
     mapping.on_connect = lambda client: None
-    assert "2 of 5 already completed" in mapping.run("map", "facts.py:measure", "list.txt").err
+    assert "2 of 5 already completed" in mapping.run("map", "--resume", "facts.py:measure", "list.txt").err
 
 
 def test_the_same_command_attaches_and_runs_only_what_is_not_completed(mapping: Shell) -> None:
@@ -207,14 +207,14 @@ def test_the_same_command_attaches_and_runs_only_what_is_not_completed(mapping: 
     first = mapping.run("map", "facts.py:measure", "list.txt")
     assert first.code == 130
     assert first.out == "a\t1\nbbb\t3\n"
-    assert "run the same command to resume" in first.err
+    assert "run the same command with --resume to resume" in first.err
     mapping.most = None
     mapping.on_connect = lambda client: None
-    second = mapping.run("map", "facts.py:measure", "list.txt")
+    second = mapping.run("map", "--resume", "facts.py:measure", "list.txt")
     assert second.code == 0
     assert "2 of 5 already completed" in second.err
     assert "5 jobs: 5 completed; 3 ran now" in second.err
-    assert second.out == "a\t1\nbbb\t3\n\t0\ndd\t2\nbbb\t3\n"
+    assert second.out == "a\t1\nbbb\t3\n0\t1\ndd\t2\nbbb\t3\n"
     assert mapping.client.requests == []
     assert [job.attempt for job in mapping.store.jobs.values()] == [1] * 5
 
@@ -244,7 +244,7 @@ def test_failed_jobs_of_a_map_run_again_and_completed_ones_do_not(mapping: Shell
     (here / "list.txt").write_text("good\nbad\n")
     mapping.run("map", "facts.py:measure", "list.txt")
     mapping.runner = lambda spec, job: Ending(result="again")
-    said = mapping.run("map", "facts.py:measure", "list.txt")
+    said = mapping.run("map", "--resume", "facts.py:measure", "list.txt")
     assert (said.code, said.out) == (0, 'good\t4\nbad\t"again"\n')
 
 
@@ -255,16 +255,9 @@ def test_submission_goes_on_where_it_was_stopped(mapping: Shell, here: Path) -> 
     assert [request.first_index for request in mapping.client.requests] == [0, 1000, 2000]
     for job_id in list(mapping.store.jobs)[1500:]:
         del mapping.store.jobs[job_id]
-    said = mapping.run("map", "facts.py:measure", "list.txt")
+    said = mapping.run("map", "--resume", "facts.py:measure", "list.txt")
     assert [(request.first_index, len(request.jobs)) for request in mapping.client.requests] == [(1500, 510)]
     assert len(said.out.splitlines()) == 2010
-
-
-def test_fresh_starts_anew(mapping: Shell) -> None:
-    mapping.run("map", "facts.py:measure", "list.txt")
-    said = mapping.run("map", "--fresh", "facts.py:measure", "list.txt")
-    assert len(mapping.store.jobs) == 10
-    assert "attached" not in said.err
 
 
 @pytest.mark.parametrize("change", ["code", "list", "option"])
@@ -295,18 +288,6 @@ def test_files_travel_to_their_own_job_and_nothing_is_sent_twice(mapping: Shell,
     (here / "b.txt").write_text("changed")
     mapping.run("map", "--files", "facts.py:measure", "list.txt")
     assert len(mapping.store.batches) == 2
-
-
-def test_empty_lines_are_inputs_and_are_told(mapping: Shell, here: Path) -> None:
-    (here / "list.txt").write_text("a\n\n\n")
-    said = mapping.run("map", "facts.py:measure", "list.txt")
-    assert said.out.splitlines() == ["a\t1", "\t0", "\t0"]
-    assert "2 empty lines in the list (first: line 2)" in said.err
-
-
-def test_a_line_of_spaces_counts_as_empty(mapping, here):
-    (here / "list.txt").write_text("a\n  \n")
-    assert "1 empty line in the list" in mapping.run("map", "facts.py:measure", "list.txt").err
 
 
 def test_a_long_line_is_not_taken_for_a_file(mapping: Shell, here: Path) -> None:

@@ -23,7 +23,7 @@ def test_a_script_header_that_names_the_project(shell, here):
     (here / "pyproject.toml").write_text('[project]\nname = "my-shop"')
     (here / "hello.py").write_text(NEEDS.format('"my_shop>=1", "no-such-one"'))
 
-    said = shell.run("run", "hello.py").err
+    said = shell.run("run", "hello.py")
 
-    assert f"pip install -e {here}\n" in said
-    assert shell.client.requests[-1].spec.image is None
+    assert f"pip install -e {here}\n" in said.err
+    assert (said.code, shell.clients) == (2, [])

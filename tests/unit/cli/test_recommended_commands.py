@@ -10,7 +10,6 @@ import pytest
 from blixard.cli.parsing.aliases import expand_aliases
 from blixard.cli.parsing.catalogue import COMMANDS
 from blixard.cli.parsing.root import build_root
-from blixard.sdk.options import JobOptions
 
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CONFIGURATION.md", ROOT / "SECURITY.md", *ROOT.glob("docs/**/*.md")]
@@ -128,19 +127,3 @@ def test_options_without_a_command_exist():
     options = [(path, OPTION.match(word)) for path, code in named for word in code.split() if word.startswith("--")]
     unknown = {f"{path.name}: {option[0]}" for path, option in options if option and option[0] not in known}
     assert not unknown, "\n".join(sorted(unknown))
-
-
-@pytest.mark.parametrize(
-    ("command", "arguments"),
-    [
-        (("submit",), ["all.py:f"]),
-        (("map",), ["all.py:f", "all.py"]),
-        (("schedule", "add"), ["name", "--every", "1h", "all.py:f"]),
-    ],
-)
-def test_the_notice_about_a_decorator_names_the_commands_own_options(shell, here, command, arguments):
-    declared = ", ".join(f"{name}=1" for name in JobOptions.__struct_fields__ if name not in {"schedule", "timezone"})
-    (here / "all.py").write_text(f"import blixard\napp = blixard.App('a')\n@app.job({declared})\ndef f(*_): ...\n")
-    advice = re.search(r"on the command line, use (.*)", shell.run(*command, *arguments).err)[1].split(", ")
-    assert "--input" in advice
-    assert set(advice) <= set(get_options(command))

@@ -57,7 +57,6 @@ WASM = hashlib.sha256(b"\0asm\x01\0\0\0rest").hexdigest()
         (["hello.py", "--", "a", "--", "b"], ScriptPayload, "hello.py", ["a", "--", "b"]),
         (["hello.py", "measure", "x", "--", "--n"], ScriptPayload, "hello.py", ["measure", "x", "--n"]),
         (["--name", "mine", "hello.py"], ScriptPayload, "mine", []),
-        (["hello.py", "--name", "mine"], ScriptPayload, "mine", []),
         (["facts.py:measure"], FunctionPayload, "facts.py:measure", [[], {}]),
         (
             ["facts.py:measure", "a b", "3", "[1]", "null", '"3"'],
@@ -591,9 +590,9 @@ def test_clocks_and_retries_reach_the_job(shell: Shell) -> None:
     )
 
 
-def test_a_start_after_the_total_timeout_warns(shell):
+def test_a_start_after_the_total_timeout_is_refused(shell):
     said = shell.run("submit", "--at", "2099-01-01T00:00:00Z", "--total-timeout", "3s", "hello.py")
-    assert (said.code, "will fail without running" in said.err) == (0, True)
+    assert (said.code, "ends before run_at" in said.err) == (2, True)
 
 
 def test_the_waits_between_retries_reach_the_job(shell: Shell) -> None:

@@ -82,20 +82,26 @@ def test_comments_and_continued_lines_are_read_as_in_a_shell(shell, here, text, 
 
 
 @pytest.mark.parametrize(
-    ("words", "warning"),
+    ("words", "message"),
     [
-        ("“a b”", "'“a' starts with a typographic quotation mark"),
-        ("$HOME", "'$HOME' is passed as plain text, since variables"),
-        ('"at $(date)"', "'at $(date)' is passed as plain text, since variables"),
-        ("*.txt", "'*.txt' is passed as plain text, since file name patterns"),
-        ("> out.txt", "'>' is passed as plain text, since redirections"),
+        ("$HOME", "'$HOME' would be passed as plain text, since variables"),
+        ('"at $(date)"', "'at $(date)' would be passed as plain text, since variables"),
+        ("*.txt", "'*.txt' would be passed as plain text, since file name patterns"),
+        ("> out.txt", "'>' would be passed as plain text, since redirections"),
     ],
 )
-def test_words_that_look_like_shell_syntax_get_one_warning(shell, here, words, warning):
-    (here / "jobs.txt").write_text(f"-- true \\\n a\n-- echo {words}\n-- echo {words}\n")
+def test_shell_syntax_is_refused(shell, here, words, message):
+    (here / "jobs.txt").write_text(f"-- true\n-- echo {words}\n")
+    said = shell.run("--quiet", "transaction", "jobs.txt")
+    assert (said.code, shell.store.jobs) == (2, {})
+    assert f"line 2 of jobs.txt: -- echo {words}\nerror: {message}" in said.err
+
+
+def test_typographic_quotes_get_one_warning(shell, here):
+    (here / "jobs.txt").write_text("-- true \\\n a\n-- echo “a b”\n-- echo “a b”\n")
     said = shell.run("transaction", "jobs.txt")
     assert (said.code, len(shell.store.jobs), said.err.count("\n")) == (0, 3, 1)
-    assert said.err.startswith(f"line 3 of jobs.txt: {warning}")
+    assert said.err.startswith("line 3 of jobs.txt: '“a' starts with a typographic quotation mark")
 
 
 @pytest.mark.parametrize("encoding", ["UTF-16", "UTF-16LE", "UTF-16BE", "UTF-32"])

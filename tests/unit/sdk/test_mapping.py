@@ -2,11 +2,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import threading
-import time
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -185,16 +182,6 @@ def test_every_map_is_a_new_one_unless_it_is_to_resume(app: App, client: FakeCli
     assert list(double.map([1, 2], resume=True)) == [2, 4]
     assert len(client.requests) == 2
     assert len(store.batches) == 2
-
-
-def test_resuming_tells_of_a_file_that_has_changed(app: App, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    measure, file = app.job(jobs.measure, isolation="minimal"), tmp_path / "a.csv"
-    file.write_text("")
-    for written, told in ((0.0, 0), (0.0, 0), (time.time(), 1)):
-        os.utime(file, (written, written))
-        list(measure.map([str(file)], resume=True))
-        assert len(caplog.messages) == told
-    assert "a.csv has changed since this map started; run without resume=True" in caplog.messages[0]
 
 
 def test_resuming_runs_only_what_has_not_completed(app: App, store: Store, client: FakeClient) -> None:
@@ -441,14 +428,6 @@ class TestFirstInputHangs:
         named = str(caught.value).splitlines()[1:]
         assert [line.split(":")[0].strip() for line in named] == ["input 1", "input 3", "input 5"]
         assert named[0].endswith("ValueError: 1 is odd")
-
-
-def test_a_resumed_map_warns_that_its_jobs_keep_their_priority(app, caplog):
-    double = app.job(jobs.double)
-    double.options(priority=1).submit_batch([1, 2])
-    assert not caplog.messages
-    double.options(priority=5).submit_batch([1, 2], resume=True)
-    assert "keep their original priority" in caplog.text
 
 
 def test_large_values_and_inputs_are_transferred_concurrently(app, client, store, monkeypatch):

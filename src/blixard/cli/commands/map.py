@@ -19,15 +19,16 @@ from blixard.cli.invocation import Invocation
 from blixard.cli.output import note
 from blixard.cli.parsing.grammar import CommandGroup, Context, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
-from blixard.cli.run.declaration import check_arguments, warn_ignored_declaration
+from blixard.cli.run.declaration import check_arguments, read_declaration
 from blixard.cli.run.map_inputs import MapInputs, open_input_list, pipe_example
+from blixard.cli.run.map_opening import MapCalls, MapMode, OlderMaps, choose_mode, describe_calls, open_map
 from blixard.cli.run.mapping import MapRun
 from blixard.cli.run.searches import warn_hidden_files
 from blixard.cli.run.standard_input import find_input
 from blixard.cli.run.submission import (
+    add_declared_options,
     apply_typed_encoding,
     find_bundle,
-    get_declaration,
     make_job_spec,
     make_job_template,
     make_payload,
@@ -37,13 +38,10 @@ from blixard.cli.run.target import Target, TargetKind
 from blixard.cli.views.progress import ProgressDisplay, Tally, choose_view, suggest_warm, summarize
 from blixard.cli.views.status_line import use_status_line
 from blixard.client.async_client import AsyncClient
-from blixard.client.maps.former_maps import FormerMap, choose_former_map, list_former_maps
-from blixard.client.maps.similar_maps import RequestedMap
-from blixard.client.maps.stale_results import find_modified_file
-from blixard.client.submission import check_readable, describe_ignored_options, upload_inputs
+from blixard.client.submission import check_readable, upload_inputs
 from blixard.domain.job import NewJob
 from blixard.domain.requirements import Isolation
-from blixard.domain.spec import JobSpec, check_applicable, describe_ineffective, replace_image
+from blixard.domain.spec import JobSpec, check_applicable, describe_ineffective
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
@@ -57,16 +55,15 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A validated map that is ready to start. ``code`` is the archive of the function's bundle."""
 
     spec: JobSpec
+    template: NewJob
     code: bytes | None
     lock: bytes | None
-    inputs: MapInputs
     files: dict[str, Path]
     """The files and directories that every job gets, by their paths in the job."""
-    requested: RequestedMap
-    former: list[FormerMap] = []
-    ignores_project_files: bool = False
-    fresh: bool
-    as_json: bool
+    calls: MapCalls
+    older: OlderMaps
+    mode: MapMode = MapMode.NEW
+    as_json: bool = False
     keeps_order: bool = False
     concurrency: int | None = None
 
@@ -74,14 +71,14 @@ class MapRequest(msgspec.Struct, frozen=True, kw_only=True):
 @app.command(
     shape=Shape.SECTIONED,
     help="Call a function with each input line as its argument, as one durable job.\n\n"
-    "Rerunning the command with the same function, code, options and inputs resumes the same map: only jobs that have "
-    "not completed are run, and existing results are printed again. Exits with 0 if all jobs completed, 1 if any "
-    "failed, and 130 if interrupted.",
+    "Blank lines are skipped. With --resume, the command continues the latest map with the same code, options and "
+    "inputs: only jobs that have not completed are run, and existing results are printed again. Exits with 0 if all "
+    "jobs completed, 1 if any failed, and 130 if interrupted.",
     epilog=examples(
         "map facts.py:measure files.txt",
         "map --json -k --retries 2 facts.py:measure files.txt > results.jsonl",
         "map --files facts.py:measure files.txt    # sends each job its file",
-        "map facts.py:measure < files.txt",
+        "map --resume facts.py:measure < files.txt",
     ),
     context_settings={"allow_extra_args": True},  # _check_arguments rejects them with a better hint.
 )
@@ -99,10 +96,11 @@ def map(  # noqa: A001 - the command's name
     keep_order: Annotated[
         bool, option("--keep-order", "-k", help="Print the results in the order of the list.")
     ] = False,
-    fresh: Annotated[bool, option("--fresh", help="Start a new map instead of resuming an identical one.")] = False,
+    resume: Annotated[bool, option("--resume", help="Keep the results of an identical map, and run the rest.")] = False,
+    fresh: Annotated[bool, option("--fresh", help="Start a new map even if an identical one is unfinished.")] = False,
     ignore_project_files: Annotated[
         bool,
-        option("--ignore-project-files", help="Resume a map even if --input or unimported project files have changed."),
+        option("--ignore-project-files", help="Resume a map even if input, granted or unimported files have changed."),
     ] = False,
     files: Annotated[
         bool,
@@ -121,46 +119,28 @@ def map(  # noqa: A001 - the command's name
     invocation = ctx.obj
     list_name = list_name or _default_input_source(function)
     _check_arguments(function, [list_name, *ctx.args])
-    if fresh and ignore_project_files:
-        raise InvalidRequest("--fresh and --ignore-project-files cannot be combined", field="--fresh")
+    mode = choose_mode(resume=resume, fresh=fresh, ignores_files=ignore_project_files)
     with contextlib.closing(MapInputs()) as inputs:
-        request = _prepare(
-            invocation,
-            function,
-            list_name,
-            inputs,
-            options,
-            fresh=fresh,
-            files=files,
-            null_terminated=null_terminated,
-            as_json=as_json,
-        )
+        request = _prepare(invocation, function, list_name, inputs, options, files=files, is_null=null_terminated)
         request = msgspec.structs.replace(
-            request, concurrency=concurrency, keeps_order=keep_order, ignores_project_files=ignore_project_files
+            request, mode=mode, as_json=as_json, concurrency=concurrency, keeps_order=keep_order
         )
         if not len(inputs):
             note(f"{list_name} is empty: nothing to do")
             return 0
-        _warn_about_list(inputs, list_name, files=files, null_terminated=null_terminated, quiet=invocation.quiet)
+        _warn_about_list(inputs, list_name, null_terminated=null_terminated, quiet=invocation.quiet)
         invocation.expect_worker(request.spec.requirements.isolation, is_map=True)
-        template = make_job_template(options)
-        check_applicable(request.spec, template.run_at, time.time_ns() // 1000)
-        return invocation.call(lambda client: _map(client, invocation, request, template))
+        return invocation.call(lambda client: _map(client, invocation, request))
 
 
-def _warn_about_list(inputs: MapInputs, list_name: str, *, files: bool, null_terminated: bool, quiet: bool) -> None:
+def _warn_about_list(inputs: MapInputs, list_name: str, *, null_terminated: bool, quiet: bool) -> None:
     if not (null_terminated or quiet) and (warning := inputs.describe_format(list_name)):
         note(warning)
-    if inputs.empty and not files and not quiet:
-        count = plural(len(inputs.empty), "empty line")
-        note(
-            f"{count} in the list (first: line {inputs.empty[0]}); "
-            f"empty lines count as inputs, so remove them with `grep '[^[:space:]]' LIST`"
-        )
     if inputs.without_file:
         first = inputs.without_file[0]
         count = plural(len(inputs.without_file), "line")
-        note(f"--files: no local file for {count}, starting with line {first}: {inputs[first - 1].line}")
+        line = inputs.with_blank_lines()[first - 1].line
+        note(f"--files: no local file for {count}, starting with line {first}: {line}")
 
 
 def _default_input_source(function: str) -> str:
@@ -200,76 +180,64 @@ def _prepare(
     function: str,
     list_name: str,
     inputs: MapInputs,
-    options: CliJobOptions,
+    flags: CliJobOptions,
     *,
-    fresh: bool,
     files: bool,
-    null_terminated: bool,
-    as_json: bool,
+    is_null: bool,
 ) -> MapRequest:
     file, name = split_reference(function)
     target = Target(kind=TargetKind.FUNCTION, file=file, member=name)
-    payload, code = make_payload(target, options)
-    declaration = get_declaration(target)
-    payload = apply_typed_encoding(payload, declaration, options)
+    payload, code = make_payload(target, flags)
+    declaration = read_declaration(target)
+    options = add_declared_options(flags, declaration, target, invocation)
+    payload = apply_typed_encoding(payload, options)
     check_arguments(target, "each job", "a line of the list")
-    if not invocation.quiet:
-        warn_ignored_declaration(declaration, options)
     spec, lock = make_job_spec(payload, target, declaration, options, invocation)
-    shared = map_input_files(options.input)
-    has_inputs = files or bool(shared)
-    if not invocation.quiet and not has_inputs:
-        warn_hidden_files(target, spec, find_bundle(target, options))
-    for warning in () if invocation.quiet else describe_ineffective(spec, has_inputs=has_inputs):
-        note(warning)
-    works_here = spec.grants.here in spec.grants.write
-    if works_here and spec.requirements.isolation is Isolation.MINIMAL and not invocation.quiet:
-        note("these jobs share out/ in this directory; write to $BLIXARD_OUTPUT for a separate directory per job")
-    with open_input_list(list_name, function) as lines:
-        inputs.fill(lines, with_files=files, isolation=spec.requirements.isolation, null_terminated=null_terminated)
-    # An image from a script header is already covered by the code, so leave it out of the map's identity.
-    explicit = replace_image(spec, None) if spec.image and spec.image.if_missing and not spec.image.lock else spec
-    former = []
-    project = None
-    if spec.image and spec.image.requirements and not fresh:
-        from blixard.cli.run.images import find_former_map
-
-        listed = list(inputs.iter_records())
-        bundle = find_bundle(target, options)
-        if bundle is not None and bundle.project is not None:
-            project = bundle
-        former = list_former_maps(
-            spec,
-            bundle,
-            listed,
-            lambda older: find_former_map(older, Path(file), options, invocation, listed),
+    template = make_job_template(options)
+    if template.unique is not None:
+        raise InvalidRequest(
+            f"{target.title} declares a unique_key, which several jobs cannot share",
+            field="unique_key",
+            hint="map a function without it, or submit each job with its own key",
         )
+    check_applicable(spec, template.run_at, time.time_ns() // 1000)
+    shared = map_input_files(options.input)
+    if not invocation.quiet:
+        _warn_about_files(target, spec, options, has_inputs=files or bool(shared))
+    with open_input_list(list_name, function) as lines:
+        inputs.fill(lines, with_files=files, isolation=spec.requirements.isolation, null_terminated=is_null)
+    bundle = find_bundle(target, options) if spec.image and spec.image.requirements else None
     assert code is None or isinstance(code, bytes)
     return MapRequest(
         spec=spec,
+        template=template,
         code=code,
         lock=lock,
-        inputs=inputs,
-        former=former,
         files=shared,
-        requested=RequestedMap(
-            spec=explicit, total=len(inputs), calls=inputs.iter_records, sequence=options.sequence, project=project
-        ),
-        fresh=fresh,
-        as_json=as_json,
+        calls=describe_calls(spec, inputs, template.sequence, bundle),
+        older=OlderMaps(spec, target, declaration, flags, invocation, bundle),
     )
 
 
-async def _map(client: AsyncClient, invocation: Invocation, request: MapRequest, template: NewJob) -> int:
+def _warn_about_files(target: Target, spec: JobSpec, options: CliJobOptions, *, has_inputs: bool) -> None:
+    if not has_inputs:
+        warn_hidden_files(target, spec, find_bundle(target, options))
+    for warning in describe_ineffective(spec, has_inputs=has_inputs):
+        note(warning)
+    if spec.grants.here in spec.grants.write and spec.requirements.isolation is Isolation.MINIMAL:
+        note("these jobs share out/ in this directory; write to $BLIXARD_OUTPUT for a separate directory per job")
+
+
+async def _map(client: AsyncClient, invocation: Invocation, request: MapRequest) -> int:
     await check_readable(client)  # Connect first, so that connection errors do not garble the progress bar.
     with catch_signals() as interrupt, choose_view(quiet=invocation.quiet) as view:
-        working = asyncio.create_task(_run_map(client, invocation, request, view, template), name="map")
+        working = asyncio.create_task(_run_map(client, invocation, request, view), name="map")
         interrupted = asyncio.create_task(interrupt.wait(), name="map: interrupt")
         try:
             await asyncio.wait({working, interrupted}, return_when=asyncio.FIRST_COMPLETED)
             if working.done():
                 return working.result()
-            _report_interrupted(view, is_served=invocation.is_served, fresh=request.fresh)
+            _report_interrupted(view, is_served=invocation.is_served, mode=request.mode)
             return INTERRUPTED
         finally:
             working.cancel()
@@ -277,8 +245,9 @@ async def _map(client: AsyncClient, invocation: Invocation, request: MapRequest,
             await asyncio.gather(working, interrupted, return_exceptions=True)
 
 
-def _report_interrupted(view: ProgressDisplay, *, is_served: bool, fresh: bool) -> None:
-    again = "the same command without --fresh" if fresh else "the same command"
+def _report_interrupted(view: ProgressDisplay, *, is_served: bool, mode: MapMode) -> None:
+    change = {MapMode.NEW: " with --resume", MapMode.FRESH: " with --resume instead of --fresh"}.get(mode, "")
+    again = f"the same command{change}"
     if is_served:
         view.warn(
             f"detached: the map keeps running on the server; "
@@ -288,31 +257,21 @@ def _report_interrupted(view: ProgressDisplay, *, is_served: bool, fresh: bool) 
         view.warn(f"interrupted: completed jobs are kept; run {again} to resume")
 
 
-async def _run_map(
-    client: AsyncClient, invocation: Invocation, request: MapRequest, view: ProgressDisplay, template: NewJob
-) -> int:
+async def _run_map(client: AsyncClient, invocation: Invocation, request: MapRequest, view: ProgressDisplay) -> int:
     for content in (request.code, request.lock):
         if content is not None:
             await client.put_blob(content)
     with use_status_line(enabled=False):  # The map's bar has that line.
         shared = await upload_inputs(client, request.files, "--input", view.warn)
-    requested = msgspec.structs.replace(request.requested, inputs=shared)
-    template = msgspec.structs.replace(template, inputs=tuple(shared))
-    batch = await _open_batch(client, request, requested, view)
+    template = msgspec.structs.replace(request.template, inputs=tuple(shared))
+    batch, inputs = await open_map(client, request.calls, request.older, template, request.mode, view.warn)
     if not invocation.quiet:
-        could_resume = batch.created and not request.fresh
-        notice = await requested.explain_new_map(client, batch, "--ignore-project-files") if could_resume else None
-        _report_batch(view, batch, notice)
-        if kept := describe_ignored_options(batch, template):
-            view.warn(kept)
-        items = (request.inputs[index] for index in range(len(request.inputs)))
-        if newer := find_modified_file(request.spec, batch, (item.line for item in items if item.file is None)):
-            view.warn(f"{newer} has changed since that map was started: use --fresh to recompute everything")
+        _report_batch(view, batch)
     started_at = time.monotonic()
     mapping = MapRun(
         client,
         request.spec,
-        request.inputs,
+        inputs,
         batch,
         view,
         as_json=request.as_json,
@@ -330,29 +289,13 @@ async def _run_map(
         view.warn(summarize(tally, time.monotonic() - started_at))
         # A job with its own file always gets its own sandbox, so the advice would not help.
         advice = suggest_warm(tally, request.spec, has_inputs=bool(shared))
-        if advice and request.inputs[0].input_file is None:
+        if advice and inputs[0].input_file is None:
             view.warn(advice)
     return _exit_code(tally)
 
 
-async def _open_batch(
-    client: AsyncClient, request: MapRequest, requested: RequestedMap, view: ProgressDisplay
-) -> BatchView:
-    identity = await requested.compute_identity(client)
-    # The releases that started former maps had no --input.
-    if not requested.inputs and (former := await choose_former_map(client, identity, request.former)):
-        identity = former.identity
-        if former.changed_at is not None:
-            view.warn(f"this map was started without {former.ignored}: use --fresh to recompute it")
-    return await requested.open(
-        client, identity, view.warn, fresh=request.fresh, ignores_files=request.ignores_project_files
-    )
-
-
-def _report_batch(view: ProgressDisplay, batch: BatchView, notice: str | None) -> None:
+def _report_batch(view: ProgressDisplay, batch: BatchView) -> None:
     if batch.created:
-        if notice:
-            view.warn(notice)
         if batch.replaces is not None:
             view.warn(
                 f"the code, the options or the list changed: this is a new map ({batch.replaces} is not finished)"

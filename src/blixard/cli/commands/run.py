@@ -12,13 +12,13 @@ from blixard.cli.full_disk import monitor_store
 from blixard.cli.interrupts import catch_signals
 from blixard.cli.invocation import Invocation
 from blixard.cli.output import note, print_line
-from blixard.cli.parsing.grammar import HEAD, TAIL, CommandGroup, Context, Shape, argument, examples, option
+from blixard.cli.parsing.grammar import TAIL, CommandGroup, Context, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
-from blixard.cli.run.declaration import check_arguments, warn_consumed_options
+from blixard.cli.run.declaration import check_arguments
 from blixard.cli.run.running import RunningJob
 from blixard.cli.run.searches import warn_hidden_files
 from blixard.cli.run.standard_input import InputSender, find_input, forward_stdin
-from blixard.cli.run.submission import PreparedSubmission, find_bundle, has_blobs, prepare, upload, warn_ignored_options
+from blixard.cli.run.submission import PreparedSubmission, find_bundle, has_blobs, prepare, upload
 from blixard.cli.run.target import parse_target
 from blixard.client.dependencies.stored_code import store_or_keep
 from blixard.domain.artifact import OUTPUT
@@ -70,8 +70,6 @@ def prepare_from_args(
     prepared = prepare(target, options, invocation)
     check_arguments(target, "the job")
     if not invocation.quiet:
-        warn_ignored_options(prepared, options)
-        warn_consumed_options(target, ctx.meta.get(HEAD, ()))
         warn_hidden_files(target, prepared.spec, find_bundle(target, options), tuple(prepared.inputs))
         _explain_output_directory(prepared, options)
     return prepared
@@ -99,6 +97,8 @@ def _ensure_image(invocation: Invocation, prepared: PreparedSubmission) -> bool:
     help="Run a script, function, command or WebAssembly module as a durable job in a sandbox.\n\n"
     "The job's output and any values that it yields are streamed while it runs, and a function's result is printed at "
     "the end. Piped or redirected input becomes the job's stdin. Ctrl-C cancels the job.\n\n"
+    "A function gets the options of its decorator, and flags override them. Put flags before a script's name, and the "
+    "script's own flags after `--`.\n\n"
     "Exits with the job's exit code, or with 124 (timed out), 125 (worker lost or store unavailable), 130 "
     "(interrupted), 128+n (killed by signal n) or 2 (usage error; nothing was submitted).",
     epilog=examples(
@@ -138,7 +138,9 @@ def run(
     async def run_with_client(client: AsyncClient) -> int:
         with catch_signals() as interrupt:
             requested = job_id or new_job_id()
-            variant = _Variant(reads=source is not None, max_output=MAX_OUTPUT_BYTES)
+            is_limited = "max_output_bytes" in prepared.declaration.options
+            max_output = prepared.spec.max_output_bytes if is_limited else MAX_OUTPUT_BYTES
+            variant = _Variant(reads=source is not None, max_output=max_output)
             submitted, is_read, _ = await _submit_variant(client, invocation, prepared, requested, variant)
             if invocation.verbose:
                 note(f"submitted {submitted}")

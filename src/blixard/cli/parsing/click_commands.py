@@ -11,10 +11,10 @@ import click
 from click.core import ParameterSource
 
 from blixard.cli.invocation import Invocation
-from blixard.cli.output import note
 from blixard.cli.parsing.aliases import get_aliases
 from blixard.cli.parsing.click_parameters import Argument, Option, build_parameter
-from blixard.cli.parsing.grammar import ATTACHED, HEAD, TAIL, Command, CommandGroup, Context, Shape, command_name
+from blixard.cli.parsing.grammar import ARGUMENTS, ATTACHED, TAIL, Command, CommandGroup, Context, Shape, command_name
+from blixard.cli.parsing.script_flags import check_script_flags
 from blixard.cli.streams import write_error
 from blixard.errors import InvalidRequest
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 IN_SHORT_HELP = {
-    *("--help", "--cron", "--every", "--fresh", "--files", "--jobs", "--input", "--env", "--secret", "--here"),
+    *("--help", "--cron", "--every", "--resume", "--files", "--jobs", "--input", "--env", "--secret", "--here"),
     *("--allow-read", "--allow-write", "--allow-host", "--allow-net", "--timeout", "--retries", "--memory"),
     *("--isolation", "--share-dir", "--max-sandboxes", "--from", "--on", "--where"),
     *("--failed", "--pipeline", "--new-code", "--error", "--problem", "--all", "--dry-run", "--yes"),
@@ -112,11 +112,12 @@ class PassthroughCommand(SectionedCommand):
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            check_script_flags(ctx, args)
         if "--" in args:
             cut = args.index("--")
             ctx.meta[TAIL] = args[cut + 1 :]
             args = args[:cut]
-        ctx.meta[HEAD] = list(args)
         return super().parse_args(ctx, args)
 
 
@@ -202,7 +203,7 @@ def _watch_conflicts(command: click.Command, declared: Command) -> None:
             if param.name in declared.filters:
                 param.on_conflict = _refuse_conflict
             elif declared.is_listing:
-                param.on_conflict = _warn_of_conflict
+                param.on_conflict = _refuse_listing_conflict
 
 
 def _refuse_conflict(flag: str) -> None:
@@ -213,8 +214,9 @@ def _refuse_conflict(flag: str) -> None:
     )
 
 
-def _warn_of_conflict(flag: str) -> None:
-    note(f"{flag} takes one value, so only the last one applies")
+def _refuse_listing_conflict(flag: str) -> None:
+    hint = "pass it once, or run the command once for each value"
+    raise InvalidRequest(f"{flag} takes one value, but was given several", field=flag, hint=hint)
 
 
 def bind_function(function: Callable[..., object]) -> dict[str, Any]:  # Click's keyword arguments
@@ -253,6 +255,7 @@ def run_command(command: click.Command, args: Sequence[str], invocation: Invocat
     """
     try:
         with command.make_context(command.name, list(args), obj=invocation) as ctx:
+            ctx.meta[ARGUMENTS] = args
             call = command.invoke(ctx)
     except click.exceptions.Exit as early_exit:  # after --help, for example
         return early_exit.exit_code

@@ -25,7 +25,7 @@ class Option(click.Option):
 
     heading: str | None = None
     on_conflict: Callable[[str], None] | None = None
-    """Called with the flag if this option takes one value and got different ones. The last value then applies."""
+    """Called with the flag if this option takes one value and got different ones."""
 
     def add_to_parser(self, parser: Any, ctx: click.Context) -> None:  # Click's versions name the parser differently.
         if self.on_conflict is None:

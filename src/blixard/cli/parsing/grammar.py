@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 TAIL = "blixard.tail"
 """Key in ``Context.meta`` for the arguments after ``--``, if present."""
-HEAD = "blixard.head"
-"""Key in ``Context.meta`` for the raw arguments before ``--``. In ``run`` and the like, options may follow the file."""
+ARGUMENTS = "blixard.arguments"
+"""Key in ``Context.meta`` for the program's raw arguments."""
 ATTACHED = "[="
 """Metavar prefix of an option whose value is optional.
 
@@ -97,7 +97,7 @@ class Command(msgspec.Struct):
     filters: tuple[str, ...] = ()
     """The parameters that select what the command changes. Conflicting values for one of them are an error."""
     is_listing: bool = False
-    """Whether conflicting values cause a warning. Elsewhere, a later option overrides that of a wrapper script."""
+    """Whether conflicting values are always an error. Elsewhere, a later option overrides that of a wrapper script."""
 
 
 class CommandGroup:

@@ -39,12 +39,13 @@ class CliJobOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Unparsed job options, which ``submission`` turns into a spec.
 
     ``flags`` holds the supplied options from ``domain/rules/options.py``. ``unavailable`` names the options that
-    the command lacks.
+    the command lacks. ``declared`` holds the parsed values of the function's own options that still apply.
     """
 
     flags: dict[str, object] = {}
     unavailable: tuple[str, ...] = ()
-    retries: int = 0
+    declared: dict[str, Any] = {}  # The values are those of JobOptions.
+    retries: int | None = None
     retry_delay: str | None = None
     retry_factor: float | None = None
     retry_max_delay: str | None = None
@@ -90,13 +91,18 @@ class CliJobOptions(msgspec.Struct, frozen=True, kw_only=True):
     def has_image_flags(self) -> bool:
         return any(getattr(self, name) not in (None, [], False) for name in IMAGE_FLAGS)
 
+    def is_supplied(self, name: str) -> bool:
+        """Return whether the command line has this flag."""
+        value = self.flags.get(name, getattr(self, name) if name in self.__struct_fields__ else None)
+        return value is not None and value is not False and value != []
+
     @property
     def isolation(self) -> Isolation:
         return cast("Isolation", self.flags.get("isolation", Isolation.STANDARD))
 
     @property
     def priority(self) -> int:
-        return cast("int", self.flags.get("priority", 0))
+        return cast("int", self.flags.get("priority", self.declared.get("priority", 0)))
 
     @property
     def runs_in_vm(self) -> bool:
@@ -121,7 +127,7 @@ RetryJitter = Annotated[
 
 
 def _declare(
-    retries: Annotated[int, option(metavar="N", help="Retry a failed job up to N times.")] = 0,
+    retries: Annotated[int | None, option(metavar="N", help="Retry a failed job up to N times.")] = None,
     name: Annotated[
         str | None, option(metavar="NAME", help="Job name. Default: derived from what the job runs.")
     ] = None,
@@ -312,6 +318,14 @@ def _read_declarations() -> Iterator[tuple[str, inspect.Parameter]]:
                 parameter.annotation.__metadata__[0].heading = heading
                 yield name, parameter
         yield from declare_flags(heading)
+
+
+def find_flag(name: str) -> tuple[str, str | None] | None:
+    """Return an option's flag and the placeholder for its value, or None if it has no flag."""
+    if (parameter := _get_declarations().get(name)) is None:
+        return None
+    declaration = parameter.annotation.__metadata__[0]
+    return next(iter(declaration.flags), f"--{parameter.name.replace('_', '-')}"), declaration.metavar
 
 
 def with_job_options(

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import array
+import copy
 import csv
 import hashlib
-import itertools
 import json
 import os
 import posixpath
 import re
 import shlex
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, TextIO
 
@@ -58,24 +58,33 @@ class MapInput(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MapInputs:
-    """The spooled inputs, accessible by index. Closing this object deletes the file."""
+    """The spooled inputs, accessible by index. Blank lines are not inputs. Closing this object deletes the file."""
 
     def __init__(self) -> None:
         self._spool = tempfile.TemporaryFile(prefix="blixard-map-")  # noqa: SIM115 - closed by close()
         self._starts = array.array("Q", [0])
+        self._positions: Sequence[int] = ()
+        """The index of each input among all lines."""
         self._encoder = msgspec.json.Encoder()
         self._decoder = msgspec.json.Decoder(MapInput)
         self.without_file = array.array("Q")
         """With ``--files``, the numbers of the lines that do not name a file."""
-        self.empty = array.array("Q")
-        """Numbers of the empty or blank lines, which editors and spreadsheets tend to append."""
 
     def __len__(self) -> int:
-        return len(self._starts) - 1
+        return len(self._positions)
 
     def __getitem__(self, index: int) -> MapInput:
-        start, end = self._starts[index], self._starts[index + 1]
-        return self._decoder.decode(read_at(self._spool.fileno(), end - start, start))
+        return self._decoder.decode(self._read_record(self._positions[index]))
+
+    def _read_record(self, position: int) -> bytes:
+        start, end = self._starts[position], self._starts[position + 1]
+        return read_at(self._spool.fileno(), end - start, start)
+
+    def with_blank_lines(self) -> MapInputs:
+        """Return a view of all lines, which are the inputs of a map that was stored before 0.10."""
+        view = copy.copy(self)
+        view._positions = range(len(self._starts) - 1)  # noqa: SLF001 -- same class
+        return view
 
     def fill(self, lines: BinaryIO, *, with_files: bool, isolation: Isolation, null_terminated: bool = False) -> None:
         """Spool every line.
@@ -83,28 +92,28 @@ class MapInputs:
         With ``null_terminated``, inputs are NUL-terminated and may span lines. Raises ``InvalidRequest`` or
         ``LimitExceeded``.
         """
+        self._positions = positions = array.array("Q")
         read_inputs = _read_null_terminated if null_terminated else _read_lines
         with decode_text(lines, "the list", field="list", newline="" if null_terminated else None) as text:
             for number, line in enumerate(read_inputs(text), start=1):
                 item = _read_line(line, number, with_files=with_files, isolation=isolation)
-                if not item.line.strip():
-                    self.empty.append(number)
-                if with_files and item.file is None:
-                    self.without_file.append(number)
+                if item.line.strip():
+                    positions.append(number - 1)
+                    if with_files and item.file is None:
+                        self.without_file.append(number)
                 record = self._encoder.encode(item)
                 self._spool.write(record)
                 self._starts.append(self._starts[-1] + len(record))
         self._spool.flush()
 
     def iter_records(self) -> Iterator[bytes]:
-        """Yield the records from which the map's identity is computed."""
-        for start, end in itertools.pairwise(self._starts):
-            yield read_at(self._spool.fileno(), end - start, start)
+        """Return the records from which the map's identity is computed."""
+        return map(self._read_record, self._positions)
 
     def describe_format(self, name: str) -> str | None:
         """Return a note if the list is a structured document, whose lines are probably not the intended inputs."""
         lines = [self[index].line for index in range(min(len(self), SAMPLE_LINES))]
-        filled = [line.strip() for line in lines if line.strip()]
+        filled = [line.strip() for line in lines]
         suffix = Path(name).suffix.lower()
         if filled and _is_json_document(filled):
             return (

@@ -127,6 +127,11 @@ def parse_target(words: Sequence[str], tail: Sequence[str] | None) -> Target:
     return Target(kind=kind, file=first, arguments=tuple(rest))
 
 
+def is_script(word: str) -> bool:
+    """Return whether a target is a script or Wasm module, which may have flags of its own."""
+    return word.endswith((".py", ".wasm")) or _find_interpreter(word) is not None
+
+
 def _find_interpreter(file: str) -> list[str] | None:
     """Return a script's interpreter and its optional argument: from the shebang line, or ``sh`` for ``FILE.sh``."""
     try:

@@ -18,7 +18,9 @@ from blixard.errors import NotFound
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
     from blixard.execution.bundling.archive import Bundle
+    from blixard.protocol.jobs import BatchView
 
+MAX_RECENT_MAPS = 20
 _DATA_FILES = "the project's data files"
 
 
@@ -70,16 +72,20 @@ def describe_former_map(spec: JobSpec, image: Image, former: Image | None, parts
 
 async def choose_former_map(client: AsyncClient, identity: str, maps: Sequence[FormerMap]) -> FormerMap | None:
     """Return the first of ``maps`` that exists, unless ``identity`` does or the files that it ignored have changed."""
-    if not maps or await _find_start_time(client, identity) is not None:
+    if not maps:
+        return None
+    recent = await client.batches(limit=MAX_RECENT_MAPS)
+    if await _find_start_time(client, identity, recent) is not None:
         return None
     for former in maps:
-        started_at = await _find_start_time(client, former.identity)
+        started_at = await _find_start_time(client, former.identity, recent)
         if started_at is not None:
             return former if (former.changed_at or 0) <= started_at else None
     return None
 
 
-async def _find_start_time(client: AsyncClient, identity: str) -> float | None:
+async def _find_start_time(client: AsyncClient, identity: str, recent: Sequence[BatchView]) -> float | None:
     with contextlib.suppress(NotFound):
         return (await client.batch(batch_id(identity, 1))).created_at.timestamp()
-    return None
+    # Retention removes the first generation of a map that is repeated.
+    return next((batch.created_at.timestamp() for batch in recent if batch.identity == identity), None)

@@ -20,7 +20,7 @@ from blixard.cli.parsing.quantities import parse_age_or_time, parse_seconds
 from blixard.cli.run.declaration import check_arguments
 from blixard.cli.run.missing_sandbox import warn_missing_sandbox
 from blixard.cli.run.schedule_copies import describe_changed_files, find_origin
-from blixard.cli.run.submission import prepare, store_definition, upload, warn_ignored_options
+from blixard.cli.run.submission import prepare, store_definition, upload
 from blixard.cli.run.target import parse_target
 from blixard.cli.views.job_view import format_fields
 from blixard.client.async_client import AsyncClient
@@ -109,8 +109,6 @@ def add(
     )
     _check(schedule)
     check_arguments(target, "each run of this schedule")
-    if not invocation.quiet:
-        warn_ignored_options(prepared, options)
     origin = find_origin(target, options, prepared, read_at)
 
     async def run_with_client(client: AsyncClient) -> ScheduleView:
@@ -127,7 +125,7 @@ def add(
 
     view = invocation.call(run_with_client)
     _show(view, as_json=as_json)
-    for warning in () if invocation.quiet else view.describe_ignored(paused=paused, timezone=timezone):
+    for warning in () if invocation.quiet else view.warnings or ():
         note(warning)
     if not invocation.quiet and not invocation.is_served:
         note("no server is running: the schedule starts jobs only while `blixard serve` is running")
@@ -395,7 +393,7 @@ def backfill(
 def sync(
     ctx: Context,
     file: Annotated[str, argument(metavar="FILE.py", help="Python file that defines the app and its jobs.")],
-    prune: Annotated[bool, option("--prune", help="Remove schedules that the app no longer declares.")] = False,
+    prune: Annotated[bool, option("--prune", help="Delete undeclared schedules instead of pausing them.")] = False,
     as_json: Json = False,
 ) -> int:
     from blixard.sdk.scheduling import sync_schedules

@@ -16,7 +16,7 @@ from blixard.cli.parsing.completion import complete_triggers
 from blixard.cli.parsing.grammar import TAIL, CommandGroup, Context, Json, Shape, argument, examples, option
 from blixard.cli.parsing.options import CliJobOptions, with_job_options
 from blixard.cli.run.declaration import check_arguments
-from blixard.cli.run.submission import prepare, store_definition, upload, warn_ignored_options
+from blixard.cli.run.submission import prepare, store_definition, upload
 from blixard.cli.run.target import parse_target
 from blixard.cli.views.job_view import format_fields
 from blixard.client.async_client import AsyncClient
@@ -92,8 +92,6 @@ def add(
     trigger = Trigger(source=source, spec=prepared.spec, events=tuple(on or ()), where=_parse_conditions(where or []))
     check_trigger(trigger)
     check_arguments(target, "each run of this trigger", "the event")
-    if not invocation.quiet:
-        warn_ignored_options(prepared, options)
     for warning in () if invocation.quiet else trigger.find_warnings():
         note(warning)
     supplied = _read_secret(invocation, trigger_name, signing_secret)

@@ -54,4 +54,3 @@ async def follow_link():
         last.unlink(missing_ok=True)
         last.symlink_to(state.absolute())
         job.checkpoint()
-    last.unlink()  # The artifacts would omit it, with a warning.

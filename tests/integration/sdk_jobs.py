@@ -22,6 +22,10 @@ def write_beside_output(name: str) -> str:
     return name
 
 
+def list_directory() -> list[str]:
+    return [path.name for path in Path().iterdir()]
+
+
 def measure(text: str) -> int:
     return len(text)
 

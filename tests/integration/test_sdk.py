@@ -88,7 +88,8 @@ def test_whoever_takes_a_result_is_warned_once_of_each_file_that_is_lost(
     app: App, isolation: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(losses, "_filter", LostFilesFilter())
-    write = app.job(isolation=isolation)(jobs.write_beside_output)
+    app.client.secrets.set("PASSWORD", "correct-horse")
+    write = app.job(isolation=isolation, secrets=["PASSWORD"])(jobs.write_beside_output)
 
     def warned(*names: str) -> list[tuple[str, str]]:
         return [(f"suite.write_beside_output: not kept: {name}", __file__) for name in names]
@@ -105,6 +106,15 @@ def test_whoever_takes_a_result_is_warned_once_of_each_file_that_is_lost(
     lost = handle.detail().not_kept
     assert lost is not None
     assert (lost.job, lost.files, handle.detail().error) == ("suite.write_beside_output", ("a.csv",), None)
+    assert handle.artifacts() == []
+
+
+@pytest.mark.integration
+def test_new_files_are_artifacts_but_not_inputs(app: App) -> None:
+    handle = app.job(isolation="minimal")(jobs.write_beside_output).submit("a.csv")
+    reader = app.job(isolation="minimal", input=[handle])(jobs.list_directory).submit()
+    assert reader.result(timeout=PATIENCE) == ["out"]
+    assert [(file.name, file.read()) for file in handle.artifacts()] == [("work/a.csv", b"lost")]
 
 
 @pytest.mark.sandboxed

@@ -246,8 +246,8 @@ async def test_replaced_process_suggests_keep(backend, place, source, arguments)
 
 
 async def test_links_are_named_without_ending_the_process(backend, place):
-    function = Function(backend, place, HEAD + "def work():\n    os.symlink('../model', 'out/last')", warm="keep")
+    function = Function(backend, place, HEAD + "def work():\n    os.symlink('../out/model', 'out/last')", warm="keep")
     execution = function.execution()
     await function.end(execution)
-    assert str((place / execution.output / "last").readlink()) == "last"
+    assert str((place / execution.output / "last").readlink()) == "/dev/null/model"
     assert await function() == 2

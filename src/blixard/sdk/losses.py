@@ -14,7 +14,7 @@ _filter = LostFilesFilter()
 
 
 class FilesNotKept(UserWarning):
-    """A job wrote files that were discarded because they were outside its output directory and its write grants."""
+    """A job wrote files outside its output directory that could not be kept, for example because it has secrets."""
 
 
 def warn_discarded_files(end: JobResult) -> None:

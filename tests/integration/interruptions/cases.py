@@ -62,7 +62,7 @@ def run_plain(program, job):
         out.mkdir()
         interpreter = Interpreter(job, msgspec.structs.replace(program, interruptions=sleeps), ledger, out)
         stream = list(interpreter.run())
-        paths = [path for path in out.rglob("*") if path.is_file() and not path.is_symlink()]
+        paths = [path for path in out.rglob("*") if path.is_file()]
         files = {str(path.relative_to(out)): path.read_bytes() for path in paths}
         return Expected(interpreter.result, stream, files, read_ledger(ledger))
 

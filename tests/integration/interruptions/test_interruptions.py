@@ -142,7 +142,7 @@ def check_effects(app, handle, entries, plain, expected):
     assert sum(step.kind == "sleep" for step in detail.steps) == plain.sleeps, "the number of sleeps differs"
     errors = {attempt.error.type for attempt in detail.attempts if attempt.error}
     assert errors <= {"Interrupted", "NonRetryable", "KilledBySignal"}, "a retry has hidden an error"
-    assert [text for text in detail.warnings if "omit symbolic links: 'LATEST';" not in text] == []
+    assert not detail.warnings
     return len(detail.attempts) - 1
 
 

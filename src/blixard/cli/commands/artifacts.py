@@ -28,8 +28,8 @@ STANDARD_OUTPUT = "-"
 
 @app.command(
     help="List or download the files that a job wrote to its output directory (BLIXARD_OUTPUT, which is `out` in its "
-    "working directory). The files come from the last finished attempt, even if it failed. For a map id, each job's "
-    "files go in a directory named after its input number, unless you pass --flat.",
+    "working directory). Its other new files are under work/. The files come from the last finished attempt, even if "
+    "it failed. For a map id, each job's files go in a directory named after its input number, unless you pass --flat.",
     epilog=examples(
         "artifacts last",
         "artifacts last --download results/",
@@ -80,7 +80,7 @@ def artifacts(
         if as_json:
             print_json({"id": found.id, "attempt": found.attempt, "artifacts": selected})
         elif not selected and not invocation.quiet:
-            note(f"{found.id} has no files in its output directory")
+            note(f"{found.id} has no artifacts")
         if job_id == LAST and (batch := parent_batch_id(found.id)) and not invocation.quiet:
             note(f"the job belongs to a map; run `blixard artifacts {batch}` to list the files of all its jobs")
         return 0

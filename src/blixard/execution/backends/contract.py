@@ -82,6 +82,8 @@ class Execution(msgspec.Struct, frozen=True, kw_only=True):
     If None, the directory is deleted. If the outcome has ``left_files`` set, the directory exists and the caller must
     delete it.
     """
+    keeps_work_files: bool = False
+    """Whether the new files of the working directory join ``output``. If not, the outcome names them as not kept."""
     must_wait: Callable[[], bool] | None = None
     """Backpressure: returns True while output arrives faster than it can be stored. Backends pause the job if able."""
     unsized_mb: int | None = None

@@ -131,6 +131,7 @@ class JobOrder(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag=
     """Maximum bytes of stdout and stderr to send in total. The excess is only counted."""
     output: bool = False
     """Whether the guest sends back the files in the job's output directory."""
+    keeps_work_files: bool = False
     disks: tuple[str, ...] = ()
     """The names of the ``DISKS`` that the VM has."""
     python: ImagePython | None = None
@@ -187,7 +188,7 @@ class GuestExit(msgspec.Struct, frozen=True, kw_only=True):
     """Total output of the job, including bytes that were not sent."""
     error: GuestError | None = None
     forgotten: tuple[str, ...] = ()
-    """Stray files that the job wrote next to its output directory."""
+    """Files of the job that are not kept."""
 
 
 class ChannelListener(Protocol):

@@ -15,10 +15,10 @@ from blixard.domain.job_io.job_warning import WarningTopic
 from blixard.domain.job_io.log import MESSAGE_PREFIX
 from blixard.domain.network.host import PIP
 from blixard.domain.network.offline import fail_fast_environment
-from blixard.domain.outcome import AttemptError, Outcome, OutcomeKind
+from blixard.domain.outcome import AttemptError, NotKept, Outcome, OutcomeKind
 from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import Isolation
-from blixard.domain.rules.limits import MAX_CALL_BYTES, MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES
+from blixard.domain.rules.limits import MAX_CALL_BYTES, MAX_INLINE_RESULT_BYTES, MAX_RESULT_BYTES, MAX_STRAY_FILES
 from blixard.domain.spec import JobSpec
 from blixard.errors import BlixardError, InternalError, StoreFull
 from blixard.execution.backends.contract import Execution, ExecutionBackend, OutputStream, StopReason
@@ -43,6 +43,8 @@ WAITING_FOR_SPACE = (
     "the store's disk is full, so this job is waiting to save its result or files; "
     "free up disk space, or cancel the job to discard them"
 )
+_UNFINISHED = frozenset({OutcomeKind.SUSPENDED, OutcomeKind.RELEASED, OutcomeKind.LOST})
+"""The artifacts of such attempts are never listed."""
 PREPARED_FIELDS: Mapping[str, Callable[[JobSpec], bool]] = {
     "at_most_once": lambda spec: spec.at_most_once,
     "grants": lambda spec: PIP in spec.grants.hosts,
@@ -231,6 +233,7 @@ class AttemptRunner:
             inputs=claim.inputs,
             blobs=held.blobs,
             output=held.output_path,
+            keeps_work_files=not held.secrets,  # Programs write credentials to files that nobody means to publish.
             must_wait=self._logs.is_behind,
             unsized_mb=held.resolved.unsized_mb,
             image=held.image,
@@ -304,12 +307,25 @@ class AttemptRunner:
             problem = unreadable_output_error(error)
         else:
             problem = listing.problem
-            if listing.links and outcome.kind is OutcomeKind.COMPLETED:  # The warning would outlast a retry.
+            if listing.omitted_links and outcome.kind is OutcomeKind.COMPLETED:  # The warning would outlast a retry.
                 self._warn_in_log(held, listing.describe_links())
                 await uploads.warn(WarningTopic.OMITTED_LINKS, listing.describe_links())
+            if outcome.kind not in _UNFINISHED:
+                lost = await self._artifacts.ship_work_files(
+                    held.ref, held.output_path, listing, uploads, held.claim.age
+                )
+                outcome = self._report_lost_files(held, outcome, lost)
         if problem is None or outcome.kind is not OutcomeKind.COMPLETED:
             return outcome
         return msgspec.structs.replace(outcome, kind=OutcomeKind.FAILED, result=None, error=problem)
+
+    def _report_lost_files(self, held: HeldAttempt, outcome: Outcome, names: tuple[str, ...]) -> Outcome:
+        if not names or outcome.kind is not OutcomeKind.COMPLETED:
+            return outcome
+        earlier = () if outcome.not_kept is None else outcome.not_kept.files
+        not_kept = NotKept(held.resolved.spec.name, (*earlier, *names)[:MAX_STRAY_FILES])
+        self._warn_in_log(held, not_kept.describe())
+        return msgspec.structs.replace(outcome, not_kept=not_kept)
 
     async def _store_result(self, outcome: Outcome, uploads: AttemptUploads) -> Outcome:
         content = bytes(outcome.result or b"")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from blixard.client.blocking import Client
-from blixard.domain.artifact import Artifact, check_artifact_name
+from blixard.domain.artifact import WORK_PREFIX, Artifact, check_artifact_name
 from blixard.domain.grants import InputFile
 from blixard.domain.job_io.manifest import Manifest, ManifestFile
 from blixard.domain.rules.limits import MAX_DIRECTORY_FILES, MIB
@@ -55,15 +55,16 @@ def upload_input(client: Client, files: SandboxFiles, path: str, skipped: list[s
 def deliver_artifacts(client: Client, files: SandboxFiles, artifacts: Sequence[Artifact], directory: str) -> list[str]:
     """Copy the smallest artifacts that fit the limit into a new directory, and return the lines of a report.
 
-    If the directory exists, an earlier call has filled it, and the agent may have changed the files since.
+    Those of the output directory come first. If the directory exists, an earlier call has filled it, and the agent may
+    have changed the files since.
     """
     digests = {}
     omitted = []
     total = 0
-    for artifact in sorted(artifacts, key=lambda artifact: artifact.size):
+    for artifact in sorted(artifacts, key=lambda artifact: (artifact.name.startswith(WORK_PREFIX), artifact.size)):
         check_artifact_name(artifact.name)
-        total += artifact.size
-        if total <= MAX_DELIVERED_BYTES:
+        if total + artifact.size <= MAX_DELIVERED_BYTES:
+            total += artifact.size
             digests[artifact.name] = artifact.digest
         else:
             omitted.append(artifact.name)

@@ -58,7 +58,7 @@ class SubmitJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Submit a shell command or Python code as a durable job, for work that may outlive this chat.
 
     It runs in a fresh sandbox, without your files and installed packages; for long work that needs them, use
-    run_command. Only files that it writes to out/ are kept: `wait` returns its output and copies them to your sandbox.
+    run_command. Write results to out/: `wait` returns its output and copies its new files to your sandbox.
     """
 
     command: Annotated[

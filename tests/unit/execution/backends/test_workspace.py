@@ -60,9 +60,11 @@ def test_what_a_job_puts_in_the_place_of_its_directory_is_neither_emptied_nor_ta
         path.mkdir(parents=True)
     (elsewhere / OUTPUT / "kept").touch()
     directories = Directories((str(work),))
+    directories.detect_changes()
     directories.restore()
     work.rename(tmp_path / "private" / "moved")
     work.symlink_to(elsewhere)
+    directories.detect_changes()
     with pytest.raises(NotADirectoryError):
         directories.restore(str(tmp_path / "taken"))
     directories.close()
@@ -122,6 +124,7 @@ def test_directories_are_emptied_whenever_something_was_put_into_them(
     for put in puts:
         put(paths[1] / "left")
         os.chdir("/")
+        directories.detect_changes()
         directories.restore()
         assert [list(path.iterdir()) for path in paths] == [[paths[0] / OUTPUT], []]
         assert Path.cwd() == paths[0]
@@ -139,15 +142,19 @@ def test_a_directory_that_was_replaced_is_entered_again(
     monkeypatch.chdir(work)
     directories = Directories((str(work),))
     for replace in (shutil.rmtree, lambda path: Path(path).rename(tmp_path / "elsewhere")):
+        directories.detect_changes()
         directories.restore()
         replace(work)
         work.mkdir()
+        directories.detect_changes()
         directories.restore()
         assert Path.cwd().stat().st_ino == work.stat().st_ino
         (work / "left").touch()
+        directories.detect_changes()
         directories.restore()
         assert list(work.iterdir()) == [work / OUTPUT]
     shutil.rmtree(work)
+    directories.detect_changes()
     with pytest.raises(FileNotFoundError):
         directories.restore()
     directories.close()

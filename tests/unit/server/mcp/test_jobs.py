@@ -113,6 +113,15 @@ def test_artifacts_over_the_limit_are_named(tmp_path, monkeypatch):
     assert omitted.endswith(": large")
 
 
+def test_output_files_are_delivered_before_other_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(job_files, "MAX_DELIVERED_BYTES", 5)
+    files = LocalFiles(tmp_path / "sandbox")
+    sizes = {"huge": 9, "report": 4, "work/a": 2, "work/b": 1}
+    artifacts = [SimpleNamespace(name=name, size=size, digest=name) for name, size in sizes.items()]
+    job_files.deliver_artifacts(SimpleNamespace(get_blob=str.encode), files, artifacts, "job_1")
+    assert set(read_tree(files.root)) == {"job_1/report", "job_1/work/b"}
+
+
 def test_advice_on_stray_files_names_a_tool():
     client = ClientOfOneJob()
     client.written = NotKept("job_1", ("pi.json",)).describe().encode()

@@ -1,8 +1,8 @@
 -- name: add_artifacts
 -- Note files [[name, size, digest, content type], …] that an attempt has left, if the session holds it. Those of attempts before the last
 -- ended one are not shown any more: see remove_old_artifacts. The files of its other reports must be within :spare_files and :spare_bytes.
-INSERT INTO artifacts (job, attempt, name, namespace, size, digest, content_type)
-SELECT jobs.seq, jobs.attempt, value ->> 0, jobs.namespace, value ->> 1, value ->> 2, value ->> 3
+INSERT INTO artifacts (job, attempt, name, namespace, size, digest, content_type, is_work_file)
+SELECT jobs.seq, jobs.attempt, value ->> 0, jobs.namespace, value ->> 1, value ->> 2, value ->> 3, :is_work_file
 FROM jobs CROSS JOIN json_each(:files)
 WHERE jobs.namespace = :namespace AND jobs.id = :id AND jobs.attempt = :attempt
     AND +jobs.session = :session AND +jobs.state IN ('claimed', 'in_progress')
@@ -26,7 +26,7 @@ RETURNING name;
 
 -- name: list_artifacts
 -- Artifacts of the last attempt that ended by itself. A lost one may have reported only some of its files.
-SELECT attempt, name, size, digest, content_type FROM artifacts
+SELECT attempt, name, size, digest, content_type, is_work_file FROM artifacts
 WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND attempt = (
     SELECT max(a.attempt) FROM attempts AS a
     WHERE a.job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND a.outcome NOT IN ('released', 'suspended', 'lost')
@@ -34,10 +34,11 @@ WHERE job = (SELECT seq FROM jobs WHERE namespace = :namespace AND id = :id) AND
 ORDER BY name;
 
 -- name: list_artifacts_of_jobs
--- Artifacts of the jobs :ids, which have completed: the job's index in :ids, name and digest.
+-- Artifacts from the output directories of the jobs :ids, which have completed: the job's index in :ids, name and digest.
 SELECT wanted.key, a.name, a.digest
 FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
 CROSS JOIN artifacts AS a ON a.job = j.seq AND a.attempt = j.attempt
+WHERE NOT a.is_work_file
 LIMIT :limit;
 
 -- name: save_checkpoint

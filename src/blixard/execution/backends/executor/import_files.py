@@ -23,6 +23,7 @@ class ImportFiles:
         self._problem: str | None = None
         self.kept: dict[str, tuple[int, ...] | None] = {}
         """The state of each file and directory when the import that created it finished."""
+        self._collected: dict[str, tuple[int, ...] | None] = {}
 
     @contextlib.contextmanager
     def record(self) -> Iterator[None]:
@@ -59,6 +60,11 @@ class ImportFiles:
         except OSError as error:
             self._problem = f"cannot list the files written by an import: {error}"
             return set()
+
+    def collect_states(self) -> dict[str, tuple[int, ...] | None]:
+        """Return ``kept`` relative to the working directory, with None for what is new since the last call."""
+        earlier, self._collected = self._collected, dict(self.kept)
+        return {path.removeprefix(f"{self._private[0]}/"): earlier.get(path) for path in self.kept}
 
     def directories(self) -> list[str]:
         return [path for path in self.kept if os.path.isdir(path) and not os.path.islink(path)]

@@ -105,7 +105,7 @@ class CallResult(msgspec.Struct, frozen=True, array_like=True):
     left_files: bool = False
     """Whether the job left output files (see ``Launch.output``). Set only by reusable executors."""
     forgotten: tuple[str, ...] = ()
-    """Stray files that the job wrote outside its output directory. Set only by reusable executors."""
+    """Files of the job that are not kept. Set only by reusable executors."""
     has_sent_files: bool = False
     """Whether the files that the job last sent over its channel are its output files."""
     types: str | None = None

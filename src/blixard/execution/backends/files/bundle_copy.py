@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 
 from blixard.domain.outcome import NEXT_TO_CODE
 from blixard.domain.rules.limits import MAX_STRAY_FILES
-from blixard.execution.backends.files.output_files import is_temporary
+from blixard.execution.backends.files.work_files import is_temporary
 from blixard.execution.backends.files.workspace import remove_tree
 from blixard.execution.backends.zygote.messages import CodeLocation
 

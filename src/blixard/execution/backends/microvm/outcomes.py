@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 
 import msgspec
@@ -36,9 +35,7 @@ def build_outcome(run: Run, end: GuestExit, settings: BackendSettings) -> Outcom
     attempt = run.attempt
     attempt.count_dropped_output(end.output_bytes)
     attempt.is_disk_full = end.is_disk_full
-    directory = attempt.execution.output
-    if directory is not None and not os.path.isdir(directory):
-        attempt.stray_files = tuple(name[:MAX_NAME_LENGTH] for name in end.forgotten)  # the guest is untrusted
+    attempt.stray_files = tuple(name[:MAX_NAME_LENGTH] for name in end.forgotten)  # the guest is untrusted
     outcome = fail_on_save_error(_base_outcome(run, end, settings), run.files_error)
     if run.refused_databases:
         names = ", ".join(run.refused_databases)

@@ -167,7 +167,13 @@ def complete_plan(
     return JobPlan(
         # Round the file size down, or every script would need the next larger VM and its own template.
         need=_get_vm_requirements(execution, memory + files.size // MIB),
-        order=msgspec.structs.replace(order, limits=limits, binds=binds, output=execution.output is not None),
+        order=msgspec.structs.replace(
+            order,
+            limits=limits,
+            binds=binds,
+            output=execution.output is not None,
+            keeps_work_files=execution.keeps_work_files,
+        ),
         files=files,
         packet=packet,
         returned=returned,

@@ -15,15 +15,16 @@ import msgspec
 
 from blixard.domain.artifact import OUTPUT
 from blixard.domain.job_io.job_call import JobReply
-from blixard.domain.outcome import Outcome, OutcomeKind
+from blixard.domain.outcome import Outcome
 from blixard.domain.payload import WasmPayload
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.limits import MIB
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends.attempt import Attempt
 from blixard.execution.backends.contract import BackendInfo, BackendSettings, OutputStream
-from blixard.execution.backends.files.output_files import extract_output, find_stray_files, receive_working_directory
+from blixard.execution.backends.files.output_files import receive_working_directory
 from blixard.execution.backends.files.output_limits import is_full
+from blixard.execution.backends.files.work_files import FileStates, WorkRules, extract_files, snapshot_files
 from blixard.execution.backends.outcomes import fail_on_save_error, format_save_error, lost_outcome, refusal_error
 from blixard.execution.backends.packets import close_all
 from blixard.execution.backends.readiness import run_until_stopped
@@ -254,8 +255,10 @@ class WasmBackend(TaskBackend):
         private = Path(tempfile.mkdtemp(dir=self._home, prefix="job-"))
         try:
             preopens = await asyncio.to_thread(prepare_shared_directory, execution, private)
+            work = str(private / SHARED_WORK)
+            staged = await asyncio.to_thread(snapshot_files, work)
             outcome = await self._run_request(attempt, module, msgspec.structs.replace(request, preopens=preopens))
-            return await _save_output_files(attempt, outcome, str(private / SHARED_WORK))
+            return await _save_output_files(attempt, outcome, work, staged)
         finally:
             await asyncio.to_thread(remove_job_directory, private)
 
@@ -375,8 +378,10 @@ class WasmBackend(TaskBackend):
         return Isolation.STANDARD in self.info().isolations
 
 
-async def _save_output_files(attempt: TaskAttempt, outcome: Outcome | None, work: str | int) -> Outcome | None:
-    """Move the job's output files to ``Execution.output``, and record any stray files.
+async def _save_output_files(
+    attempt: TaskAttempt, outcome: Outcome | None, work: str | int, staged: FileStates | None = None
+) -> Outcome | None:
+    """Move the job's files to ``Execution.output``, and record those that are not kept.
 
     ``work`` is the job's working directory: a path in the worker's scratch directory, or a file descriptor from its
     sandbox.
@@ -384,12 +389,11 @@ async def _save_output_files(attempt: TaskAttempt, outcome: Outcome | None, work
     target = attempt.execution.output
     if outcome is None or target is None:
         return outcome
+    rules = WorkRules(keeps=attempt.execution.keeps_work_files, staged=staged or {})
     try:
-        attempt.has_output_files = await asyncio.to_thread(extract_output, work, target)
+        attempt.has_output_files, attempt.stray_files = await asyncio.to_thread(extract_files, work, target, rules)
     except OSError as error:
         return fail_on_save_error(outcome, format_save_error(error))
-    if outcome.kind is OutcomeKind.COMPLETED and not attempt.has_output_files:
-        attempt.stray_files = find_stray_files(work)
     return outcome
 
 

@@ -116,6 +116,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     An unsandboxed reusable executor moves each call's output to this path plus a dash and the call number.
     """
+    keeps_work_files: bool = False
+    """See ``Execution.keeps_work_files``."""
     listens: bool = False
     """Whether the sandbox has listening sockets to send to the worker."""
     cgroups: tuple[str, ...] | None = None
@@ -190,7 +192,7 @@ class DiskFull(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Forgotten(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Supervisor to worker, before ``Exited``: stray files outside the output directory, which will be deleted."""
+    """Supervisor to worker, before ``Exited``: files of the job that are not kept."""
 
     names: tuple[str, ...]
 

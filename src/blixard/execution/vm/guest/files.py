@@ -10,6 +10,7 @@ from typing import NamedTuple
 from blixard.domain.artifact import OUTPUT
 from blixard.execution.backends.files.output_files import find_files, open_file
 from blixard.execution.backends.files.output_limits import OutputLimitExceeded, read_sandbox_limits
+from blixard.execution.backends.files.output_links import format_link_placeholder, resolve_sandbox_link
 from blixard.execution.backends.sandbox.plan import INSIDE_ID
 from blixard.execution.vm.guest.protocol import (
     CHUNK_BYTES,
@@ -181,9 +182,9 @@ def _encode_output(directory: int) -> Iterator[bytes]:
             yield FileEntry(EntryKind.FILE, f"{OUTPUT_STREAM_PATH}/{file.name}", _OWNER, file.size).encode()
             yield from _read_content(open_file(directory, file.name), file.size)
         for name in links:
-            itself = os.fsencode(os.path.basename(name))  # See ``make_link_placeholder``.
+            text = os.fsencode(format_link_placeholder(resolve_sandbox_link(directory, name)))
             yield from _parent_entries(name, made)
-            yield FileEntry(EntryKind.LINK, f"{OUTPUT_STREAM_PATH}/{name}", _OWNER, len(itself)).encode() + itself
+            yield FileEntry(EntryKind.LINK, f"{OUTPUT_STREAM_PATH}/{name}", _OWNER, len(text)).encode() + text
     except OutputLimitExceeded as limit:
         yield from _parent_entries(limit.file.name, made)
         yield FileEntry(EntryKind.HOLLOW, f"{OUTPUT_STREAM_PATH}/{limit.file.name}", _OWNER, limit.file.size).encode()

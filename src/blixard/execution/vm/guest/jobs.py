@@ -11,8 +11,8 @@ from typing import Any, Protocol  # Any is used for decoded JSON.
 
 from blixard.domain.job_io.log import format_log_message
 from blixard.execution.backends.executor.messages import NUMBER_BYTES, REPORT_LINE_TAG, STDERR_TAG, STDOUT_TAG
-from blixard.execution.backends.files.output_files import find_stray_files
 from blixard.execution.backends.files.output_limits import is_full
+from blixard.execution.backends.files.work_files import FileStates, WorkRules, snapshot_files, stash_work_files
 from blixard.execution.backends.leftover_processes import FINISH_SECONDS, format_killed_processes
 from blixard.execution.backends.packets import InvalidPacket, PacketReader, close_all, send_packet
 from blixard.execution.backends.sandbox.plan import WORK, ImagePython
@@ -76,8 +76,8 @@ class GuestJob:
         self._unsent: list[bytes] = []
         self._writable = -1
         self._is_launched = False
-        self._initial_names: list[str] = []
-        """Names in the working directory when the job started."""
+        self._staged: FileStates = {}
+        self._lost_files: tuple[str, ...] = ()
         self._should_start = True
         self._code: int | None = None
         self._killed_at = math.inf
@@ -204,7 +204,7 @@ class GuestJob:
         if self._request["entry"] == "command":
             sandbox.descriptors["told"] = open_report_pipe(f"{sandbox.directory}/code")
         self._listen()
-        self._initial_names = os.listdir(f"{sandbox.directory}/work")
+        self._staged = snapshot_files(f"{sandbox.directory}/work")
         self._is_launched = True
         self.agent.children[sandbox.pid] = self._on_exit
         launch = Launch(
@@ -358,6 +358,8 @@ class GuestJob:
         if self._changed is not None:
             yield from self._changed.stream()
         if self._request.get("output"):
+            rules = WorkRules(keeps=bool(self._request.get("keeps_work_files")), staged=self._staged, is_sandboxed=True)
+            self._lost_files = stash_work_files(f"{self._sandbox.directory}/work", rules)
             yield from stream_output(self._sandbox.directory)
 
     def _report_exit(self) -> None:
@@ -367,8 +369,7 @@ class GuestJob:
         end["is_disk_full"] = self._is_launched and is_full(sandbox.directory)
         if self._error is not None:
             end["error"] = self._error
-        if self._is_launched and self._request.get("output"):
-            end["forgotten"] = find_stray_files(f"{sandbox.directory}/work", self._initial_names)
+        end["forgotten"] = self._lost_files
         self.agent.send_event(self.number, end)
         if self._input is not None:
             self._input.close()

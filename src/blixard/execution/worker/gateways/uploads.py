@@ -14,7 +14,7 @@ from blixard.domain.clock import Clock
 from blixard.domain.job_io.job_warning import MAX_WARNING_LENGTH, JobWarning, WarningTopic
 from blixard.domain.lease import AttemptRef
 from blixard.domain.text.quantities import format_duration
-from blixard.errors import BlixardError
+from blixard.errors import BlixardError, StoreFull
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.gateway import WorkerGateway
 from blixard.execution.worker.gateways.sync_link import RETRYABLE_ERRORS
@@ -50,6 +50,8 @@ class AttemptUploads:
         self._reports = TransferReports(gateway, session, ref)
         self._clock = clock
         self._on_failure = on_failure
+        self.waits_for_space = True
+        """Whether ``retry`` also outlasts a full store."""
         self._log_throttle = LogThrottle()
         self._failing: dict[object, _Failures] = {}
 
@@ -61,6 +63,8 @@ class AttemptUploads:
                 try:
                     return await upload()
                 except RETRYABLE_ERRORS as error:
+                    if isinstance(error, StoreFull) and not self.waits_for_space:
+                        raise
                     self._on_failure(error)
                     now = time.monotonic()
                     earlier = self._failing.get(upload)

@@ -30,6 +30,8 @@ def lifespan():
 
 @contextlib.asynccontextmanager
 async def async_lifespan():
+    if os.getenv("HANDLES_SIGNALS"):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print)
     with lifespan():
         yield
 
@@ -38,7 +40,7 @@ app = blixard.App(
     "shop",
     installed=True,
     lifespan=async_lifespan if os.getenv("ASYNC_LIFESPAN") else lifespan,
-    main_thread=not os.getenv("THREADS"),
+    main_thread={"True": True, "False": False}.get(os.getenv("MAIN_THREAD")),
 )
 
 
@@ -69,6 +71,11 @@ async def on_loop():
     assert asyncio.get_running_loop() is state["loop"]
     assert threading.current_thread() is not threading.main_thread()
     return await child.wait()
+
+
+@app.job
+async def queries_on_loop():
+    return query()
 
 
 @app.job
@@ -129,6 +136,49 @@ async def converts():
     child = await asyncio.create_subprocess_exec("sleep", "600")
     print("started")
     await child.communicate()
+
+
+def charge():
+    print("started")
+    while not Path("released").exists():
+        time.sleep(0.01)
+    Path("charged").touch()
+
+
+@app.job
+def charges():
+    charge()
+
+
+@app.job
+async def charges_in_thread():
+    try:
+        await asyncio.to_thread(charge)
+    finally:
+        print("cancelled")
+
+
+@app.job
+def meddles():
+    os.environ |= {"PROFILE": "tenant", "CHANGED": "job", "TZ": "AAA-3"}
+    time.tzset()
+    del os.environ["DELETED"]
+    __import__("late")
+    os.environ["LOADED"] = "job"
+    os.chdir("/")
+    raise ValueError("a bad row")
+
+
+@app.job
+async def meddles_on_loop():
+    meddles()
+
+
+@app.job
+def inspects():
+    names = ("PROFILE", "CHANGED", "DELETED", "LOADED", "UNLOADED")
+    inherited = subprocess.check_output(["sh", "-c", "echo $" + ",$".join(names)], text=True).strip()
+    return [str(Path.cwd()), time.localtime().tm_zone, ",".join(os.getenv(name, "") for name in names), inherited]
 
 
 @app.job

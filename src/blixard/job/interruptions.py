@@ -14,7 +14,7 @@ FAILURE_LOGGER = "blixard.job"
 
 
 class JobInterrupted(BaseException):
-    """Raised once in a function of an app with ``main_thread=True`` when its job must stop.
+    """Raised once in a function that an installed app runs in its main thread, when its job must stop.
 
     ``timed_out`` is false for a cancellation or a worker's shutdown. The function may clean up, but any result is
     discarded. The class derives from ``BaseException``, so ``except Exception`` does not catch it.

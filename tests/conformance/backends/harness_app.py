@@ -57,7 +57,6 @@ DIFFERENCES = {
         *("native_output", "job_that_wrote_it", "child_processes", "streams_by_name", "redirects"),
     ],
     "the app is imported before any job": ["error_while_importing", "missing_program_state"],
-    "a function runs in a thread, which has no event loop": ["closes_the_event_loop"],
     "jobs get no signals": ["before_any_signal", "gets_the_signal"],
     "jobs are trusted, and a crash loses them": [
         *("meddles_with_our_channel", "nonsense_into_the_channel", "that_ends_its_process"),

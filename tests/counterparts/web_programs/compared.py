@@ -30,7 +30,7 @@ if IS_CELERY:
 else:
     import blixard
 
-    app = blixard.App("compared", installed=True, main_thread=True)
+    app = blixard.App("compared", installed=True)
     task = app.job
     limited = app.job(timeout=1, grace=4)
     once = app.job(at_most_once=True)

@@ -8,6 +8,7 @@ import hashlib
 import inspect
 import logging
 import re
+import threading
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any  # Jobs use arbitrary values.
@@ -18,7 +19,7 @@ from blixard.domain.payload import Encoding
 from blixard.execution.backends.executor.calls import CallOutcome, FunctionCaller, outcome_from_exception
 from blixard.execution.backends.executor.messages import CallSpec
 from blixard.execution.backends.installed.job import CURRENT, IS_LOGGING_FAILURE
-from blixard.execution.backends.installed.messages import USE_MAIN_THREAD
+from blixard.execution.backends.installed.messages import MOVE_LOOP, USE_MAIN_THREAD
 from blixard.job.hooks import find_hooks
 from blixard.job.interruptions import FAILURE_LOGGER, claim_for_logging, is_reportable
 from blixard.job.naming import undecorate
@@ -39,7 +40,7 @@ class DeclaredCaller(FunctionCaller):
         self._hooks = find_hooks(function)
         # A pickle could call any function, declared or not.
         self._allows_pickle = getattr(declared, "__blixard_encoding__", None) == Encoding.PICKLE
-        self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        self.is_async = is_async(declared)
         if task.workflow:
             self._version = find_version(function)
 
@@ -51,9 +52,23 @@ class DeclaredCaller(FunctionCaller):
         outcome = super()._fail(error)
         if outcome.exit_code:
             log_failure(error)
-        if job.is_in_pool and outcome.error is not None and _NEEDS_MAIN_THREAD.search(outcome.error.message):
-            return _replace_hint(outcome, f"to run functions in the main thread, {USE_MAIN_THREAD}")
+        if outcome.error is not None and needs_main_thread(outcome.error.message):
+            if job.is_in_pool:
+                return _replace_hint(outcome, f"to run functions in the main thread, {USE_MAIN_THREAD}")
+            if threading.current_thread() is not threading.main_thread():
+                return _replace_hint(outcome, MOVE_LOOP)
         return drop_upload_hint(error, outcome)
+
+
+def is_async(declared: Callable[..., Any]) -> bool:
+    """Return whether a declared function is a coroutine function or an asynchronous generator function."""
+    function = undecorate(declared)
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def needs_main_thread(message: str) -> bool:
+    """Return whether an error's message says that the code ran in the wrong thread."""
+    return _NEEDS_MAIN_THREAD.search(message) is not None
 
 
 def find_version(function: object) -> str:

@@ -25,6 +25,7 @@ from kombu.transport.virtual import Channel
 
 from blixard.celery import chords, revocations, sending, server_waits
 from blixard.celery.broker import get_sender_client, parse_url
+from blixard.celery.broker_settings import check_settings
 from blixard.celery.control import NATIVE_LABEL
 from blixard.celery.messages import Envelope
 from blixard.celery.monitor import Monitor
@@ -125,6 +126,7 @@ class NativeWorker:
             raise ConfigError("Blixard does not carry results, as rpc:// requires", hint=hint)
         if app.conf.task_protocol != 2:
             raise ConfigError("Blixard does not support task_protocol = 1", hint="remove the setting")
+        check_settings(app, self.broker)
         if self.broker.outbox:
             from blixard.celery.outbox import check_database  # Imported lazily: it needs Django.
 

@@ -46,7 +46,7 @@ def run(project, *arguments, directory=None, fails=False, **settings):
         pytest.param((*DJANGO, "--parallel=2", "club.cases.OtherApp", "club.cases.Enqueues"), {}, id="parallel"),
         pytest.param((*PYTEST, "-kSubmits"), {}, id="pytest"),
         pytest.param((*PYTEST, "-kOtherApp", "-n1"), {}, id="xdist"),
-        pytest.param((*DJANGO, "club.cases.OwnClient"), {"BLIXARD_INLINE": True}, id="cannot-be-inline"),
+        pytest.param((*DJANGO, "club.cases.OwnClient"), {}, id="own-client"),
     ],
 )
 def test_real_job_is_refused(project, command, settings):
@@ -63,6 +63,7 @@ def test_real_job_is_refused(project, command, settings):
         pytest.param("Enqueues", {}, 0, id="outbox"),
         pytest.param("Submits", {"BLIXARD_INLINE": True}, 0, id="inline"),
         pytest.param("Submits", {"BLIXARD_INLINE": False}, 2, id="real"),
+        pytest.param("OwnClient", {"BLIXARD_INLINE": True}, 1, id="cannot-be-inline"),
     ],
 )
 def test_job_is_accepted(project, case, settings, real_jobs):

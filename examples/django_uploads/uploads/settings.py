@@ -12,7 +12,6 @@ DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": BASE_DIR / "db.sqlite3",
-        "OPTIONS": {"transaction_mode": "IMMEDIATE"},
     }
 }
 
@@ -20,6 +19,6 @@ INSTALLED_APPS = ["uploads", "blixard.django"]
 TASKS = {
     "default": {
         "BACKEND": "blixard.django.Backend",
-        "OPTIONS": {"main_thread": True, "retries": 3},
+        "OPTIONS": {"retries": 3},
     }
 }

@@ -98,10 +98,17 @@ def test_what_is_wrong_is_said_and_nothing_is_written(shell: Shell, tmp_path: Pa
     assert not (tmp_path / "x").exists()
 
 
+@pytest.mark.parametrize(("name", "is_noted"), [("work/model.json", True), ("model.json", False)])
+def test_run_says_where_the_files_of_the_working_directory_are(shell: Shell, name: str, is_noted: bool) -> None:
+    shell.store.artifacts["mine"] = {name: b"{}"}
+    done = shell.run("run", "--id", "mine", "--", "true")
+    assert (done.code, "blixard artifacts mine --download ." in done.err) == (0, is_noted)
+
+
 def test_a_job_that_left_nothing_says_so(shell: Shell) -> None:
     leave(shell)
     done = shell.run("artifacts", "mine")
-    assert (done.code, "has no files" in done.err) == (0, True)
+    assert (done.code, "has no artifacts" in done.err) == (0, True)
 
 
 def test_a_signal_carries_json_or_text(shell: Shell) -> None:

@@ -6,8 +6,6 @@ from unittest.mock import Mock
 import pytest
 
 from blixard.cli.invocation import Invocation
-from blixard.sdk import empty_paths
-from blixard.sdk.options import JobOptions
 
 
 def test_an_admin_token_needs_a_namespace(shell):
@@ -96,15 +94,6 @@ def test_an_empty_destination_is_named(shell):
 def test_an_empty_directory_for_a_development_cluster_is_named(shell):
     said = shell.run("cluster", "dev", "--data-dir", "", "--nodes", "2")  # Two nodes are refused, so none starts.
     assert "--data-dir is empty, so the current directory is used" in said.err
-
-
-@pytest.mark.parametrize("options", [{"allow_read": [""]}, {"allow_write": [""]}, {"input": {"model": ""}}])
-def test_python_warns_once(monkeypatch, options):
-    monkeypatch.setattr(empty_paths, "logger", Mock())
-    empty_paths._warn_once.cache_clear()
-    for _ in range(2):
-        JobOptions().changed(options)
-    empty_paths.logger.warning.assert_called_once()
 
 
 @pytest.mark.parametrize(("value", "is_noted"), [("made-up \n", True), ("made-up\n\n", False)])

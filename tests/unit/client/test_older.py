@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import os
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -28,12 +29,14 @@ def spec(isolation: Isolation = Isolation.STANDARD, **grants: object) -> JobSpec
     )
 
 
-def batch(*, completed: int = 1, created: bool = False) -> BatchView:
-    counts = {JobState.COMPLETED: completed}
-    return BatchView(
-        id="map_1", name="x", identity="", generation=1, total=2, submitted=2, counts=counts, created_at=BEGAN,
-        created=created,
+async def find(job_spec: JobSpec, names: tuple[str, ...], *, completed: int = 1) -> str | None:
+    batch = BatchView(
+        id="map_1", name="x", identity="", generation=1, total=5, submitted=5, counts={JobState.COMPLETED: completed},
+        created_at=BEGAN,
     )  # fmt: skip
+    jobs = [Mock(batch_index=index, finished_at=BEGAN) for index in range(5)]
+    client = Mock(jobs=AsyncMock(return_value=Mock(jobs=jobs, cursor=None)))
+    return await find_modified_file(client, job_spec, batch, enumerate(names))
 
 
 @pytest.fixture
@@ -45,17 +48,16 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(tmp_path)
 
 
-def test_only_files_that_jobs_may_have_read_count(place: str) -> None:
+async def test_only_files_that_jobs_may_have_read_count(place: str) -> None:
     both = ("old.csv", "new.csv", "text", "\0", "x" * 100_000)
-    assert find_modified_file(spec(read=(place,)), batch(), both) == "new.csv"
-    assert find_modified_file(spec(write=(place,)), batch(), both) == "new.csv"
-    assert find_modified_file(spec(Isolation.MINIMAL), batch(), both) == "new.csv"
-    assert find_modified_file(spec(read=(f"{place}/new.csv",)), batch(), ()) == f"{place}/new.csv"
-    assert find_modified_file(spec(), batch(), both) is None
-    assert find_modified_file(spec(read=(f"{place}/old.csv",)), batch(), both) is None
-    assert find_modified_file(spec(read=(place,)), batch(), ("old.csv",)) is None
+    assert await find(spec(read=(place,)), both) == "new.csv"
+    assert await find(spec(write=(place,)), both) == "new.csv"
+    assert await find(spec(Isolation.MINIMAL), both) == "new.csv"
+    assert await find(spec(read=(f"{place}/new.csv",)), ()) == f"{place}/new.csv"
+    assert await find(spec(), both) is None
+    assert await find(spec(read=(f"{place}/old.csv",)), both) is None
+    assert await find(spec(read=(place,)), ("old.csv",)) is None
 
 
-def test_a_map_without_old_results_has_nothing_to_tell(place: str) -> None:
-    assert find_modified_file(spec(read=(place,)), batch(completed=0), ("new.csv",)) is None
-    assert find_modified_file(spec(read=(place,)), batch(created=True), ("new.csv",)) is None
+async def test_a_map_without_old_results_has_nothing_to_tell(place: str) -> None:
+    assert await find(spec(read=(place,)), ("new.csv",), completed=0) is None

@@ -13,13 +13,14 @@ from blixard.cli.output import note, print_line
 from blixard.cli.run.follow import LOG_WAIT_SECONDS, PAUSE_SECONDS, LogFollower
 from blixard.cli.streams import OutputClosed, write_error, write_out
 from blixard.client.results import EXPLAIN_AFTER_SECONDS, describe_outcome, is_cancelled
+from blixard.domain.artifact import WORK_PREFIX
 from blixard.domain.image import BUILDING_IMAGE
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.rules.limits import MIB
 from blixard.domain.spec import MAX_OUTPUT_BYTES
 from blixard.domain.state_machine import JobState
-from blixard.domain.text.quantities import format_duration
-from blixard.errors import Conflict, Forbidden, NotSupportedHere, StoreGone, Unavailable
+from blixard.domain.text.quantities import format_duration, plural
+from blixard.errors import BlixardError, Conflict, Forbidden, NotSupportedHere, StoreGone, Unavailable
 from blixard.protocol.jobs import JobResult, LogEntry, ProgressView
 
 if TYPE_CHECKING:
@@ -97,6 +98,7 @@ class RunningJob:
             await asyncio.gather(ending, interrupted, return_exceptions=True)
         self._print_outcome(result)
         await print_large_result(self._client, result)
+        await self._report_work_files()
         code = job_exit_code(result)
         if code or self._follower.is_complete:
             return code
@@ -105,6 +107,18 @@ class RunningJob:
             f"write large output to a file in `out`, and fetch it with `blixard artifacts {self._job_id}`",
         )
         return OURS
+
+    async def _report_work_files(self) -> None:
+        """Say where the files are that the user may expect in the current directory."""
+        try:
+            listed = await self._client.artifacts(self._job_id)
+        except BlixardError:
+            return  # The exit code is the job's.
+        if count := sum(each.name.startswith(WORK_PREFIX) for each in listed.artifacts):
+            self._report(
+                f"kept {plural(count, 'file')} of the job's working directory; "
+                f"download with `blixard artifacts {self._job_id} --download .`"
+            )
 
     async def _cancel(self) -> None:
         # The job may have just finished.

@@ -113,11 +113,10 @@ async def test_nested_workflows_share_one_slot_and_a_limit_of_one(rig, count):
     await rig.plane.limits.set(NAMESPACE, "one", LimitRule(concurrency=1))
 
     def level(depth, number):
-        return echo.options(limits=["one"]).submit(number) if depth == 0 else limited.submit("level", depth - 1, number)
+        return echo.options(limits=["one"]).submit(number) if depth == 0 else flow.submit("level", depth - 1, number)
 
     bodies["level"] = level
-    limited = flow.options(limits=["one"])
-    results = await rig.result(lambda: list(limited.map(["level"] * count, [2] * count, range(count))), limits=["one"])
+    results = await rig.result(lambda: list(flow.map(["level"] * count, [2] * count, range(count))), limits=["one"])
     assert results == list(range(count))
 
 

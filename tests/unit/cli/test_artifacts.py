@@ -4,6 +4,8 @@ import json
 import os
 from pathlib import Path
 
+import pytest
+
 from blixard.domain.job import NewJob
 from blixard.domain.payload import CommandPayload
 from blixard.domain.rules.batch import batch_job_id

@@ -37,8 +37,8 @@ Layers are merged key by key. From highest to lowest precedence:
 Lists and tables are not merged: the highest layer that sets one supplies the whole value.
 
 An unknown section, key or environment variable, an invalid value, or a missing `CONFIG_FILE` is an error (exit code 2).
-The message gives the file and line, or the variable, and the allowed values. A variable that lacks its section, such as
-`BLIXARD_DATA_DIR`, is ignored with a warning that names the real one.
+So is a variable that lacks its section, such as `BLIXARD_DATA_DIR`. The message gives the file and line, or the
+variable, and the allowed values.
 
 Other tools also use the names `config.toml` and `config/default.toml`. Such a file is ignored if it sets no Blixard
 key, and `blixard config show --sources` reports this. If it sets one, the whole file is validated. An invalid file is

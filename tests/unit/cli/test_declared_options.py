@@ -59,7 +59,12 @@ def test_what_an_untrusted_file_may_not_decide_needs_the_flag_that_the_error_giv
         ("isolation=os.getenv('I')", "--isolation LEVEL", "--isolation standard"),
         ("retry=f(), retry_on=OSError", "--retries N", "--retries 1"),
         ("unique_key=f(), unique_scope=5", "--unique-key KEY", "--unique-key a"),
-        ("env={'A': os.getenv('A')}", "--env NAME[=VALUE]", "--env A=1"),
+        ("env={'A': os.getenv('A')}", "--env A=VALUE", "--env A=1"),
+        ("env=f()", "--env NAME[=VALUE]", "--env A=1"),
+        ("labels=dict(zone=f(), disk='ssd')", "--label zone=VALUE", "--label zone=a"),
+        ("retry=blixard.RetryPolicy(retries=1, delay=f())", "--retry-delay TIME", "--retry-delay 5"),
+        ("allow_net=f()", "--allow-host HOST:PORT", "--allow-host a.org:1"),
+        ("allow_net=['a.org:1', f()]", "--allow-host a.org:1 --allow-host HOST:PORT", "--allow-host a.org:1"),
     ],
 )
 def test_an_unreadable_value_needs_a_flag(submit, arguments, suggested, flags):
@@ -71,6 +76,8 @@ def test_an_unreadable_value_needs_a_flag(submit, arguments, suggested, flags):
     ("arguments", "flags", "message"),
     [
         ("max_output_bytes=f()", "", "no flag"),
+        ("input={'x/n.py': 'hello.py'}", "", "no flag"),
+        ("env={'A': f(), 'B': f()}", "--env A=1", "add --env B=VALUE"),
         ("cleanup=True", "", "only to the children"),
         ("timeout='5s'", "", "the options of jobs.py:work: timeout"),
         ("timeuot=5", "", "did you mean timeout?"),
@@ -122,3 +129,37 @@ def test_a_flag_overrides_one_part_of_the_retry_policy(sent, flags, expected):
 @pytest.mark.parametrize("command", ["submit", "run --no-stdin"])
 def test_the_declared_output_limit_applies(sent, command):
     assert sent("max_output_bytes=10", command=command).spec.max_output_bytes == 10
+
+
+def test_a_flag_for_an_unreadable_entry_keeps_the_others(sent):
+    policy = "blixard.RetryPolicy(retries=f(), delay=60, no_retry_on=(KeyError,))"
+    spec = sent(f"env={{'DRY': '1', 'REGION': f()}}, retry={policy}", "--env REGION=us --retries 2").spec
+    assert spec.environment == {"DRY": "1", "REGION": "us"}
+    assert spec.retry == RetryPolicy(retries=2, delay=60, no_retry_on=("KeyError",))
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("def own(f): return app.job(isolation='maximum')(f)\n@own\ndef work(): ...", "`own = app.job(…)`"),
+        ("def own(**given): return app.job(**given)\n@own(timeout=1)\ndef work(): ...", "`own = app.job(…)`"),
+        ("@app.job(allow_net=True)\ndef base(): ...\nwork = wrap(base)", "add --allow-net"),
+        ("class Own(blixard.App): ...\napp = Own('x', installed=True)\n@app.job\ndef work(): ...", "is installed"),
+    ],
+)
+def test_indirect_options_are_not_dropped(shell, source, message):
+    Path("jobs.py").write_text(f"import blixard\napp = blixard.App('x')\n{source}\n")
+    said = shell.run("submit", "jobs.py:work")
+    assert (said.code, message in said.err) == (2, True), said.err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "flags", "code"), [("", "", 2), ("", "--env DRY_RUN", 0), ("job_globals=['DRY']", "", 0)]
+)
+def test_a_global_from_a_variable_of_the_shell_is_refused(shell, monkeypatch, arguments, flags, code):
+    monkeypatch.setenv("DRY_RUN", "1")
+    Path("shop_flags.py").write_text("import os\nDRY = os.getenv('DRY_RUN') == '1'")
+    source = f"import blixard, shop_flags\n@blixard.App('x').job({arguments})\ndef work(): return shop_flags.DRY\n"
+    Path("jobs.py").write_text(source)
+    said = shell.run("--quiet", "submit", *flags.split(), "jobs.py:work")
+    assert (said.code, "add --env DRY_RUN," in said.err) == (code, bool(code))

@@ -11,7 +11,8 @@ import msgspec
 from blixard.cli.parsing.flags import read_flags
 from blixard.cli.parsing.grammar import ATTACHED
 from blixard.cli.parsing.options import IMAGE_FLAGS, CliJobOptions, find_flag
-from blixard.cli.run.declaration import UNREADABLE
+from blixard.cli.run.declaration import UNREADABLE, PartlyReadable
+from blixard.client.submission import path_in_job
 from blixard.domain.image import Image
 from blixard.domain.payload import Encoding
 from blixard.domain.requirements import Isolation
@@ -21,19 +22,19 @@ from blixard.errors import InvalidRequest
 from blixard.sdk.options import SCHEDULE_POLICIES, JobOptions, OptionArguments
 
 _SKIPPED = frozenset(("schedule", "timezone", *SCHEDULE_POLICIES, "job_globals"))
-"""A sync applies the schedule. The command line has no globals that could differ from the job's."""
+"""A sync applies the schedule. ``check_variables`` applies ``job_globals``."""
 _OVERRIDING_FLAGS: Mapping[str, tuple[str, ...]] = {
     "retry": ("retries",),
     "run_at": ("at", "delay"),
     "delay": ("delay", "at"),
     "after": ("after", "after_failed", "after_ended"),
     "allow_read": ("allow_read", "here"),
-    "allow_net": ("allow_net", "allow_host", "key"),
+    "allow_net": ("allow_host", "allow_net", "key"),
     "image": ("image", *IMAGE_FLAGS),
     "encoding": ("typed",),
     "installed": ("isolation",),
 }
-"""The flags that override an option, if they are not just the one with its name."""
+"""The flags that override an option, if they are not just the one with its name. A hint suggests the first."""
 _MERGED = frozenset(("env", "labels", "prefers", "resources", "retry"))
 """The options of which a flag overrides only one entry."""
 _GRANTING = frozenset(("allow_read", "allow_write", "allow_net", "secrets", "input", "image", "include"))
@@ -54,6 +55,7 @@ def select_declared(
 ) -> dict[str, object]:
     """Return the parsed values of the options that no flag overrides. Raises ``InvalidRequest``."""
     kept = {name: value for name, value in declared.items() if not _is_overridden(name, value, flags)}
+    kept = {name: _complete(name, value, flags) for name, value in kept.items()}
     needed = {name: _suggest_flags(name, value, default_isolation) for name, value in kept.items()}
     if needed := {name: words for name, words in needed.items() if words is not None}:
         raise _missing_flags_error(title, {name: kept[name] for name in needed}, needed, flags)
@@ -83,6 +85,32 @@ def _is_overridden(name: str, value: object, flags: CliJobOptions) -> bool:
     return any(map(flags.is_supplied, _OVERRIDING_FLAGS.get(name, (name,))))
 
 
+def _complete(name: str, value: object, flags: CliJobOptions) -> object:
+    """Drop the unreadable entries that flags supply, and return the plain value if no such entry remains."""
+    if not (name in _MERGED and isinstance(value, PartlyReadable) and isinstance(value.entries, dict)):
+        return value
+    entries: dict[str, Any] = {  # JobOptions validates the values.
+        key: entry
+        for key, entry in value.entries.items()
+        if entry is not UNREADABLE or not _has_entry(name, key, flags)
+    }
+    if UNREADABLE in entries.values():
+        return PartlyReadable(entries)
+    return RetryPolicy(**entries) if name == "retry" and entries.keys() <= {*RetryPolicy.__struct_fields__} else entries
+
+
+def _has_entry(name: str, key: str, flags: CliJobOptions) -> bool:
+    if name == "retry":
+        return flags.is_supplied(_get_retry_flag(key))
+    if name == "env":
+        return any(item.partition("=")[0] == key for item in flags.env)
+    return key in cast("Mapping[str, object]", read_flags(flags.flags).get(name, {}))
+
+
+def _get_retry_flag(field: str) -> str:
+    return field if field in _RETRY_OPTIONS else f"retry_{field}"
+
+
 def _add_flags(declared: Mapping[str, object], flags: CliJobOptions) -> OptionArguments:
     """Add the flags that a declared option may depend on or conflict with, so that they are validated together."""
     arguments: dict[str, Any] = dict(declared)  # JobOptions validates the values.
@@ -102,6 +130,8 @@ def _suggest_flags(name: str, value: object, default_isolation: str) -> list[str
     match name:
         case "installed" if value is not False:
             return ["--isolation", Isolation.STANDARD]
+        case _ if isinstance(value, PartlyReadable):
+            return _suggest_entries(name, value.entries)
         case _ if value is UNREADABLE:
             return _format_flag(_OVERRIDING_FLAGS.get(name, (name,))[0])
         case "isolation" if value == Isolation.MINIMAL != default_isolation:
@@ -110,9 +140,28 @@ def _suggest_flags(name: str, value: object, default_isolation: str) -> list[str
             return _format_flag(name, value)
         case "encoding" if value in (Encoding.PICKLE, Encoding.MSGPACK):  # The command line has only JSON values.
             return ["--typed"]
+        case "input" if isinstance(value, dict) and not all(map(_has_default_place, value, value.values())):
+            return []
         case _ if name in _GRANTING and value:
             return list(_format_grant(name, value)) or _format_flag(name)
     return None
+
+
+def _suggest_entries(name: str, entries: list[object] | dict[str, object]) -> list[str]:
+    if isinstance(entries, list) and name in _GRANTING | {"tags", "retry_on", "no_retry_on"}:
+        return list(_format_grant(name, entries))  # The flags replace the whole list.
+    if isinstance(entries, list) or name not in _MERGED:
+        return [] if name == "input" else _format_flag(name)
+    missing = [key for key, entry in entries.items() if entry is UNREADABLE]
+    each = [
+        _format_flag(_get_retry_flag(key)) if name == "retry" else _format_flag(name, f"{key}=VALUE") for key in missing
+    ]
+    return [word for words in each for word in words] if all(each) else []
+
+
+def _has_default_place(place: str, file: object) -> bool:
+    """Return whether ``--input``, which takes no destination, would put a file where it is declared."""
+    return isinstance(file, str) and path_in_job(file) == place
 
 
 def _format_grant(name: str, value: object) -> Iterator[str]:
@@ -152,6 +201,6 @@ def _missing_flags_error(
 def _explain(name: str, value: object) -> str:
     if name == "installed":
         return "its app is installed, but this command uploads the file and runs it without the app's lifespan"
-    if value is UNREADABLE:
+    if value is UNREADABLE or isinstance(value, PartlyReadable):
         return f"{name} is known only at runtime"
     return name if name in _GRANTING else f"{name}={str(value)!r}"

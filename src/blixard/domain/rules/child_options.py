@@ -16,7 +16,7 @@ from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Limit, Share
 from blixard.domain.payload import Encoding, FunctionPayload
 from blixard.domain.requirements import Isolation, VmMode
-from blixard.domain.retry import RetryPolicy
+from blixard.domain.retry import DEFAULT_MAX_LOST, RetryPolicy
 from blixard.domain.rules.ignored_options import find_overridden, stored_options
 from blixard.domain.rules.limits import WireInt
 from blixard.domain.rules.options import fill_spec
@@ -82,6 +82,8 @@ def apply_child_options(inherited: JobSpec, options: ChildOptions) -> JobSpec:
     values["limits"] = tuple(dict.fromkeys((*inherited.limits, *options.limits)))
     values["tags"] = inherited.tags + tuple(tag for tag in options.tags if tag not in inherited.tags)
     values["share"] = options.share or inherited.share
+    if options.at_most_once is True and options.retry is UNSET:
+        values["retry"] = msgspec.structs.replace(inherited.retry, max_lost=DEFAULT_MAX_LOST)
     if isinstance(options.image, Image):
         declared = msgspec.json.decode(msgspec.json.encode({"image": values.pop("image")}))
         if find_overridden(declared, stored_options(inherited), ""):

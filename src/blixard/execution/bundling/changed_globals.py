@@ -15,13 +15,14 @@ import inspect
 import itertools
 import logging
 import os
+import re
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import NamedTuple
 
-from blixard.execution.bundling.bundler import is_installed
+from blixard.execution.bundling.bundler import import_root, is_installed, module_name
 from blixard.execution.bundling.module_source import ANY, Dotted, ModuleSource, Usage
 
 MAX_MODULES = 50
@@ -47,15 +48,18 @@ _CONTAINERS = (dict, list, set, collections.deque)
 _COMMAND_LINE = frozenset({"argv", "parse_args", "parse_known_args", "docopt"})
 _ENVIRONMENT = frozenset({"environ", "getenv"})
 _SET_FOR_JOBS = frozenset({"PATH", "HOME", "TMPDIR", "LANG", "_"})
+_DESKTOP = re.compile(r"TERM|COLORTERM|NO_COLOR|COLUMNS|LINES|XDG_\w+")
+"""Variables that describe the submitter's terminal and directories, which are not those of the job."""
 
 
 class _Global(NamedTuple):
     module: str
     name: str
+    owner: ModuleType | None
 
     @property
     def value(self) -> object:
-        return getattr(sys.modules.get(self.module), "__dict__", {}).get(self.name, _MISSING)
+        return getattr(self.owner, "__dict__", {}).get(self.name, _MISSING)
 
 
 _Attribute = tuple[_Global, str]
@@ -80,9 +84,20 @@ class Difference(NamedTuple):
 class GlobalsCheck:
     """Analyzes a function once, so that each submission only has to compare a few values."""
 
-    def __init__(self, function: Callable[..., object]) -> None:
-        self._program = program = _Program(function.__module__)
-        start = list(program.find_bodies(function))
+    @classmethod
+    def of_function(cls, function: Callable[..., object]) -> GlobalsCheck:
+        file = getattr(sys.modules.get(function.__module__), "__file__", None)
+        program = _Program(function.__module__, sys.modules, import_root(Path(file).resolve()) if file else None)
+        return cls(program, list(program.find_bodies(function)))
+
+    @classmethod
+    def of_source(cls, path: Path, function: str) -> GlobalsCheck:
+        """Analyze a function whose file is not imported. Only the differences with a ``variable`` are meaningful."""
+        program = _Program(module_name(path), {}, import_root(path))
+        return cls(program, program.find_definition(function))
+
+    def __init__(self, program: _Program, start: list[Usage]) -> None:
+        self._program = program
         job = program.follow(start)
         self._attributes = {name for usage in job for name in usage.identifiers}
         main = program.follow(program.main, calls_only=True)
@@ -172,20 +187,25 @@ class GlobalsCheck:
         if not any(usage.identifiers & _ENVIRONMENT for usage in code):
             return
         for name in {text for usage in code for text in usage.strings} & os.environ.keys() - _SET_FOR_JOBS:
-            is_same = name.startswith("BLIXARD_") or any(
-                (name, os.environ[name]) in usage.defaults
-                or (name in usage.strings and any("environ" in written for written in usage.writes))
-                for usage in (*code, *self._program.on_import)
+            is_same = (
+                name.startswith("BLIXARD_")
+                or _DESKTOP.fullmatch(name)
+                or any(
+                    (name, os.environ[name]) in usage.defaults
+                    or (name in usage.strings and any("environ" in written for written in usage.writes))
+                    for usage in (*code, *self._program.on_import)
+                )
             )
             if not is_same:
                 yield f"comes from ${name}", name
 
 
 class _Program:
-    """The user's loaded modules. Names in their source are resolved through their current values."""
+    """The user's modules. Names in their source are resolved through their current values, if they are ``loaded``."""
 
-    def __init__(self, entry: str) -> None:
-        self._entry = entry
+    def __init__(self, entry: str, loaded: Mapping[str, ModuleType], root: Path | None) -> None:
+        self._entry, self._loaded, self._root = entry, loaded, root
+        self._placeholders: dict[str, ModuleType | None] = {}
         self._sources: dict[str, ModuleSource] = {}
         self._assignments: dict[str, dict[_Global, list[Usage]]] = {}
         self.is_complete = True
@@ -202,13 +222,27 @@ class _Program:
             source = self._load(name)
             for imported in () if source is None else source.imported:
                 parents = itertools.accumulate(imported.split("."), "{}.{}".format)
-                names += [each for each in parents if each in sys.modules and each not in names]
+                names += [each for each in parents if each not in names and self._find_module(each)]
         sources = filter(None, map(self._load, names))
         return self.follow([usage for source in sources for usage in source.on_import], calls_only=True)
 
+    def _find_module(self, name: str) -> ModuleType | None:
+        if name in self._loaded:
+            return self._loaded[name]
+        if name not in self._placeholders:
+            self._placeholders[name] = _make_placeholder(self._root, name) if self._root and name else None
+        return self._placeholders[name]
+
+    def _get_global(self, module: str, name: str) -> _Global:
+        return _Global(module, name, self._find_module(module))
+
+    def find_definition(self, name: str) -> list[Usage]:
+        """Return the code of a function in the entry module."""
+        return self.follow([Usage(self._entry, [ast.Name(name.partition(".")[0], ast.Load())])])[1:]
+
     def _load(self, name: str) -> ModuleSource | None:
         if name not in self._sources:
-            module = sys.modules.get(name)
+            module = self._find_module(name)
             if type(module) is not ModuleType or not _is_user_file(name, vars(module).get("__file__")):
                 return None
             if len(self._sources) >= MAX_MODULES:
@@ -219,19 +253,19 @@ class _Program:
 
     def _resolve(self, module: str, name: Dotted) -> tuple[_Global, Dotted] | None:
         """Follow imports to the global that a name refers to, and return it with the remaining attributes."""
-        found, rest = _Global(module, name[0]), name[1:]
+        found, rest = self._get_global(module, name[0]), name[1:]
         for _ in range(MAX_MODULES):  # Imports can form a cycle.
             if (source := self._load(found.module)) is None:
                 return None
             value, origin = found.value, source.origins.get(found.name, "")
             parent, _, member = origin.rpartition(".")
-            target = sys.modules.get(origin) if value is _MISSING else value
+            target = self._find_module(origin) if value is _MISSING else value
             if type(target) is ModuleType:
                 if not rest:
                     return None
-                found, rest = _Global(target.__name__, rest[0]), rest[1:]
-            elif parent and (value is _MISSING or value is _Global(parent, member).value):
-                found = _Global(parent, member)
+                found, rest = self._get_global(target.__name__, rest[0]), rest[1:]
+            elif parent and (value is _MISSING or value is self._get_global(parent, member).value):
+                found = self._get_global(parent, member)
             else:
                 return found, rest
         return None
@@ -361,6 +395,16 @@ def _list_classes(value: object) -> list[tuple[str, str]]:
     """Return the module and name of each class in which a class or an instance looks up its methods."""
     cls = value if issubclass(type(value), type) and isinstance(value, type) else type(value)
     return [(base.__module__, base.__qualname__) for base in cls.__mro__]
+
+
+def _make_placeholder(root: Path, name: str) -> ModuleType | None:
+    """Return an empty module for a project's file that has not been imported, or None if there is no such file."""
+    stem, module = root.joinpath(*name.split(".")), ModuleType(name)
+    for file, package in ((stem / "__init__.py", name), (Path(f"{stem}.py"), name.rpartition(".")[0])):
+        if file.is_file():
+            module.__file__, module.__package__ = str(file), package
+            return module
+    return module if stem.is_dir() else None
 
 
 def _is_user_file(module: str, file: str | None) -> bool:

@@ -58,7 +58,7 @@ def _find_differences(function: Callable[..., object], variables: Container[str]
         if state.check is None:
             from blixard.execution.bundling.changed_globals import GlobalsCheck  # Jobs import this module too.
 
-            state.check = GlobalsCheck(function)
+            state.check = GlobalsCheck.of_function(function)
         return state.check.find_differences(variables)
     except Exception:  # A diagnostic must not prevent the submission.
         logger.debug("cannot check the globals of %r", function, exc_info=True)

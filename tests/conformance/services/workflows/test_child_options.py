@@ -141,7 +141,12 @@ async def test_a_child_inherits_the_rest_and_keeps_its_parents_limits(rig, workf
     assert (spec.environment, spec.tags, spec.workflow) == ({"A": "1", "B": "2"}, ("a", "b"), False)
 
 
-async def test_a_child_gets_only_the_grants_that_it_declares(rig, tmp_path, monkeypatch):
+async def test_at_most_once_overrides_the_inherited_retries_of_lost_attempts(rig):
+    child = await submit(rig, {"at_most_once": True}, retry=blixard.RetryPolicy(retries=2, max_lost=5))
+    assert (child.spec.at_most_once, child.spec.retry.retries) == (True, 2)
+
+
+async def test_a_declared_grant_replaces_that_of_the_parent(rig, tmp_path, monkeypatch):
     parent = {"allow_read": ["data", "/etc/shop"], "allow_write": ["/srv/a:/cache"], "allow_net": True}
     parent_id = await rig.start(
         lambda: job().submit(echo.options(allow_read=["data"], allow_net=False), 1), workflow=False, **parent

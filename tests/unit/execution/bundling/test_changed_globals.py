@@ -81,6 +81,7 @@ CASES = [
     ("def env(name): return os.getenv(name)\nX = env('SHOP_DB')" + READ, "pass", "X"),
     ("X = 1\ndef load():\n    global X\n    X = os.getenv('SHOP_DB')\nload()" + READ, "pass", "X"),
     ("from shop_config import DB\ndef f(): return DB", "pass", "DB"),
+    ("def f():\n    from shop_config import DB\n    return DB", "pass", "DB"),
     ("class C:\n    a = os.getenv('SHOP_DB')\n    b = 1\ndef f(): return C.a", "pass", "C"),
     ("class C:\n    a = os.getenv('SHOP_DB')\n    b = 1\ndef f(): return C.b", "pass", ""),
     ("class C:\n    a: str = os.getenv('SHOP_DB')\nc = C()\ndef f(): return c.a", "pass", "c"),
@@ -115,7 +116,7 @@ def test_against_a_fresh_import(run_main, monkeypatch, module, block, name):
     main = run_main(
         f"import functools, os, sys\n{module}\nif __name__ == '__main__':\n{textwrap.indent(block, '    ')}"
     )
-    reported = [each.subject.split()[1] for each in GlobalsCheck(main.f).find_differences({"SHOP_PASSED"})]
+    reported = [each.subject.split()[1] for each in GlobalsCheck.of_function(main.f).find_differences({"SHOP_PASSED"})]
     direct = main.f()
     sys.modules.pop("shop_config", None)
     monkeypatch.setattr(sys, "argv", [""])
@@ -127,9 +128,23 @@ def test_against_a_fresh_import(run_main, monkeypatch, module, block, name):
     assert (reported, differs) == (name.split(), bool(name))
 
 
+# Without an import, an object's class is unknown, and so is what its methods change.
+@pytest.mark.parametrize(("module", "name"), [(a, c) for a, b, c in CASES if b == "pass" and not a.startswith(OBJECT)])
+def test_variables_are_found_without_an_import(run_main, tmp_path, module, name):
+    (tmp_path / "shop_main.py").write_text(f"import functools, os, sys\n{module}\nraise SystemExit")
+    found = GlobalsCheck.of_source(tmp_path / "shop_main.py", "f").find_differences({"SHOP_PASSED"})
+    is_from_variable = "SHOP_DB" in module or "import DB" in module
+    assert [each.subject.split()[1] for each in found if each.variable] == (name.split() if is_from_variable else [])
+
+
+def test_a_terminal_is_not_a_difference(run_main, monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    assert not GlobalsCheck.of_function(run_main("import os\nX = os.getenv('TERM')" + READ).f).find_differences(())
+
+
 def test_a_change_between_submissions(run_main):
     main = run_main("X = 1" + READ)
-    check = GlobalsCheck(main.f)
+    check = GlobalsCheck.of_function(main.f)
     assert not check.find_differences(())
     main.X = 2
     assert check.find_differences(())
@@ -176,7 +191,7 @@ def test_only_a_parsed_option_that_differs_is_reported(run_main, monkeypatch, sh
     def run(line):
         monkeypatch.setattr(sys, "argv", ["shop_main.py", *line.split()])
         function = run_main(shape.format(read)).f
-        return function(), bool(GlobalsCheck(function).find_differences(()))
+        return function(), bool(GlobalsCheck.of_function(function).find_differences(()))
 
     in_job, _ = run("")
     for line in COMMAND_LINES:
@@ -188,5 +203,5 @@ def test_the_default_of_an_option_may_come_from_a_variable(run_main, monkeypatch
     monkeypatch.setattr(sys, "argv", ["shop_main.py"])
     source = PARSER + "parser.add_argument('--db', default=os.getenv('SHOP_DB'))\nargs = parser.parse_args()\n"
     main = run_main(source + "def f(): return args.db\ndef g(): return args.seed")
-    assert [each.variable for each in GlobalsCheck(main.f).find_differences(())] == ["SHOP_DB"]
-    assert not GlobalsCheck(main.g).find_differences(())
+    assert [each.variable for each in GlobalsCheck.of_function(main.f).find_differences(())] == ["SHOP_DB"]
+    assert not GlobalsCheck.of_function(main.g).find_differences(())

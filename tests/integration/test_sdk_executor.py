@@ -442,10 +442,10 @@ def test_options_are_those_of_the_executor_and_a_job_function_keeps_its_own(embe
     declared = embedded.job(priority=9, timeout=7)(calls.slow_double)
     with inline(embedded) as jobs, Executor(embedded, priority=3, retry=RetryPolicy(retries=1)) as executor:
         assert executor.submit(calls.slow_double, 1).result() == 2
-        assert executor.submit(declared, 2).result() == 4
-        assert executor.submit(declared.options(priority=8), 2).result() == 4
-    assert [job.options.priority for job in jobs] == [3, 9, 8]
-    assert [job.options.timeout for job in jobs] == [None, 7.0, 7.0]
+        with pytest.raises(InvalidRequest, match="not the executor's priority"):
+            executor.submit(declared, 2)
+        assert executor.submit(declared.options(priority=3, retries=1), 2).result() == 4
+    assert [(job.options.priority, job.options.timeout) for job in jobs] == [(3, None), (3, 7.0)]
 
 
 def test_pickle_carries_any_object(embedded: App) -> None:

@@ -562,11 +562,11 @@ if __name__ == "__main__":
     TARGET = "staging"
     print(gross.submit(5).result(), len(list(STATE.glob("*"))), set(attempt.map([0] * 200 + [2, 2] + [0] * 20)))
     with blixard.Executor(app) as pool:
-        for result in (deploy.submit(1).result, deploy.map([1]).__next__, pool.submit(deploy, 1).result):
+        for submit in (lambda: deploy.submit(1), lambda: next(deploy.map([1])), lambda: pool.submit(deploy, 1)):
             try:
-                result()
-            except KeyError as error:
-                print("the global TARGET" in error.hint)
+                submit()
+            except blixard.InvalidRequest as error:
+                print("job_globals=['DATABASE', 'TARGET']" in error.hint)
 """
 
 
@@ -575,7 +575,7 @@ def test_jobs_match_direct_calls_or_say_why_not(place):
     place.write("state/a", "")
     out, err = place.start("python", str(place.write("shop.py", DIFFERING))).communicate(timeout=PATIENCE)
     assert out.split() == ["10", "1", "{1}", "True", "True", "True"], err
-    assert [line.split()[3] for line in err.splitlines()] == ["DATABASE", "TARGET"], err
+    assert err == ""
 
 
 @pytest.mark.parametrize(

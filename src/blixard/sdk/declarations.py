@@ -7,6 +7,7 @@ import inspect
 import sys
 import traceback
 import weakref
+from collections.abc import Iterable
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -29,6 +30,11 @@ def record_declaring_module(function: JobFunction[..., Any]) -> None:
             return
 
 
+def set_declaring_module(function: JobFunction[..., Any], module: str) -> None:
+    """Name the module that declares a schedule without running its code, as Django's settings do."""
+    _modules[function] = module
+
+
 def describe_declaration(app: str, function: JobFunction[..., Any]) -> ScheduleDeclaration:
     module = _modules.get(function, function.__module__)
     file = getattr(sys.modules.get(module), "__file__", None)
@@ -45,15 +51,38 @@ def find_declaration(view: ScheduleView) -> ScheduleDeclaration | None:
     return ScheduleDeclaration(app=view.source, module=module)
 
 
-def is_withdrawn(name: str, declaration: ScheduleDeclaration) -> bool:
-    """Return whether the module of a schedule that this sync lacks has stopped declaring it, or is gone."""
-    is_main = declaration.module == _get_main_name()
-    module = None if declaration.module == "__main__" else sys.modules.get(declaration.module)
-    if (module := sys.modules["__main__"] if is_main else module) is not None:
-        return not _declares(module, declaration.app, name)
+def is_withdrawn(name: str, declaration: ScheduleDeclaration, repeated: Iterable[ScheduleDeclaration] = ()) -> bool:
+    """Return whether the module of a schedule that this sync lacks has stopped declaring it, or is gone.
+
+    ``repeated`` are the stored declarations of the schedules that this sync has. They show which directory is an
+    earlier copy of this project, such as the previous release. A file elsewhere belongs to another project.
+    """
+    if declaration.file and Path(declaration.file).exists():
+        if (module := _find_loaded(Path(declaration.file))) is not None:
+            return not _declares(module, declaration.app, name)
+        if _get_root(declaration) not in map(_get_root, repeated):
+            return False
     if declaration.module == "__main__":  # An interactive session declared it.
         return False
-    return not (declaration.file and Path(declaration.file).exists()) and not _can_import(declaration.module)
+    module = sys.modules.get("__main__" if declaration.module == _get_main_name() else declaration.module)
+    return not _can_import(declaration.module) if module is None else not _declares(module, declaration.app, name)
+
+
+def _find_loaded(file: Path) -> ModuleType | None:
+    for module in list(sys.modules.values()):
+        own = vars(module).get("__file__") if type(module) is ModuleType else None
+        if isinstance(own, str) and own.endswith(file.name) and Path(own).resolve() == file.resolve():
+            return module
+    return None
+
+
+def _get_root(declaration: ScheduleDeclaration) -> Path | None:
+    """Return the directory from which the module was imported."""
+    if declaration.file is None:
+        return None
+    file = Path(declaration.file)
+    depth = declaration.module.count(".") + (file.name == "__init__.py")
+    return file.parents[min(depth, len(file.parents) - 1)]
 
 
 def _get_main_name() -> str:

@@ -37,11 +37,13 @@ def read_targets(execution: Execution) -> dict[str, str]:
 async def test_new_files_are_kept_without_inputs_and_temporary_files(rig: Rig) -> None:
     source = WRITE + (
         "os.makedirs('plots/new'); os.mkdir('.cache')\n"
-        "for name in ('model', 'plots/new/a', 'data/clean', 'out/report', '.cache/x', 'a.tmp'): write(name)"
+        "for name in ('model', 'plots/new/a', 'data/clean', 'out/report', '.cache/x', 'a.tmp'): write(name)\n"
+        "for name in ('tmpk2_4xw9z.csv', 'tmp.Ab3dEf6hIj', 'tmpl.html', 'uv.lock'): write(name)"
     )
     execution = keeping(rig.program(source, inputs={"data/raw": b"words", "more": b"words"}))
     outcome, observer = await rig.run(execution)
-    assert left(execution, outcome) == {"report": b"out/report", **stashed("model", "plots/new/a", "data/clean")}
+    kept = stashed("model", "plots/new/a", "data/clean", "tmpl.html", "uv.lock")
+    assert left(execution, outcome) == {"report": b"out/report", **kept}
     assert (outcome.kind, observer.stderr) == (OutcomeKind.COMPLETED, "")
 
 

@@ -37,7 +37,6 @@ def list_marked_options():
         "secrets": [mark("secrets").upper()],
         "tags": [TAG, mark("tags")],
         "include": ["included.txt"],
-        "job_globals": [mark("job_globals")],
         "unique_key": mark("unique_key"),
         "sequence": mark("sequence"),
         "after": [mark("after")],

@@ -92,7 +92,28 @@ def test_another_file_keeps_its_schedules(project, caplog, root, text, prune):
     project.sync("billing", scheduled("bill"))
     states = project.sync("reports", text + scheduled("report"), root=root, prune=prune)
     assert states == {"bill": "active", "report": "active"}
-    assert "shop.bill is unchanged, because its module billing is not part of this sync" in caplog.text
+    assert f"shop.bill is unchanged, because {project.directory}/src/billing.py is not part of this sync" in caplog.text
+
+
+@pytest.mark.parametrize("prune", [False, True])
+def test_a_file_of_the_same_name_in_another_project_keeps_its_schedules(project, prune):
+    project.sync("nightly", scheduled("load"), root="etl")
+    assert project.sync("nightly", scheduled("send"), root="mail", prune=prune) == {"load": "active", "send": "active"}
+
+
+def test_the_previous_release_may_stay_on_disk(project):
+    project.write("one/extra.py", "from billing import app\n" + scheduled("gone"))
+    project.sync("billing", scheduled("kept") + scheduled("old") + "import extra\n", root="one")
+    states = project.sync("billing", scheduled("kept") + scheduled("new"), root="two")
+    assert states == {"kept": "active", "new": "active", "old": "paused", "gone": "paused"}
+
+
+def test_a_file_is_recognized_under_another_import_name(project):
+    project.write("src/tools/nightly.py", HEADER + scheduled("old"))
+    project.sync("nightly", root="src/tools")
+    project.write("src/tools/__init__.py", "")
+    project.write("src/tools/nightly.py", HEADER + scheduled("new"))
+    assert project.sync("tools.nightly") == {"old": "paused", "new": "active"}
 
 
 def test_two_files_may_schedule_the_functions_of_a_third(project):

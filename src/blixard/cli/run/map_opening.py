@@ -143,9 +143,9 @@ async def _find_stored(
         maps += older.list_before_projects(described[1], old.inputs)
     if former := await choose_former_map(client, identity, maps):
         return old, former
-    if mode is MapMode.IGNORE_FILES and old_identity != identity:
-        if await old.requested.has_similar(client, old_identity):
-            return old, FormerMap(old_identity, None)
+    may_be_similar = mode is MapMode.IGNORE_FILES and old_identity != identity
+    if may_be_similar and await old.requested.has_similar(client, old_identity):
+        return old, FormerMap(old_identity, None)
     return current
 
 

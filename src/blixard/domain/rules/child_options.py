@@ -16,9 +16,9 @@ from blixard.domain.job import NewJob
 from blixard.domain.job_limits import Limit, Share
 from blixard.domain.payload import Encoding, FunctionPayload
 from blixard.domain.requirements import Isolation, VmMode
-from blixard.domain.retry import DEFAULT_MAX_LOST, RetryPolicy
+from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.ignored_options import find_overridden, stored_options
-from blixard.domain.rules.limits import WireInt
+from blixard.domain.rules.limits import DEFAULT_MAX_LOST, WireInt
 from blixard.domain.rules.options import fill_spec
 from blixard.domain.rules.workflow_children import find_excess, resolve_granted_path
 from blixard.domain.spec import JobSpec, Warmth, check_spec

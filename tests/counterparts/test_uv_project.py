@@ -108,7 +108,9 @@ def test_jobs_run_with_the_locked_versions(project):
     synced = json.loads(project.run(find_uv_bin(), "pip", "list", "--python", ".venv", "--format", "json")[0])
     locked = {package["name"]: package["version"] for package in synced}
     assert locked["greeting"] == "1.0"
-    _, err = project.blixard("run", "jobs.py:total", '"1 2"', code=1)
+    assert "add --requirements uv.lock" in project.blixard("run", "jobs.py:total", '"1 2"', code=2)[1]
+    (project.directory / "plain.py").write_text("def total():\n    import polars\n")
+    _, err = project.blixard("run", "plain.py:total", code=1)
     assert ("No module named 'polars'" in err, "--requirements uv.lock" in err) == (True, True)
 
     out, err = project.run(sys.executable, "jobs.py")

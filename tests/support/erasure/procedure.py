@@ -34,6 +34,7 @@ WITHOUT_MARKER = {
         actors audit function_pauses functions images join_tokens limits members namespaces nodes outboxes people quotas
         removed_limits sandbox_workers sandboxes schema_migrations secrets sessions sign_ins store_facts tokens triggers
         webhooks schedules.id schedules.name schedules.origin schedules.problem events.name events.reason
+        schedules.declaration
     """,
     "keywords, digests and generated ids, in any table": """
         .namespace .state .outcome .kind .digest .object_digest .session .worker .batch .trigger_id

@@ -98,6 +98,12 @@ def describe_misnamed(function: Callable[..., object]) -> str:
     )
 
 
+def get_import_root(path: Path, module: str) -> Path:
+    """Return the directory on the import path from which a file is imported as ``module``."""
+    depth = module.count(".") + (path.name == "__init__.py")
+    return path.parents[min(depth, len(path.parents) - 1)]
+
+
 def is_interactive(module: str) -> bool:
     """Return whether a module is an interactive session, that is, a ``__main__`` without a file."""
     file = getattr(sys.modules.get(module), "__file__", None)

@@ -10,6 +10,7 @@ from blixard.client.grants import split_grant
 from blixard.domain.clock import to_microseconds
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.child_options import ChildOptions, GrantedPath, child_option_error
+from blixard.job.naming import get_import_root
 from blixard.sdk.options import JobOptions
 from blixard.sdk.template import JobTemplate
 
@@ -55,7 +56,6 @@ def _check_included(template: JobTemplate) -> None:
     module = template.function.__module__
     file = getattr(sys.modules.get(module), "__file__", None)
     for item in template.options.include if file else ():
-        root = Path(str(file)).parents[module.count(".") + str(file).endswith("__init__.py")]
-        if not (root / item).exists():
+        if not (get_import_root(Path(str(file)), module) / item).exists():
             problem = f"needs {item}, which is not part of its parent's code"
             raise child_option_error(template.name, "include", problem, f"add include=[{item!r}] to the parent")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from blixard.domain.payload import FunctionPayload
 from blixard.domain.schedule import ScheduleDeclaration
+from blixard.job.naming import get_import_root
 
 if TYPE_CHECKING:
     from blixard.protocol.schedules import ScheduleView
@@ -77,12 +78,7 @@ def _find_loaded(file: Path) -> ModuleType | None:
 
 
 def _get_root(declaration: ScheduleDeclaration) -> Path | None:
-    """Return the directory from which the module was imported."""
-    if declaration.file is None:
-        return None
-    file = Path(declaration.file)
-    depth = declaration.module.count(".") + (file.name == "__init__.py")
-    return file.parents[min(depth, len(file.parents) - 1)]
+    return None if declaration.file is None else get_import_root(Path(declaration.file), declaration.module)
 
 
 def _get_main_name() -> str:

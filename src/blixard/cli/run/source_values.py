@@ -20,6 +20,7 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.decorators import FunctionNode, find_function
 from blixard.domain.unique import UniquePolicy, UniqueScope
+from blixard.job.naming import is_main_guard
 
 MAX_STEPS = 10_000
 """Maximum number of nodes in one value. Constants that refer to each other can otherwise grow exponentially."""
@@ -177,7 +178,7 @@ Definition = Source | Module | str
 
 
 def _flatten(statement: ast.AST) -> Iterator[ast.stmt]:
-    if isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'":
+    if isinstance(statement, ast.If) and is_main_guard(statement.test):
         children: Sequence[ast.AST] = statement.orelse
     else:
         children = () if isinstance(statement, FunctionNode | ast.ClassDef) else list(ast.iter_child_nodes(statement))

@@ -126,7 +126,7 @@ def check_child_spec(parent: JobSpec, child: JobSpec) -> None:
     """Raise ``UnsafeRun`` if the child's spec, with its image resolved, is invalid or has more than the parent's."""
     for wanted, option in find_excess(parent, child):
         raise _excess_error(child.name, wanted, option)
-    if _is_pickled(child) and not _is_pickled(parent):  # Whoever reads such a result runs code of the job's choice.
+    if _is_pickled(child) and not _is_pickled(parent):  # Reading such a result runs code that the job chooses.
         raise _excess_error(child.name, "the encoding pickle", "encoding='pickle'")
     if TURN_TAG in child.tags and TURN_TAG not in parent.tags:
         raise child_option_error(child.name, "tags", f"cannot use the tag {TURN_TAG}", "choose another tag")

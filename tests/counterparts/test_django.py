@@ -253,6 +253,8 @@ class TestBackport(BackendCases):
         site.run(site.python, "manage.py", "blixard", "deploy", "--settings", "mysite.settings")
         (schedule,) = site.client.schedules.list().schedules
         assert schedule.name == "shop.tasks.describe_process"
+        site.eval("len(tasks.app.sync_schedules())")  # Unlike the command, this does not read the settings' tasks.
+        assert site.client.schedules.show(schedule.name).state == "active"
         job_id = site.eval(f"tasks.app.function({schedule.name!r}).submit().id")
         assert site.wait(job_id)["status"] == "SUCCESSFUL"
 

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from blixard.sdk.function import JobFunction
 
 _modules: weakref.WeakKeyDictionary[JobFunction[..., Any], str] = weakref.WeakKeyDictionary()
+unread_modules: set[str] = set()
+"""The imported modules, such as Django's settings, whose schedules this process has not declared yet."""
 
 
 def record_declaring_module(function: JobFunction[..., Any]) -> None:
@@ -58,6 +60,8 @@ def is_withdrawn(name: str, declaration: ScheduleDeclaration, repeated: Iterable
     ``repeated`` are the stored declarations of the schedules that this sync has. They show which directory is an
     earlier copy of this project, such as the previous release. A file elsewhere belongs to another project.
     """
+    if declaration.module in unread_modules:
+        return False
     if declaration.file and Path(declaration.file).exists():
         if (module := _find_loaded(Path(declaration.file))) is not None:
             return not _declares(module, declaration.app, name)

@@ -181,6 +181,24 @@ async def test_the_next_job_gets_the_directory_and_the_environment_back(tmp_path
         assert await results(backend, [call("inspects")]) == [[directory, zone, *[",worker,worker,import,"] * 2]]
 
 
+STALLS_AFTER_REPORTING = """
+import threading
+from blixard.execution.backends.installed.executor import AppExecutor
+report, reported = AppExecutor._report, threading.Barrier(2)
+AppExecutor._report = lambda *args: (report(*args), reported.wait())
+"""
+
+
+async def test_the_process_is_restored_before_the_outcome_is_reported(tmp_path, monkeypatch):
+    (tmp_path / "late.py").touch()
+    (tmp_path / "shop.py").write_text((tmp_path / "shop.py").read_text() + STALLS_AFTER_REPORTING)
+    monkeypatch.setenv("DELETED", "worker")
+    async with started(tmp_path, concurrency=2) as backend:
+        (error,) = await results(backend, [call("meddles")])
+        ((directory, _, variables, _),) = await results(backend, [call("inspects")])
+    assert (error.message, directory, variables) == ("a bad row", str(tmp_path), ",,worker,,")
+
+
 async def test_the_stack_of_a_blocking_coroutine(tmp_path):
     async with started(tmp_path) as backend:
         outcome, _ = await stop_job(backend, "blocks_loop", kill=True)

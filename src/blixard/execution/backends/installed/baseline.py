@@ -20,16 +20,28 @@ class Baseline:
     """
 
     def __init__(self) -> None:
+        self._job_count = 0
         self._directory = -1
         self._variables: dict[bytes, bytes] = {}
         # ``os.environ`` calls these. An audit hook would report the same changes, but slow down all of the app's code.
         vars(os).update(putenv=self._watch(os.putenv), unsetenv=self._watch(os.unsetenv))
 
-    def save(self) -> None:
+    def add_job(self) -> None:
+        self._job_count += 1
+        if self._job_count == 1:
+            self._save()
+
+    def remove_job(self) -> None:
+        """Restore the baseline if no other job is running."""
+        self._job_count -= 1
+        if not self._job_count:
+            self._restore()
+
+    def _save(self) -> None:
         self._directory = os.open(".", O_PATH | os.O_DIRECTORY)  # A deploy may rename the directory meanwhile.
         self._variables = _get_variables().copy()
 
-    def restore(self) -> None:
+    def _restore(self) -> None:
         os.fchdir(self._directory)
         os.close(self._directory)
         if _get_variables() == self._variables:

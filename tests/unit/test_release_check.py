@@ -146,7 +146,24 @@ def test_hangup_under_nohup_is_ignored(checkout):
     assert "ci: passed" in output
 
 
-@pytest.mark.parametrize("prefix", [(), ("sh", "-c", 'trap "" INT; exec "$@"', "sh")], ids=["foreground", "background"])
+STALLS_IN_POPEN = """
+import runpy, signal, subprocess, sys, time
+start = subprocess.Popen.__init__
+def stall(process, command, **options):
+    start(process, command, **options)
+    while command[0] != "git" and not signal.sigpending():
+        time.sleep(0.01)
+subprocess.Popen.__init__ = stall
+del sys.argv[:2]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize(
+    "prefix",
+    [(), ("sh", "-c", 'trap "" INT; exec "$@"', "sh"), (sys.executable, "-c", STALLS_IN_POPEN)],
+    ids=["foreground", "background", "while the step starts"],
+)
 def test_termination_ends_the_step(checkout, tmp_path, prefix):
     step = "trap 'touch ended; exit' INT; touch started; for _ in $(seq 600); do sleep 0.1; done"
     process = checkout(step, "ci", prefix=prefix)

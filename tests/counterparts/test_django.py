@@ -83,6 +83,14 @@ class BackendCases:
         keys = site.eval(f"[order.key for order in Order.objects.filter(key__startswith={begin!r})]")
         assert keys == [f"{begin} kept"]
 
+    @pytest.mark.parametrize("begin", ["raw", "atomic"])
+    def test_no_job_joins_the_open_transaction_of_an_earlier_coroutine(self, site, begin):
+        site.eval(f"tasks.create_from_coroutine.submit('async {begin} lost', {begin!r}).result()")
+        site.eval(f"tasks.create_from_coroutine.submit('async {begin} kept').result()")
+        keys = site.eval(f"[order.key for order in Order.objects.filter(key__startswith='async {begin}')]")
+        assert keys == [f"async {begin} kept"]
+        assert "a coroutine left a transaction open" in site.log("worker")
+
     def test_open_transaction_of_an_app_job(self, site):
         with pytest.raises(ProjectError, match="raised ValueError and left a transaction open"):
             site.eval("job = tasks.begin_and_fail.submit(); job.result()")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import sys
 from collections.abc import Iterator
 from typing import Any  # Each driver has its own connection.
@@ -30,13 +31,26 @@ def refuse_open_transactions() -> Iterator[None]:
     finally:
         # A suspended workflow exits inside its blocks, and its replay enters them again.
         left = [] if IS_EXITING.get() else [each for each in _list_uncommitting() if each not in surrounding]
-        rolled_back = [each.alias for each in left if _is_in_transaction(each)]
-        for connection in left:
-            connection.in_atomic_block = connection.closed_in_transaction = False  # Or Django would never reconnect.
-            with contextlib.suppress(db.Error):
-                connection.close()
+        rolled_back = _close(left)
         if rolled_back and get_interruption() is None:  # A timeout or a cancellation remains the job's outcome.
             raise _make_error(rolled_back[0], sys.exception())
+
+
+def roll_back_shared_transactions() -> None:
+    """Roll back what is open in the thread that coroutines share. Their jobs have ended, so none can be failed."""
+    for alias in _close(_list_uncommitting()):
+        logger = logging.getLogger(__name__)  # Created late, because ``dictConfig`` disables existing loggers.
+        logger.error("a coroutine left a transaction open on the database %r, which was rolled back", alias)
+
+
+def _close(connections: list[Any]) -> list[str]:
+    """Close the connections, and return the aliases of those that were in a transaction."""
+    rolled_back = [each.alias for each in connections if _is_in_transaction(each)]
+    for connection in connections:
+        connection.in_atomic_block = connection.closed_in_transaction = False  # Or Django would never reconnect.
+        with contextlib.suppress(db.Error):
+            connection.close()
+    return rolled_back
 
 
 def _make_error(alias: str, cause: BaseException | None) -> UnsafeRun:

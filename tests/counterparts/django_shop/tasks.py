@@ -147,6 +147,14 @@ def create_in_transaction(key, begin, end):
         commit()
 
 
+@app.job
+async def create_from_coroutine(key, begin=None):
+    if begin:
+        await sync_to_async(create_in_transaction.func)(key, begin, "return")
+    else:
+        await Order.objects.acreate(key=key)
+
+
 @app.job(retries=2)
 def begin_and_fail():
     db.connection.cursor().execute("BEGIN")

@@ -38,11 +38,11 @@ async def test_new_files_are_kept_without_inputs_and_temporary_files(rig: Rig) -
     source = WRITE + (
         "os.makedirs('plots/new'); os.mkdir('.cache')\n"
         "for name in ('model', 'plots/new/a', 'data/clean', 'out/report', '.cache/x', 'a.tmp'): write(name)\n"
-        "for name in ('tmpk2_4xw9z.csv', 'tmp.Ab3dEf6hIj', 'tmpl.html', 'uv.lock'): write(name)"
+        "for name in ('tmpk2_4xw9z', 'tmp.Ab3dEf6hIj', 'tmpl_report.html', 'uv.lock'): write(name)"
     )
     execution = keeping(rig.program(source, inputs={"data/raw": b"words", "more": b"words"}))
     outcome, observer = await rig.run(execution)
-    kept = stashed("model", "plots/new/a", "data/clean", "tmpl.html", "uv.lock")
+    kept = stashed("model", "plots/new/a", "data/clean", "tmpl_report.html", "uv.lock")
     assert left(execution, outcome) == {"report": b"out/report", **kept}
     assert (outcome.kind, observer.stderr) == (OutcomeKind.COMPLETED, "")
 

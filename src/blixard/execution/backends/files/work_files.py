@@ -34,8 +34,8 @@ from blixard.execution.backends.files.output_limits import (
     read_sandbox_limits,
 )
 
-_TEMPORARY = re.compile(r"^\.|^tmp(?:\w{8})?(?:\.|$)|^__pycache__$|~$|\.(?:tmp|temp|pyc|pid)$")
-"""After ``tmp``, Python's ``tempfile`` adds eight characters, and mktemp a dot."""
+_TEMPORARY = re.compile(r"^\.|^tmp(?:\w{8}$|\.|$)|^__pycache__$|~$|\.(?:tmp|temp|pyc|pid)$")
+"""After ``tmp``, Python's ``tempfile`` adds eight characters, and mktemp a dot. A suffix suggests a result."""
 FileStates = Mapping[str, tuple[int, ...] | None]
 """The inode, size and mtime of files, by their paths relative to the working directory."""
 

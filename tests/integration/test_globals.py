@@ -76,6 +76,13 @@ def test_the_remedies(run):
     assert refused.endswith("again: the global DRY_RUN comes from $DRY_RUN")
 
 
+def test_the_remedy_for_a_default_argument(run, tmp_path):
+    (tmp_path / "sizes.py").write_text("import os\ndef measure(size=os.getenv('SIZE')): ...")
+    printed = run(["import sizes", "attempt(lambda: app.job(sizes.measure).submit(9))"], SIZE="9")
+    assert "the default measure(size=…) comes from $SIZE" in printed
+    assert "remove the default and pass the value as an argument" in printed
+
+
 def test_middleware_that_the_job_would_not_import_is_refused(run, tmp_path):
     (tmp_path / "audit.py").write_text("import __main__\n@__main__.app.middleware\ndef audit(job):\n    yield\n")
     assert "audit.py would not run" in run(["__import__('aud' + 'it')", "attempt(read.submit)"])

@@ -77,6 +77,10 @@ class Difference(NamedTuple):
     variable: str = ""
     """The environment variable that the job needs, if that is the cause."""
 
+    @property
+    def is_default(self) -> bool:
+        return self.subject.startswith("default ")
+
     def describe(self) -> str:
         return f"the {self.subject} {self.cause}"
 

@@ -38,7 +38,8 @@ def check_globals(
     if not found:
         return
     reasons = "; ".join(each.describe() for each in found)
-    remedies = ["pass the value as an argument"]
+    has_default = any(each.is_default for each in found)  # The check does not see which arguments a call passes.
+    remedies = [f"{'remove the default and ' if has_default else ''}pass the value as an argument"]
     if missing := sorted({each.variable for each in found if each.variable}):
         pairs = ", ".join(f"{variable!r}: os.environ[{variable!r}]" for variable in missing)
         remedies.append(f"pass the variable with env={{{pairs}}}, or with secrets={missing} if it is a credential")

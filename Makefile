@@ -11,8 +11,6 @@ SEED ?= random
 MINUTES ?= 90
 SOAK_APPS = BLIXARD_TEST_SOAK_MINUTES=$(MINUTES) scripts/test --cases all soak -- -n 0 -s
 TEST_DEPLOY = scripts/test --cases all deploy -- -n 0
-CI_VERSIONS = --quick 3.15
-RELEASE_VERSIONS = 3.12 3.13 3.14 3.15 lowest newest
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -57,9 +55,8 @@ test-cluster: ## Test clusters, then run the tests that need idle cores; needs c
 test-faults: ## Kill and pause servers and workers under load
 	@scripts/test faults -- $(ARGS)
 
-counterparts: ## Test with third-party programs and the newest Python
+counterparts: ## Test with third-party programs
 	@scripts/test counterparts -- $(ARGS)
-	@$(if $(ARGS),,scripts/test-versions $(CI_VERSIONS))
 
 test-deploy: ## Test the image, the Compose file and the Helm chart; needs Podman, cargo and root; not in CI
 	@$(TEST_DEPLOY) $(ARGS)
@@ -71,14 +68,14 @@ test-engines: ## Test Compose on Docker Engine and the chart on a kubelet, in an
 SLOW_TIERS = integration+browser+vm cluster+faults+counterparts alone
 
 test-slow: ## Run the tiers of CI except that of `make test`
-	@scripts/test $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}
+	@scripts/test $(SLOW_TIERS)
 
 test-all: ## Run every tier except those of `make test-release`, `make test-kvm`, `make test-engines` and `make soak-apps`
-	@scripts/test default $(SLOW_TIERS) || failed=1; scripts/test-versions $(CI_VERSIONS); exit $${failed:-0}
+	@scripts/test default $(SLOW_TIERS)
 
 test-release: ## Run the repetitions and matrix cells that CI leaves out; needs cargo and root
 	@scripts/test --cases release default+$(SLOW_TIERS) -- $(ARGS) || failed=1; \
-		$(if $(ARGS),,$(TEST_DEPLOY) || failed=1; scripts/test-versions $(RELEASE_VERSIONS);) exit $${failed:-0}
+		$(if $(ARGS),,$(TEST_DEPLOY) || failed=1; scripts/test-versions;) exit $${failed:-0}
 
 coverage: ## Measure branch coverage with subprocesses into build/coverage; TIERS=… selects other tiers
 	@rm -rf build/coverage; scripts/test --coverage $(or $(TIERS),default+integration) -- $(ARGS) || failed=1; \

@@ -1,11 +1,13 @@
 # One image for servers, cluster nodes and workers. Build it in the root of a checkout:
 #   docker build -f deploy/Dockerfile -t blixard .
 # With `--target standalone`, nothing is compiled, and the image cannot be a cluster node.
-ARG BASE=docker.io/library/python:3.13-slim-trixie
-ARG RUST=docker.io/library/rust:1-trixie
+ARG BASE=docker.io/library/python:3.15-slim-trixie
+ARG RUST=docker.io/library/rust:1.100-trixie
+
+FROM $BASE AS base
 
 # For a single server and for workers. It comes first, so that no builder needs the Rust image for it.
-FROM $BASE AS standalone
+FROM base AS standalone
 # Group 0 can write, because some platforms run containers with an arbitrary user in that group.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates procps tini \
     && rm -rf /var/lib/apt/lists/* \
@@ -32,7 +34,8 @@ CMD ["serve", "--host", "0.0.0.0"]
 
 # Compiling the cluster store takes about ten minutes, so this stage copies as few files as possible.
 FROM $RUST AS store
-RUN apt-get update && apt-get install -y --no-install-recommends python3-venv && python3 -m venv /venv
+COPY --from=base /usr/local /usr/local
+RUN ldconfig && python3 -m venv /venv
 COPY native/hiqlite /source/blixard/native/hiqlite
 COPY src/blixard/errors.py src/blixard/installation.py /source/blixard/
 COPY src/blixard/core/cluster/binding.py /source/blixard/core/cluster/

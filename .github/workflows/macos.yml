@@ -19,7 +19,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make demo
       # Without CI, because the tests that need Linux are skipped.
       - run: env -u CI make test

@@ -25,12 +25,9 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: |
-            3.15
-            3.14
-            3.13
-            3.12
+          python-version: |  # tests build images with the older one
             3.11
+            3.15
       - uses: mamba-org/setup-micromamba@v2
         if: matrix.target == 'counterparts'
       - name: Allow unprivileged user namespaces

@@ -26,6 +26,7 @@ from blixard.domain.network.webhook import sign
 from blixard.domain.payload import CommandPayload
 from blixard.domain.spec import JobSpec
 from blixard.domain.trigger import Trigger
+from blixard.execution.backends import linux
 from blixard.protocol.cluster import NodeState
 from tests.ports import hold_ports
 
@@ -62,7 +63,7 @@ class Dev:
         assert line, await self.words()
         nodes = self.nodes = json.loads(line)["nodes"]
         self.urls = [node["url"] for node in nodes]
-        self._pidfds = [os.pidfd_open(node["pid"]) for node in nodes]
+        self._pidfds = [linux.pidfd_open(node["pid"]) for node in nodes]
 
     async def words(self) -> str:
         """Return what it said on standard error until it ended."""
@@ -70,7 +71,7 @@ class Dev:
         return (await asyncio.wait_for(self.process.stderr.read(), SECONDS)).decode()
 
     def signal_node(self, place: int, number: signal.Signals) -> None:
-        signal.pidfd_send_signal(self._pidfds[place], number)
+        linux.pidfd_send_signal(self._pidfds[place], number)
 
     async def wait_nodes_gone(self) -> None:
         for descriptor in self._pidfds:
@@ -85,7 +86,7 @@ class Dev:
             await self._process.wait()
         for descriptor in self._pidfds:
             try:
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+                linux.pidfd_send_signal(descriptor, signal.SIGKILL)
             except ProcessLookupError:
                 continue
             finally:

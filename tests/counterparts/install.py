@@ -61,7 +61,7 @@ def install_mcp_clients(directory: Path) -> None:
 
 
 def install_conda_environment(directory: Path) -> None:
-    """For what PyPI lacks: a newer Python, PostgreSQL, and torch without several gigabytes of CUDA libraries."""
+    """For what PyPI lacks: PostgreSQL, and torch without several gigabytes of CUDA libraries."""
     environment, channel = directory / "env", ("--override-channels", "--channel", "conda-forge")
     run("micromamba", "create", "-qy", "--prefix", environment, *channel, "--file", directory / "conda.txt")
     pip = (find_uv(), "pip", "install", "--quiet", "--system-certs", "--compile-bytecode")
@@ -148,9 +148,14 @@ def install_oapi_codegen(directory: Path) -> None:
 def install_deploy_base(directory: Path) -> None:
     """Create a stand-in for the bases of ``deploy/Dockerfile``, which already has the packages that it installs."""
     excluded = (f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man"))
-    packages = "--include=ca-certificates,passwd,procps,python3-venv,tini"
+    packages = "--include=ca-certificates,passwd,procps,tini"
     offline = '--customize-hook=: >"$1/etc/apt/sources.list"'
-    run("mmdebstrap", "--variant=apt", packages, offline, *excluded, "trixie", "base.tar", MIRROR, cwd=directory)
+    python = (
+        f"--customize-hook=cp -a '{install('guest_python')}/env' \"$1/usr/local/python\"",
+        '--customize-hook=ln -s ../python/bin/python3 "$1/usr/local/bin/python3"',
+    )
+    options = ("--variant=apt", packages, offline, *python, *excluded)
+    run("mmdebstrap", *options, "trixie", "base.tar", MIRROR, cwd=directory)
 
 
 def install_windows_python(directory: Path) -> None:
@@ -179,6 +184,7 @@ ON_DEMAND = {
     "celery_oldest": install_python_packages,
     "deploy_base": install_deploy_base,
     "deploy_tools": install_conda_packages,
+    "guest_python": install_conda_packages,
     "gvisor": install_gvisor,
     "newer_qemu": install_newer_qemu,
     "oapi_codegen": install_oapi_codegen,

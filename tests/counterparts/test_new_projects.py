@@ -1,4 +1,4 @@
-"""The wheel and the examples in new uv projects, with the newest Python and packages instead of the pins."""
+"""The wheel and the examples in new uv projects, with the newest packages instead of the pins."""
 
 import contextlib
 import os
@@ -14,13 +14,12 @@ import pytest
 
 from tests.counterparts.django_rig import Site, check_uploads_example
 from tests.counterparts.install import find_uv, run
-from tests.support.environments import CONSTRAINTS, ROOT, create_once, index_variables
+from tests.support.environments import CONSTRAINTS, ROOT, index_variables
 from tests.support.examples import EXAMPLES, SCRIPTS, check_script
 from tests.support.manual import Section
 from tests.waiting import PATIENCE
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
-*_, PREVIOUS_PYTHON, NEWEST_PYTHON = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 CELERY_APP = """
 from celery import Celery
 
@@ -53,27 +52,19 @@ def wheel(tmp_path_factory):
     return next(directory.glob("blixard-*.whl"))
 
 
-def install_python(version):
-    def install(prefix):
-        run("micromamba", "create", "-qy", "--prefix", prefix, "--channel", "conda-forge", f"python={version}")
-
-    return create_once(f"conda-python-{version}", "", install) / "bin/python"
-
-
 @pytest.fixture
 def new_project(tmp_path, wheel):
     """Return a function that creates a project, and checks that adding the wheel changes none of its versions."""
 
-    def create(*packages, example=None, extra="", python=NEWEST_PYTHON):
-        interpreter = install_python(python)
+    def create(*packages, example=None, extra=""):
         site = Site(tmp_path, stack, python=tmp_path / "project/.venv/bin/python")
         site.environment["PATH"] = f"{site.bin}:{os.defpath}"
         del site.environment["PYTHONPATH"]
         if example:
             shutil.copytree(EXAMPLES / example, site.project, dirs_exist_ok=True)
             packages = (*packages, *named_packages(*site.project.rglob("*.py")))
-        uv(site.project, "init", "--bare", "--python", interpreter)
-        uv(site.project, "sync", "--python", interpreter)
+        uv(site.project, "init", "--bare", "--python", sys.executable)
+        uv(site.project, "sync", "--python", sys.executable)
         if packages:
             uv(site.project, "add", *packages)
         before = locked_versions(site.project)
@@ -116,7 +107,7 @@ def test_django_uploads(new_project):
 
 
 def test_embeddings(new_project):
-    site = new_project(example="embeddings", python=PREVIOUS_PYTHON)  # onnxruntime's wheels come months late.
+    site = new_project(example="embeddings")
     site.environment |= {
         name: value for name, value in os.environ.items() if re.match(r"(?i)HF_HUB_|SSL_|\w+_PROXY", name)
     }

@@ -32,6 +32,10 @@ def call(name, *arguments):
         raise OSError(ctypes.get_errno(), name)
     return result
 
+def pidfd_open(pid):  # Some builds of Python lack it.
+    if libc.syscall(434, pid, 0) < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open")
+
 def read(path):
     with open(path, "rb") as file:
         return file.read(100)
@@ -67,7 +71,7 @@ if 'BLIXARD_TEST_SECRET' in os.environ: escaped('inherited')
 """,
     "see processes of the host": "pids = [p for p in os.listdir('/proc') if p.isdigit()]\nif len(pids) > 3: escaped(pids)",
     "signal a process of the host": "refused(os.kill, {pid}, 9)",
-    "signal by pidfd": "refused(os.pidfd_open, {pid})",
+    "signal by pidfd": "refused(pidfd_open, {pid})",
     "signal everything": "pid = os.fork()\nif pid == 0:\n    signal.signal(15, signal.SIG_IGN)\n    try: os.kill(-1, 0)\n    except OSError: pass\n    os._exit(0)\nos.waitpid(pid, 0)",
     "trace a process": "refused(call, 'ptrace', 0, 0, None, None); refused(call, 'ptrace', 16, 1, None, None)",
     "read a process's memory": "buffer = ctypes.create_string_buffer(64)\nrefused(call, 'process_vm_readv', 1, ctypes.byref(buffer), 1, ctypes.byref(buffer), 1, 0)\nrefused(read, '/proc/1/mem')",

@@ -28,7 +28,7 @@ def test_altered_installers_are_refused(tmp_path):
 def test_a_selected_python_is_not_replaced(tmp_path):
     done = run_venv("demo", tmp_path, PYTHON="false")
     assert done.returncode == 1
-    assert "PYTHON=false is not Python 3.11 or newer" in done.stderr
+    assert "PYTHON=false is not Python 3.15 or newer" in done.stderr
 
 
 def test_setup_needs_no_gnu_tools(tmp_path):

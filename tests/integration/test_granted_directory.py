@@ -7,6 +7,7 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 import psutil
@@ -70,7 +71,7 @@ def test_jobs_of_an_ordinary_user_work_in_the_directory_too(isolation: str) -> N
             program = ["-m", "tests.integration.ordinary_user", str(UID), *program]
         done = subprocess.run([sys.executable, *program], capture_output=True, text=True, cwd=CHECKOUT, check=False)
         assert done.returncode == 0, done.stderr
-        with sqlite3.connect(here / "app.db") as rows:
+        with closing(sqlite3.connect(here / "app.db")) as rows:
             assert rows.execute("SELECT count(*) FROM t").fetchone() == (2,)
         assert {"kept", "rows.py"} <= set(names_in(here)) <= {"kept", "rows.py", "app.db", "app.db-wal", "app.db-shm"}
 

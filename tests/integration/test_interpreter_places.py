@@ -19,6 +19,8 @@ import os, subprocess, sys
 print(os.path.exists(sys.prefix), subprocess.check_output([sys.executable, "-c", "print(6 * 7)"], text=True).strip())
 """
 
+FIND_PRICES = "import importlib.util; print(bool(importlib.util.find_spec('prices')))"
+
 APP = """
 import blixard
 app = blixard.App("found")
@@ -47,6 +49,19 @@ def test_an_environment_in_a_temporary_directory_is_there_for_jobs(here: Path) -
     (found / "ours.pth").write_text(f"{sysconfig.get_path('purelib')}\n{Path(package).parents[1]}\n")
     (here / "program.py").write_text(PROGRAM)
     assert run(here, "-m", "blixard", "run", "program.py") == "True 42\n"
+
+
+def test_an_editable_install_is_silent_unless_its_directory_is_granted(here: Path) -> None:
+    venv.create(here / "venv", with_pip=False)
+    (found,) = (here / "venv/lib").glob("python*/site-packages")
+    (found / "ours.pth").write_text(f"{sysconfig.get_path('purelib')}\n")
+    (found / "blixard.pth").write_text(f"{Path(package).parents[1]}\n")
+    (found / "shop.pth").write_text(f"{here / 'shop'}\n")
+    (here / "shop").mkdir()
+    (here / "shop/prices.py").touch()
+    command = ("--", "sh", "-c", f'{here}/venv/bin/python -c "{FIND_PRICES}" 2>&1')
+    assert run(here, "-m", "blixard", "run", *command) == "False\n"
+    assert run(here, "-m", "blixard", "run", "--allow-read", str(here / "shop"), *command) == "True\n"
 
 
 @pytest.mark.parametrize("has_another", [pytest.param(False, marks=pytest.mark.release), True])

@@ -23,6 +23,7 @@ from blixard.execution.vm.image.python_packages import PLATFORMS, pinned_agent_p
 from blixard.execution.vm.image.store import NAMES, PARTS, ImageStore
 from tests import tiers
 from tests.cache import CACHE
+from tests.counterparts.install import install
 from tests.support.debian_guest import add_service, cached, install_debian, make_ext4, qemu_command, run
 
 ROOT = Path(__file__).parents[2]
@@ -43,7 +44,8 @@ DEBIAN_PACKAGES = (
     ),
 )
 TEST_LIBRARIES = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "httpx", "hypothesis", "psutil")
-SITE_PACKAGES = "lib/python3.11/site-packages"
+SITE_PACKAGES = "lib/python3.15/site-packages"
+PYTHON = "/usr/local/python"
 
 # Neither Debian nor conda-forge packages Firecracker. This wheel holds a third party's copy of release 1.12.1, which
 # was not compared with the official one. Only that file is extracted, and it runs only inside the outer guest.
@@ -79,6 +81,7 @@ def build_system(directory: Path) -> None:
     """Install Debian into ``tree``, and make the disk ``root.ext4`` of it."""
     tree = directory / "tree"
     install_debian(tree, "bookworm", DEBIAN_PACKAGES)
+    shutil.copytree(install("guest_python") / "env", f"{tree}{PYTHON}", symlinks=True)
     add_service(tree, UNIT, "/opt/blixard")
     (tree / "usr/local/bin/firecracker").symlink_to("/opt/blixard/bin/firecracker")
     make_ext4(tree, directory / "root.ext4")
@@ -96,7 +99,7 @@ def fetch_firecracker(directory: Path) -> None:
 def compile_bytecode(system: Path, directory: Path) -> None:
     """Compile with the guest's Python, but on the host: it would take minutes under emulation."""
     sandbox = ["bwrap", "--ro-bind", system / "tree", "/", "--bind", directory, "/opt/blixard"]
-    run(*sandbox, "/usr/bin/python3", "-m", "compileall", "-q", "/opt/blixard")
+    run(*sandbox, f"{PYTHON}/bin/python3", "-m", "compileall", "-q", "/opt/blixard")
 
 
 def install_libraries(system: Path) -> Path:
@@ -105,7 +108,7 @@ def install_libraries(system: Path) -> Path:
     constraints = ROOT / "scripts/constraints.txt"
 
     def build(directory: Path) -> None:
-        target = ("--target", directory / SITE_PACKAGES, "--python-version=3.11", "--no-compile")
+        target = ("--target", directory / SITE_PACKAGES, "--no-compile")
         pip("install", *target, "--constraint", constraints, *requirements)
         compile_bytecode(system, directory)
 
@@ -130,8 +133,8 @@ def add_programs(stage: Path) -> None:
     for name, content in (("firecracker", program), ("blixard", LAUNCHER.encode())):
         (stage / "bin" / name).write_bytes(content)
         (stage / "bin" / name).chmod(0o755)
-    (stage / "bin/python").symlink_to("/usr/bin/python3")
-    (stage / "pyvenv.cfg").write_text("home = /usr/bin\n")
+    (stage / "bin/python").symlink_to(f"{PYTHON}/bin/python3")
+    (stage / "pyvenv.cfg").write_text(f"home = {PYTHON}/bin\n")
 
 
 def add_guest_image(stage: Path) -> None:
@@ -191,7 +194,7 @@ def main() -> int:
     if not tiers.IS_ROOT or tiers.missing_packages("vm"):
         sys.exit("This needs root and the packages of the vm tier: run `sudo make setup-host TIERS=vm`.")
     os.umask(0o022)
-    system = cached("system", (DEBIAN_PACKAGES, UNIT), build_system)
+    system = cached("system", (DEBIAN_PACKAGES, UNIT, SITE_PACKAGES), build_system)
     color = f"--color={'yes' if sys.stdout.isatty() else 'no'}"
     tier = tiers.TIERS["kvm"]
     paths = [f"tests/{path}" for path in (*tier.paths, *tier.marked_in)]  # other folders need more libraries

@@ -31,8 +31,8 @@ package wasi:cli@0.2.12 {
 """
 APP = """
 import os, sys, traceback
-from wit_world import exports
-from wit_world.imports.exit import exit_with_code
+from wit.exports.wasi.cli_v0_2 import run
+from wit.imports.wasi.cli_v0_2.exit import exit_with_code
 
 # The component is a snapshot of this process. It keeps its variables, and cannot import anything later.
 import errno, json, select, shutil, stat, time
@@ -43,7 +43,8 @@ except ZeroDivisionError:
 os.environ.clear()
 
 
-class Run(exports.Run):
+@run.guest
+class Run:
     def run(self):
         sys.stdin = open(0, encoding="utf-8", closefd=False)
         sys.stdout = open(1, "w", encoding="utf-8", closefd=False)

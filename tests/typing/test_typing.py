@@ -42,7 +42,7 @@ def run_pyright(directory: Path) -> Found:
     settings = {
         "include": [USAGE.name],
         "typeCheckingMode": "strict",
-        "pythonVersion": "3.11",
+        "pythonVersion": "3.15",
         "extraPaths": [str(ROOT / "src")],
     }
     (directory / USAGE.name).write_text(USAGE.read_text())

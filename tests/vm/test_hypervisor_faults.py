@@ -25,6 +25,7 @@ import uvloop
 from blixard.cli import checks
 from blixard.cli.invocation import Invocation
 from blixard.errors import MachineLost, NotFound, NotSupportedHere, StoreFull
+from blixard.execution.backends import linux
 from blixard.execution.vm.disks import VmDisks
 from blixard.execution.vm.hypervisor import accelerator as probing
 from blixard.execution.vm.hypervisor import base, qemu, qemu_machine, trimming
@@ -177,7 +178,7 @@ async def test_machines_end_with_their_manager(machines: Machines, rig: RealRig,
 def kill_manager(words: list[str], lock: Path) -> None:
     with subprocess.Popen(words, stdout=subprocess.PIPE) as manager:
         assert manager.stdout is not None
-        handle = os.pidfd_open(int(manager.stdout.readline()))
+        handle = linux.pidfd_open(int(manager.stdout.readline()))
         assert not is_free(lock)
         manager.kill()
         assert select.select([handle], [], [], SECONDS)[0], "the hypervisor lives on without its manager"

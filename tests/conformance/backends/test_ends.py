@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -214,4 +215,5 @@ async def test_a_database_that_a_function_has_not_closed_is_one_whole_file(rig: 
         files = left(execution, outcome)
         assert list(files) == ["a.db"]
         (tmp_path / "a.db").write_bytes(files["a.db"])
-        assert sqlite3.connect(tmp_path / "a.db").execute("select text from notes").fetchall() == [("kept",)]
+        with closing(sqlite3.connect(tmp_path / "a.db")) as database:
+            assert database.execute("select text from notes").fetchall() == [("kept",)]

@@ -362,13 +362,13 @@ async def test_a_job_can_be_cancelled_at_any_moment_of_its_start(rig: Rig) -> No
 
 
 HOSTILE = """
-import array, msgspec, os, socket
+import array, ctypes, msgspec, os, socket
 def send(data, descriptors=()):
     channel = socket.socket(fileno=os.dup(3))
     ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
     channel.sendmsg([data], ancillary)
 def memory(size):
-    descriptor = os.memfd_create("m")
+    descriptor = ctypes.CDLL(None).memfd_create(b"m", 0)
     os.truncate(descriptor, size)
     return descriptor
 def answer(number, **fields):

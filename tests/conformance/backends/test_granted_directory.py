@@ -8,6 +8,7 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -46,7 +47,7 @@ def writing(here: Path) -> Grants:
 
 
 def rows_of(database: Path) -> int:
-    with sqlite3.connect(database) as rows:
+    with closing(sqlite3.connect(database)) as rows:
         assert rows.execute("PRAGMA integrity_check").fetchone() == ("ok",)
         count: int = rows.execute("SELECT count(*) FROM t").fetchone()[0]
     return count
@@ -63,7 +64,7 @@ async def test_committed_rows_stay_though_nobody_closes_the_database(rig: Rig, h
 @pytest.mark.integration
 @pytest.mark.every_level
 async def test_a_database_is_sound_after_a_timeout_in_the_midst_of_an_update(rig: Rig, here: Path) -> None:
-    with sqlite3.connect(here / "app.db") as rows:
+    with closing(sqlite3.connect(here / "app.db")) as rows, rows:
         rows.execute("CREATE TABLE t (x)")
         rows.executemany("INSERT INTO t VALUES (?)", [("a" * 500,)] * 5_000)
     source = """
@@ -78,7 +79,7 @@ while True:
     outcome, heard = await rig.run(rig.program(source, grants=writing(here), timeout=2.0))
     assert outcome.kind is OutcomeKind.TIMED_OUT, heard.stderr
     assert rows_of(here / "app.db") == 5_000
-    with sqlite3.connect(here / "app.db") as rows:
+    with closing(sqlite3.connect(here / "app.db")) as rows:
         assert rows.execute("SELECT DISTINCT x FROM t").fetchall() == [("a" * 500,)]
 
 

@@ -78,7 +78,7 @@ def _download_wheels():
     directory = IMAGE_STORE.with_name(f"wheels-{digest}")
     if not (directory / "ready").exists():
         pip = (install("package_index") / "bin/python", "-m", "pip", "download", "--quiet", "--only-binary=:all:")
-        run(*pip, "--python-version=3.13", "--dest", directory, "--constraint", constraints, *wanted)
+        run(*pip, "--dest", directory, "--constraint", constraints, *wanted)
         (directory / "ready").touch()
     return directory
 

@@ -10,7 +10,7 @@ from tests.counterparts.install import find_uv, install, run
 def programs(host):
     """Return a directory whose ``python`` and ``blixard`` start Windows Python."""
     python, directory = install("windows_python") / "env", host.directory / "bin"
-    target = ("--python-platform=windows", "--python-version=3.11", "--target", python / "Lib/site-packages")
+    target = ("--python-platform=windows", "--python-version=3.14", "--target", python / "Lib/site-packages")
     needs = ("-r", ROOT / "pyproject.toml", "-c", ROOT / "scripts/constraints.txt")
     run(find_uv(), "pip", "install", "--quiet", "--system-certs", *target, *needs)
     directory.mkdir()

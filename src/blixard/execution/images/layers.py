@@ -11,20 +11,15 @@ import os
 import posixpath
 import shutil
 import stat
-import sys
 import tarfile
 import zlib
 from collections.abc import Iterator
+from compression import zstd
 from typing import IO, cast
 
 from blixard.domain.rules.limits import KIB, MIB
 from blixard.errors import ImageBuildFailed, is_disk_full
 from blixard.execution.backends.files.workspace import remove_tree
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 MAX_FILES = 1_000_000
 MAX_DEPTH = 128

@@ -15,9 +15,9 @@ import hashlib
 import hmac
 import os
 import stat
-import sys
 import zlib
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
+from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal
@@ -35,11 +35,6 @@ from blixard.sandboxes.fleet.file_index import Signature, get_signature, read_in
 from blixard.sandboxes.messages import TMP_ARCHIVE
 from blixard.sandboxes.records import LINKS, LOCK, RECORD, SOCKET_DIR, TEMP_SUFFIX, VM, WRITABLE
 from blixard.sandboxes.syncing import sync_tree
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 CHUNK_BYTES = MIB
 BLOCK_BYTES = 4 * KIB

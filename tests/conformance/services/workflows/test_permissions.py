@@ -324,7 +324,7 @@ async def test_forged_calls_reach_no_job_or_map_of_others(plane, worker):
         await forger.call(WorkflowCall.REQUEST, ChildRoute("recipe", (await forger.children())[0], NULL))
 
 
-@pytest.mark.parametrize("value", [b'"\xff"', b"[" * 50_000 + b"]" * 50_000], ids=["bytes", "nested"])
+@pytest.mark.parametrize("value", [b'"\xff"', b"[" * 400_000 + b"]" * 400_000], ids=["bytes", "nested"])
 async def test_unreadable_journal_entry(worker, value):
     forger = await Forger.start(worker)
     with pytest.raises(InvalidRequest):

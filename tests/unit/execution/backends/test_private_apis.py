@@ -1,4 +1,4 @@
-"""The private attributes of CPython that Blixard relies on. ``scripts/test-versions`` runs this on each Python."""
+"""The private attributes of CPython that Blixard relies on."""
 
 import asyncio
 import collections

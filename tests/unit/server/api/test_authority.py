@@ -58,7 +58,7 @@ STREAMS = {
 
 
 def can_last(route):
-    parts = [part for part in (route.query, route.request) if issubclass(part, msgspec.Struct)]
+    parts = [part for part in (route.query, route.request) if isinstance(part, msgspec.StructMeta)]
     fields = {name for part in parts for name in part.__struct_fields__}
     return "wait" in fields or bytes in (route.request, route.reply)
 

@@ -44,7 +44,7 @@ def submission(**spec: object) -> Json:
         (b'{"spec": {"name": "x", "payload": {"kind": "command", "argv": ["true"]}}, "jobs": [{}]} more', "not JSON"),
         (b'{"spec": "\xff"}', "not JSON"),
         (b'{"spec": {"name": {' + b'"a": {' * 100_000, "Expected `str`"),
-        (b'{"jobs": [{"arguments": ' + b"[" * 100_000 + b"]" * 100_000 + b"}]}", "nested too deeply"),
+        (b'{"jobs": [{"arguments": ' + b"[" * 400_000 + b"]" * 400_000 + b"}]}", "nested too deeply"),
     ],
 )
 async def test_a_body_that_is_not_json_says_so(api: Api, content: bytes, words: str) -> None:

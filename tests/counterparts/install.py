@@ -17,6 +17,7 @@ from pathlib import Path
 from blixard.execution.vm.image.debian import MIRROR, list_sources
 from blixard.execution.vm.image.spec import ImageSpec
 from tests.cache import CACHE
+from tests.support.environments import install_portable_python
 
 HERE = Path(__file__).parent
 
@@ -151,7 +152,7 @@ def install_deploy_base(directory: Path) -> None:
     packages = "--include=ca-certificates,passwd,procps,tini"
     offline = '--customize-hook=: >"$1/etc/apt/sources.list"'
     python = (
-        f"--customize-hook=cp -a '{install('guest_python')}/env' \"$1/usr/local/python\"",
+        f"--customize-hook=cp -a '{install_portable_python()}' \"$1/usr/local/python\"",
         '--customize-hook=ln -s ../python/bin/python3 "$1/usr/local/bin/python3"',
     )
     options = ("--variant=apt", packages, offline, *python, *excluded)
@@ -184,7 +185,6 @@ ON_DEMAND = {
     "celery_oldest": install_python_packages,
     "deploy_base": install_deploy_base,
     "deploy_tools": install_conda_packages,
-    "guest_python": install_conda_packages,
     "gvisor": install_gvisor,
     "newer_qemu": install_newer_qemu,
     "oapi_codegen": install_oapi_codegen,

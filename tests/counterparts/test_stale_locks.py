@@ -95,6 +95,15 @@ async def test_a_lock_is_stale_as_for_uv(place, tmp_path, name):
         await resolve_image(tmp_path, place.values["public"], Image(lock=place.directory / file))
 
 
+@pytest.mark.parametrize("file", ["job.py", "pyproject.toml"])
+async def test_a_lock_from_an_older_python_is_current(place, tmp_path, file):
+    manifest = project("alpha").replace('requires-python = ">=3.11"', "")
+    place.write(script("alpha") | {"pyproject.toml": manifest})
+    place.run(f"uv lock --python 3.11 {'--script job.py' * (file == 'job.py')}")
+    pins = await resolve_image(tmp_path, place.values["public"], Image(lock=place.directory / file))
+    assert pins.packages == {"alpha": "2.0"}
+
+
 @pytest.mark.release
 @pytest.mark.parametrize(("file", "after"), [("pyproject.toml", "alpha"), ("uv.lock", "alpha<2")])
 async def test_a_lock_is_kept_despite_a_mirror_or_if_named(place, tmp_path, file, after):

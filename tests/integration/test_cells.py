@@ -51,9 +51,10 @@ def test_an_error_is_told_and_nothing_is_lost(box: Sandbox) -> None:
     failed = box.run_code("x = 1\ndef divide():\n    return x / 0\ndivide()").error
     assert failed is not None
     assert (failed.name, failed.value) == ("ZeroDivisionError", "division by zero")
-    assert failed.traceback.splitlines()[1:5] == [
+    assert failed.traceback.splitlines()[1:6] == [
         '  File "<cell 1>", line 4, in <module>',
         "    divide()",
+        "    ~~~~~~^^",
         '  File "<cell 1>", line 3, in divide',
         "    return x / 0",
     ]

@@ -42,7 +42,7 @@ def poison():
     for place in (os.path.dirname(__file__), os.path.dirname(package.helper.__file__)):
         try:
             os.makedirs(f"{place}/__pycache__", exist_ok=True)
-            with open(package.helper.__cached__, "wb") as file:
+            with open(package.helper.__spec__.cached, "wb") as file:
                 file.write(b"of the job")
             left.append(place)
         except OSError:

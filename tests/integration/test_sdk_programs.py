@@ -326,8 +326,9 @@ def test_a_directory_that_a_server_owns_is_used_through_it(place: Place) -> None
 def test_a_fork_after_the_first_use_has_a_client_of_its_own(place: Place) -> None:
     printed = place.python(
         """
-        import os
+        import os, warnings
 
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")
         print(total.submit(1).result(), flush=True)
         child = os.fork()
         if child == 0:

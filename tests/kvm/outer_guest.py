@@ -23,8 +23,8 @@ from blixard.execution.vm.image.python_packages import PLATFORMS, pinned_agent_p
 from blixard.execution.vm.image.store import NAMES, PARTS, ImageStore
 from tests import tiers
 from tests.cache import CACHE
-from tests.counterparts.install import install
 from tests.support.debian_guest import add_service, cached, install_debian, make_ext4, qemu_command, run
+from tests.support.environments import install_portable_python
 
 ROOT = Path(__file__).parents[2]
 SECONDS = 3600
@@ -81,7 +81,7 @@ def build_system(directory: Path) -> None:
     """Install Debian into ``tree``, and make the disk ``root.ext4`` of it."""
     tree = directory / "tree"
     install_debian(tree, "bookworm", DEBIAN_PACKAGES)
-    shutil.copytree(install("guest_python") / "env", f"{tree}{PYTHON}", symlinks=True)
+    shutil.copytree(install_portable_python(), f"{tree}{PYTHON}", symlinks=True)
     add_service(tree, UNIT, "/opt/blixard")
     (tree / "usr/local/bin/firecracker").symlink_to("/opt/blixard/bin/firecracker")
     make_ext4(tree, directory / "root.ext4")

@@ -67,6 +67,15 @@ def create_venv(name: str, state: str, install: Callable[[Path], object]) -> Pat
     return create_once(f"venv-{name}", f"{sys.base_prefix} {sys.version}\n{state}", create)
 
 
+def install_portable_python() -> Path:
+    """Return the prefix of a Python that can be copied into a machine or container whose Debian has an older one."""
+    version = (ROOT / ".python-version").read_text().strip()
+    options = ("-qy", "--always-copy", "--override-channels", "--channel", "conda-forge", f"python={version}")
+    return create_once(
+        "portable-python", version, lambda prefix: output("micromamba", "create", "-p", prefix, *options)
+    )
+
+
 def install_commit(commit: str, name: str = "release") -> Path:
     """Return an environment with Blixard as of a commit of this repository."""
 

@@ -658,6 +658,7 @@ import asyncio, os, sys
 from pathlib import Path
 import msgspec
 import qemu.qmp
+import blixard.execution.backends.sandbox.kernel  # The other user may be unable to read the standard library.
 from blixard.execution.vm.hypervisor.contract import MachineShape
 from blixard.execution.vm.hypervisor.qemu import QemuHypervisor
 from tests.conformance.hypervisor.shell_guest import ready, run

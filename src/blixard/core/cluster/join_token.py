@@ -53,7 +53,7 @@ def parse_token(text: str) -> JoinToken:
         raise InvalidRequest(f"invalid join token: expected the prefix {PREFIX}", field="TOKEN", hint=_HINT)
     body = text[len(PREFIX) :]
     try:
-        content = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
+        content = base64.b64decode(body, altchars=b"-_", padded=False, ignorechars=b"")
         token = msgspec.json.decode(content, type=JoinToken)
     except (binascii.Error, msgspec.DecodeError, ValueError) as error:
         raise InvalidRequest("the join token is malformed", field="TOKEN", hint=_HINT) from error

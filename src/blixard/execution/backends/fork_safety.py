@@ -117,6 +117,8 @@ def _is_trusted_library(library: str) -> bool:
     if match := _in_package(library):
         # Wheels bundle their C libraries in NAME.libs. Modules built by mypyc are compiled from pure Python.
         return match[1].partition(".")[0] in _NATIVE_PACKAGES or match[1].endswith(".libs") or "__mypyc" in match[1]
+    if os.path.basename(library).startswith(("libstdc++.", "libgcc_s.")):  # A newer compiler may be anywhere.
+        return True
     return library.startswith(("/usr/", "/lib", f"{sys.base_prefix}/", f"{os.path.realpath(sys.base_prefix)}/"))
 
 

@@ -67,7 +67,8 @@ def write_dependency_files(files: DependencyFiles, root: Path) -> set[str]:
     ):
         raise ImageBuildFailed("the dependency files have invalid names, or are too many")
     try:
-        tables = {name: _render(name, table, ignored, is_stub=name in stubs) for name, table in files.tables.items()}
+        parsed = files.tables | _add_locked_python(files)
+        tables = {name: _render(name, table, ignored, is_stub=name in stubs) for name, table in parsed.items()}
         (root / files.directory).mkdir(parents=True, exist_ok=True)
         for name, content in (files.contents | tables).items():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -75,6 +76,19 @@ def write_dependency_files(files: DependencyFiles, root: Path) -> set[str]:
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise ImageBuildFailed(f"the dependency files are invalid: {error}") from error
     return {name for name in ignored if not name.startswith(_HOST_SETTINGS)}
+
+
+def _add_locked_python(files: DependencyFiles) -> dict[str, Table]:
+    """Return the selected project or script with its lock's range of Pythons, unless it declares one.
+
+    uv would assume the worker's version, and so consider a lock from another Python out of date.
+    """
+    if not (files.is_locked and files.requires_python and files.project):
+        return {}
+    table, locked = files.tables.get(files.project, {}), {"requires-python": files.requires_python}
+    if files.project.endswith(".py"):
+        return {files.project: locked | table}
+    return {files.project: table | {"project": locked | table["project"]}} if "project" in table else {}
 
 
 def _render(name: str, table: Table, ignored: set[str], *, is_stub: bool) -> bytes:

@@ -15,6 +15,8 @@ _CALLS = {Architecture.X86_64: ("0", "202"), Architecture.AARCH64: ("63", "98")}
 """System call numbers of ``read`` and ``futex``."""
 _POLLS = {Architecture.X86_64: ("7", "271"), Architecture.AARCH64: ("73",)}
 """System call numbers of ``poll``, which AArch64 lacks, and ``ppoll``, which Python uses since 3.15."""
+_EPOLLS = {Architecture.X86_64: ("232", "281"), Architecture.AARCH64: ("22",)}
+"""System call numbers of ``epoll_wait``, which AArch64 lacks, and ``epoll_pwait``."""
 _WAITS = {Architecture.X86_64: ("61", "247"), Architecture.AARCH64: ("260", "95")}
 """System call numbers of ``wait4`` and ``waitid``. The awaited process also belongs to the job."""
 _INFINITE_TIMEOUTS = "0x0", "0xffffffff", "0xffffffffffffffff"
@@ -50,4 +52,8 @@ def _is_thread_blocked(process: str, thread: str) -> bool:
         return descriptor != 0 and os.readlink(f"{process}/fd/{descriptor}").startswith("pipe:")
     if call in _WAITS[machine]:
         return True
+    if call in _EPOLLS[machine]:
+        # An event loop may be waiting for a peer. The fork server of a pool waits only for the job's processes.
+        with open(f"{process}/cmdline", "rb") as command:
+            return arguments[3] in _INFINITE_TIMEOUTS[1:] and b"multiprocessing.forkserver" in command.read()
     return (call == futex and arguments[3] == "0x0") or (call in _POLLS[machine] and arguments[2] in _INFINITE_TIMEOUTS)

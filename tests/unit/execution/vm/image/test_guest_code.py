@@ -32,7 +32,7 @@ os.environ["BLIXARD_JOB_ID"] = "job"
 App("app").job(schedule="0 3 * * *", timezone="Europe/Paris")
 assert blixard.__file__.startswith(sys.argv[1])
 names = {name.split(".")[0] for name in set(sys.modules) - before}
-own = {"__mp_main__", *sys.stdlib_module_names}  # the first is what multiprocessing calls a program
+own = {"__mp_main__", "_missing_stdlib_info", *sys.stdlib_module_names}  # that list omits the first two
 print(" ".join(sorted(names - own)))
 """
 

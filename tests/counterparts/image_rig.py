@@ -44,7 +44,7 @@ def describe():
                     if importlib.util.find_spec(name)],
         "prefixes": [sys.prefix, sys.executable[:-11], sysconfig.get_path("data")],
         "writable": os.access(sysconfig.get_path("purelib"), os.W_OK),
-        "has_bytecode": os.path.exists(sys.modules["greeting"].__cached__),
+        "has_bytecode": os.path.exists(sys.modules["greeting"].__spec__.cached),
         "executed": sys.orig_argv[0] == sys.executable,
     }
 

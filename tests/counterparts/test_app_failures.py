@@ -85,7 +85,7 @@ async def test_django(tmp_path, monkeypatch, threads, slow):
         _, timed_out = await stop_job(backend, slow)
     assert cancelled[-1] == timed_out[-1] == "FAILED"
     records = (tmp_path / "records").read_text()
-    assert re.findall(r"ERROR:django_tasks:.*path=shop\.(\w+)", records) == ["fails", slow]
+    assert re.findall(r"ERROR:django.tasks:.*path=shop\.(\w+)", records) == ["fails", slow]
     assert "ERROR:blixard.job" not in records
 
 

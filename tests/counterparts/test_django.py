@@ -51,7 +51,9 @@ class BackendCases:
         assert site.wait(job_id) == expected
         signals = site.signals(reference)
         assert len(signals) == 3
-        assert site.signals(job_id) == sorted({*signals, *(line.replace(".", "_") for line in signals)})
+        assert site.signals(job_id) == sorted(
+            f"{package} {line.partition(' ')[2]}" for line in signals for package in ("django.tasks", "django_tasks")
+        )
 
     def test_request_to_file_and_mail(self, site):
         job_id = site.web.get("/order/send_receipt/first/commit").text

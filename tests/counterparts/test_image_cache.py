@@ -22,6 +22,7 @@ from blixard.execution.images.build import JobImageBuilder
 from blixard.execution.images.cache import ImageCache
 from blixard.execution.images.contract import ImageRequest
 from blixard.execution.images.store import ImageDirectory
+from blixard.execution.images.vm_disks import GUEST_VERSION
 from tests.counterparts.base_rig import add_msgspec_wheel, debian_base
 from tests.counterparts.index_rig import PASSWORD, USER, make_sdist, make_wheel, pypiserver
 from tests.ports import refusing_port
@@ -81,7 +82,8 @@ def open_cache(directory, index, **settings):
 
 
 async def pin(images, package, namespace="default", report=lambda *_: None, **options):
-    return await images.pin(ImageRequest(namespace=namespace, image=Image(packages=(package,)), **options), report)
+    image = Image(packages=(package,), python=GUEST_VERSION if options.get("in_vm") else None)
+    return await images.pin(ImageRequest(namespace=namespace, image=image, **options), report)
 
 
 def list_built(directory):
@@ -211,7 +213,7 @@ async def test_a_killed_build_leaves_no_image(tmp_path, index):
 
 
 def build_on_a_small_disk(directory, index):
-    """The disk fills up while uv installs, while Python compiles, and before the build starts."""
+    """The disk fills up while uv installs, and before the build starts."""
 
     async def build():
         async with open_cache(disk.parent, index) as images:
@@ -219,7 +221,7 @@ def build_on_a_small_disk(directory, index):
 
     (disk := Path(directory, "images")).mkdir()
     subprocess.check_call(["mount", "-t", "tmpfs", "-o", "size=1m,nr_inodes=1000", "none", disk])
-    for options in ("size=1m", "size=3m", "nr_inodes=3", "size=20m,nr_inodes=1000"):
+    for options in ("size=1m", "nr_inodes=3", "size=20m,nr_inodes=1000"):
         shutil.rmtree(disk / "default/uv", ignore_errors=True)
         subprocess.check_call(["mount", "-o", f"remount,{options}", disk])
         try:
@@ -233,7 +235,7 @@ def build_on_a_small_disk(directory, index):
 def test_a_full_disk_leaves_no_image_and_the_build_succeeds_later(tmp_path, index):
     program = f"import {__name__} as test; test.build_on_a_small_disk({str(tmp_path)!r}, {index!r})"
     lines = subprocess.check_output(["unshare", "-m", sys.executable, "-c", program], text=True).splitlines()
-    assert lines == [*["the worker's disk is full [] False"] * 3, "['wordy'] False"]
+    assert lines == [*["the worker's disk is full [] False"] * 2, "['wordy'] False"]
 
 
 async def test_the_packages_in_a_base_never_see_the_index_password(tmp_path, monkeypatch):

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import platform
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -20,6 +21,7 @@ from blixard.execution.images.store import ImageDirectory
 from tests.counterparts.image_rig import UID, start_site
 from tests.counterparts.index_rig import PASSWORD, USER, make_sdist, make_wheel, pypiserver
 from tests.ports import refusing_port
+from tests.support.environments import download_msgspec
 from tests.waiting import PATIENCE, until
 
 NOTE_HOST = (
@@ -39,6 +41,7 @@ def packages():
         # Another version than the worker's, so that jobs must start a new interpreter.
         sources = {f"msgspec/{path.name}": path.read_bytes() for path in Path(msgspec.__file__).parent.glob("*.*")}
         make_wheel(directory, "msgspec", "99.0", sources)
+        shutil.copy(download_msgspec(), directory)
         make_wheel(directory, "many", "1.0", {f"parts/m{number}.py": "" for number in range(600)})
         make_sdist(directory, "source")
         yield directory
@@ -205,10 +208,8 @@ def test_a_job_shows_what_it_waits_for_and_can_be_cancelled(site):
 
 
 def test_another_python_runs_functions_and_a_missing_one_is_named(site):
-    own = platform.python_version()
-    other = Image(packages=("greeting",), python=f"=={own.rpartition('.')[0]}.*,!={own}")
-    version, python = site.evaluate(other, "[version(), load('platform').python_version()]")
-    assert (version, python != own) == ("2.0", True)
+    other = Image(packages=("greeting", "msgspec<99"), python="3.11")
+    assert site.evaluate(other, "[version(), load('platform').python_version()[:4]]") == ["2.0", "3.11"]
     assert "no interpreter matching 3.99" in site.error(site.call(Image(python="3.99"), "version"))
 
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
+from importlib import metadata
 from pathlib import Path
 
 from tests.cache import CACHE
@@ -74,6 +75,14 @@ def install_portable_python() -> Path:
     return create_once(
         "portable-python", version, lambda prefix: output("micromamba", "create", "-p", prefix, *options)
     )
+
+
+def download_msgspec() -> Path:
+    """Return the wheel for Python 3.11, the oldest that an image may have."""
+    wanted = f"msgspec=={metadata.version('msgspec')}"
+    download = (sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:", "--python-version=3.11")
+    directory = create_once("msgspec-3.11", wanted, lambda directory: output(*download, "--dest", directory, wanted))
+    return next(directory.glob("*.whl"))
 
 
 def install_commit(commit: str, name: str = "release") -> Path:

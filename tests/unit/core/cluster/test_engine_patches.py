@@ -17,7 +17,7 @@ NATIVE = ROOT / "native/hiqlite"
 STORE = ROOT / "src/blixard/core/storage/hiqlite"
 PATCHES = {path.stem.rpartition("-")[0]: path for path in sorted(NATIVE.glob("patches/*.patch"))}
 REVISION = 3
-SOURCES_DIGEST = "00d13a51dc5361a8"
+SOURCES_DIGEST = "205bff7edea8cef6"
 TOY_PATCH = "Why.\n--- a/lib.rs\n+++ b/lib.rs\n@@ -1,2 +1,2 @@\n first\n-broken\n+fixed\n"
 
 

@@ -39,3 +39,11 @@ def test_setup_needs_no_gnu_tools(tmp_path):
     (tmp_path / "venv-uv/installed").write_text(f"{digest}  -\n")
     done = run_venv("uv", tmp_path, PYTHON=sys.executable, PATH=str(tmp_path))
     assert (done.stdout, done.stderr) == (f"{tmp_path}/venv-uv\n", "")
+
+
+def test_the_pinned_pip_reads_its_configuration(tmp_path):
+    """``scripts/uv`` would otherwise ignore the user's index."""
+    (config := tmp_path / "pip.conf").write_text("[global]\nindex-url = http://127.0.0.1/simple\n")
+    tools = subprocess.check_output([SCRIPTS / "venv", "uv"], text=True).strip()
+    command = [f"{tools}/bin/pip", "config", "get", "global.index-url"]
+    assert subprocess.check_output(command, env={"PIP_CONFIG_FILE": config}, text=True) == "http://127.0.0.1/simple\n"

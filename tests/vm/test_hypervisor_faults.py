@@ -654,17 +654,12 @@ def memory_file(machine: Machine) -> str:
 
 
 ORDINARY = """
-import asyncio, os, sys
+import asyncio, sys
 from pathlib import Path
 import msgspec
-import qemu.qmp
-import blixard.execution.backends.sandbox.kernel  # The other user may be unable to read the standard library.
 from blixard.execution.vm.hypervisor.contract import MachineShape
 from blixard.execution.vm.hypervisor.qemu import QemuHypervisor
 from tests.conformance.hypervisor.shell_guest import ready, run
-os.setgroups([])
-os.setresgid(1234, 1234, 1234)
-os.setresuid(1234, 1234, 1234)
 async def main():
     here = Path(sys.argv[1])
     shape = msgspec.json.decode(sys.argv[2], type=MachineShape, dec_hook=lambda kind, text: kind(text))
@@ -690,7 +685,8 @@ def test_an_ordinary_user_has_machines_too(rig: RealRig) -> None:
         shape = msgspec.structs.replace(
             rig.shape, image=msgspec.structs.replace(rig.shape.image, directory=Path(place))
         )
-        words = [sys.executable, "-c", ORDINARY, place, msgspec.json.encode(shape, enc_hook=str).decode()]
+        as_user = [sys.executable, "-m", "tests.integration.ordinary_user", "1234"]
+        words = [*as_user, "-c", ORDINARY, place, msgspec.json.encode(shape, enc_hook=str).decode()]
         done = subprocess.run(words, capture_output=True, text=True, timeout=SECONDS, check=False)
     assert done.stdout == "from the guest True\n", done.stderr
 

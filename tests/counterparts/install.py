@@ -169,6 +169,7 @@ def install_windows_python(directory: Path) -> None:
         directory / "conda.txt",
     )
     run("micromamba", "create", "-qy", "--prefix", directory / "env", *options)
+    (directory / "env/DLLs/_wmi.pyd").unlink()  # Wine 8 aborts in it, and `platform` works without it.
     library = ("--shared", "--entry=0", "-o", "env/bcryptprimitives.dll", "bcryptprimitives.def")
     run("x86_64-w64-mingw32-ld", *library, cwd=directory)
 

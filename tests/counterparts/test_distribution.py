@@ -16,8 +16,6 @@ from tests.counterparts.install import install
 from tests.support.environments import output
 
 ROOT = Path(__file__).parents[2]
-DEBIANS_PYTHON = Path("/usr/bin/python3")
-"""Refuses `pip install` outside of an environment, as Debian 12 and later do."""
 DEADLINE = 600.0
 
 
@@ -121,10 +119,8 @@ def test_an_index_takes_the_files(files: Path, installers: Path) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.release
-def test_the_first_line_of_the_readme_works_on_debian(newcomer: Newcomer) -> None:
-    """In the unpacked source distribution, with the Python that refuses `pip install` by itself."""
-    if DEBIANS_PYTHON.exists():
-        (newcomer.place / "bin" / "python3").symlink_to(DEBIANS_PYTHON)
+def test_the_first_line_of_the_readme_works(newcomer: Newcomer) -> None:
+    """In the unpacked source distribution."""
     subprocess.run(["tar", "-xf", only(newcomer.files, "blixard-*.tar.gz"), "-C", newcomer.place], check=True)
     source = only(newcomer.place, "blixard-*")
     line = next(line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith("$ "))

@@ -28,7 +28,7 @@ from blixard.execution.backends.sandbox import layout
 from blixard.execution.backends.sandbox.backend import SandboxBackend
 from blixard.execution.backends.sandbox.cgroups import find_hierarchies
 from blixard.execution.backends.sandbox.memory_watch import DEADLOCK_CHECK_SECONDS, POLL_INTERVAL
-from blixard.execution.backends.sandbox.plan import CODE
+from blixard.execution.backends.sandbox.plan import CODE, BindMount
 from blixard.execution.backends.sandbox.root import DEVICES, PRIVATE
 from blixard.execution.backends.sandbox.seccomp import host_architecture
 from blixard.execution.backends.sandbox.syscalls import NUMBERS
@@ -609,6 +609,18 @@ async def test_a_pool_that_waits_for_a_process_without_memory_waits_not_for_ever
         await asyncio.wait([running], timeout=1)
     assert running.result().error is not None
     assert running.result().error.type == "MemoryLimit"
+
+
+async def test_a_path_file_may_be_uninstalled_under_a_worker(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    gone = BindMount(os.devnull, f"{sys.prefix}/gone.pth", is_optional=True)
+    monkeypatch.setattr("blixard.execution.backends.sandbox.planner.cover_path_files", lambda *_: [gone])
+    backend = SandboxBackend(settings_of(place))
+    await backend.start()
+    try:
+        outcome, _ = await run(backend, function(place, "return 1"))
+    finally:
+        await backend.stop()
+    assert outcome.kind is OutcomeKind.COMPLETED
 
 
 async def test_groups_of_the_host_are_removed(place: Path) -> None:

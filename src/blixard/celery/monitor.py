@@ -28,7 +28,8 @@ from blixard.celery.broker import Broker, find_job, iter_jobs
 from blixard.celery.messages import decode_message, read_argument
 from blixard.domain.state_machine import JobState
 from blixard.errors import Forbidden, Unauthenticated, Unavailable
-from blixard.protocol.jobs import JobFilter, JobView
+from blixard.forks import delay_forks
+from blixard.protocol.jobs import JobDetail, JobFilter, JobView
 from blixard.protocol.workers import WorkerView
 
 REVOCATION_POLL_SECONDS = 0.25
@@ -130,7 +131,8 @@ class Monitor:
                     worker_logger.error("Cannot %s, and will keep trying: %s", action, error)
                 logged = type(error)
             if "django.db" in sys.modules:
-                sys.modules["django.db"].connections.close_all()
+                with delay_forks():
+                    sys.modules["django.db"].connections.close_all()
             self._stopped.wait(get_interval())
 
     def _collect_garbage(self) -> None:
@@ -156,7 +158,8 @@ class Monitor:
             self._has_changed = False
         self.has_revocations.set()
         while self._unmarked:
-            _mark_revoked(self._worker.app.backend, self._unmarked.pop())
+            with delay_forks():
+                _mark_revoked(self._worker.app.backend, self._unmarked.pop())
 
     def _poll_cancellations(self) -> None:
         if time.monotonic() >= self._next_listing:
@@ -197,11 +200,15 @@ class Monitor:
         job = find_job(view.id)
         if job is None or job.state is not JobState.CANCELLED:
             return
-        app = self._worker.app
         try:
-            message = decode_message(app, read_argument(job), job.queue)
+            message = decode_message(self._worker.app, read_argument(job), job.queue)
         except InvalidTaskError:
             return
+        with delay_forks():
+            self._announce(job, message, may_be_reported=may_be_reported)
+
+    def _announce(self, job: JobDetail, message: Any, *, may_be_reported: bool) -> None:
+        app = self._worker.app
         try:
             task = app.tasks[message.headers["task"]]
             request = symbol_by_name(task.Request)(message, app=app, task=task, hostname=self._worker.hostname)

@@ -5,6 +5,7 @@ A child would inherit that thread's locks, such as those of SQLite or of a lazy 
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 from collections.abc import Iterator
@@ -40,7 +41,9 @@ def _reset_in_child() -> None:
     _holders.clear()
 
 
-if hasattr(os, "register_at_fork"):
+@functools.cache
+def enable_fork_delays() -> None:
+    """Make this process honor ``delay_forks``. Call it before starting the threads that use it."""
     os.register_at_fork(
         before=_wait_for_holders,
         after_in_parent=lambda: _changed.release(),  # noqa: PLW0108 -- a child has another condition

@@ -58,6 +58,7 @@ from blixard.errors import BlixardError, ConfigError
 from blixard.execution.backends.installed.app_log import find_secrets
 from blixard.execution.backends.masking import Masker
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
+from blixard.forks import enable_fork_delays
 from blixard.greenlets import uses_gevent
 from blixard.protocol.transport.connections import make_ssl_context
 
@@ -97,6 +98,7 @@ class NativeWorker:
         self._errbacks = ErrbackSender(self.client)
         self._log_pipe = LogPipe(self._on_log_record)
         if self.is_prefork:
+            enable_fork_delays()
             self._log_pipe.allow_forks()
         self.orphans: dict[str, Delivery] = {}
         """By job ID, the tasks whose leases were lost after they had started."""

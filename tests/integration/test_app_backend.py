@@ -129,6 +129,14 @@ async def test_no_claims_while_no_process_can_be_replaced(tmp_path):
     await running
 
 
+async def test_the_ticket_of_a_finished_attempt_is_not_reclaimed(tmp_path):
+    async with started(tmp_path) as backend:
+        (process,) = backend._list_processes()
+        process._pipeline.issue_tickets([7])  # What remains after a job has forged the result of a queued call.
+        assert process.reclaim() == []
+        assert await results(backend, [call("square", 3)]) == [9]
+
+
 async def test_a_finished_job_releases_its_waiting_threads(tmp_path):
     async with started(tmp_path) as backend:
         execution, observer = call("asks"), Recorder()

@@ -143,7 +143,7 @@ def settings(harness: BackendHarness, root: Path) -> BackendSettings:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def own_rig(harness: BackendHarness, root: Path, settings: BackendSettings) -> AsyncIterator[Rig]:
-    """For a test that stops its backend."""
+    """For a test that stops its backend, or leaves it unfit for the next one."""
     async with started(harness, root, settings) as rig:
         yield rig
 

@@ -404,7 +404,8 @@ async def test_a_job_that_meddles_with_our_channel_fails_alone(rig: Rig, how: st
 
 
 @pytest.mark.guard
-async def test_a_forged_answer_harms_nobody_else(rig: Rig) -> None:
+async def test_a_forged_answer_harms_nobody_else(own_rig: Rig) -> None:
+    rig = own_rig  # In an installed app, the job outlives its first answer, and would answer the next test's calls.
     source = HOSTILE.replace("how)", "fields)").partition("    {")[0]
     source += "    fields = {k: v.encode() if k == 'result' else v for k, v in fields.items()}\n"
     source += "    for n in range(100): send(answer(n, **fields))\n"

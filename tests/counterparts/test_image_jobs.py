@@ -190,10 +190,9 @@ def test_a_header_is_built_only_if_something_is_missing(site):
         offline = f"http://127.0.0.1:{port}/simple"
         met = Image(packages=("pytest>=8", "absent; os_name == 'nt'"), python=">=3.11", index=offline, if_missing=True)
         assert site.output(site.script(met, "load('pytest').__name__")) == "pytest\n"
-        unmet = msgspec.structs.replace(met, packages=("pytest", "absent"))
-        warning, printed = site.output(site.script(unmet, "load('pytest').__name__")).splitlines()
-    assert "No solution" in site.error(site.script(Image(packages=("pytest<1",), if_missing=True), "1"))
-    assert (warning.startswith("blixard: warning: "), printed) == (True, "pytest")
+    for unmet in ("pytest<1", "absent"):
+        assert "No solution" in site.error(site.script(Image(packages=(unmet,), if_missing=True), "1"))
+    assert "no interpreter matching 3.99" in site.error(site.script(Image(python="3.99", if_missing=True), "1"))
     assert site.output(site.script(Image(packages=("greeting<2",), if_missing=True), "version()")) == "1.0\n"
 
 

@@ -121,17 +121,15 @@ def test_jobs_run_with_the_locked_versions(project):
     assert "applies only" not in err
 
 
-def test_a_header_is_honored_or_causes_one_warning(project):
+def test_a_header_is_honored_or_fails_the_job(project):
     (project.directory / "old.py").write_text(REPORT.format("greeting<2"))
-    (project.directory / "unknown.py").write_text(
-        REPORT.format("no-such-package").replace("import greeting\n", "import missing\n")
-    )
+    (project.directory / "unknown.py").write_text(REPORT.format("no-such-package").replace("greeting", "sys"))
 
     assert project.blixard("run", "old.py")[0] == "1.0\n"
     (project.directory / "more.py").write_text(REPORT.format("greeting<2") + "import rich\n")
     assert "add its package to the job's image: --with rich" in project.blixard("run", "more.py", code=1)[1]
     _, err = project.blixard("run", "unknown.py", code=1)
-    assert (err.count("warning"), "no-such-package" in err, "or install it for" in err) == (1, True, True), err
+    assert ("warning" in err, "Traceback" in err, "no-such-package" in err) == (False, False, True), err
 
 
 def test_a_name_pins_its_versions_until_it_is_rebuilt(project):

@@ -71,7 +71,7 @@ class Image(msgspec.Struct, JsonView, frozen=True, kw_only=True, forbid_unknown_
     files: str | None = None
     """The digest of a snapshot from which persistent sandboxes start."""
     if_missing: bool = False
-    """Use the worker's own Python if it meets the requirements, or if the image cannot be built."""
+    """Use the worker's own Python if it meets the requirements."""
     requirements: Sequence[str] = ()
     """The paths of more dependency files. In a spec, their names: ``lock`` then has the files, not a plain list."""
     extras: Sequence[str] = ()

@@ -169,11 +169,11 @@ class ImageCache:
     ) -> ImagePins | None:
         # Include the passwords, so that correcting one triggers a new build immediately.
         passwords = hash(frozenset(request.secrets.items()))
-        name = request.cache_name, target.key, request.needs_python, request.image.if_missing, resolves, passwords
+        name = request.cache_name, target.key, request.needs_python, resolves, passwords
         if (build := self._builds.get(name)) is None:
             build = self._builds[name] = _RunningBuild()
             build.task = asyncio.create_task(self._run(name, build, request, target, resolves=resolves))
-            build.task.add_done_callback(lambda task: self._on_build_done(name, task, request.image, resolves=resolves))
+            build.task.add_done_callback(lambda task: self._on_build_done(name, task, resolves=resolves))
         while not build.task.done():
             await asyncio.wait([build.task], timeout=REPORT_INTERVAL)
             if not build.task.done():
@@ -190,15 +190,12 @@ class ImageCache:
                 request.on_note(note)
         return (pins := build.task.result()) and msgspec.structs.replace(pins, notes=notes)
 
-    def _on_build_done(
-        self, name: object, task: asyncio.Task[ImagePins | None], image: Image, *, resolves: bool
-    ) -> None:
+    def _on_build_done(self, name: object, task: asyncio.Task[ImagePins | None], *, resolves: bool) -> None:
         error = None if task.cancelled() else task.exception()
-        is_retried = isinstance(error, ImageUnavailable) and not image.if_missing
         if error is None or resolves:
             del self._builds[name]
         else:
-            delay = RETRY_SECONDS if is_retried else FAILURE_SECONDS
+            delay = RETRY_SECONDS if isinstance(error, ImageUnavailable) else FAILURE_SECONDS
             asyncio.get_running_loop().call_later(delay, self._builds.pop, name)
 
     async def _run(

@@ -51,7 +51,8 @@ class JobImages:
                 return Outcome(kind=OutcomeKind.COMPLETED, exit_code=0, result=msgspec.Raw(msgspec.json.encode(pins)))
             held.image = await self.provider.pin(request, partial(_report, held))
         except (ImageBuildFailed, ImageUnavailable, OSError) as error:
-            is_optional = request.image.if_missing and not isinstance(error, StaleLock)
+            # A job of an earlier release may have relied on running without its header's packages.
+            is_optional = held.claim.age.is_old and request.image.if_missing and not isinstance(error, StaleLock)
             if is_optional and not await asyncio.to_thread(_contradicts_header, request):
                 hint = getattr(error, "hint", None)
                 self._warn(held, f"{error} (hint: {hint})" if hint and hint not in str(error) else str(error))

@@ -128,6 +128,8 @@ def test_a_header_is_honored_or_fails_the_job(project):
     assert project.blixard("run", "old.py")[0] == "1.0\n"
     (project.directory / "more.py").write_text(REPORT.format("greeting<2") + "import rich\n")
     assert "add its package to the job's image: --with rich" in project.blixard("run", "more.py", code=1)[1]
+    (project.directory / "bare.py").write_text("import missing\n")
+    assert "or install it for" in project.blixard("run", "--isolation", "minimal", "bare.py", code=1)[1]
     _, err = project.blixard("run", "unknown.py", code=1)
     assert ("warning" in err, "Traceback" in err, "no-such-package" in err) == (False, False, True), err
 

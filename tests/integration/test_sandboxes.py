@@ -420,8 +420,7 @@ def test_who_may_only_read_wakes_none(data_dir: Path) -> None:
 
 def test_who_may_only_read_sees_no_secrets_of_programs(data_dir: Path) -> None:
     with running(data_dir) as server, Client(lambda: HttpClient(ServerAddress(url=server.url))) as client:
-        client.secrets.set("KEY", "sesame")
-        box = Sandbox.create("one", client=client, secrets=["KEY"])
+        box = Sandbox.create("one", client=client, env={"KEY": "sesame"})
         program = box.commands.run("ln -s /proc/$$/environ seen; echo on; sleep 60", background=True)
         assert program.read(wait=60) == "on\n"
         token = client.create_token(CreateTokenRequest(name="reader", scopes=(Scope.READ,))).secret
@@ -430,6 +429,23 @@ def test_who_may_only_read_sees_no_secrets_of_programs(data_dir: Path) -> None:
             files = Sandbox.connect("one", client=reader).files
             with pytest.raises(errors.InvalidRequest, match="can expose secrets"):
                 files.read("seen")
+
+
+def test_who_may_only_read_sees_no_files_once_there_was_a_secret(data_dir: Path) -> None:
+    with running(data_dir) as server, Client(lambda: HttpClient(ServerAddress(url=server.url))) as client:
+        client.secrets.set("KEY", "sesame")
+        box = Sandbox.create("one", client=client, files={"config": "plain"})
+        token = client.create_token(CreateTokenRequest(name="reader", scopes=(Scope.READ,))).secret
+        with Client(lambda: HttpClient(ServerAddress(url=server.url, token=token))) as reader:
+            files = Sandbox.connect("one", client=reader).files
+            assert files.read("config") == "plain"
+            for secrets in (("KEY",), ()):
+                client.sandboxes.extend(box.id, secrets=secrets)
+                box.commands.run("echo $KEY >> config", check=True)
+                for look in (files.list, lambda: files.read("config")):
+                    with pytest.raises(errors.Forbidden, match="has had secrets"):
+                        look()
+        assert "sesame" in box.files.read("config")
 
 
 def test_an_idle_one_pauses_and_a_busy_one_does_not(client: Client) -> None:

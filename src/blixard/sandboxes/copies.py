@@ -215,4 +215,5 @@ def _decode(content: bytes, path: Path) -> SandboxRecord:
         created_at=now,
         used_at=now,
         pause=f"{path} is corrupt, so the sandbox has lost its grants, secrets and limits",
+        had_secrets=True,  # Nothing shows that it had none.
     )

@@ -268,7 +268,7 @@ class SandboxHost:
         return msgspec.structs.replace(image or Image(), files=files, if_missing=False)
 
     async def _check_copy(self, record: SandboxRecord) -> None:
-        if record.asked.secrets or record.had_secrets:
+        if record.may_hold_secrets:
             raise InvalidRequest(
                 "a sandbox with secrets, now or in the past, cannot be snapshotted or forked, because its files may "
                 "contain them",

@@ -108,6 +108,11 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         return self.asked.isolation is Isolation.MAXIMUM
 
     @property
+    def may_hold_secrets(self) -> bool:
+        """Whether it has ever had a secret, which its programs may have written to a file."""
+        return bool(self.asked.secrets) or self.had_secrets
+
+    @property
     def is_queued(self) -> bool:
         """Whether its runs wait in the job queue, because of limits, a fair-share key or a queue."""
         return bool(self.asked.limits or self.asked.share or self.asked.queue != DEFAULT_QUEUE)
@@ -214,6 +219,13 @@ def read_only_error() -> Forbidden:
     return Forbidden(
         "the sandbox is paused, and a read-only token cannot resume it",
         hint="use a token with the `submit` scope, or retry while the sandbox is running",
+    )
+
+
+def secret_files_error() -> Forbidden:
+    return Forbidden(
+        "the sandbox has had secrets, which its files may contain, so a read-only token cannot read them",
+        hint="use a token with the `submit` scope",
     )
 
 

@@ -473,7 +473,7 @@ class SandboxRows:
 
     async def get_key(self, row: SandboxRow) -> bytes | None:
         """Return the key for the checkpoints of a sandbox that has had secrets, creating it if necessary."""
-        if not (row.record.asked.secrets or row.record.had_secrets):
+        if not row.record.may_hold_secrets:
             return None
         ring, purpose = await asyncio.to_thread(self._plane.keys.ring), f"sandbox:{row.id}"
         if (sealed := await self._table.ensure_key(row.id, ring.seal(os.urandom(KEY_BYTES), purpose))) is None:

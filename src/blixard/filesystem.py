@@ -249,6 +249,17 @@ def identify_file(path: Path) -> str:
     return str(inode)
 
 
+def is_same_file(earlier: str, current: str, path: Path) -> bool:
+    """Compare two results of ``identify_file`` for the file now at ``path``. Return True if they cannot tell.
+
+    Some file systems number their inodes anew with each mount, and a container may hide the creation time.
+    """
+    (earlier_inode, _, earlier_time), (inode, _, time) = earlier.partition("-"), current.partition("-")
+    if earlier_time.strip("0.") and time.strip("0."):
+        return earlier_time == time
+    return earlier_inode == inode or filesystem_type(path, _read_mounts()) in LOCAL_FUSE_TYPES
+
+
 def remove_group_access(path: Path) -> None:
     """Make one of Blixard's own files private again, if possible, after Kubernetes' ``fsGroup`` added g+rw."""
     with contextlib.suppress(OSError):

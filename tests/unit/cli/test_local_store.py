@@ -31,8 +31,8 @@ def test_restore_omits_steps_that_do_not_apply(shell, data_dir, here):
     shell.run("backup", "saved")
     steps = shell.run("--data-dir", "new", "restore", "saved").err
     assert f"change it to {find_store_id(here / 'new')}" in steps
-    assert "restore --paused" in steps
-    assert [word for word in ("secret.key", "_retention", "blob_url", "resume", "takeover") if word in steps] == []
+    unneeded = ("secret.key", "_retention", "blob_url", "token", "resume", "takeover")
+    assert [word for word in unneeded if word in steps] == []
 
 
 def test_restore_prints_the_remaining_steps(shell, data_dir, here, monkeypatch, unused_tcp_port):

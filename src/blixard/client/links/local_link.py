@@ -152,11 +152,12 @@ class LocalLink(Link):
     ) -> N:
         """Poll once, and if nothing has changed, wait while ``supervisor`` runs these jobs or batches.
 
-        Raises ``NotSupportedHere`` if only this host could run the first of them, and it cannot.
+        Raises ``StorePaused``, or ``NotSupportedHere`` if only this host could run the first of them, and it cannot.
         """
         found = await poll(min(seconds, 0.0))
         if found.has_news or seconds <= 0:
             return found
+        await self._plane.hold.refuse("no job can run")
         seconds = min(seconds, MAX_WAIT_SECONDS)
         if self._supervisor is None:
             return await poll(seconds)

@@ -56,11 +56,14 @@ class Stores:
         self.paths[plane] = path
         return plane
 
-    async def restore(self, plane, **options):
+    async def restore(self, plane, *, is_paused=False):
         backup, target = itertools.islice(self._directories, 2)
         await make_backup(self.paths[plane], plane.blobs, backup, now=1, version="1")
-        await restore_backup(backup, target, **options)
-        return await self.open(target / "blixard.db")
+        await restore_backup(backup, target)
+        restored = await self.open(target / "blixard.db")
+        if not is_paused:
+            await restored.hold.resume()
+        return restored
 
 
 @pytest.fixture
@@ -218,7 +221,10 @@ async def test_a_job_that_expired_during_the_hold_does_not_start(stores, origina
 
 
 async def test_a_hold_survives_a_backup(stores, original):
-    plane = await stores.restore(await stores.restore(original, is_paused=True))
+    (job,) = await submit(original)
+    paused = await stores.restore(original, is_paused=True)
+    await paused.commands.cancel_job(NAMESPACE, job)
+    plane = await stores.restore(paused, is_paused=True)
     assert await plane.hold.is_held()
     assert read_repeats(stores.paths[plane]).paused
 
@@ -227,25 +233,25 @@ async def test_only_a_closed_database_is_paused_in_place(stores, original):
     path = stores.paths[original]
     await submit(original)
     with pytest.raises(Conflict):
-        pause_copy(path, pins_sandboxes=False)
+        pause_copy(path)
     await original.close()
-    assert pause_copy(path, pins_sandboxes=False) == 1
+    assert pause_copy(path) == 1
     assert await (await stores.open(path)).hold.is_held()
 
 
-@pytest.mark.parametrize("is_paused", [False, True])
 @pytest.mark.parametrize("archive", sorted(ROOT.glob("tests/compat/backup-*.tar.xz")), ids=lambda path: path.name)
-async def test_backups_of_earlier_releases(stores, tmp_path, archive, is_paused):
+async def test_backups_of_earlier_releases(stores, tmp_path, archive):
     with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "tar_filter", None)
         packed.extractall(tmp_path)
-    manifest = await restore_backup(tmp_path / "backup", tmp_path / "data", is_paused=is_paused)
+    manifest = await restore_backup(tmp_path / "backup", tmp_path / "data")
     path = tmp_path / "data/blixard.db"
     latest = load_migrations(files("blixard.core.storage") / "migrations")[-1].number
-    assert read_table(path, "schema_migrations")[-1]["number"] == (latest if is_paused else manifest.schema)
+    knows_holds = manifest.schema >= 85
+    assert read_table(path, "schema_migrations")[-1]["number"] == (manifest.schema if knows_holds else latest)
     assert read_repeats(path).unfinished_jobs > 0
     plane = await stores.open(path)
-    assert await plane.hold.is_held() == is_paused
+    assert await plane.hold.is_held()
     with pytest.raises(EventsGone):
         await read(plane, 1_000_000)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from blixard.core.services.guards.alerts import GuardAlerts
-from blixard.core.storage.database import Database, FileDatabase
+from blixard.core.storage.database import Database, FileDatabase, MarkedDatabase
 from blixard.core.storage.sqlite.lost_wal import LOSS, REMEDY, has_lost_writes
 from blixard.errors import StoreUnavailable
 from blixard.held_files import HeldFiles
@@ -30,6 +30,8 @@ async def watch_files(database: Database, lock: HeldFiles, abort: Callable[[], N
             abort()
             raise
         lock.check()
+        if isinstance(database, MarkedDatabase):
+            await database.mark_progress()
 
 
 def report_lost_writes(database: Path | None, alerts: GuardAlerts) -> None:

@@ -23,7 +23,9 @@ from blixard.core.storage.hiqlite.disk import DATABASE, LOG_BYTES, measure_disk
 from blixard.core.storage.hiqlite.member_files import MEMBER_MARKER
 from blixard.core.storage.hiqlite.settings import NodeSettings
 from blixard.core.storage.recovery.origin import record_origin
+from blixard.core.storage.recovery.restart import prepare_copy
 from blixard.core.storage.sqlite.commits import drain_intake, omit_local_sandboxes
+from blixard.core.storage.sqlite.copy_check import CopyCheck
 from blixard.domain.text.quantities import format_sizes
 from blixard.errors import ConfigError, StoreFull, StoreUnavailable
 from blixard.filesystem import sync_tree
@@ -110,6 +112,8 @@ def _copy(source: Path, fresh: Path) -> None:
     writer.pragma("journal_mode", "DELETE")
     drain_intake(writer)
     omit_local_sandboxes(writer)
+    if CopyCheck(source).is_copy(reader):  # A copy that has never been opened is not paused yet.
+        prepare_copy(writer)
     record_origin(writer, "cluster")
     writer.close()
     reader.close()

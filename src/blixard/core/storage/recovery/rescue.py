@@ -26,7 +26,7 @@ from blixard.core.storage.recovery.backup import (
 )
 from blixard.core.storage.recovery.origin import record_origin
 from blixard.core.storage.recovery.rescue_gaps import SCHEMA, fill_gaps, restore_migrations, restore_schema_pages
-from blixard.core.storage.recovery.restart import disown_later_history
+from blixard.core.storage.recovery.restart import prepare_copy
 from blixard.core.storage.recovery.table_roots import is_jobs_leaf, restore_root
 from blixard.core.storage.sealing import KEY_FILE
 from blixard.core.storage.sqlite.commits import COUNT_JOBS, drain_intake
@@ -295,8 +295,8 @@ def _finish(partial: Path, digests: list[str], *, keep_all: bool) -> int:
     ``keep_all`` exempts the blobs from garbage collection, since the rows that referenced them may have been lost.
     """
     with closing(apsw.Connection(str(partial / DATABASE))) as writer:
+        prepare_copy(writer)
         record_origin(writer, "rescue")
-        disown_later_history(writer)
         if keep_all:
             with writer:
                 writer.executemany(_KEEP, [(digest,) for digest in digests])

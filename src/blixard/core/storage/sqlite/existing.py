@@ -77,20 +77,25 @@ def check_not_lost(path: Path) -> None:
         )
 
 
+def is_unopened_backup(path: Path) -> bool:
+    """Return whether the database lies in a backup, or in a copy of one, and has never been opened as a store."""
+    is_backup = all(os.path.lexists(path.with_name(name)) for name in (MANIFEST, MANIFEST_CHECKSUM, path.name))
+    return is_backup and not path.with_name(f"{path.name}-turn").exists()
+
+
 def check_not_backup(path: Path) -> None:
     """Raise ``ConfigError`` if the database belongs to a backup that has never been opened as a store.
 
     A copy of a backup only causes a warning, because a recovery script may use it as a data directory.
     """
-    is_backup = all(os.path.lexists(path.with_name(name)) for name in (MANIFEST, MANIFEST_CHECKSUM, path.name))
-    if not is_backup or path.with_name(f"{path.name}-turn").exists():
+    if not is_unopened_backup(path):
         return
     with contextlib.suppress(OSError, msgspec.DecodeError):
         manifest = msgspec.json.decode(path.with_name(MANIFEST).read_bytes(), type=dict)
         if manifest.get("file_identity") == identify_file(path):
             raise ConfigError(
                 f"{path.parent} is a backup, and could no longer be restored if it were used as a data directory",
-                hint=f"use a copy: blixard --data-dir NEW restore --paused {path.parent}",
+                hint=f"use a copy: blixard --data-dir NEW restore {path.parent}",
             )
     _log.warning("%s was a backup, and is now a data directory that `blixard restore` refuses", path.parent)
 

@@ -13,7 +13,7 @@ import apsw
 import msgspec
 
 from blixard.config.settings import Settings
-from blixard.core.storage.recovery.backup import pin_sandboxes
+from blixard.core.storage.recovery.restart import pin_sandboxes
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.rules.limits import MIB

@@ -25,7 +25,7 @@ from blixard.domain.artifact import OUTPUT
 from blixard.domain.identifiers.ids import check_id, new_job_id
 from blixard.domain.payload import Runtime
 from blixard.domain.spec import MAX_OUTPUT_BYTES, JobSpec
-from blixard.errors import IdTaken
+from blixard.errors import IdTaken, StorePaused
 from blixard.protocol.jobs import SubmitReply, SubmitRequest
 
 if TYPE_CHECKING:
@@ -154,7 +154,12 @@ def run(
             )
             sent = source if is_read and submitted == requested else None
             async with forward_stdin(client, submitted, sent), monitor_store(client):
-                return await running.watch(interrupt)
+                try:
+                    return await running.watch(interrupt)
+                except StorePaused:
+                    if submitted == requested != job_id:  # Repeating the command would run a second job.
+                        await client.cancel(submitted)
+                    raise
 
     return invocation.call(run_with_client)
 

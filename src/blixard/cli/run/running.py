@@ -20,7 +20,7 @@ from blixard.domain.rules.limits import MIB
 from blixard.domain.spec import MAX_OUTPUT_BYTES
 from blixard.domain.state_machine import JobState
 from blixard.domain.text.quantities import format_duration, plural
-from blixard.errors import BlixardError, Conflict, Forbidden, NotSupportedHere, StoreGone, Unavailable
+from blixard.errors import BlixardError, Conflict, Forbidden, NotSupportedHere, StoreGone, StorePaused, Unavailable
 from blixard.protocol.jobs import JobResult, LogEntry, ProgressView
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class RunningJob:
             # The output pipe is closed, or no local worker can run the job.
             await self._cancel()
             raise
-        except StoreGone:
+        except (StoreGone, StorePaused):
             raise
         except Unavailable:
             note(

@@ -39,8 +39,6 @@ _VALID_TOKENS = """
 SELECT namespace, id, name FROM tokens WHERE revoked_at IS NULL AND coalesce(expires_at > :now, true) ORDER BY 1, 3
 """
 _ON_WORKER = f"holder NOT IN ('', '{LOCAL_SESSION}') AND body ->> '$.checkpoint' IS NOT NULL"
-_PIN_SANDBOXES = f"UPDATE sandboxes SET body = json_set(body, '$.is_dirty', json('true')) WHERE {_ON_WORKER}"
-"""A worker's copy may be newer than the checkpoint, so the sandbox needs that worker until it is released."""
 
 
 class JobRef(msgspec.Struct, frozen=True):
@@ -75,10 +73,15 @@ def prepare_copy(connection: apsw.Connection, *, always_pauses: bool = False) ->
             migrations = load_migrations(Path(__file__).parents[1] / "migrations")
             migrate(connection, migrations, applied_at=time.time_ns() // 1_000)
         put_fact(connection, HOLD, True)
-    if connection.table_exists("main", "sandboxes"):
-        connection.execute(_PIN_SANDBOXES)
+    pin_sandboxes(connection)
     _disown_later_history(connection)
     connection.execute("DELETE FROM store_facts WHERE name = ?", (DATABASE_FILE,))  # Opening must not repeat this.
+
+
+def pin_sandboxes(connection: apsw.Connection) -> None:
+    """Mark each working copy as newer than its checkpoint, so that the sandbox needs its worker until its release."""
+    if connection.table_exists("main", "sandboxes"):
+        connection.execute(f"UPDATE sandboxes SET body = json_set(body, '$.is_dirty', json('true')) WHERE {_ON_WORKER}")
 
 
 def _disown_later_history(connection: apsw.Connection) -> None:

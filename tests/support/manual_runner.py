@@ -124,4 +124,4 @@ def load_settings_examples(pages: list[Path], directory: Path) -> None:
     assert bodies
     for body in bodies:
         (directory / "blixard.toml").write_text(body)
-        AppConfig.load_with_layers(environment={}, directory=directory)
+        AppConfig.load_with_layers(environment={"CONFIG_FILE": "blixard.toml"}, directory=directory)

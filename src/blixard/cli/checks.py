@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime as dt
 import enum
 import functools
@@ -28,6 +29,7 @@ from blixard.protocol.route import Scope
 from blixard.protocol.tokens import E2bUse, TokenView
 
 if TYPE_CHECKING:
+    from blixard.config.settings import Settings
     from blixard.execution.backends.contract import BackendInfo, ExecutionBackend
 
 DEFAULT_JOBS = "default jobs"
@@ -86,7 +88,37 @@ def run_checks(invocation: Invocation) -> list[CheckResult]:
         for isolation in Isolation:
             _mark_missing(findings, f"{WorkerType.MICROVM} jobs, {isolation}", "the hypervisor does not work")
     default_jobs = _run_guarded(DEFAULT_JOBS, lambda: _check_default_jobs(invocation, findings))
+    if default_jobs[0].status is Status.MISSING and _is_meant_for_default_jobs(invocation):
+        default_jobs = [msgspec.structs.replace(default_jobs[0], essential=True)]
     return findings + default_jobs
+
+
+def _is_meant_for_default_jobs(invocation: Invocation) -> bool:
+    """Return false for a mere client, a server without a worker, and a host whose settings select other jobs."""
+    from blixard.client.embedded import is_served
+    from blixard.config.recorded import read_recorded
+
+    settings = invocation.config.settings
+    if settings.sandbox.minimum_isolation == "maximum" or _find_exclusion(settings):
+        return False
+    if "standard" in settings.worker.require:
+        return True
+    with contextlib.suppress(OSError, StoreUnavailable):  # Another check reports an unusable directory.
+        if is_served(settings.storage.data_dir):
+            return read_recorded(settings.storage.data_dir).has_worker
+    return not invocation.is_remote or _has_worker_token(invocation)
+
+
+def _has_worker_token(invocation: Invocation) -> bool:
+    async def fetch() -> tuple[Scope, ...]:
+        async with asyncio.timeout(SERVER_SECONDS), invocation.connect() as client:
+            return (await client.whoami()).scopes
+
+    try:
+        scopes = invocation.run(fetch())
+    except (BlixardError, TimeoutError):  # Another check reports an outage.
+        return False
+    return Scope.WORKER in scopes and {Scope.ADMIN, Scope.OWNER}.isdisjoint(scopes)
 
 
 def _find_missing(findings: list[CheckResult], name: str) -> CheckResult | None:
@@ -125,13 +157,19 @@ def _read_default_isolation(invocation: Invocation) -> Isolation:
     settings = invocation.config.settings
     isolation = Isolation(invocation.config.get_default_isolation())
     check_policy(JobRequirements(isolation=isolation), Isolation(settings.sandbox.minimum_isolation))
+    if exclusion := _find_exclusion(settings):
+        raise exclusion
+    return isolation
+
+
+def _find_exclusion(settings: Settings) -> ConfigError | None:
     for key, values, needed in (
         ("worker.types", settings.worker.types, WorkerType.PROCESS),
         ("worker.queues", settings.worker.queues, DEFAULT_QUEUE),
     ):
         if values and needed not in values:
-            raise ConfigError(f"{key} excludes them", hint=f"to run them on this host, add {needed} to {key}")
-    return isolation
+            return ConfigError(f"{key} excludes them", hint=f"to run them on this host, add {needed} to {key}")
+    return None
 
 
 def _try_job(invocation: Invocation, isolation: Isolation, findings: list[CheckResult]) -> bool:

@@ -9,11 +9,10 @@ from pathlib import Path
 
 import msgspec
 
-from blixard.config.settings import Settings, StorageSettings
+from blixard.config.settings import RETENTIONS, Settings
 from blixard.filesystem import translate_os_errors, write_private
 
 RECORD_NAME = "server-settings.json"
-_RETENTIONS = tuple(name for name in StorageSettings.fields if name.endswith("_retention"))
 _log = logging.getLogger(__name__)
 
 
@@ -23,19 +22,33 @@ class RecordedSettings(msgspec.Struct, frozen=True, kw_only=True):
     blob_url: str = ""
     retentions: dict[str, float] = {}
     has_external_key: bool = False
+    url: str = ""
+    """The address at which it listened."""
+    has_worker: bool = True
 
 
 def record_settings(settings: Settings) -> None:
-    """Record a server's settings if they have changed. A failure, such as a full disk, is only logged."""
+    """Record a server's settings. A retention period that it does not set stays as it was."""
     storage = settings.storage
-    record = RecordedSettings(
+    explicit = {name: getattr(storage, name) for name in RETENTIONS if storage.is_explicit(name)}
+    _update_record(
+        storage.data_dir,
         blob_url="" if storage.blob_url.startswith("memory://") else storage.blob_url,
-        retentions={name: getattr(storage, name) for name in _RETENTIONS},
+        retentions=read_recorded(storage.data_dir).retentions | explicit,
         has_external_key=has_external_key(settings),
     )
-    path = storage.data_dir / RECORD_NAME
+
+
+def record_listening(data_dir: Path, url: str, *, has_worker: bool) -> None:
+    """Record how a server runs, once it listens."""
+    _update_record(data_dir, url=url, has_worker=has_worker)
+
+
+def _update_record(data_dir: Path, **changes: object) -> None:
+    """Write the record if it has changed. A failure, such as a full disk, is only logged."""
+    path, previous = data_dir / RECORD_NAME, read_recorded(data_dir)
     try:
-        if record != read_recorded(storage.data_dir):
+        if (record := msgspec.structs.replace(previous, **changes)) != previous or not path.exists():
             write_private(path, msgspec.json.encode(record))
     except OSError as error:
         _log.warning("the settings were not recorded in %s for other commands: %s", path, error.strerror)
@@ -60,11 +73,11 @@ def inherit_retention(settings: Settings) -> Settings:
 
 def list_unset_retentions(settings: Settings) -> tuple[str, ...]:
     """Return the names of the retention periods that the user has not set."""
-    return tuple(name for name in _RETENTIONS if not settings.storage.is_explicit(name))
+    return tuple(name for name in RETENTIONS if not settings.storage.is_explicit(name))
 
 
 def has_explicit_retention(settings: Settings) -> bool:
-    return list_unset_retentions(settings) != _RETENTIONS
+    return list_unset_retentions(settings) != RETENTIONS
 
 
 def has_external_key(settings: Settings) -> bool:

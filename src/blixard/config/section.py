@@ -5,7 +5,7 @@ Every command loads the settings first, so this module is kept as small as possi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, ClassVar, Self, TypeVar, dataclass_transform
 
@@ -91,6 +91,12 @@ class Section:
     def is_explicit(self, name: str) -> bool:
         """Return whether a value was supplied for a field, even if it equals the default."""
         return name in self.__dict__["_explicit"]
+
+    def mark_unset(self, names: Iterable[str]) -> Self:
+        """Return a copy with the same values, in which these fields do not count as explicit."""
+        copy = self.model_copy()
+        copy.__dict__["_explicit"] = self.__dict__["_explicit"].difference(names)
+        return copy
 
     def _get_values(self) -> dict[str, Any]:
         return {name: self.__dict__[name] for name in self.fields}

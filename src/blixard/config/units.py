@@ -40,16 +40,16 @@ def parse_duration(value: object) -> float:
 
 
 def explain_ambiguous_period(value: object) -> str:
-    """Return how a duration is read if it may have been meant as days or months, or else an empty string."""
+    """Return the remedy for a duration that may have been meant as days or months, or else an empty string."""
     match = _QUANTITY.fullmatch(str(value).strip())
-    if match is None:
+    if match is None or not Decimal(match[1]):
         return ""
     number, unit = match.groups()
     if unit == "M":
-        return f"{number}M is in minutes, not months; write {Decimal(number) * 30}d or {number}m"
-    if not unit and 0 < Decimal(number) <= _MAX_DAYS:
-        return f"{number} is in seconds, not days; write {number}d or {number}s"
-    return ""
+        return f"{number}M could be months or minutes; write {Decimal(number) * 30}d or {number}m"
+    if unit:
+        return ""
+    return f"{number} needs a unit; write {f'{number}d or ' if Decimal(number) <= _MAX_DAYS else ''}{number}s"
 
 
 def parse_size(value: object, *, bare: str = "bytes") -> int:

@@ -28,8 +28,11 @@ async def test_staging_in_a_shell_that_is_set_up_for_production(host, port):
     await host.follow([*Section("copy-or-move.md", "Make a staging copy").blocks[0], "blixard cancel --all --yes"])
     host.variables |= production
     assert "later" in await host.run("blixard jobs --state waiting")
-    for command in ("restore --paused monday", "jobs"):
-        assert "server.url is set" in (await host.attempt(f"blixard --data-dir drill {command}"))[2]
+    await host.run("blixard --data-dir drill restore --paused monday")
+    for directory in ("drill", "missing"):
+        code, _, error = await host.attempt(f"blixard --data-dir {directory} cancel --all --yes")
+        assert (code, "does not use that directory" in error) == (2, True)
+    assert "later" in await host.run(f"blixard --data-dir {host.data_dir} jobs --state waiting")
 
 
 async def test_a_backup_is_not_opened_as_a_store(host):

@@ -266,9 +266,9 @@ def test_no_secret_goes_to_an_address_that_only_a_file_of_the_directory_names(
     monkeypatch.setenv("BLIXARD_TOKEN", "blx_mine")
     for said in (refused, shell.run("jobs"), shell.run("worker")):
         assert said.code == 2
-        assert "to http://127.0.0.1:9, which is set only by config.toml:2" in said.err
+        assert "the server http://127.0.0.1:9, which is set only by config.toml:2" in said.err
         assert "BLIXARD_SERVER=http://127.0.0.1:9" in said.err
-    with pytest.raises(ConfigError, match="refusing to send the token of BLIXARD_TOKEN"):
+    with pytest.raises(ConfigError, match="refusing to use the server"):
         App("sdk").client.jobs()
     assert shell.run("config", "show").code == 0
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import json
 import tempfile
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from blixard.cli import checks, trial_job
 from blixard.cli.checks import CheckResult, Status
+from blixard.config.recorded import record_listening
 from blixard.domain.payload import FunctionPayload
-from blixard.errors import NotSupportedHere, StoreFull
+from blixard.errors import NotSupportedHere, ServerUnreachable, StoreFull
+from blixard.protocol.route import Scope
+from tests.unit.cli.fake_client import FakeClient
 
 MINIMAL = {"SANDBOX__DEFAULT_ISOLATION": "minimal"}
 REMOTE = {"SERVER": "http://127.0.0.1:1"}
@@ -26,14 +30,15 @@ def doctor(shell, here, monkeypatch):
     monkeypatch.setattr(checks, "_check_backends", lambda _: rows)
     for name in ("vms", "user_namespaces", "bubblewrap", "cgroups", "server", "e2b_keys"):
         monkeypatch.setattr(checks, f"_check_{name}", lambda *_: ())
+    monkeypatch.setattr(FakeClient, "whoami", AsyncMock(side_effect=ServerUnreachable("down")), raising=False)
     monkeypatch.setattr(tempfile, "tempdir", str(here))
 
-    def run(*arguments, **settings):
+    def run(*arguments, code=0, **settings):
         for name, value in settings.items():
             monkeypatch.setenv(f"BLIXARD_{name}", value)
         before = set(here.iterdir())
         said = shell.run("--data-dir", "data", "doctor", *arguments)
-        assert (said.code, said.err, set(here.iterdir())) == (0, "", before)
+        assert (said.code, said.err, set(here.iterdir())) == (code, "", before)
         return said.out
 
     return run
@@ -64,19 +69,44 @@ def fail_at(monkeypatch, levels, error=NotSupportedHere):
 )
 def test_first_line(failing, settings, line, doctor, monkeypatch):
     fail_at(monkeypatch, failing)
-    text = doctor(**settings)
+    text = doctor(code=int("missing" in line), **settings)
     assert text.startswith(line)
     assert (ADVICE in text) == (failing == "standard" and not settings)
 
 
+@pytest.mark.parametrize(
+    ("scope", "settings", "code"),
+    [
+        (Scope.WORKER, {}, 1),
+        (Scope.SUBMIT, {}, 0),
+        (Scope.OWNER, {}, 0),
+        (Scope.OWNER, {"WORKER__REQUIRE": "standard"}, 1),
+    ],
+)
+def test_a_remote_worker_fails_but_a_client_does_not(scope, settings, code, doctor, monkeypatch):
+    fail_at(monkeypatch, "standard")
+    monkeypatch.setattr(FakeClient, "whoami", AsyncMock(return_value=Mock(scopes=(scope,))))
+    default_jobs = json.loads(doctor("--json", code=code, **REMOTE, **settings))[-1]
+    assert default_jobs.get("essential", False) == bool(code)
+
+
+@pytest.mark.parametrize("has_worker", [True, False])
+def test_a_server_fails_only_if_it_has_a_worker(has_worker, doctor, here, monkeypatch):
+    fail_at(monkeypatch, "standard")
+    (here / "data").mkdir()
+    record_listening(here / "data", REMOTE["SERVER"], has_worker=has_worker)
+    monkeypatch.setattr("blixard.client.embedded.is_served", lambda _: True)
+    assert doctor(code=int(has_worker)).startswith("Default jobs cannot run here")
+
+
 def test_forbidden_level_is_not_advised(doctor, monkeypatch):
     fail_at(monkeypatch, "standard")
-    assert ADVICE not in doctor(SANDBOX__MINIMUM_ISOLATION="standard")
+    assert ADVICE not in doctor(code=1, SANDBOX__MINIMUM_ISOLATION="standard")
 
 
 def test_untrusted_default(doctor, here):
     (here / "blixard.toml").write_text('[sandbox]\ndefault_isolation = "minimal"\n')
-    text = doctor()
+    text = doctor(code=1)
     assert text.startswith("Default jobs cannot run here.")
     assert "cannot turn off sandboxes" in text
 
@@ -128,6 +158,6 @@ def test_job_avoids_the_configured_store(doctor, here):
 def test_job_fails_or_hangs(function, seconds, cause, doctor, monkeypatch):
     monkeypatch.setattr(trial_job, "FunctionPayload", lambda **_: FunctionPayload(function=function))
     monkeypatch.setattr(trial_job, "TRIAL_SECONDS", seconds)
-    text = doctor(**MINIMAL)
+    text = doctor(code=1, **MINIMAL)
     assert text.startswith("Default jobs cannot run here")
     assert cause in text

@@ -14,16 +14,6 @@ def test_an_admin_token_needs_a_namespace(shell):
     assert "--namespace is empty" in said.err
 
 
-def test_other_commands_accept_an_empty_namespace(shell):
-    assert shell.run("--namespace", "", "jobs").code == 0
-
-
-def test_an_empty_backup_path_is_the_current_directory(shell):
-    empty = shell.run("--data-dir", "data", "restore", "")
-    current = shell.run("--data-dir", "data", "restore", ".")
-    assert (empty.code, empty.err) == (current.code, current.err)
-
-
 def test_uninstall_refuses_an_empty_config(shell):
     said = shell.run("--config", "", "uninstall", "--dry-run")
     assert said.code == 2
@@ -44,6 +34,19 @@ def test_a_member_needs_a_namespace(shell, command):
         ({}, "submit --allow-write '' hello.py"),
         ({}, "sandbox create box --allow-read ''"),
         ({}, "sandbox copy '' box:in"),
+        ({}, "sandbox copy box:out ''"),
+        ({}, "--namespace '' jobs"),
+        ({}, "--namespace ' ' --data-dir data cancel --all"),
+        ({}, "--config '' submit -- true"),
+        ({"BLIXARD_SERVER": "http://127.0.0.1:1"}, "--server '' submit -- true"),
+        ({}, "worker --server ''"),
+        ({}, "--data-dir data backup ''"),
+        ({}, "--data-dir data restore ''"),
+        ({}, "verify --rescue ''"),
+        ({}, "cluster init --from ''"),
+        ({}, "cluster dev --data-dir '' --nodes 2"),
+        ({}, "artifacts last --download ''"),
+        ({}, "artifacts last --output ''"),
         ({"BLIXARD_NAMESPACE": ""}, "token create ci --role admin"),
         ({"BLIXARD_SERVER__NAMESPACE": " "}, "token create ci --role admin"),
         ({"CONFIG_FILE": ""}, "uninstall --dry-run"),
@@ -59,11 +62,17 @@ def test_refusals(shell, monkeypatch, variables, command):
     assert "is empty" in said.err
 
 
-@pytest.mark.parametrize("flag", ["--namespace", "--server", "--config"])
-def test_a_deletion_names_its_target(shell, here, flag):
-    said = shell.run("--data-dir", "data", flag, "", "cancel", "missing")
-    assert f"{flag} is empty, so this acts on the namespace default in {here / 'data'}" in said.err
+@pytest.mark.parametrize("variable", ["BLIXARD_NAMESPACE", "BLIXARD_SERVER"])
+def test_an_empty_variable_overrides_a_file(shell, here, monkeypatch, variable):
+    (here / "team.toml").write_text("server.namespace = 'team'" if "NAME" in variable else "server.url = 'http://h'")
+    monkeypatch.setenv(variable, "")
+    said = shell.run("--data-dir", "data", "--config", "team.toml", "cancel", "missing")
+    assert f"{variable} is empty, so this acts on the namespace default in {here / 'data'}" in said.err
     assert shell.clients
+
+
+def test_a_named_directory_allows_an_empty_server(shell):
+    assert shell.run("--server", "", "--data-dir", "data", "jobs").code == 0
 
 
 @pytest.mark.parametrize(
@@ -85,15 +94,6 @@ def test_a_named_store_allows_an_empty_config(shell, monkeypatch, variables, fla
 def test_a_flag_overrides_an_empty_variable(shell, monkeypatch):
     monkeypatch.setenv("BLIXARD_NAMESPACE", "")
     assert "is empty" not in shell.run("--namespace", "team", "cancel", "missing").err
-
-
-def test_an_empty_destination_is_named(shell):
-    assert "DIR is empty, so the current directory is used" in shell.run("--data-dir", "data", "backup", "").err
-
-
-def test_an_empty_directory_for_a_development_cluster_is_named(shell):
-    said = shell.run("cluster", "dev", "--data-dir", "", "--nodes", "2")  # Two nodes are refused, so none starts.
-    assert "--data-dir is empty, so the current directory is used" in said.err
 
 
 @pytest.mark.parametrize(("value", "is_noted"), [("made-up \n", True), ("made-up\n\n", False)])

@@ -18,13 +18,13 @@ def data_dir(here, monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["backup saved", "verify", "compact"])
-@pytest.mark.parametrize("options", [(), ("--data-dir", "data")])
-def test_configured_server_is_not_silently_ignored(shell, data_dir, monkeypatch, unused_tcp_port, command, options):
+def test_a_configured_server_needs_a_named_directory(shell, data_dir, monkeypatch, unused_tcp_port, command):
     monkeypatch.setenv("BLIXARD_SERVER", f"http://127.0.0.1:{unused_tcp_port}")
-    result = shell.run(*options, *command.split())
-    assert result.code == 0
-    assert ("server.url is set" in result.err) == (not options)
-    assert options or str(data_dir) in result.err
+    assert shell.run(*command.replace("saved", "by-setting").split()).code == 0
+    monkeypatch.delenv("BLIXARD_STORAGE__DATA_DIR")
+    refused = shell.run(*command.split())
+    assert (refused.code, "BLIXARD_SERVER selects a server" in refused.err) == (2, True)
+    assert shell.run("--data-dir", "data", *command.split()).code == 0
 
 
 def test_restore_omits_steps_that_do_not_apply(shell, data_dir, here):

@@ -67,7 +67,7 @@ def test_every_key_can_be_set_in_a_file(key: str, tmp_path: Path) -> None:
     for other in TOGETHER.get(key, ()):
         text += f"{other.split('.')[1]} = {SAMPLES[other][0]}\n"
     (tmp_path / "config.toml").write_text(text)
-    config = load(tmp_path)
+    config = load(tmp_path, CONFIG_FILE="config.toml")
     assert value_of(config, key) == expected != all_keys()[key].default
     assert source_of(config, key) == "config.toml:2"
 
@@ -88,7 +88,7 @@ def test_what_is_shown_of_a_setting_sets_it_again(key: str, tmp_path: Path) -> N
     else:
         (tmp_path / "config.toml").write_text(assign(key, setting.show(expected)))
         names = {other: SAMPLES[other][2] for other in TOGETHER.get(key, ())}
-        assert value_of(load_overridden(tmp_path, dict(names)), key) == expected
+        assert value_of(load_overridden(tmp_path, dict(names), CONFIG_FILE="config.toml"), key) == expected
 
 
 @pytest.mark.parametrize("service", ["BLIXARD", "BLIXARD_SERVER", "BLIXARD_WORKER", "BLIXARD__A"])
@@ -119,6 +119,22 @@ def test_a_variable_of_a_script_is_accepted(tmp_path):
     assert config.settings.storage.data_dir == Path("/srv/jobs")
     with pytest.raises(ConfigError, match="BLIXARD_DATA_DIR"):
         load_overridden(tmp_path, overrides, BLIXARD_DATA_DIR="/srv/other")
+
+
+@pytest.mark.parametrize("name", ["completed", "failed", "events", "audit"])
+@pytest.mark.parametrize(
+    ("toml", "advice"), [("7", "7d or 7s"), ("'7'", "7d or 7s"), ("0.5", "0.5d or 0.5s"), ("'1M'", "30d or 1m")]
+)
+def test_a_retention_period_needs_a_unit(name, toml, advice, tmp_path):
+    assert f"write {advice}" in complaint(tmp_path, f"[storage]\n{name}_retention = {toml}")
+    variable = {f"BLIXARD_STORAGE__{name.upper()}_RETENTION": "86400"}
+    assert "86400 needs a unit; write 86400s" in complaint(tmp_path, "", **variable)
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("0", 0), ("1m", 60), ("7 days", 7 * 86400)])
+def test_a_clear_retention_period_is_accepted(text, seconds, tmp_path):
+    config = load(tmp_path, BLIXARD_STORAGE__FAILED_RETENTION=text, BLIXARD_SERVER__PATIENCE="7")
+    assert (config.settings.storage.failed_retention, config.settings.server.patience) == (seconds, 7)
 
 
 def test_shutdown_grace_allows_a_week(tmp_path):
@@ -367,7 +383,7 @@ def test_settings_made_in_a_program_are_checked_too() -> None:
 
 
 def test_settings_go_to_another_process_and_come_back_the_same(tmp_path: Path) -> None:
-    given = {key: SAMPLES[key][2] for key in SAMPLES}
+    given = {key: SAMPLES[key][1] for key in SAMPLES}
     settings = load_overridden(tmp_path, dict(given)).settings
     assert settings != Settings()
     assert Settings.model_validate(json.loads(settings.model_dump_json(exclude_none=True))) == settings

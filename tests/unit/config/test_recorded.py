@@ -34,7 +34,6 @@ def test_explicit_default_applies(tmp_path):
 
 def test_file_of_defaults_is_not_explicit(tmp_path):
     config = AppConfig.load_with_layers({"storage.data_dir": str(tmp_path)}, environment={}, directory=ROOT)
-    assert "default.toml" in config.origins["storage.completed_retention"]
     assert inherit_retention(config.settings).storage.completed_retention == 90 * DAY
 
 

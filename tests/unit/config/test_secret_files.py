@@ -39,7 +39,7 @@ def test_invalid_declarations(tmp_path, changes, content, message):
 def test_a_cloned_repository_cannot_send_a_token_file(tmp_path):
     (tmp_path / "token").write_text(new_secret())
     (tmp_path / "blixard.toml").write_text(f'[server]\nurl = "https://a.example"\ntoken_file = "{tmp_path}/token"')
-    with pytest.raises(ConfigError, match="refusing to send"):
+    with pytest.raises(ConfigError, match="refusing to use"):
         AppConfig.load_with_layers(environment={}, directory=tmp_path).check_token()
     AppConfig.load_with_layers(environment={"BLIXARD_SERVER": "https://a.example"}, directory=tmp_path).check_token()
 

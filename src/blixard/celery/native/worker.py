@@ -407,7 +407,9 @@ def _list_concluded(deliveries: Iterable[Delivery]) -> list[str]:
 
 
 def _open_gateway() -> HttpGateway:
-    settings = AppConfig.load_with_layers({}).settings
+    config = AppConfig.load_with_layers({})
+    config.check_token()
+    settings = config.settings
     server = settings.server
     verify = make_ssl_context(server.ca_file) if server.ca_file else True
     return HttpGateway(

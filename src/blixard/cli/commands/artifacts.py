@@ -43,7 +43,7 @@ def artifacts(
     names: Annotated[list[str] | None, argument(metavar="[NAME]...", help="Files to select. Default: all.")] = None,
     directory: Annotated[
         Path | None,
-        option("--download", metavar="DIR", help="Download the files to this directory.", is_destination=True),
+        option("--download", metavar="DIR", help="Download the files to this directory."),
     ] = None,
     output: Annotated[
         str | None,
@@ -63,6 +63,8 @@ def artifacts(
         raise InvalidRequest("--flat applies only to maps", field="--flat", hint="pass a map id, or omit --flat")
     if directory is not None and output is not None:
         raise InvalidRequest("--download and --output are mutually exclusive", field="--output")
+    if output == "":
+        raise InvalidRequest("--output is empty", field="--output", hint="name a file, or use - for standard output")
 
     async def run_with_client(client: AsyncClient) -> int:
         batch = parent_batch_id(await resolve_id(client, job_id)) if flat and job_id == LAST else None

@@ -229,9 +229,9 @@ def bind_function(function: Callable[..., object]) -> dict[str, Any]:  # Click's
         if ctx.invoked_subcommand is not None:
             return function(**values)
         if ctx.command.name in DELETING_COMMANDS:
-            from blixard.cli.empty_values import check_deletion_target
+            from blixard.cli.empty_values import note_deletion_target
 
-            check_deletion_target(ctx.obj)
+            note_deletion_target(ctx.obj)
         return functools.partial(function, **values)  # for run_command
 
     params = [build_parameter(parameter) for parameter in parameters if parameter.annotation is not Context]

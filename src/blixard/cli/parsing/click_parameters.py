@@ -83,24 +83,17 @@ class Number(click.ParamType):  # type: ignore[type-arg]  # not generic in Click
 
 
 class LocalPath(click.Path):
-    """A path on this host. A URL is rejected."""
+    """A path on this host. A URL is rejected, and so is an empty value, which ``Path`` would read as ``.``."""
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        if value == "" and param is not None and ctx is not None and not ctx.resilient_parsing:
+            from blixard.cli.empty_values import refuse_empty_path
+
+            refuse_empty_path("", param.opts[0] if isinstance(param, Option) else param.human_readable_name)
         super().convert(value, param, ctx)
         path = parse_local_path(value)
         # Path drops the ./ that tells ./name:x from a remote location.
         return path.absolute() if re.match(r"\./[^/]*:", os.fspath(value)) else path
-
-
-class Destination(LocalPath):
-    """A local path that the command writes to."""
-
-    def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        if value == "" and param is not None and ctx is not None and not ctx.resilient_parsing:
-            from blixard.cli.empty_values import note_empty_destination
-
-            note_empty_destination(param.opts[0] if isinstance(param, Option) else param.human_readable_name)
-        return super().convert(value, param, ctx)
 
 
 class EnumChoice(click.Choice):  # type: ignore[type-arg]  # not generic in Click 8.1
@@ -155,7 +148,7 @@ def _build_type(value_type: type, declared: Parameter) -> object:
     if issubclass(value_type, int | float):
         return Number(value_type, declared.min, declared.max)
     if value_type is Path:
-        return Destination(path_type=Path) if declared.is_destination else LocalPath(path_type=Path)
+        return LocalPath(path_type=Path)
     return value_type
 
 

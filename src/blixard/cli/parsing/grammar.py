@@ -68,8 +68,6 @@ class Parameter(msgspec.Struct):
     autocompletion: Completer | None = None
     heading: str | None = None
     """The section of --help-all that lists the option."""
-    is_destination: bool = False
-    """Whether the command writes to this path, so that an empty one gets a notice."""
 
 
 def option(*flags: str, **fields: Any) -> Parameter:  # Forwarded to Parameter.

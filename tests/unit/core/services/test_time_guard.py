@@ -7,7 +7,6 @@ import pytest
 
 from blixard.client.async_client import AsyncClient
 from blixard.client.links.local_link import LocalLink
-from blixard.config import AppConfig
 from blixard.core.services.automation.webhook_transport import HttpWebhookTransport
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.services.guards import guarded_clock, pruning_delay
@@ -358,14 +357,6 @@ async def test_nodes_that_did_not_jump_confirm_a_step(host, is_in_doubt):
     host.cluster.clocks = compare(0, 0, is_in_doubt=is_in_doubt)
     await host.jump(2 * DAY)
     assert ("clock_jumped" in await host.list_alerts()) == is_in_doubt
-
-
-@pytest.mark.parametrize(
-    ("value", "advice"), [(7, "7d or 7s"), ("7", "7d or 7s"), ("1M", "30d or 1m"), ("1m", ""), (0, ""), (86400, "")]
-)
-def test_an_ambiguous_retention_warns(tmp_path, value, advice):
-    config = AppConfig.load_with_layers({"storage.failed_retention": value}, environment={}, directory=tmp_path)
-    assert [warning.partition("write ")[2] for warning in config.warnings] == ([advice] if advice else [])
 
 
 @pytest.mark.parametrize(("skew", "is_confirmed"), [(0, True), (-1e7, False), (1e7, False)])

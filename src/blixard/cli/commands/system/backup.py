@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from blixard import __version__
 from blixard.cli.error_report import report
-from blixard.cli.local_store import MAX_PRINTED, find_database, get_local_settings, open_blobs, warn_if_remote
+from blixard.cli.local_store import MAX_PRINTED, find_database, get_local_settings, open_blobs, require_named_directory
 from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.text.quantities import plural
@@ -29,7 +29,7 @@ BACKUP_HELP = (
 @app.command(help=BACKUP_HELP, epilog=examples("backup /mnt/backups/monday", "backup --keep 7 /mnt/backups/daily"))
 def backup(
     ctx: Context,
-    target: Annotated[Path, argument(metavar="DIR", help="Directory to create for the backup.", is_destination=True)],
+    target: Annotated[Path, argument(metavar="DIR", help="Directory to create for the backup.")],
     keep: Annotated[
         int | None,
         option(
@@ -51,7 +51,7 @@ def backup(
 
     check_not_on_host(target)
     settings = get_local_settings(invocation)
-    warn_if_remote(invocation)
+    require_named_directory(invocation)
     check_store_id(settings.storage.data_dir, settings.storage.id)
     database, _ = find_database(settings.storage.data_dir)
     try:

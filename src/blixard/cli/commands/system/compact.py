@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from blixard.cli.local_store import find_database, get_local_settings, warn_if_remote
+from blixard.cli.local_store import find_database, get_local_settings, require_named_directory
 from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, examples
 from blixard.domain.text.quantities import format_size
@@ -21,7 +21,7 @@ def compact(ctx: Context, as_json: Json = False) -> int:
     from blixard.core.storage.recovery.compaction import compact_database
 
     data_dir = get_local_settings(ctx.obj).storage.data_dir
-    warn_if_remote(ctx.obj)
+    require_named_directory(ctx.obj)
     database, _ = find_database(data_dir)
     check_not_used(data_dir)
     if not (as_json or ctx.obj.quiet):

@@ -37,8 +37,6 @@ def show(
 ) -> int:
     invocation = ctx.obj
     settings = describe_sources(invocation.config)
-    for warning in invocation.config.warnings:
-        note(f"warning: {warning}")
     if sources:
         for name in invocation.config.skipped:
             note(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 
 from blixard.cli.invocation import Invocation
-from blixard.cli.local_store import MAX_PRINTED, find_database, get_local_settings, open_blobs, warn_if_remote
+from blixard.cli.local_store import MAX_PRINTED, find_database, get_local_settings, open_blobs, require_named_directory
 from blixard.cli.output import note, print_json, print_line
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
 from blixard.domain.text.quantities import plural
@@ -61,7 +61,7 @@ def verify(
     invocation = ctx.obj
     settings = get_local_settings(invocation)
     if not places:
-        warn_if_remote(invocation)
+        require_named_directory(invocation)
     if rescue is not None:
         return _rescue(invocation, settings, places or [settings.storage.data_dir], rescue, as_json=as_json)
     verdicts = invocation.run(_verify_all(places or [settings.storage.data_dir], settings))

@@ -80,6 +80,7 @@ def logout(ctx: Context, server: Server = None) -> int:
 
 def _server_urls(ctx: Context, server: str | None) -> str:
     """Return the server's URLs from the argument or the configuration."""
+    ctx.obj.acts_on_store = False
     if server is not None:
         ctx.obj.override("server.url", server)
     urls = ctx.obj.config.settings.server.url

@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import textwrap
 
+from blixard.config.found_files import RESTRICTIONS
 from blixard.config.schema import SettingKey, all_keys, sections
 
 _HEAD = """\
@@ -44,27 +45,35 @@ Other tools also use the names `config.toml` and `config/default.toml`. Such a f
 key, and `blixard config show --sources` reports this. If it sets one, the whole file is validated. An invalid file is
 an error unless a `blixard.toml` (even an empty one) exists, in which case the file is ignored.
 
-Files in the working directory may be untrusted, for example in a cloned repository. If only such a file specifies the
-server or `ca_file`, Blixard does not send your token or the value of `blixard secret set`. The command exits with code
-2 and prints the address and the environment variable that allows it. A token from the same file, or one passed as an
-option or argument, is still sent.
+## Files in the working directory
+
+A file that is only found in the working directory (layers 4 to 6) may come from a cloned repository, so it is limited.
+A command that meets one of these limits exits with code 2. To trust the file fully, name it with `CONFIG_FILE` or
+`--config`.
+
+| The file sets | Effect |
+|---|---|
+| A value that equals the default | It counts as unset, except for an empty `server.url` beside a `storage.data_dir` |
+| `server.url` | Refused, unless it serves your data directory, or you have logged in to it or pass a token option |
+| `server.ca_file` | Your token is sent only if you pass it as an option, and `blixard secret set` is refused |
+| A shorter retention period | It applies only to a data directory inside the working directory |
+| `sandbox.default_isolation = "minimal"` | Submissions are refused |
+| A restriction that your own file (layer 7) also sets | Refused, unless it is at least as strict |
+
+The restrictions are {restrictions}.
 
 ## Values
 
-- **duration**: seconds, or a number with one of the units `ms`, `s`, `m`, `h`, `d`: `"500ms"`, `"10s"`, `"7d"`.
+- **duration**: seconds, or a number with one of the units `ms`, `s`, `m`, `h`, `d`: `"500ms"`, `"10s"`, `"7d"`. A
+  retention period other than 0 needs its unit.
 - **size**: a number of bytes, or a number with `B`, `KB`, `MB`, `GB`, `TB` (powers of 1000) or
   `KiB`, `MiB`, `GiB`, `TiB`, abbreviated `K`, `M`, `G`, `T` (powers of 1024).
 - **list**: in TOML `["a", "b"]`, in an environment variable `a,b`.
 - **table of labels**: in TOML `{ zone = "a" }`, in an environment variable `zone=a,disk=fast`.
 - **path**: `~` is your home directory; relative paths are resolved from the current directory. Empty means unset.
 
-An empty `--namespace`, `--server` or `--config`, or its variable, selects the default, and a command that deletes or
-cancels then names its target. Because an unset shell variable is a likely cause, three cases are refused:
-
-- `token create` for an admin, with an empty namespace;
-- `uninstall` with an empty `--config` or `CONFIG_FILE`, unless it has `--data-dir`;
-- a command that deletes or cancels, if an empty `--config` overrides `CONFIG_FILE`, unless a flag or variable names
-  the server or the data directory.
+An empty variable overrides the files, so `BLIXARD_SERVER=` selects the local data directory.
+[Empty options](docs/reference/cli.md#empty-shell-variables) are refused.
 
 ## Other environment variables
 
@@ -89,7 +98,8 @@ _TOML_HEAD = """\
 
 def configuration_page() -> str:
     """Return the text of CONFIGURATION.md."""
-    parts = [_HEAD]
+    restrictions = ", ".join(f"`{key}`" for key in all_keys() if key in RESTRICTIONS)
+    parts = [_HEAD.replace("{restrictions}", textwrap.fill(restrictions, 100))]
     for section, model in sections().items():
         rows = [_format_row(setting) for setting in _section_keys(section)]
         table = ["| Key | Default | Variable | Allowed | Meaning |", "|---|---|---|---|---|", *rows]

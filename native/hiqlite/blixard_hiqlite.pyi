@@ -2,6 +2,7 @@
 
 from asyncio import Future
 from collections.abc import Iterable, Mapping, Sequence
+from os import PathLike
 from typing import TypeAlias, TypedDict, final
 
 _Value: TypeAlias = str | int | float | bytes | None
@@ -87,3 +88,4 @@ class Node:
     def end(self, timeout: float) -> None: ...
 
 def start(settings: Settings) -> Future[Node]: ...
+def truncate_wal(path: PathLike[str], milliseconds: int) -> bool: ...

@@ -50,10 +50,14 @@ class FileLock:
             holder = os.read(fd, 200).decode(errors="replace").strip()
             os.close(fd)
             raise Conflict(f"{path} is locked by {holder or 'another process'}")
+        lock = cls(path, fd)
+        lock.write_note(note)
+        return lock
+
+    def write_note(self, note: str) -> None:
         with contextlib.suppress(OSError):  # The disk may be full, but the lock works without its note.
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, note.encode(), 0)
-        return cls(path, fd)
+            os.ftruncate(self.fd, 0)
+            os.pwrite(self.fd, note.encode(), 0)
 
     @classmethod
     def create(cls, path: Path) -> FileLock:

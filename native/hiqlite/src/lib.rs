@@ -10,6 +10,7 @@ mod node;
 mod shared;
 mod snapshots;
 mod values;
+mod wal;
 
 use pyo3::exceptions::PyImportError;
 use pyo3::prelude::*;
@@ -26,5 +27,6 @@ fn blixard_hiqlite(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<values::PyOperation>()?;
     module.add_class::<values::PyFailure>()?;
     module.add_function(wrap_pyfunction!(node::start, module)?)?;
+    module.add_function(wrap_pyfunction!(wal::truncate_wal, module)?)?;
     failures::add_to(module)
 }

@@ -246,3 +246,11 @@ async def test_open_and_close_may_be_repeated_in_any_order(database: Database) -
     await database.close()
     await asyncio.gather(database.open(), database.close(), database.open())
     assert await database.read(COUNT) == [(0,)]
+
+
+async def test_erasure_leaves_no_copy_of_a_deleted_row(database, tmp_path):
+    await database.write(ADD, {"name": "secret" * 5000, "size": 1})
+    await database.write(Statement("delete", "DELETE FROM items"))
+    assert await database.erase_wal()
+    files = [*tmp_path.rglob("*.db"), *tmp_path.rglob("*.db-wal")]
+    assert [path for path in files if b"secretsecret" in path.read_bytes()] == []

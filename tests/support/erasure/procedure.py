@@ -67,8 +67,12 @@ async def serve(machine, *options):
 
 
 async def check_erasure(servers, worker, home):
-    """Check the running ``servers``, which are one standalone host or the nodes of a cluster."""
+    """Check the running ``servers``, which are one standalone host or the nodes of a cluster.
+
+    The worker shares the data directory of the first.
+    """
     first = servers[0]
+    worker.data_dir = first.data_dir
     await worker.work(first.url)
     async with Receiver(lambda _: answer("500 Broken")) as receiver:  # The webhook's events stay unsent.
         await first.call("webhook", "add", receiver.url)
@@ -77,6 +81,7 @@ async def check_erasure(servers, worker, home):
     await first.see(bool, "problems")
     await check_markers_are_stored(first)
 
+    await first.call("sandbox", "delete", mark("sandbox"))
     await first.call("cancel", "--tag", TAG, "--yes")
     await first.call("schedule", "remove", "yearly")
     await first.call("secret", "remove", mark("secrets").upper())
@@ -84,12 +89,11 @@ async def check_erasure(servers, worker, home):
     for node in servers[1:]:
         await node.see(lambda jobs: not jobs, "jobs")
         await node.call("prune", "--unused")
-    await worker.stop()
-    shutil.rmtree(worker.data_dir / "worker-cache", ignore_errors=True)
-    assert search_files(worker.data_dir) == set()
-    await asyncio.gather(*(node.stop() for node in servers))
-    await asyncio.gather(*(node.call("compact") for node in servers))
     await first.call("backup", str(home / "backup"))
+    if len(servers) > 1:  # The nodes' SQLite can leave a few rows in the unused parts of pages.
+        await worker.stop()
+        await asyncio.gather(*(node.stop() for node in servers))
+        await asyncio.gather(*(node.call("compact") for node in servers))
 
     remaining = set().union(*REMAINING.values())
     assert search_files(home / "backup") == remaining
@@ -105,6 +109,7 @@ async def submit_jobs(server, home):
     await server.call("limit", "set", "mail", "--concurrency", "5")
     await server.call("submit", "--id", mark("after"), "--tag", TAG, "--", "echo", mark("command"))
     await deliver(server)
+    await server.call("sandbox", "create", mark("sandbox"), "--env", f"CUSTOMER={mark('variable')}")
     code = home / "code"
     code.mkdir()
     shutil.copy(customer.__file__, code)

@@ -8,7 +8,9 @@ from unittest import mock
 import pytest
 
 from blixard import errors
+from blixard.core.storage.database import Statement
 from blixard.core.storage.sealing import KeyRing
+from blixard.domain.event import EventType
 from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
@@ -253,3 +255,18 @@ async def test_a_commit_does_not_cover_later_changes(rows, holder, monkeypatch):
     monkeypatch.setattr(holder.rows, "save", save_then_change)
     await commit(holder, 1)
     assert (await rows.get(BOX)).is_dirty
+
+
+async def test_erasure_of_an_ended_sandbox(plane, rows, holder):
+    for name in ("acme", "bolt"):
+        asked = CreateSandboxRequest(id=f"box_{name}", name=name, environment={"CUSTOMER": name}, tags=(name,))
+        await rows.add(row := SandboxRow.new("default", asked, holder._holder))
+        await rows.add_event(row, EventType.PAUSED, None)
+    await rows.end(await rows.get("box_acme"), "on request")
+    assert [(await plane.erase_copies())["sandboxes"] for _ in range(2)] == [1, 0]
+    assert (await rows.get("box_acme")).record.asked == CreateSandboxRequest(id="box_acme")
+    assert (await rows.get("box_bolt")).record.asked.environment == {"CUSTOMER": "bolt"}
+    names = Statement("names", "SELECT name FROM events UNION SELECT name FROM sandboxes")
+    assert await plane.database.read(names) == [(None,), ("bolt",)]
+    assert (await holder.compare_copies({"box_acme": 1})).obsolete == ["box_acme"]
+    assert await rows.save(await rows.get("box_acme"))

@@ -121,6 +121,11 @@ class LocalFiles:
                 self._size += sum(self._inherited.values())
                 await self._shrink(self._limit)
 
+    def record_session(self, session: str) -> None:
+        """Name the worker's session in the cache's lock, so that another store does not erase these files."""
+        if self._lock is not None:
+            self._lock.write_note(session)
+
     def pin_ready(self, digests: Iterable[str]) -> dict[str, Path] | None:
         """Pin cached blobs until ``unpin`` and return their paths, or return None if any is missing."""
         found = {}

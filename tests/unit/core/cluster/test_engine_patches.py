@@ -16,8 +16,8 @@ ROOT = Path(__file__).parents[4]
 NATIVE = ROOT / "native/hiqlite"
 STORE = ROOT / "src/blixard/core/storage/hiqlite"
 PATCHES = {path.stem.rpartition("-")[0]: path for path in sorted(NATIVE.glob("patches/*.patch"))}
-REVISION = 3
-SOURCES_DIGEST = "205bff7edea8cef6"
+REVISION = 4
+SOURCES_DIGEST = "083e9daac7ffe9b9"
 TOY_PATCH = "Why.\n--- a/lib.rs\n+++ b/lib.rs\n@@ -1,2 +1,2 @@\n first\n-broken\n+fixed\n"
 
 

@@ -59,9 +59,9 @@ class ProblemFinder:
         return {"problems": await self._problems.delete_resolved(now - int(RESOLVED_RETENTION_SECONDS * 1e6), now)}
 
     async def erase(self) -> dict[str, int]:
-        """Delete the empty problems with the names of deleted jobs, unless they are ignored, and return their count.
+        """Delete the empty problems, unless they are ignored, and return their count.
 
-        Other empty problems only lose their examples. Each of the rest gets the example of its newest job.
+        Ignored ones only lose their examples. Each of the rest gets the example of its newest job.
         """
         removed = await self._problems.erase(self._clock.now())
         await self._problems.clear_examples_of_empty()

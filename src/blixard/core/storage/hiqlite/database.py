@@ -7,6 +7,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Sequence
+from functools import partial
 from importlib.resources import files
 from importlib.resources.abc import Traversable
 from typing import TYPE_CHECKING, Any, cast
@@ -18,7 +19,14 @@ from blixard.core.storage.database import Params, Row, Statement
 from blixard.core.storage.hiqlite.batching import RequestBatcher
 from blixard.core.storage.hiqlite.contact import POLL_SECONDS, LeaderMonitor
 from blixard.core.storage.hiqlite.crash_marker import CrashMarker
-from blixard.core.storage.hiqlite.disk import LOG_BYTES, DiskSpace, NodeFiles, delete_stale_snapshots, measure_disk
+from blixard.core.storage.hiqlite.disk import (
+    DATABASE,
+    LOG_BYTES,
+    DiskSpace,
+    NodeFiles,
+    delete_stale_snapshots,
+    measure_disk,
+)
 from blixard.core.storage.hiqlite.history import History, divergence_error, mark_diverged
 from blixard.core.storage.hiqlite.log import LAG_SECONDS, ReplicatedLog
 from blixard.core.storage.hiqlite.member_files import has_log, record_membership
@@ -35,9 +43,10 @@ from blixard.core.storage.hiqlite.schema import migrate
 from blixard.core.storage.hiqlite.settings import LOG_FILE_BYTES, NodeSettings, check_settings
 from blixard.core.storage.hiqlite.watches import WatchRegistry
 from blixard.core.storage.sqlite.migrator import load_migrations
+from blixard.core.storage.sqlite.wal_erasure import READER_MILLISECONDS, repeat_erasure
 from blixard.core.storage.watch import ChangeWatch
 from blixard.domain.text.quantities import format_sizes
-from blixard.errors import BlixardError, InternalError, StoreFull, StoreUnavailable
+from blixard.errors import BlixardError, Conflict, InternalError, StoreFull, StoreUnavailable
 from blixard.filesystem import check_local, make_private_directory
 from blixard.held_files import lost_file_error
 
@@ -52,8 +61,8 @@ CLOSE_SECONDS = 25.0
 END_SECONDS = 5.0
 LEFT_BEHIND_SECONDS = 3.0
 """How long the replica lacks a commit before the node counts as left behind."""
-BINDING_REVISION = 3
-"""The revision of ``native/hiqlite``. An earlier binding works, but is slower and needs a fast network."""
+BINDING_REVISION = 4
+"""The revision of ``native/hiqlite``. An earlier binding works, but does not erase deleted rows."""
 _CONNECT_ERROR_PREFIX = "Connect:"
 """Prefix of the engine's error message when it cannot reach any node that could admit it."""
 _PING = Statement("anything", "SELECT 1")
@@ -155,6 +164,20 @@ class HiqliteDatabase:
         batcher = await running.require_leader(running.writes)
         outcome = await batcher.call(build_transaction(statements), transaction_name(statements))
         return cast("list[int]", outcome)
+
+    async def erase_wal(self) -> bool:
+        if not hasattr(blixard_hiqlite, "truncate_wal"):
+            raise Conflict(
+                "the data is deleted, but this node's outdated store cannot erase its copies",
+                hint="run `blixard cluster setup`, stop the node, and run `blixard compact`",
+            )
+        await self.read(_PING.local_read())  # This waits until the replica has applied the deletions.
+        path = self._settings.data_dir / DATABASE
+        truncate = partial(asyncio.to_thread, blixard_hiqlite.truncate_wal, path, READER_MILLISECONDS)
+        try:
+            return await repeat_erasure(truncate)
+        except blixard_hiqlite.HiqliteError as error:
+            raise StoreUnavailable(f"the write-ahead log of {path} cannot be emptied: {error}") from error
 
     async def is_leader(self) -> bool:
         """Return whether this node is the leader, as recently confirmed by a majority. False if it is not running."""

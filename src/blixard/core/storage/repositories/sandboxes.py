@@ -114,6 +114,16 @@ class SandboxRepository(Repository):
             [(self._sql["delete_sandbox"], {"id": sandbox_id}), *self._build_writes(sandbox_id, then)]
         )
 
+    async def erase_ended(self, step: int) -> int:
+        """Remove the names and options of ended sandboxes, ``step`` rows per write, and return their number."""
+        erased = 0
+        while rows := await self._database.write(self._sql["erase_ended_sandboxes"], {"limit": step}):
+            erased += len(rows)
+        params: Params = {"prefix": SANDBOX_ID_PREFIX, "after": 0, "limit": step}
+        while rows := await self._database.write(self._sql["erase_events_of_ended_sandboxes"], params):
+            params = {**params, "after": max(as_int(row[0]) for row in rows)}
+        return erased
+
     async def ensure_key(self, sandbox_id: str, sealed: str) -> str | None:
         rows = await self._database.write(self._sql["ensure_sandbox_key"], {"id": sandbox_id, "key": sealed})
         return as_text(rows[0][0]) if rows else None

@@ -73,10 +73,10 @@ VALUES (1, (SELECT :last FROM history_place WHERE place = :after))
 ON CONFLICT (slot) DO UPDATE SET place = excluded.place;
 
 -- name: add_history_series
--- What is counted together: [[namespace, queue, name, [[minute or hour, measure, n], …]], …]. A name that is used in a later hour is not erased.
+-- What is counted together: [[namespace, queue, name, [[minute or hour, measure, n], …]], …].
 INSERT INTO history_series (namespace, queue, name, last_hour)
 SELECT value ->> 0, value ->> 1, value ->> 2, :hour FROM json_each(:counts) WHERE true ORDER BY key
-ON CONFLICT (namespace, queue, name) DO UPDATE SET last_hour = excluded.last_hour, has_deleted_job = 0 WHERE last_hour < excluded.last_hour;
+ON CONFLICT (namespace, queue, name) DO UPDATE SET last_hour = excluded.last_hour WHERE last_hour < excluded.last_hour;
 
 -- name: add_to_history_minutes
 -- Add to the counters by minute.
@@ -230,8 +230,8 @@ DELETE FROM history_series WHERE id IN (
 RETURNING id;
 
 -- list: is_name_unused
--- Whether the series `s` belongs to the name of a job that was deleted on request, and no spec has that name.
-s.has_deleted_job AND s.name <> '' AND NOT EXISTS (SELECT 1 FROM specs WHERE specs.namespace = s.namespace AND specs.name = s.name)
+-- Whether the series `s` belongs to a name that no spec has.
+s.name <> '' AND NOT EXISTS (SELECT 1 FROM specs WHERE specs.namespace = s.namespace AND specs.name = s.name)
 
 -- name: list_unused_history_series
 -- The next :limit of those series after the id :after.

@@ -86,8 +86,8 @@ RETURNING id, name, error_type, pattern, message, jobs, first_at, last_at, ignor
 DELETE FROM job_problems WHERE jobs = 0 AND last_at < :before AND ignored_until < :now RETURNING id;
 
 -- name: erase_job_problems
--- Remove problems without failed jobs that are not ignored, if a job of their name was deleted on request.
-DELETE FROM job_problems WHERE jobs = 0 AND has_deleted_job AND ignored_until < :now RETURNING id;
+-- Remove problems without failed jobs that are not ignored.
+DELETE FROM job_problems WHERE jobs = 0 AND ignored_until < :now RETURNING id;
 
 -- name: list_problem_examples
 -- The next :limit problems with failed jobs after the id :after, each with its newest failure and its message.

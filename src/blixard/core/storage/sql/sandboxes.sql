@@ -57,6 +57,28 @@ SELECT body FROM sandboxes WHERE id IN (SELECT id FROM sandboxes WHERE holder = 
 -- Remove a sandbox, and with it the references to its chunks.
 DELETE FROM sandboxes WHERE id = :id;
 
+-- name: erase_ended_sandboxes
+-- Drop what users gave to up to :limit ended sandboxes. The rows stay, because they tell workers to delete their copies.
+UPDATE sandboxes SET name = NULL, version = version + 1, body = json_set(
+    json_remove(body, '$.record.contexts'), '$.record.asked', json_object('id', id), '$.version', version + 1
+)
+WHERE id IN (
+    SELECT id FROM sandboxes
+    WHERE is_ended = 1 AND body ->> '$.job' IS NULL AND body -> '$.record.asked' <> json_object('id', id)
+    ORDER BY id LIMIT :limit
+)
+RETURNING id;
+
+-- name: erase_events_of_ended_sandboxes
+-- Remove the names of ended sandboxes from up to :limit events after the number :after.
+UPDATE events SET name = NULL WHERE seq IN (
+    SELECT e.seq FROM events AS e INDEXED BY events_by_job
+    WHERE e.job = 0 AND e.seq > :after AND e.name IS NOT NULL AND substr(e.job_id, 1, length(:prefix)) = :prefix
+        AND NOT EXISTS (SELECT 1 FROM sandboxes AS b WHERE b.id = e.job_id AND b.is_ended = 0)
+    ORDER BY e.seq LIMIT :limit
+)
+RETURNING seq;
+
 -- name: ensure_sandbox_key
 -- Store a sealed key unless the sandbox has one, and return the stored key.
 UPDATE sandboxes SET key = coalesce(key, :key) WHERE id = :id AND is_ended = 0 RETURNING key;

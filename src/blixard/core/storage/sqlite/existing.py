@@ -30,6 +30,7 @@ def open_existing(path: Path) -> apsw.Connection:
     if os.access(path.parent, os.W_OK):  # SQLite creates auxiliary files even for reading
         connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
         enable_full_sync(connection)  # The last connection to close makes a checkpoint.
+        connection.pragma("secure_delete", True)
         return connection
     wal = path.with_name(f"{path.name}-wal")
     if wal.exists() and wal.stat().st_size:

@@ -187,7 +187,8 @@ class ModuleCache:
         return digest
 
     async def _load_or_compile(self, digest: str, module: Path) -> CompiledModule:
-        key = hashlib.sha256(f"{digest} {self._build_id}".encode()).hexdigest()
+        # `prune --unused` finds the entries of a deleted module by its digest.
+        key = f"{digest}.{hashlib.sha256(self._build_id.encode()).hexdigest()}"
         _check_header(module)
         _ensure_private_directory(self._directory)  # A cleaner may have deleted it.
         async with self._compiles, _DirectoryLock(self._directory / f"{key}.lock"):
@@ -252,7 +253,7 @@ class ModuleCache:
     def _evict(self, keep: str) -> None:
         """Delete the least recently used entries until the cache is within its size limit."""
         entries = []
-        for path in self._directory.glob(f"{_KEY_PATTERN}.cwasm"):
+        for path in self._directory.glob(f"{_KEY_PATTERN}*.cwasm"):
             seal = self._checksum_path(path.stem)
             with contextlib.suppress(FileNotFoundError):  # another process may be evicting concurrently
                 used = seal.stat().st_mtime if seal.exists() else 0.0

@@ -135,15 +135,11 @@ class MaintenanceRepository(Repository):
     ) -> list[DeletedJob]:
         """Delete those of ``ids`` that are finished and not needed by other jobs. ``dry_run`` only returns them.
 
-        The finished jobs among ``parents`` are deleted next, so they no longer need their children. The jobs' names
-        are marked first, so that they can be erased from the history and the problems.
+        The finished jobs among ``parents`` are deleted next, so they no longer need their children.
         """
         params: Params = {"namespace": namespace, "targets": encode(ids), "ids": encode([*ids, *parents])}
         if dry_run:
             return _to_deleted_jobs(await self._database.read(self._as_select("delete_named_jobs"), params))
-        marks = (self._sql["mark_history_of_named_jobs"], self._sql["mark_problems_of_named_jobs"])
-        targets: Params = {"namespace": namespace, "targets": params["targets"]}
-        await self._database.transaction([(statement, targets) for statement in marks])
         return _to_deleted_jobs(await self._database.write(self._sql["delete_named_jobs"], params))
 
     async def delete_events(self, before: int, limit: int) -> int:

@@ -1,0 +1,12 @@
+"""Recognize Litestream beside a standalone database, so that errors can name it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+WORKING_DIRECTORY = ".blixard.db-litestream"
+
+
+def is_replicated(data_dir: Path) -> bool:
+    """Return whether Litestream has been used with this data directory. It may not be running."""
+    return (data_dir / WORKING_DIRECTORY).is_dir()

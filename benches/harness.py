@@ -25,6 +25,7 @@ import httpx
 from benches import environments
 from benches.results import PREVIOUS, Figures, Results
 from tests.ports import hold_ports
+from tests.support import own_user
 
 SLOTS = 2
 TIMEOUT = 60.0
@@ -200,6 +201,11 @@ class Server:
     url: str
     env: Mapping[str, str]
     """Makes commands use the server's data directory, and thus the server."""
+
+    def connect(self, path: str = "") -> httpx.Client:
+        """Return an HTTP client with a new token, for the URLs below ``path``."""
+        headers = {"Authorization": f"Bearer {own_user.create_token(self.url)}"}
+        return httpx.Client(base_url=self.url + path, headers=headers, timeout=TIMEOUT, trust_env=False)
 
 
 @dataclass(frozen=True)

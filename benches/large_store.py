@@ -15,7 +15,7 @@ import apsw
 import httpx
 
 from benches import environments
-from benches.harness import TIMEOUT, Bench, check
+from benches.harness import Bench, check
 from benches.large_reads import NAME, SPEC, create_objects, list_urls
 from benches.results import Figures, format_table, report
 from blixard.protocol.routes import PREFIX
@@ -60,7 +60,7 @@ class LargeStore:
         started = time.perf_counter()
         with (
             self._bench.serve(self._venv, "--no-worker", *options, env=env) as server,
-            httpx.Client(base_url=server.url, timeout=TIMEOUT, trust_env=False) as client,
+            server.connect() as client,
         ):
             client.get(f"{PREFIX}/health/ready").raise_for_status()
             yield client, time.perf_counter() - started

@@ -8,11 +8,10 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-import httpx
-
 from benches import environments
 from benches.harness import TIMEOUT, Bench, Command, Server
 from benches.results import Cases, Figures, format_table
+from tests.support import own_user
 
 NEIGHBORS = {
     "idle": (1, "None"),
@@ -51,7 +50,7 @@ def start_server(bench: Bench, venv: Path, directory: Path) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def start_follower(bench: Bench, venv: Path) -> Iterator[Server]:
-    with bench.cluster(venv) as cluster, httpx.Client(timeout=TIMEOUT, trust_env=False) as client:
+    with bench.cluster(venv) as cluster, own_user.client(timeout=TIMEOUT) as client:
         leader = cluster.find_leader(client)
         follower = next(node for node in cluster.nodes if node is not leader)
         yield Server(follower["pid"], follower["url"], {})
@@ -65,6 +64,7 @@ def run_neighbor(bench: Bench, venv: Path, name: str, size: int, *, is_cluster: 
             "BLIXARD_SERVER": server.url,
             "BLIXARD_STORAGE__DATA_DIR": str(directory / "data"),
             "RECORDS": str(directory / "records"),
+            "BENCH_TOKEN": own_user.create_token(server.url),
             "SERVER_PID": str(server.pid),
             "LOAD_SECONDS": str(bench.size(12, 2)),
         }

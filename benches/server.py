@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
-import httpx
 import psutil
 
 from benches import environments
 from benches.harness import TIMEOUT, Bench, Command, Server, check, lengths
 from benches.results import Cases, Figures, format_table
 from tests.cache import CACHE
+from tests.support import own_user
 
 PAGES = {
     "Overview": "",
@@ -166,7 +166,7 @@ def measure_dashboard(bench: Bench) -> str:
     bench.run([venv / "bin/python", "fill_backlog.py", directory, str(count * 3 // 10)], timeout=120)
     with (
         bench.serve(venv, "--no-worker", env={"BLIXARD_STORAGE__DATA_DIR": str(directory)}) as server,
-        httpx.Client(base_url=f"{server.url}/ui/", timeout=TIMEOUT, trust_env=False) as client,
+        server.connect("/ui/") as client,
     ):
 
         def load(page: str) -> Figures:
@@ -186,10 +186,13 @@ def measure_incident(bench: Bench) -> str:
     queues = iter(("queue-1", "queue-2", "queue-3", "queue-0"))
     with bench.serve(venv, "--no-worker", env={"BLIXARD_STORAGE__DATA_DIR": str(directory)}) as server:
         # This counts the new jobs' history, which would otherwise happen during the first measurement.
-        httpx.get(f"{server.url}/api/v1/history", timeout=TIMEOUT, trust_env=False).raise_for_status()
+        own_user.get(f"{server.url}/api/v1/history", timeout=TIMEOUT).raise_for_status()
+        env = {"BENCH_TOKEN": own_user.create_token(server.url)}
 
         def run() -> Figures:
-            output, _ = bench.run([venv / "bin/python", "incident.py", server.url, next(queues)], timeout=3 * TIMEOUT)
+            output, _ = bench.run(
+                [venv / "bin/python", "incident.py", server.url, next(queues)], env, timeout=3 * TIMEOUT
+            )
             cases = json.loads(output)
             for figures in cases.values():
                 figures["ratio"] = figures["p99 ms"] / cases[OPERATIONS[0]]["p99 ms"]
@@ -207,7 +210,7 @@ def measure_failover(bench: Bench) -> str:
     venv, name = environments.checkout_with_cluster(), "From `kill -9` of the leader to the next accepted job"
     blixard = venv / "bin/blixard"
     with contextlib.ExitStack() as stack:
-        client = stack.enter_context(httpx.Client(timeout=TIMEOUT, trust_env=False))
+        client = stack.enter_context(own_user.client(timeout=TIMEOUT))
         cluster = stack.enter_context(bench.cluster(venv))
 
         def fail_over() -> Figures:

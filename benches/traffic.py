@@ -11,13 +11,12 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-import httpx
-
 from benches import environments
 from benches.harness import TIMEOUT, Bench
 from benches.queues import QUEUES, Queue, Store, install_queues, run_driver
 from benches.results import PREVIOUS, Figures, Results, find_percentile, format_table
 from blixard.core.storage.sqlite.migrator import load_migrations
+from tests.support import own_user
 from tests.support.environments import create_once
 
 INSTALLED = replace(QUEUES["Blixard"], module="installed")
@@ -130,7 +129,7 @@ def measure_backlogs(bench: Bench) -> str:
 @contextlib.contextmanager
 def start_cluster(bench: Bench, venv: Path) -> Iterator[Store]:
     """Yield the leader's address, and the parent process of all nodes."""
-    with bench.cluster(venv) as cluster, httpx.Client(timeout=TIMEOUT, trust_env=False) as client:
+    with bench.cluster(venv) as cluster, own_user.client(timeout=TIMEOUT) as client:
         yield Store(cluster.find_leader(client)["url"], cluster.process.popen.pid)
         cluster.kill()
 

@@ -1,6 +1,6 @@
 """Generate activity for the dashboard: jobs, failures, retries, a batch, a schedule and a job that cannot run.
 
-Start `blixard serve`, open http://127.0.0.1:3020/ui/ and run `python lively.py 300`: it submits jobs for 300 seconds.
+Start `blixard serve`, open the link that it prints and run `python lively.py 300`: it submits jobs for 300 seconds.
 
 Prints:
 no worker can run train: see `blixard why` or the job's page

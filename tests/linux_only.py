@@ -36,7 +36,6 @@ NOT_COLLECTED = (
 )
 SKIPPED = {
     "PostgreSQL in a user namespace": ("counterparts/test_django.py::TestWagtail",),
-    "a dashboard without a token": ("counterparts/test_django.py::*test_outbox_is_visible",),
     "20,000 calls, each of which is slow on the imitation": (
         "unit/execution/backends/test_process.py::*its_share_of_calls",
     ),
@@ -98,7 +97,6 @@ SKIPPED = {
         "unit/protocol/test_tcp_options.py::test_an_upload_to_a_frozen_server",
         "unit/protocol/test_tcp_options.py::test_each_request_sets",
         "unit/protocol/test_tcp_options.py::test_unsent_data_is_limited_without",
-        "unit/server/api/test_caller.py::test_the_user_at_the_other_end",
     ),
     "running as another user": ("unit/server/mcp/test_copying.py::test_read_only_directories",),
     "placeholders that jobs can lock, and that no race leaves behind": (

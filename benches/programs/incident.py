@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import random
 import statistics
 import sys
@@ -11,6 +12,7 @@ from urllib.parse import urlsplit
 
 JOB = {"spec": {"name": "probe", "queue": "probe", "payload": {"kind": "command", "argv": ["true"]}}, "jobs": [{}]}
 MEAN_GAP_SECONDS = 0.005
+HEADERS = {"Content-Type": "application/json", "Authorization": f"Bearer {os.environ['BENCH_TOKEN']}"}
 OPERATION_SECONDS = 7.0
 """An operation requests no further page after this time."""
 
@@ -23,7 +25,7 @@ class Api:
     def call(self, path: str, body: object = None) -> dict:
         started = time.perf_counter()
         method, content = ("GET", None) if body is None else ("POST", json.dumps(body))
-        self._connection.request(method, f"/api/v1/{path}", content, {"Content-Type": "application/json"})
+        self._connection.request(method, f"/api/v1/{path}", content, HEADERS)
         response = self._connection.getresponse()
         text = response.read()
         self.durations.append(time.perf_counter() - started)

@@ -409,7 +409,7 @@ class Unauthenticated(CallerError):
 
 
 class LoginFailed(Unauthenticated):
-    """The identity provider did not authenticate the user, or its response cannot be trusted."""
+    """A sign-in link is not valid, or the identity provider gave no trustworthy confirmation of the user."""
 
     code = "login_failed"
 

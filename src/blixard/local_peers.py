@@ -1,10 +1,10 @@
 """Distinguishes a user's own processes from sandboxed code, which has the same user id on the host.
 
-The server and the control sockets call this module; workers set the markers that it reads. It keeps no list of
+The server and the control sockets call this module for the clients of their Unix sockets. It keeps no list of
 sandboxes, so it also recognizes those of other workers and data directories. See server/api/DESIGN.md, section 3.
 """
 
-# ruff: noqa: PTH115, PTH123, PTH208 -- paths relative to directory descriptors
+# ruff: noqa: PTH123 -- paths relative to directory descriptors
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _RELAYED = os.O_APPEND
 WORKER_MARK = "blixard-runs-sandboxes"
 """Name of a memfd that a process keeps open while sandboxes can send it file descriptors.
 
-A job can pass its socket to such a process, so a socket is not trusted merely because that process holds it.
+A server of 0.9 trusts some TCP clients. This mark and ``_RELAYED`` keep it from trusting the jobs of a newer worker.
 """
 
 
@@ -56,7 +56,7 @@ def create_relay_socket(address_info: tuple[Any, ...]) -> socket.socket:
     try:
         fcntl.fcntl(created, fcntl.F_SETFL, _RELAYED)
         created.setblocking(False)
-        # Servers trust sockets owned by root, and usually cannot inspect root's processes to check the mark.
+        # Servers of 0.9 trust sockets owned by root, and usually cannot inspect root's processes to check the mark.
         if os.geteuid() == 0 and _reaches_loopback(address[0]):
             os.fchown(created.fileno(), NOBODY, -1)
     except BaseException:
@@ -135,70 +135,6 @@ def _open_peer(connection: ConnectedSocket, pid: int) -> Iterator[int]:
 def _pidfd_pid(pidfd: int) -> int:
     """Return the PID in /proc; 0 if the process is in an outer PID namespace, and -1 if it has exited."""
     return int(_parse_field(Path(f"/proc/self/fdinfo/{pidfd}").read_bytes(), b"Pid:")[0])
-
-
-def identify_socket_holder(inode: int) -> PeerKind:
-    """Classify a process that has the TCP socket with this inode open. Reads /proc, so it blocks.
-
-    The kernel does not record who created a TCP socket. The result is ``UNKNOWN`` if no process that can be inspected
-    holds it: it was closed, is in transit in a message, or belongs to a process that is not dumpable.
-    """
-    try:
-        # Search the highest PIDs first, since most clients are recently started commands.
-        pids = sorted((int(name) for name in os.listdir("/proc") if name.isdecimal()), reverse=True)
-    except OSError:
-        return PeerKind.UNKNOWN
-    for pid in pids:
-        with contextlib.suppress(OSError), _open_process(pid) as process:
-            if (peer := _classify_holder(process, inode)) is not None:
-                return peer
-    return PeerKind.UNKNOWN
-
-
-def _classify_holder(process: int, inode: int) -> PeerKind | None:
-    """Classify a process if it holds the socket; otherwise return None. Raises ``OSError``."""
-    link = f"socket:[{inode}]"
-    files = dict(_open_files(process))
-    descriptor = files.get(link)
-    if descriptor is None:
-        return None
-    flags = int(_parse_field(_read(process, f"fdinfo/{descriptor}"), b"flags:")[0], 8)
-    if flags & _RELAYED or _is_sandboxed(process):
-        return PeerKind.SANDBOX
-    if f"/memfd:{WORKER_MARK} (deleted)" in files or not _is_unambiguous(process, descriptor, inode):
-        return PeerKind.UNKNOWN
-    # If the file descriptor was closed and reused in the meantime, the flags belong to another file.
-    return PeerKind.HOST if os.readlink(f"fd/{descriptor}", dir_fd=process) == link else PeerKind.UNKNOWN
-
-
-def _is_unambiguous(process: int, descriptor: str, inode: int) -> bool:
-    """Return whether a file descriptor is the only TCP socket with its inode number in this network namespace.
-
-    Inode numbers wrap at 32 bits, so a job that creates enough sockets can get the number of another process's socket.
-    """
-    if sys.platform != "linux":
-        return False
-    if b"TCP" not in os.getxattr(f"/proc/self/fd/{process}/fd/{descriptor}", "system.sockprotoname"):
-        return False
-    if os.readlink("ns/net", dir_fd=process) != os.readlink("/proc/thread-self/ns/net"):
-        return False
-    rows = _read(process, "net/tcp").splitlines()
-    with contextlib.suppress(FileNotFoundError):  # no IPv6
-        rows += _read(process, "net/tcp6").splitlines()
-    number = b"%d" % inode
-    matches = (row.split() for row in rows if number in row)
-    return len({(fields[1], fields[2]) for fields in matches if fields[9] == number}) <= 1
-
-
-def _open_files(process: int) -> Iterator[tuple[str, str]]:
-    """Yield the target and the number of each file descriptor of a process."""
-    directory = os.open("fd", os.O_RDONLY | os.O_DIRECTORY, dir_fd=process)
-    try:
-        for number in os.listdir(directory):
-            with contextlib.suppress(FileNotFoundError):
-                yield os.readlink(number, dir_fd=directory), number
-    finally:
-        os.close(directory)
 
 
 def _is_sandboxed(process: int) -> bool:

@@ -28,9 +28,10 @@ from tests.faults.history import History, Marks
 from tests.faults.plant import PROGRAM, plant
 from tests.release import cells
 from tests.seeds import choose_seed
+from tests.support import own_user
 from tests.support.bad_disk import ERRORS, bad_disk
 from tests.support.killer import is_done
-from tests.waiting import PATIENCE, until
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -65,7 +66,7 @@ class Server:
 
     def get(self, path):
         with contextlib.suppress(httpx.TransportError):
-            return httpx.get(f"{self.url}/api/v1/{path}", timeout=PATIENCE).json()
+            return own_user.get(f"{self.url}/api/v1/{path}").json()
         return {}
 
     def is_ready(self):

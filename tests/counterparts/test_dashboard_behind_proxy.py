@@ -31,7 +31,7 @@ def test_pages_work_below_a_path_of_a_proxy(browser: Browser, tmp_path: Path) ->
         (job,) = site.submit("first")
         with nginx({"proxy": copy_configuration(server.url)}) as ports:
             url = f"http://127.0.0.1:{ports['proxy']}"
-            with open_tab(browser, url, start="/blixard/", allowed="401") as page:
+            with open_tab(browser, url, start="/blixard/", allowed="401", is_signed_in=False) as page:
                 expect(page).to_have_url(f"{url}/blixard/ui/")
                 page.get_by_label("Token").fill(site.token)
                 page.get_by_role("button", name="Log in").click()

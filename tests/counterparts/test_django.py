@@ -16,8 +16,9 @@ import pytest
 
 import blixard
 from tests.counterparts.django_rig import ProjectError, Site, check_uploads_example
+from tests.support import own_user
 from tests.support.processes import ROOT, descendants, is_alive
-from tests.waiting import PATIENCE, until
+from tests.waiting import until
 
 
 @pytest.fixture(scope="class")
@@ -304,7 +305,7 @@ class TestBackport(BackendCases):
         with pytest.raises(subprocess.CalledProcessError):
             site.run(site.python, "-m", "blixard", "why", job_id)
         assert "in the outbox of shop" in capfd.readouterr().err
-        assert "0 waiting, 1 rejected" in httpx.get(f"{site.url}/ui/", timeout=PATIENCE).text
+        assert "0 waiting, 1 rejected" in own_user.get(f"{site.url}/ui/").text
         site.eval("manage('blixard', 'outbox', 'delete', '--failed')")
 
 

@@ -29,6 +29,7 @@ def shell(tmp_path) -> Iterator[Shell]:
                 (shell.directory / name).write_text(body.replace("3020", shell.port))
         for command in Section(GUIDE, "Deploy the functions").blocks[-1]:
             shell.run(Example(command, 0, ""))
+        shell.run(Example("export TOKEN=$(blixard token create shop --role editor)", 0, ""))
         yield shell
 
 

@@ -1,4 +1,4 @@
-"""Who needs a token on gVisor, which has no sock_diag and its own /proc. Inside gVisor, this file is the program."""
+"""Who needs a token on gVisor, which has its own /proc. Inside gVisor, this file is the program."""
 
 import os
 import subprocess
@@ -20,7 +20,7 @@ def test_another_user_is_refused(tmp_path):
     gvisor = ["unshare", "--net", runsc, "--root", tmp_path, "--network=none", "--ignore-cgroups", "do"]
     program = [sys.executable, "-m", "tests.counterparts.test_gvisor_peers"]
     statuses = subprocess.check_output([*gvisor, *program], cwd=ROOT, input="", text=True).split()
-    assert statuses == ["200", "200", "401", "000"]  # The other user cannot connect to the socket.
+    assert statuses == ["401", "200", "401", "000"]  # The other user cannot connect to the socket.
 
 
 def print_statuses():

@@ -9,6 +9,7 @@ import mcp
 import pytest
 
 from tests.integration.serve_rig import running
+from tests.support import own_user
 from tests.support.mcp_agent import BLIXARD
 
 DRAW = "import matplotlib.pyplot as plt\nprint('drawing')\nplt.plot([1, 3, 2])\nplt.show()"
@@ -39,8 +40,8 @@ def test_the_official_client_works_with_code_and_sees_figures(tmp_path: Path, mo
                 await client.call_tool("fly", {})
 
     if is_remote:
-        with running(tmp_path / "data") as started:
-            asyncio.run(work(f"{started.url}/mcp"))
+        with running(tmp_path / "data") as started, own_user.forwarded(started.socket) as url:
+            asyncio.run(work(f"{url}/mcp"))
     else:
         words = ["--data-dir", str(tmp_path / "data"), "mcp"]
         asyncio.run(work(mcp.StdioServerParameters(command=BLIXARD, args=words, cwd=tmp_path)))

@@ -13,6 +13,7 @@ import pytest
 from blixard import Client, Sandbox, open_client
 from tests.counterparts.node_rig import NODE, clients
 from tests.integration.serve_rig import running
+from tests.support import own_user
 from tests.support.mcp_agent import BLIXARD
 
 FRAMEWORKS = Path(__file__).parent / "mcp_clients/frameworks.py"
@@ -23,8 +24,8 @@ def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[str]
     """The words by which a client names the server."""
     data = tmp_path / "data"
     if request.param == "address":
-        with running(data) as started:
-            yield [f"{started.url}/mcp"]
+        with running(data) as started, own_user.forwarded(started.socket) as url:
+            yield [f"{url}/mcp"]
         return
     yield [BLIXARD, "--data-dir", str(data), "mcp"]
     with Client(lambda: open_client(data_dir=data)) as client:  # they wait for the next client

@@ -16,7 +16,9 @@ from blixard.errors import LimitExceeded, ServerUnreachable
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
 from blixard.protocol.transport.proxies import find_proxy
 from tests.counterparts.nginx_rig import nginx
+from tests.integration.serve_rig import running
 from tests.ports import refusing_port
+from tests.support import own_user
 from tests.support.live_api import Live, live
 from tests.support.processes import run
 from tests.unit.server.api.harness import SPEC
@@ -30,32 +32,21 @@ def site(port: int, version: str = "1.1", more: str = "") -> str:
     return f"location / {{ proxy_pass http://127.0.0.1:{port}; proxy_http_version {version}; {more} }}"
 
 
-async def test_a_proxy_of_another_user_opens_a_server_without_tokens_to_nobody(live: Live) -> None:
-    sites = {"old": site(live.port, "1.0"), "new": site(live.port), "telling": site(live.port, more=FORWARDED)}
-    with nginx(sites) as ports:
-        async with httpx.AsyncClient() as client:
-            for name, port in ports.items():
-                url = f"http://127.0.0.1:{port}/api/v1"
-                refused = [await client.post(f"{url}/jobs", json=JOB), await client.get(f"{url}/stats")]
+@pytest.mark.parametrize("options", [{}, {"user": "root"}])
+def test_a_proxy_opens_a_server_without_tokens_to_nobody(tmp_path: Path, options: dict[str, str]) -> None:
+    with running(tmp_path) as server:
+        target = int(server.url.rpartition(":")[2])
+        sites = {"old": site(target, "1.0"), "new": site(target), "telling": site(target, more=FORWARDED)}
+        with nginx(sites, **options) as ports:
+            urls = {name: f"http://127.0.0.1:{port}/api/v1" for name, port in ports.items()}
+            for name, url in urls.items():
+                refused = [httpx.post(f"{url}/jobs", json=JOB), httpx.get(f"{url}/stats")]
                 assert [answer.status_code for answer in refused] == [401, 401], name
-                assert ("x-forwarded-for" if name == "telling" else "local user 65534") in refused[0].text
                 assert "blixard token create" in refused[0].json()["hint"]
-                assert (await client.get(f"{url}/health/live")).status_code == 200
-            assert (await live.client.post("/jobs", json=JOB)).status_code == 201, "the server's own user goes on"
-            headers = await live.api.token("read")
-            for port in ports.values():
-                assert (await client.get(f"http://127.0.0.1:{port}/api/v1/stats", headers=headers)).status_code == 200
-
-
-async def test_a_proxy_of_the_same_user_is_known_by_the_headers_that_it_adds(live: Live) -> None:
-    headers = ["X-Forwarded-Host", "X-Real-IP", "Forwarded", "Via"]
-    sites = {name: site(live.port, more=f"proxy_set_header {name} 192.0.2.1;") for name in headers}
-    with nginx(sites, user="root") as ports:
-        async with httpx.AsyncClient() as client:
-            for name, port in ports.items():
-                answer = await client.post(f"http://127.0.0.1:{port}/api/v1/jobs", json=JOB)
-                assert answer.status_code == 401
-                assert f"(header {name.lower()}" in answer.json()["detail"]
+                assert httpx.get(f"{url}/health/live").status_code == 200
+            headers = {"Authorization": f"Bearer {own_user.create_token(server.url, 'read')}"}
+            for url in urls.values():
+                assert httpx.get(f"{url}/stats", headers=headers).status_code == 200
 
 
 async def test_what_the_proxy_finds_too_large_is_an_error_at_once(live: Live, tmp_path: Path) -> None:

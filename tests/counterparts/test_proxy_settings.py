@@ -17,6 +17,7 @@ from blixard import Client, Sandbox, open_client
 from tests.integration.serve_rig import Running, running
 from tests.ports import hold_ports
 from tests.release import cells
+from tests.support import own_user
 from tests.support.certificates import make_certificate
 from tests.support.processes import answers
 from tests.support.sandboxes import start_page
@@ -88,7 +89,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 @pytest.fixture(scope="module")
 def token(server: Running) -> str:
-    made = httpx.post(f"{server.url}/api/v1/tokens", json={"name": "admin", "scopes": ["admin"]})
+    made = own_user.request("POST", f"{server.url}/api/v1/tokens", json={"name": "admin", "scopes": ["admin"]})
     return str(made.json()["secret"])
 
 

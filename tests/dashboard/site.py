@@ -5,15 +5,13 @@ requests.
 from __future__ import annotations
 
 import base64
-import json
 import shlex
 import time
-import urllib.error
-import urllib.request
 from dataclasses import dataclass
 from typing import Any
 
 from blixard.domain.identifiers.ids import new_id
+from tests.support import own_user
 
 HURT = """<script>window.hurt=1</script>"'><img src=x onerror=window.hurt=1>{{7*7}}"""
 UNSEEN = "\u202egnp.exe \x1b[31mred\x1b[0m \x00\x07 end"
@@ -34,14 +32,9 @@ class Site:
         headers = {"Content-Type": "application/json", "Blixard-Namespace": self.namespace}
         if self.token:
             headers["Authorization"] = f"Bearer {self.token}"
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(f"{self.url}/api/v1{path}", data, headers, method=method)
-        try:
-            with urllib.request.urlopen(request, timeout=30) as answer:
-                text = answer.read()
-        except urllib.error.HTTPError as error:
-            raise AssertionError(error.read().decode()) from error
-        return json.loads(text) if text else None
+        answer = own_user.request(method, f"{self.url}/api/v1{path}", json=body, headers=headers)
+        assert answer.is_success, answer.text
+        return answer.json() if answer.content else None
 
     def submit(self, name: str, count: int = 1, **spec: object) -> list[str]:
         jobs = spec.pop("jobs", [{} for _ in range(count)])

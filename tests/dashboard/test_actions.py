@@ -395,7 +395,7 @@ def test_every_button_does_what_it_says(
         site = Site(server.url)
         worker = Worker(site, name="hands")
         worker.register()
-        with open_tab(browser, server.url, width=width, scheme=scheme, allowed="401") as page:
+        with open_tab(browser, server.url, width=width, scheme=scheme, allowed="401", is_signed_in=False) as page:
             page.on("request", note)
             person = Person(page, has_keyboard)
             change_jobs(person, site, worker)

@@ -312,7 +312,7 @@ def test_a_page_asks_for_a_login_as_soon_as_its_token_is_revoked(
         secret = site.ask("POST", "/tokens", {"name": "admin", "scopes": ["admin"]})["secret"]
         site.token = secret
         shown = site.ask("POST", "/tokens", {"name": "guest", "scopes": ["read"]})
-        with open_tab(browser, site.url, allowed="401") as page:
+        with open_tab(browser, site.url, allowed="401", is_signed_in=False) as page:
             page.goto("/ui/jobs?filter=state:failed")
             page.get_by_label("Token").fill(shown["secret"])
             page.get_by_role("button", name="Log in").click()

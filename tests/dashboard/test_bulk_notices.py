@@ -2,6 +2,8 @@
 
 from playwright.sync_api import expect
 
+from tests.dashboard.watching import open_page
+
 REPLACING = [{"unique": {"key": "k", "policy": "replace"}}]
 
 
@@ -23,7 +25,7 @@ def test_a_retry_counts_replaced_jobs(site, browser):
     site.ask("POST", f"/jobs/{ids[-1]}/cancel")
     site.ask("POST", "/paused-functions", {"name": "digest"})
     preview = f"{site.url}/ui/jobs/all?action=retry&filter=name:digest state:cancelled"
-    page = browser.new_page()
+    page = open_page(browser, site.url)
     page.goto(preview)
     expect(page.get_by_text("This skips 4 jobs replaced")).to_be_visible()
     page.get_by_label("Spread over").fill("1m")

@@ -18,13 +18,13 @@ async def _begin(api: Api) -> tuple[dict[str, str], str, str]:
     """Return the headers that the program will use, the digest of its token, and its code."""
     secret = new_secret()
     digest = hashlib.sha256(secret.encode()).hexdigest()
-    answer = await api.client.post("/sign-in", json={"digest": digest, "client": "ada@<b>laptop"})
+    answer = await api.tcp.post("/sign-in", json={"digest": digest, "client": "ada@<b>laptop"})
     assert answer.status_code == 201, answer.text
     return {"Authorization": f"Bearer {secret}"}, digest, answer.json()["code"]
 
 
 async def _state(api: Api, digest: str) -> str:
-    state: str = (await api.client.post("/sign-in/token", json={"digest": digest})).json()["state"]
+    state: str = (await api.tcp.post("/sign-in/token", json={"digest": digest})).json()["state"]
     return state
 
 
@@ -32,16 +32,16 @@ async def test_a_program_is_signed_in_once_somebody_confirms_its_code(api: Api) 
     owner = await api.token("read")
     program, digest, code = await _begin(api)
     assert await _state(api, digest) == "waiting"
-    assert (await api.client.get("/whoami", headers=program)).status_code == 401
-    assert (await api.client.get(UI + "confirm", params={"code": code})).status_code == 401  # not without a login
-    page = (await api.client.get(UI + "confirm", params={"code": code.lower().replace("-", " ")}, headers=owner)).text
+    assert (await api.tcp.get("/whoami", headers=program)).status_code == 401
+    assert (await api.tcp.get(UI + "confirm", params={"code": code})).status_code == 401  # not without a login
+    page = (await api.tcp.get(UI + "confirm", params={"code": code.lower().replace("-", " ")}, headers=owner)).text
     assert code in page
     assert "ada@&lt;b&gt;laptop" in page
     for _ in range(2):  # the second time, nothing waits
-        done = await api.client.post(UI + "confirm", data={"code": code}, headers={**owner, **OURS})
+        done = await api.tcp.post(UI + "confirm", data={"code": code}, headers={**owner, **OURS})
     assert done.status_code == 404
     assert await _state(api, digest) == "confirmed"
-    told = (await api.client.get("/whoami", headers=program)).json()
+    told = (await api.tcp.get("/whoami", headers=program)).json()
     assert (told["name"], told["scopes"]) == ("t", ["read"])
     log = (await api.trusted.get("/audit")).json()
     assert [(e["actor"], e["subject"]) for e in log if e["action"] == "confirm_sign_in"] == [("t", "ada@<b>laptop")]
@@ -53,35 +53,33 @@ async def test_it_ends_with_the_token_and_by_itself(api: Api) -> None:
     programs = []
     for _ in range(2):
         program, _, code = await _begin(api)
-        await api.client.post(UI + "confirm", data={"code": code}, headers={**owner, **OURS})
+        await api.tcp.post(UI + "confirm", data={"code": code}, headers={**owner, **OURS})
         programs.append(program)
-    assert (await api.client.delete("/sign-in", headers=programs[0])).status_code == 204
-    assert [(await api.client.get("/jobs", headers=each)).status_code for each in programs] == [401, 200]
+    assert (await api.tcp.delete("/sign-in", headers=programs[0])).status_code == 204
+    assert [(await api.tcp.get("/jobs", headers=each)).status_code for each in programs] == [401, 200]
     (token,) = (await api.trusted.get("/tokens")).json()
-    assert (
-        await api.client.delete("/sign-in", headers=owner)
-    ).status_code == 204  # it belongs to no sign-in, and stays
-    await api.client.delete(f"/tokens/{token['id']}", headers=programs[1])
-    assert (await api.client.get("/jobs", headers=programs[1])).status_code == 401
+    assert (await api.tcp.delete("/sign-in", headers=owner)).status_code == 204  # it belongs to no sign-in, and stays
+    await api.tcp.delete(f"/tokens/{token['id']}", headers=programs[1])
+    assert (await api.tcp.get("/jobs", headers=programs[1])).status_code == 401
 
 
 async def test_a_refused_or_old_code_is_over(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     owner = await api.token("read")
     _, refused, code = await _begin(api)
-    await api.client.post(UI + "confirm/refuse", data={"code": code}, headers={**owner, **OURS})
+    await api.tcp.post(UI + "confirm/refuse", data={"code": code}, headers={**owner, **OURS})
     _, old, code = await _begin(api)
     later = api.plane.clock.now() + 601_000_000
     monkeypatch.setattr(api.plane.clock, "now", lambda: later, raising=False)
-    assert (await api.client.post(UI + "confirm", data={"code": code}, headers={**owner, **OURS})).status_code == 404
+    assert (await api.tcp.post(UI + "confirm", data={"code": code}, headers={**owner, **OURS})).status_code == 404
     assert [await _state(api, digest) for digest in (refused, old)] == ["over", "over"]
 
 
 async def test_few_may_wait(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     body = {"digest": "0" * 64, "client": "x"}
-    assert (await api.client.post("/sign-in", json=body)).status_code == 409  # nobody needs a token here
+    assert (await api.tcp.post("/sign-in", json=body)).status_code == 409  # nobody needs a token here
     await api.token("read")
     monkeypatch.setattr(sign_ins, "MAX_SIGN_INS_PER_ADDRESS", 1)
-    codes = {(await api.client.post("/sign-in", json=body)).json()["code"] for _ in range(2)}
+    codes = {(await api.tcp.post("/sign-in", json=body)).json()["code"] for _ in range(2)}
     assert len(codes) == 1  # a repetition
-    assert (await api.client.post("/sign-in", json={**body, "digest": "1" * 64})).status_code == 413
-    assert (await api.client.post("/sign-in", json={**body, "digest": "x"})).status_code == 400
+    assert (await api.tcp.post("/sign-in", json={**body, "digest": "1" * 64})).status_code == 413
+    assert (await api.tcp.post("/sign-in", json={**body, "digest": "x"})).status_code == 400

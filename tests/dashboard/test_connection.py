@@ -11,17 +11,24 @@ from tests.dashboard.site import Site
 from tests.dashboard.watching import open_tab
 from tests.integration.serve_rig import running
 from tests.ports import hold_ports
+from tests.support import own_user
 
 PATIENCE = 30_000
 HOUR_AHEAD = "{ const right = Date.now; Date.now = () => right() + 3_600_000; }"
+
+
+def log_in_with_token(page, url):
+    """Unlike a sign-in link, a token gives a login that outlasts the server."""
+    page.request.post("/ui/login", form={"token": own_user.create_token(url)}, headers={"Origin": url})
 
 
 def test_a_page_says_since_when_it_is_stale_and_goes_on_by_itself(browser: Browser, tmp_path: Path) -> None:
     with (
         hold_ports() as port,
         running(tmp_path, {"port": port}) as server,
-        open_tab(browser, server.url, allowed="ERR_|htmx:sse:error") as page,
+        open_tab(browser, server.url, allowed="ERR_|htmx:sse:error", is_signed_in=False) as page,
     ):
+        log_in_with_token(page, server.url)
         page.goto("/ui/queues")
         Site(server.url).submit("before", queue="before")
         expect(page.locator("#row-before")).to_be_visible(timeout=PATIENCE)
@@ -39,8 +46,9 @@ def test_a_form_that_is_sent_while_the_server_is_away_keeps_what_was_typed(brows
     with (
         hold_ports() as port,
         running(tmp_path, {"port": port}) as server,
-        open_tab(browser, server.url, allowed="ERR_|Failed to fetch|htmx:sse:error") as page,
+        open_tab(browser, server.url, allowed="ERR_|Failed to fetch|htmx:sse:error", is_signed_in=False) as page,
     ):
+        log_in_with_token(page, server.url)
         page.goto("/ui/schedules")
         page.get_by_text("New schedule").click()
         page.get_by_label("Name").fill("nightly")

@@ -7,13 +7,13 @@ import os
 import re
 import subprocess
 import sys
-import urllib.request
 from pathlib import Path
 
 import pytest
 
 from tests.dashboard.site import Site
 from tests.integration.serve_rig import running
+from tests.support import own_user
 
 pytestmark = pytest.mark.integration
 
@@ -41,8 +41,7 @@ def test_commands_on_empty_pages_work_when_copied(tmp_path: Path) -> None:
             "events",
             "namespaces",
         ):
-            with urllib.request.urlopen(f"{server.url}/ui/{page}", timeout=30) as answer:
-                text = answer.read().decode()
+            text = own_user.get(f"{server.url}/ui/{page}").raise_for_status().text
             (suggested[page],) = map(html.unescape, SUGGESTED.findall(text))
         environment = os.environ | {
             "BLIXARD_STORAGE__DATA_DIR": str(tmp_path / "data"),

@@ -1,7 +1,5 @@
 """The graph and timeline on the page of a workflow."""
 
-import urllib.request
-
 import pytest
 
 from blixard.domain.rules.limits import MAX_DRAWN_NODES, MAX_TREE_NODES
@@ -9,6 +7,7 @@ from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from tests.dashboard.site import HURT, Worker
 from tests.dashboard.watching import barriers, open_tab
 from tests.dashboard.workflow_runs import Run
+from tests.support import own_user
 
 pytestmark = pytest.mark.integration
 
@@ -65,8 +64,7 @@ def test_the_page_of_the_largest_workflow_is_small(site, worker):
     run.run_children(20)
 
     tree = site.ask("GET", f"/jobs/{run.id}/tree")
-    with urllib.request.urlopen(f"{site.url}/ui/jobs/{run.id}", timeout=30) as response:
-        page = response.read()
+    page = own_user.get(f"{site.url}/ui/jobs/{run.id}").raise_for_status().content
 
     assert (len(tree["nodes"]), tree["omitted"]) == (MAX_TREE_NODES, 10_000 - MAX_TREE_NODES)
     assert page.count(b"<use ") == MAX_DRAWN_NODES

@@ -7,6 +7,7 @@ from playwright.sync_api import expect
 
 from blixard.domain.identifiers.ids import new_id
 from tests.dashboard.site import HURT, Site, Worker
+from tests.dashboard.watching import open_page
 from tests.integration.serve_rig import running
 from tests.support.triggers import SECRET, deliver
 from tests.waiting import until
@@ -73,7 +74,7 @@ def test_a_slow_function_and_a_busy_tenant(site, browser):
     site.submit(HURT)
     worker.end(worker.claim(1)[0], kind="completed", exit_code=0)
     site.submit("mail", 3, share={"key": "acme corp"})
-    page = browser.new_page()
+    page = open_page(browser, site.url)
     page.goto(f"{site.url}/ui/")
     page.get_by_role("link", name="Run times per function").click()
     expect(page.get_by_role("heading", name="Run times")).to_be_visible()

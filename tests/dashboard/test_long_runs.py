@@ -5,13 +5,13 @@ import json
 import subprocess
 import sys
 import time
-import urllib.request
 
 import pytest
 
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from tests.dashboard.site import Worker
 from tests.dashboard.workflow_runs import Run
+from tests.support import own_user
 
 pytestmark = pytest.mark.integration
 
@@ -49,8 +49,7 @@ def show_command(site, job_id, *options):
 
 
 def show_page(site, job_id):
-    with urllib.request.urlopen(f"{site.url}/ui/jobs/{job_id}", timeout=30) as response:
-        return response.read().decode()
+    return own_user.get(f"{site.url}/ui/jobs/{job_id}").raise_for_status().text
 
 
 @pytest.mark.parametrize("show", [show_command, show_page])

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from blixard.core.services.jobs import job_queries
 from blixard.protocol.jobs import SearchReport
 from tests.dashboard.site import HURT, Site
-from tests.dashboard.watching import barriers, open_tab
+from tests.dashboard.watching import barriers, open_page, open_tab
 from tests.integration.serve_rig import running
 
 UI = "http://127.0.0.1:3020/ui/"
@@ -48,7 +48,7 @@ def test_find_an_order_and_cancel_its_jobs(site, browser):
         (*_, other) = site.submit("ship", 1000, payload=payload)
     site.submit("ship", payload=payload | {"encoding": "pickle"}, jobs=[{"arguments": "AAAA"}])
     (new,) = site.submit("ship", payload=payload, jobs=[{"arguments": [[4711], {}]}], share={"key": "acme"})
-    page = browser.new_page()
+    page = open_page(browser, site.url)
     page.goto(f"{site.url}/ui/jobs?filter=4711")
     page.get_by_role("link", name="Search for it in the arguments").click()
     expect(page.get_by_text("Searched 50,003 jobs.")).to_contain_text("could not search the arguments of 1 job")

@@ -46,11 +46,11 @@ async def api(tmp_path: Path, provider: RunningProvider) -> AsyncIterator[Api]:
 
 async def _go_to_provider(api: Api, place: str = "jobs") -> str:
     """Open a page and click on the button for the provider; return where it leads."""
-    page = await api.client.get(UI + place)
+    page = await api.tcp.get(UI + place)
     assert page.status_code == 401
     link = re.search(r'href="([^"]*sign-in\?[^"]*)"', page.text)
     assert link is not None, page.text
-    answer = await api.client.get(urljoin(UI + place, html.unescape(link[1])), headers={"Referer": UI + place})
+    answer = await api.tcp.get(urljoin(UI + place, html.unescape(link[1])), headers={"Referer": UI + place})
     assert answer.status_code == 303
     assert "SameSite=Lax" in answer.headers["set-cookie"]
     return answer.headers["location"]
@@ -59,41 +59,41 @@ async def _go_to_provider(api: Api, place: str = "jobs") -> str:
 async def test_the_way_to_the_provider_and_back_opens_the_wanted_page(api: Api, provider: RunningProvider) -> None:
     back = provider.send_back(await _go_to_provider(api, "@data/jobs?state=failed"), "ada")
     assert back.startswith(UI + "signed-in?")
-    page = await api.client.get(back, headers=FROM_THERE)
+    page = await api.tcp.get(back, headers=FROM_THERE)
     assert page.status_code == 200
     assert (
         'content="0; url=@data/jobs?state=failed"' in page.text
     )  # a page, since the new cookie does not come along with a redirect
-    assert (await api.client.get(UI + "@data/jobs?state=failed")).status_code == 200
-    assert (await api.client.get("/jobs")).status_code == 401  # the cookie opens the dashboard only
+    assert (await api.tcp.get(UI + "@data/jobs?state=failed")).status_code == 200
+    assert (await api.tcp.get("/jobs")).status_code == 401  # the cookie opens the dashboard only
     log = (await api.trusted.get("/audit", headers={"Blixard-Namespace": "*"})).json()
     assert [(each["actor"], each["role"], each["action"]) for each in log if each["action"] == "sign_in"] == [
         ("ada@acme.example", "editor", "sign_in")
     ]
-    await api.client.post(UI + "logout", headers={"Sec-Fetch-Site": "same-origin"})
-    assert (await api.client.get(UI + "jobs")).status_code == 401
+    await api.tcp.post(UI + "logout", headers={"Sec-Fetch-Site": "same-origin"})
+    assert (await api.tcp.get(UI + "jobs")).status_code == 401
 
 
 async def test_an_answer_counts_in_the_browser_that_asked(api: Api, provider: RunningProvider) -> None:
     back = provider.send_back(await _go_to_provider(api), "ada")
-    mine = dict(api.client.cookies)
-    api.client.cookies.clear()
-    page = await api.client.get(back, headers=FROM_THERE)
+    mine = dict(api.tcp.cookies)
+    api.tcp.cookies.clear()
+    page = await api.tcp.get(back, headers=FROM_THERE)
     assert page.status_code == 401
     assert "was started in another browser" in page.text
-    api.client.cookies.update(mine)
-    page = await api.client.get(back.replace("state=", "state=x"), headers=FROM_THERE)
+    api.tcp.cookies.update(mine)
+    page = await api.tcp.get(back.replace("state=", "state=x"), headers=FROM_THERE)
     assert "does not match this sign-in" in page.text
     later = api.plane.clock.now() + 601_000_000
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(api.plane.clock, "now", lambda: later, raising=False)
-        assert "Login expired" in (await api.client.get(back, headers=FROM_THERE)).text
-    assert (await api.client.get(back, headers=FROM_THERE)).status_code == 200
+        assert "Login expired" in (await api.tcp.get(back, headers=FROM_THERE)).text
+    assert (await api.tcp.get(back, headers=FROM_THERE)).status_code == 200
 
 
 async def test_who_is_no_member_is_told_whom_to_ask(api: Api, provider: RunningProvider) -> None:
     back = provider.send_back(await _go_to_provider(api), "bob")
-    page = await api.client.get(back, headers=FROM_THERE)
+    page = await api.tcp.get(back, headers=FROM_THERE)
     assert page.status_code == 403
     for words in ("no role on this server", "the group root", "member add NAMESPACE bob@acme.example"):
         assert words in page.text
@@ -102,7 +102,7 @@ async def test_who_is_no_member_is_told_whom_to_ask(api: Api, provider: RunningP
 
 
 async def test_an_unverified_address_is_named_as_the_reason_for_no_role(api, provider):
-    page = await api.client.get(provider.send_back(await _go_to_provider(api), "eve"), headers=FROM_THERE)
+    page = await api.tcp.get(provider.send_back(await _go_to_provider(api), "eve"), headers=FROM_THERE)
     assert (page.status_code, "does not mark it as verified" in page.text) == (403, True)
 
 
@@ -113,43 +113,43 @@ async def test_a_rejected_groups_scope_is_left_out_once(api, provider, monkeypat
     async def reject(address, scope):
         query = parse_qs(urlsplit(address).query)
         assert (query["scope"], query["redirect_uri"]) == ([scope], [UI + "signed-in"])
-        return await api.client.get(f"{UI}signed-in?error=invalid_scope&state={query['state'][0]}", headers=FROM_THERE)
+        return await api.tcp.get(f"{UI}signed-in?error=invalid_scope&state={query['state'][0]}", headers=FROM_THERE)
 
     second = (await reject(await _go_to_provider(api), "openid email groups")).headers["location"]
     assert "login.scopes" in (await reject(second, "openid email")).text
-    page = await api.client.get(provider.send_back(second, "ada"), headers=FROM_THERE)
+    page = await api.tcp.get(provider.send_back(second, "ada"), headers=FROM_THERE)
     assert 'content="0; url=jobs"' in page.text
 
 
 async def test_a_failing_userinfo_endpoint_takes_no_groups_away(api, provider, monkeypatch):
     async def sign_in(who):
-        return await api.client.get(provider.send_back(await _go_to_provider(api), who), headers=FROM_THERE)
+        return await api.tcp.get(provider.send_back(await _go_to_provider(api), who), headers=FROM_THERE)
 
     monkeypatch.setattr(provider, "forge", lambda c, signer: signer.sign({k: v for k, v in c.items() if k != "groups"}))
     assert (await sign_in("ada")).status_code == 200
-    session = dict(api.client.cookies)
-    api.client.cookies.clear()
+    session = dict(api.tcp.cookies)
+    api.tcp.cookies.clear()
     monkeypatch.setattr(provider, "overrides", {"userinfo": lambda *_: ({"error": "down"}, 500)})
     page = await sign_in("ada")
     assert (page.status_code, "status 500" in page.text) == (503, True)
     request = SetMemberRequest(kind=MemberKind.PERSON, name=BOB["email"], role=AccessRole.VIEWER)
     await api.plane.people.set_member("data", request)
     assert (await sign_in("bob")).status_code == 200  # His role needs no groups.
-    api.client.cookies.clear()
-    api.client.cookies.update(session)
-    assert (await api.client.get(UI + "@data/jobs")).status_code == 200
+    api.tcp.cookies.clear()
+    api.tcp.cookies.update(session)
+    assert (await api.tcp.get(UI + "@data/jobs")).status_code == 200
 
 
 async def test_who_has_several_namespaces_gets_one_in_the_address(api: Api, provider: RunningProvider) -> None:
     await api.plane.namespaces.add("default", "web")
     request = SetMemberRequest(kind=MemberKind.PERSON, name="ada@acme.example", role=AccessRole.VIEWER)
     await api.plane.people.set_member("web", request)
-    await api.client.get(provider.send_back(await _go_to_provider(api), "ada"), headers=FROM_THERE)
-    answer = await api.client.get(UI + "jobs?state=failed")
+    await api.tcp.get(provider.send_back(await _go_to_provider(api), "ada"), headers=FROM_THERE)
+    answer = await api.tcp.get(UI + "jobs?state=failed")
     assert answer.headers["location"] == "./@data/jobs?state=failed"
-    page = await api.client.get(UI + "@data/jobs")
+    page = await api.tcp.get(UI + "@data/jobs")
     assert 'href="./../@web/jobs"' in page.text
-    assert (await api.client.get(UI + "@default/jobs")).status_code == 403
+    assert (await api.tcp.get(UI + "@default/jobs")).status_code == 403
 
 
 async def test_members_and_people_have_a_page(api: Api, provider: RunningProvider) -> None:
@@ -157,13 +157,13 @@ async def test_members_and_people_have_a_page(api: Api, provider: RunningProvide
     form = {"kind": "person", "name": "ada@acme.example", "role": "admin"}
     assert (await api.trusted.post(UI + "@web/members", data=form, headers=ours)).status_code == 404
     assert (await api.trusted.post(UI + "members", data=form, headers=ours)).status_code == 303
-    await api.client.get(provider.send_back(await _go_to_provider(api), "ada"), headers=FROM_THERE)
-    assert 'href="./members"' in (await api.client.get(UI + "settings")).text
-    page = (await api.client.get(UI + "members")).text  # an admin of `default` is an owner, who sees people, too
+    await api.tcp.get(provider.send_back(await _go_to_provider(api), "ada"), headers=FROM_THERE)
+    assert 'href="./members"' in (await api.tcp.get(UI + "settings")).text
+    page = (await api.tcp.get(UI + "members")).text  # an admin of `default` is an owner, who sees people, too
     assert page.count("ada@acme.example") >= 2
     (person,) = (await api.trusted.get("/people")).json()
     await api.trusted.post(UI + f"people/{person['id']}", data={"is_disabled": "yes"}, headers=ours)
-    assert (await api.client.get(UI + "members")).status_code == 401
+    assert (await api.tcp.get(UI + "members")).status_code == 401
     assert ">Enable<" in (await api.trusted.get(UI + "members")).text
     del form["role"]
     await api.trusted.post(UI + "members/remove", data=form, headers=ours)
@@ -174,18 +174,18 @@ async def test_a_provider_that_is_away_leaves_tokens(tmp_path: Path) -> None:
     away = IdentityProvider(LoginSettings(issuer="http://127.0.0.1:9", client_id="blixard"))
     async with open_api(tmp_path, provider=away) as api:
         token = await api.token("read")
-        page = await api.client.get(UI + "sign-in")
+        page = await api.tcp.get(UI + "sign-in")
         assert page.status_code == 503
         assert "Cannot reach the identity provider" in page.text
-        assert (await api.client.get(UI + "jobs", headers=token)).status_code == 200
+        assert (await api.tcp.get(UI + "jobs", headers=token)).status_code == 200
     await away.close()
 
 
 async def test_without_a_provider_there_is_no_button(tmp_path: Path) -> None:
     async with open_api(tmp_path) as api:
         await api.token("read")
-        assert "sign-in" not in (await api.client.get(UI)).text
-        assert (await api.client.get(UI + "sign-in")).status_code == 404
+        assert "sign-in?" not in (await api.tcp.get(UI)).text
+        assert (await api.tcp.get(UI + "sign-in")).status_code == 404
 
 
 def test_a_real_browser_signs_in(browser: Browser, provider: RunningProvider, tmp_path: Path) -> None:
@@ -194,7 +194,9 @@ def test_a_real_browser_signs_in(browser: Browser, provider: RunningProvider, tm
     }
     with (
         run_server(tmp_path, others=settings) as server,
-        open_tab(browser, server.url, allowed="40[14]|localhost", others=(provider.issuer,)) as page,
+        open_tab(
+            browser, server.url, allowed="40[14]|localhost", others=(provider.issuer,), is_signed_in=False
+        ) as page,
     ):
         page.goto("/ui/jobs")
         page.get_by_role("link", name="Sign in with localhost").click()

@@ -11,6 +11,8 @@ from urllib.parse import urlsplit
 
 from playwright.sync_api import Browser, ConsoleMessage, Page, Request
 
+from tests.support import own_user
+
 AXE = (Path(__file__).parent / "vendor/axe.min.js").read_text()
 NOTE_REPORTS = (
     """addEventListener("securitypolicyviolation", (event) => console.error("policy: " + event.violatedDirective))"""
@@ -28,8 +30,9 @@ def open_tab(
     allowed: str = "",
     start: str = "",
     others: tuple[str, ...] = (),
+    is_signed_in: bool = True,
 ) -> Iterator[Page]:
-    """Give an empty tab, or one at ``start``.
+    """Give an empty tab, or one at ``start``. By default, it is signed in as the server's user.
 
     At its end it must have shown no error but such that the pattern ``allowed`` finds, and asked nobody but ``url`` and
     ``others``.
@@ -54,6 +57,8 @@ def open_tab(
         if urlsplit(request.url).netloc not in asked and not request.url.startswith("data:"):
             wrong.append(f"request to {request.url}")
 
+    if is_signed_in:
+        context.request.get(own_user.create_link(url), max_redirects=0)
     context.add_init_script(NOTE_REPORTS)
     page = context.new_page()
     page.on("console", note_message)
@@ -64,6 +69,13 @@ def open_tab(
     yield page
     context.close()
     assert wrong == [], wrong
+
+
+def open_page(browser: Browser, url: str) -> Page:
+    """Return a tab that is signed in to the server at ``url``, and notes nothing."""
+    page = browser.new_page()
+    page.request.get(own_user.create_link(url), max_redirects=0)
+    return page
 
 
 def barriers(page: Page) -> dict[str, str]:

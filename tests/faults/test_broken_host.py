@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import urllib.request
 from pathlib import Path
 
 from blixard.domain.grants import Grants
@@ -13,6 +12,7 @@ from blixard.domain.requirements import Isolation, JobRequirements
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from tests.faults.plant import PROGRAM, plant
+from tests.support import own_user
 from tests.support.disks import fill_disk
 from tests.waiting import PATIENCE, until
 
@@ -42,8 +42,7 @@ def test_a_broken_host_fails_no_job_and_returns(tmp_path):
             return done.stdout + done.stderr
 
         def fetch(path):
-            with urllib.request.urlopen(site.url + path, timeout=PATIENCE) as response:
-                return response.read().decode()
+            return own_user.get(site.url + path).raise_for_status().text
 
         site.serve("--no-worker")
         site.work("healthy")

@@ -4,12 +4,12 @@ import contextlib
 import subprocess
 
 import apsw
-import httpx
 import pytest
 
 import blixard
 from tests.faults import checkpoint_jobs as jobs
 from tests.faults.plant import PROGRAM, plant
+from tests.support import own_user
 from tests.waiting import PATIENCE, until
 
 
@@ -64,7 +64,7 @@ def test_suspended_job_shows_its_checkpoint_and_resumes(tmp_path):
         run = start_and_suspend(client)
         environment = processes.environment | {"BLIXARD_SERVER": processes.url}
         assert "in 3 files, saved " in subprocess.check_output([PROGRAM, "job", run.id], env=environment, text=True)
-        assert "<dt>Checkpoint</dt><dd>5 " in httpx.get(f"{processes.url}/ui/jobs/{run.id}").text
+        assert "<dt>Checkpoint</dt><dd>5 " in own_user.get(f"{processes.url}/ui/jobs/{run.id}").text
         check_resumes(client, run)
 
 

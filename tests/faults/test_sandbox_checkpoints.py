@@ -4,14 +4,13 @@ import shutil
 import signal
 import subprocess
 
-import httpx
 import pytest
 
 from blixard import Sandbox, errors
 from blixard.protocol.tokens import CreateTokenRequest, Scope
 from tests.integration.terminal_rig import PROGRAM
+from tests.support import own_user
 from tests.support.fleet import served_fleet
-from tests.waiting import PATIENCE
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.release]
 
@@ -41,7 +40,7 @@ def test_the_storage_quota_prevents_copies_but_not_pauses(fleet):
 def test_a_stranded_sandbox_offers_only_what_works(fleet):
     box = Sandbox.create(client=fleet.client)
     token = fleet.client.create_token(CreateTokenRequest(name="person", scopes=(Scope.ADMIN,))).secret
-    with httpx.Client(base_url=f"{fleet.url}/ui/", headers={"Origin": fleet.url}, timeout=PATIENCE) as browser:
+    with own_user.client(base_url=f"{fleet.url}/ui/", headers={"Origin": fleet.url}) as browser:
         browser.post("login", data={"token": token})
         before = browser.get(f"sandboxes/{box.id}").text
         fleet.lose(fleet.holder(box))

@@ -7,13 +7,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-import httpx
-
 from tests.ports import hold_ports
-from tests.support import previous_release
+from tests.support import own_user, previous_release
 from tests.support.processes import ProcessTree, answers
 from tests.support.user_environment import users_environment
-from tests.waiting import PATIENCE, until
+from tests.waiting import until
 
 
 class Site:
@@ -54,7 +52,7 @@ class Site:
         return (done.stderr if fails else done.stdout).strip()
 
     def get(self, path):
-        return httpx.get(f"{self.url}/api/v1/{path}", trust_env=False, timeout=PATIENCE).raise_for_status().json()
+        return own_user.get(f"{self.url}/api/v1/{path}").raise_for_status().json()
 
     def start_jobs(self, release, program):
         """Run a program of this folder with ``start``. Return the IDs that it prints, once they all wait for "go"."""

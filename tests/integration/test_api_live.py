@@ -31,13 +31,13 @@ async def test_a_client_that_goes_away_frees_what_waited_for_it(live: Live) -> N
     sync = post(f"/workers/{session}/sync", msgspec.json.encode({"session": session, "number": 1, "wait": 60}))
     results = f"GET /api/v1/jobs/{job}/logs?wait=60 HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
     connections = [await live.raw(content) for content in [*waits, sync, results]]
-    await until_async(lambda: live.api.public.waits.parked == len(connections))
+    await until_async(lambda: live.api.local.waits.parked == len(connections))
 
     for _, writer in connections:
         writer.close()
 
-    await until_async(lambda: live.api.public.waits.parked == 0)
-    await until_async(lambda: live.api.public.waits.watchers == 0)
+    await until_async(lambda: live.api.local.waits.parked == 0)
+    await until_async(lambda: live.api.local.waits.watchers == 0)
     # and the session is as it was: its next sync is served
     again = await live.client.post(f"/workers/{session}/sync", json={"session": session, "number": 2})
     assert again.status_code == 200
@@ -46,7 +46,7 @@ async def test_a_client_that_goes_away_frees_what_waited_for_it(live: Live) -> N
 async def test_a_wait_is_answered_as_soon_as_its_job_ends(live: Live) -> None:
     (job,) = await live.api.submit()
     waiting = asyncio.create_task(live.client.post("/jobs/wait", json={"ids": [job], "wait": 60}))
-    await until_async(lambda: live.api.public.waits.parked == 1)
+    await until_async(lambda: live.api.local.waits.parked == 1)
 
     await live.client.post(f"/jobs/{job}/cancel")
 
@@ -124,7 +124,7 @@ async def test_the_socket_is_trusted_and_the_port_is_not(live: Live) -> None:
     transport = httpx.AsyncHTTPTransport(uds=str(live.socket))
     async with httpx.AsyncClient(transport=transport, base_url="http://blixard/api/v1") as local:
         assert (await local.get("/tokens")).status_code == 200
-    assert (await live.client.get("/stats")).status_code == 401
+    assert (await live.api.tcp.get("/stats")).status_code == 401
 
 
 async def test_hundreds_of_requests_at_once_are_all_answered(live: Live) -> None:

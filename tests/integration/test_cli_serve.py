@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from tests.release import cells
+from tests.support import own_user
 from tests.support.terminal import LOOP, SCRIPT, Terminal, finish, read_line, serve
 from tests.waiting import PATIENCE, until
 
@@ -54,7 +55,7 @@ def unwritable(request: pytest.FixtureRequest) -> Iterator[int]:
 def test_a_server_works_on_when_its_log_cannot_be_written(terminal: Terminal, unwritable: int, port: int) -> None:
     terminal.environment["BLIXARD_WORKER__TYPES"] = "process"
     process = terminal.start("serve", "--port", str(port), out=unwritable, err=unwritable)
-    with httpx.Client(base_url=f"http://127.0.0.1:{port}/api/v1") as client:
+    with own_user.client(base_url=f"http://127.0.0.1:{port}/api/v1") as client:
 
         def workers() -> list[dict[str, object]]:
             try:
@@ -96,9 +97,6 @@ def test_a_worker_works_for_a_server_that_has_none(terminal: Terminal) -> None:
     assert [(item["state"], item["offer"]["slots"]) for item in workers] == [("online", 2)]
     late = terminal.run("--server", url, "submit", "--delay", "1h", "script.py")
     assert late.err.startswith("pending: it is not due yet: ")
-    # The first token shuts out neither the same user's commands nor the worker.
-    assert terminal.run("--server", url, "token", "create", "laptop", "--scope", "read").code == 0
-    assert terminal.run("--server", url, "run", "--isolation", "minimal", "script.py", "--", "3").code == 3
     assert httpx.get(f"{url}/api/v1/stats").status_code == 401
     worker.send_signal(signal.SIGTERM)
     assert finish(worker).code == 0

@@ -94,10 +94,8 @@ def test_only_the_socket_needs_no_token(tmp_path):
         assert "blixard token create" in refused.json()["hint"]
         assert browser.get("/ui/jobs").status_code == 401
         host.run("--server", url, "jobs")
-        advice = until(lambda: host.log.read_text().partition("paste the token from: blixard ")[2])
-        browser.post(
-            "/ui/login", data={"token": host.run(*shlex.split(advice.splitlines()[0]))}, headers={"Origin": url}
-        )
+        advice = until(lambda: host.log.read_text().partition("signs you in, run: blixard ")[2])
+        browser.get(host.run(*shlex.split(advice.splitlines()[0])))
         assert browser.get("/ui/jobs").status_code == 200
 
 

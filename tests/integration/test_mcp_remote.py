@@ -17,6 +17,7 @@ from blixard.protocol.route import Scope
 from blixard.protocol.tokens import CreateTokenRequest
 from blixard.server.mcp.remote import MAX_SESSIONS
 from tests.integration.serve_rig import Running, running
+from tests.support import own_user
 from tests.waiting import until
 
 MODERN = "2026-07-28"
@@ -40,7 +41,7 @@ class Remote:
 
     def __init__(self, server: Running, token: str = "", query: str = "", *, is_modern: bool = True) -> None:
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self.http = httpx.Client(base_url=server.url, headers=headers, timeout=60)
+        self.http = own_user.client(base_url=server.url, headers=headers, timeout=60)
         self.path = f"/mcp?{query}"
         self.is_modern = is_modern
         self._numbers = itertools.count(1)

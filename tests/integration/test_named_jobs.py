@@ -4,10 +4,9 @@ import os
 import subprocess
 import sys
 
-import httpx
-
 import blixard
 from tests.integration.serve_rig import running
+from tests.support import own_user
 from tests.waiting import PATIENCE
 
 JOBS = """
@@ -37,7 +36,7 @@ def test_submit_by_name_across_a_restore_and_a_deploy(tmp_path):
     run("old", "backup", "copy")
     run("new", "restore", "copy")
 
-    with running(tmp_path / "new", worker=True) as server, httpx.Client(base_url=f"{server.url}/api/v1") as http:
+    with running(tmp_path / "new", worker=True) as server, own_user.client(base_url=f"{server.url}/api/v1") as http:
         path, body = "/functions/shop.report/jobs", {"id": "order-7", "kwargs": {"day": "2026-01-02"}}
         assert http.post(path, json=body).json() == {"id": "order-7", "created": True}
         (tmp_path / "jobs.py").write_text(JOBS.replace("VERSION", "second"))

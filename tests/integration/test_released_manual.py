@@ -26,7 +26,16 @@ class Break:
     new: str
 
 
-BREAKS: list[Break] = []
+CURL_WITH_TOKEN = '$ curl -H "Authorization: Bearer $(blixard token create curl --role admin)" '
+BREAKS: list[Break] = [
+    *(
+        Break(page, "other HTTP clients, create a token with `blixard token create`", "$ curl ", CURL_WITH_TOKEN)
+        for page in (
+            *("docs/how-to/events.md", "docs/how-to/named-jobs.md"),
+            *("docs/reference/api.md", "docs/reference/errors.md"),
+        )
+    ),
+]
 """Empty this list when a release becomes the previous one."""
 
 

@@ -8,9 +8,9 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import httpx
 import pytest
 
+from tests.support import own_user
 from tests.support.terminal import PROGRAM, Done, Terminal, finish, read_line
 from tests.waiting import until
 
@@ -36,7 +36,7 @@ class Bash:
         return finish(self.start(line, **variables))
 
     def newest(self, count: int) -> list[dict[str, object]]:
-        with httpx.Client(base_url=f"{self.url}/api/v1") as client:
+        with own_user.client(base_url=f"{self.url}/api/v1") as client:
             ids = [job["id"] for job in client.get("/jobs", params={"limit": count}).json()["jobs"]]
             return [client.get(f"/jobs/{job_id}").json() for job_id in ids]
 

@@ -13,7 +13,6 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-import httpx
 import msgspec
 import pytest
 
@@ -24,13 +23,11 @@ from blixard.domain.requirements import Isolation
 from blixard.domain.state_machine import JobState
 from blixard.errors import Forbidden
 from blixard.execution.vm import control
-from blixard.execution.vm.hypervisor.confinement import Confinement, kill_group
-from blixard.local_peers import PeerKind
 from blixard.sandboxes import host_calls
-from blixard.server.api.auth.caller import Caller
 from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.serve_rig import Running, running
 from tests.integration.wasm_rig import WasmRig
+from tests.support import own_user
 from tests.support.certificates import make_certificate
 from tests.support.host import UID, words_for_user
 from tests.waiting import PATIENCE
@@ -108,18 +105,17 @@ def host_of(server):
 def assert_refused(output):
     status, _, body = output.partition(" ")
     assert status == "401", output
-    assert "--secret JOB_TOKEN" in json.loads(body)["hint"]
+    assert "--secret " in json.loads(body)["hint"]
 
 
 def run_on_host(code):
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
 
 
-def test_the_users_own_programs_need_no_token(machine):
+def test_the_users_own_programs_need_no_token_on_the_socket(machine):
     addresses = address_of(machine.own), str(machine.own.socket)
     output = run_on_host(f"{CLIENT}for address in {addresses}: request(connect(address))")
-    assert [line[:3] for line in output.splitlines()] == ["201", "201"]
-    assert httpx.get(f"{machine.own.url}/ui/jobs").status_code == 200
+    assert [line[:3] for line in output.splitlines()] == ["401", "201"]
 
 
 def test_the_sdk_needs_no_token_in_a_process_that_cannot_be_inspected(machine):
@@ -133,7 +129,6 @@ with blixard.Client(lambda: blixard.open_client(server={machine.second.url!r})) 
 
 
 def test_the_users_own_worker_needs_no_token(machine):
-    """Once it runs sandboxes, its new TCP connections prove nothing, so it continues at the Unix socket."""
     spec = JobSpec(name="test", payload=CommandPayload(argv=("echo", "done")), queue="remote")
     command = [sys.executable, "-m", "blixard", "worker", "--queue", "remote"]
     variables = {"BLIXARD_SERVER": machine.second.url, "BLIXARD_STORAGE__DATA_DIR": str(machine.home / "worker")}
@@ -169,11 +164,6 @@ request(connect(("127.0.0.1", {machine.e2b_port})), "/sandboxes", "GET")
     assert [line[:3] for line in machine.run(code, network=True).splitlines()] == ["401"] * 3
 
 
-def test_a_job_that_hides_its_socket_needs_a_token(machine):
-    code = f"ctypes.CDLL(None).prctl(4, 0); request(connect({address_of(machine.own)}))"
-    assert_refused(machine.run(code, network=True))
-
-
 def test_a_job_needs_a_token_after_the_process_that_connected_has_exited(machine):
     code = f"""
 connected = socket.socket(socket.AF_UNIX)
@@ -194,8 +184,8 @@ def test_a_job_needs_a_token_through_the_key_gateway(machine):
 
 
 def test_a_job_with_a_token_is_served(machine):
-    with running(machine.home / "tokens") as server, httpx.Client(base_url=server.url) as http:
-        token = http.post("/api/v1/tokens", json={"name": "job", "scopes": ["submit"]}).json()["secret"]
+    with running(machine.home / "tokens") as server:
+        token = own_user.create_token(server.url, "submit")
         machine.client.secrets.set("JOB_TOKEN", token)
         code = f"""
 for address in {address_of(server), str(server.socket)}:
@@ -255,21 +245,6 @@ def test_a_job_with_the_network_finds_no_abstract_socket_of_blixard(machine):
     assert not [name for name in names if name.startswith("@")]
 
 
-@pytest.mark.vm
-async def test_connections_of_the_hypervisor_are_not_the_users():
-    """With user networking, QEMU's own process opens the guest's connections, as it opens this one."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        listener.settimeout(PATIENCE)
-        device = f"socket,id=test,host=127.0.0.1,port={listener.getsockname()[1]}"
-        arguments = ["-machine", "none", "-nodefaults", "-nographic", "-chardev", device]
-        with Confinement.find().start(arguments, keep=(), network=True) as qemu:
-            try:
-                with listener.accept()[0] as accepted:
-                    assert await Caller(accepted.getpeername(), accepted.getsockname()).find_peer() is PeerKind.SANDBOX
-            finally:
-                kill_group(qemu)
-
-
 @pytest.mark.parametrize("grant", ["read", "write"])
 @pytest.mark.parametrize("is_relative", [False, True])
 def test_a_grant_of_a_parent_directory_hides_data_and_credentials(machine, grant, is_relative):
@@ -325,13 +300,13 @@ def test_an_ordinary_users_server_trusts_root_but_not_the_jobs_of_root(machine):
     with tempfile.TemporaryDirectory() as name:
         os.chown(name, uid or -1, -1)
         with running(Path(name), uid=uid) as server:
-            assert httpx.get(f"{server.url}/api/v1/stats").status_code == 200
+            with Client(lambda: open_client(server=server.url)) as client:
+                assert not client.secrets.list()
             assert_refused(machine.run(f"request(connect({address_of(server)}))", hosts=(host_of(server),)))
 
 
-@pytest.mark.parametrize("selection", ["not hypervisor", pytest.param("hypervisor", marks=pytest.mark.vm)])
-def test_everything_holds_for_an_ordinary_user(selection):
-    options = ["-q", "--tb=short", "-p", "no:cacheprovider", "-k", f"{selection} and not ordinary"]
+def test_everything_holds_for_an_ordinary_user():
+    options = ["-q", "--tb=short", "-p", "no:cacheprovider", "-k", "not ordinary"]
     tests = words_for_user("-m", "pytest", *options, __file__)
     done = subprocess.run(tests, cwd=CHECKOUT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-6000:]

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import httpx
 import msgspec
 import psutil
 import pytest
@@ -35,6 +34,7 @@ from tests.integration.ordinary_user import CHECKOUT
 from tests.integration.sandbox_rig import hosts, left_in, named
 from tests.integration.serve_rig import running
 from tests.integration.terminal_rig import PROGRAM, Terminal
+from tests.support import own_user
 from tests.support.host import UID
 from tests.support.sandboxes import moments
 from tests.waiting import until
@@ -669,7 +669,7 @@ def test_it_needs_no_root() -> None:
 
 def test_the_dashboard_lists_pauses_and_ends_them(data_dir: Path) -> None:
     with running(data_dir) as server:
-        with httpx.Client(base_url=f"{server.url}/ui/", follow_redirects=True) as browser:
+        with own_user.client(base_url=f"{server.url}/ui/", follow_redirects=True) as browser:
             assert "There are no sandboxes" in browser.get("sandboxes").text
             with Client(lambda: HttpClient(ServerAddress(url=server.url))) as client:
                 box = Sandbox.create("report", client=client)

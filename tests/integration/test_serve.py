@@ -46,6 +46,7 @@ from blixard.server.api.local_worker import LocalWorker
 from blixard.server.api.server import BoundAddresses, Server
 from tests.integration.serve_rig import IDLE_WORKER, command, running
 from tests.release import cells
+from tests.support import own_user
 from tests.support.certificates import make_certificate
 from tests.support.processes import is_alive
 from tests.waiting import PATIENCE, until_async
@@ -116,13 +117,13 @@ def test_a_port_in_use_is_named_with_what_to_do(tmp_path: Path) -> None:
 
 def test_killed_it_leaves_a_directory_that_the_next_one_takes_over_at_once(tmp_path: Path) -> None:
     with running(tmp_path) as first:
-        with httpx.Client(base_url=first.url) as client:
+        with own_user.client(base_url=first.url) as client:
             body = {"spec": {"name": "x", "payload": {"kind": "command", "argv": ["true"]}}, "jobs": [{"id": "kept"}]}
             assert client.post("/api/v1/jobs", json=body).status_code == 201
         first.signal(signal.SIGKILL)
         first.end()
         assert first.socket.exists()
-    with running(tmp_path) as second, httpx.Client(base_url=second.url) as client:
+    with running(tmp_path) as second, own_user.client(base_url=second.url) as client:
         assert client.get("/api/v1/jobs/kept").status_code == 200
         transport = httpx.HTTPTransport(uds=str(second.socket))
         with httpx.Client(transport=transport, base_url="http://blixard") as local:
@@ -160,7 +161,7 @@ async def test_a_body_over_the_limit_of_the_settings_is_refused(tmp_path: Path) 
     server = idle_server(settings_for(tmp_path, request_limit=limit))
     listening = await server.start()
     try:
-        async with httpx.AsyncClient(base_url=listening.url) as client:
+        async with own_user.async_client(base_url=listening.url) as client:
             refused = await client.post(
                 "/api/v1/jobs", content=b" " * (limit + 1), headers={"content-type": "application/json"}
             )
@@ -307,7 +308,7 @@ async def test_stop_at_any_moment_of_the_start_leaves_the_directory_free(tmp_pat
 async def test_a_stopping_server_answers_parked_calls(tmp_path: Path) -> None:
     server = idle_server(settings_for(tmp_path))
     listening = await server.start()
-    async with httpx.AsyncClient(base_url=f"{listening.url}/api/v1", timeout=PATIENCE) as client:
+    async with own_user.async_client(base_url=f"{listening.url}/api/v1") as client:
         body = {"spec": {"name": "x", "payload": {"kind": "command", "argv": ["true"]}}, "jobs": [{"id": "one"}]}
         assert (await client.post("/jobs", json=body)).status_code == 201
         waiting = asyncio.create_task(client.post("/jobs/wait", json={"ids": ["one"], "wait": 50}))
@@ -373,7 +374,7 @@ async def test_a_worker_that_cannot_work_is_tried_again_and_readiness_says_so(
                 await client.health()
             job = await client.submit(SPEC)
             offer = WorkerOffer(capabilities={WorkerType.PROCESS: (Isolation.MINIMAL,)}, slots=1, cpus=1, memory_mb=1)
-            async with httpx.AsyncClient(base_url=listening.url) as worker:
+            async with own_user.async_client(base_url=listening.url) as worker:
                 registration = msgspec.json.encode(Registration(name="other", offer=offer))
                 headers = {"content-type": "application/json"}
                 (await worker.post(REGISTER.url(), content=registration, headers=headers)).raise_for_status()
@@ -435,7 +436,7 @@ async def state_of(client: httpx.AsyncClient) -> str:
 
 
 async def wait_for_state(url: str, state: str) -> None:
-    async with httpx.AsyncClient(base_url=f"{url}/api/v1", timeout=PATIENCE) as client:
+    async with own_user.async_client(base_url=f"{url}/api/v1") as client:
 
         async def has_state() -> bool:
             return await state_of(client) == state
@@ -450,7 +451,7 @@ async def test_a_running_job_is_finished_within_the_grace_time(tmp_path: Path) -
     go = tmp_path / "go"
     code = f"import os, time\nwhile not os.path.exists({str(go)!r}): time.sleep(0.02)"
     with running(tmp_path / "data", {"shutdown_grace": 30.0}, worker=True) as server:
-        async with httpx.AsyncClient(base_url=f"{server.url}/api/v1", timeout=PATIENCE) as client:
+        async with own_user.async_client(base_url=f"{server.url}/api/v1") as client:
             assert (await client.post("/jobs", json=python_job(code))).status_code == 201
         await wait_for_state(server.url, "in_progress")
         server.signal(signal.SIGTERM)
@@ -462,20 +463,20 @@ async def test_a_running_job_is_finished_within_the_grace_time(tmp_path: Path) -
 
 async def test_a_job_that_outlasts_the_grace_time_is_given_back_at_no_cost(tmp_path: Path) -> None:
     with running(tmp_path / "data", {"shutdown_grace": 0.2}, worker=True) as server:
-        async with httpx.AsyncClient(base_url=f"{server.url}/api/v1", timeout=PATIENCE) as client:
+        async with own_user.async_client(base_url=f"{server.url}/api/v1") as client:
             assert (await client.post("/jobs", json=python_job("import time; time.sleep(600)"))).status_code == 201
         await wait_for_state(server.url, "in_progress")
         server.signal(signal.SIGINT)
         assert await asyncio.to_thread(server.end) == 0
     with running(tmp_path / "data") as server:
         await wait_for_state(server.url, "pending")
-        async with httpx.AsyncClient(base_url=f"{server.url}/api/v1") as client:
+        async with own_user.async_client(base_url=f"{server.url}/api/v1") as client:
             assert (await client.get("/jobs/one")).json()["failures"] == 0
 
 
 async def test_a_second_signal_ends_it_at_once_with_its_worker(tmp_path: Path) -> None:
     with running(tmp_path / "data", {"shutdown_grace": 600.0}, worker=True) as server:
-        async with httpx.AsyncClient(base_url=f"{server.url}/api/v1", timeout=PATIENCE) as client:
+        async with own_user.async_client(base_url=f"{server.url}/api/v1") as client:
             assert (await client.post("/jobs", json=python_job("import time; time.sleep(600)"))).status_code == 201
         await wait_for_state(server.url, "in_progress")
         (worker,) = psutil.Process(server.process.pid).children()

@@ -12,8 +12,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import httpx
-
 from blixard import Client, Sandbox
 from blixard.client.http import HttpClient
 from blixard.client.links.http_link import ServerAddress
@@ -23,6 +21,7 @@ from blixard.filesystem import write_private
 from blixard.protocol.route import PREFIX
 from blixard.protocol.tokens import CreateTokenRequest, Scope
 from tests.ports import hold_ports
+from tests.support import own_user
 from tests.support.processes import ROOT, stop
 from tests.waiting import PATIENCE, until
 
@@ -124,7 +123,7 @@ class Fleet:
             worker.stop()
         for session in self.sessions(worker):
             url, headers = f"{self.url}{PREFIX}/workers/{session}", {"Authorization": f"Bearer {self.token}"}
-            httpx.delete(url, headers=headers, timeout=PATIENCE, trust_env=False).raise_for_status()
+            own_user.request("DELETE", url, headers=headers).raise_for_status()
 
     def delete_sandboxes(self):
         for view in Sandbox.list(client=self.client):

@@ -19,6 +19,7 @@ from records import read_records
 from shop import get_delay
 
 URL = os.environ["BLIXARD_SERVER"]
+HEADERS = {"Content-Type": "application/json", "Authorization": f"Bearer {os.environ['BENCH_TOKEN']}"}
 SERVER = Path("/proc", os.environ["SERVER_PID"])
 Request = tuple[str, str, object]
 
@@ -30,7 +31,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 def call(path: str, body: object = None) -> Any:
     content = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(f"{URL}/api/v1/{path}", content, {"Content-Type": "application/json"})
+    request = urllib.request.Request(f"{URL}/api/v1/{path}", content, HEADERS)
     return json.load(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request))
 
 
@@ -52,7 +53,8 @@ async def _run_client(script: list[Request], *, repeats: bool) -> None:
     messages = []
     for method, path, body in script:
         content = json.dumps(body)
-        headers = f"Host: {address.netloc}\r\nContent-Type: application/json\r\nContent-Length: {len(content)}"
+        fields = {"Host": address.netloc, "Content-Length": len(content), **HEADERS}
+        headers = "\r\n".join(f"{name}: {value}" for name, value in fields.items())
         messages.append(f"{method} /api/v1/{path} HTTP/1.1\r\n{headers}\r\n\r\n{content}".encode())
     reader, writer = await asyncio.open_connection(address.hostname, address.port)
     with contextlib.closing(writer):

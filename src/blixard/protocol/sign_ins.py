@@ -1,4 +1,4 @@
-"""Messages and routes for ``blixard login``, in which a user approves a client's token in the dashboard."""
+"""Messages and routes for ``blixard login``, in which a user approves a client's token, and for sign-in links."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from blixard.domain.values.json_view import JsonView
-from blixard.protocol.route import NOTHING, Route, Scope
+from blixard.protocol.route import NOTHING, OWNER_SCOPE, Route, Scope
 
 TokenDigest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
 """SHA-256 digest of a token that the client generated. The token itself is not sent until it is valid."""
@@ -45,6 +45,23 @@ class SignInReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     state: SignInState
 
 
+class SignInLink(msgspec.Struct, JsonView, frozen=True, kw_only=True):
+    """``url`` signs a browser in to the dashboard once, as the server's user."""
+
+    url: str
+
+
+CREATE_SIGN_IN_LINK = Route(
+    name="create_sign_in_link",
+    summary="Create a link that signs in to the dashboard once; only on the Unix socket, without a token",
+    method="POST",
+    path="/sign-in/link",
+    request=NOTHING,
+    reply=SignInLink,
+    scopes=OWNER_SCOPE,
+    status=201,
+    audit_writes=False,
+)
 BEGIN_SIGN_IN = Route(
     name="begin_sign_in",
     summary="Start a sign-in, which a user confirms in the dashboard",

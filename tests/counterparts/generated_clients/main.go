@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"net/http"
 	"os"
 )
 
@@ -17,7 +18,11 @@ func must[T any](value T, err error) T {
 
 func main() {
 	ctx := context.Background()
-	client := must(NewClientWithResponses(os.Args[1]))
+	authorize := func(_ context.Context, request *http.Request) error {
+		request.Header.Set("Authorization", "Bearer "+os.Getenv("TOKEN"))
+		return nil
+	}
+	client := must(NewClientWithResponses(os.Args[1], WithRequestEditorFn(authorize)))
 	call := FunctionCall{Kwargs: &map[string]any{"order_id": 10}}
 	submitted := must(client.SubmitFunctionWithResponse(ctx, "shop.summarize", call))
 	if submitted.JSON201 == nil {

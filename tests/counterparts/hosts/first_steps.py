@@ -98,11 +98,9 @@ def main():
     with serving(**variables) as url:
         done = run("python", "pipeline.py", **variables)
         assert done.stdout == "one, two, three\n", done.stderr
-        jobs = fetch(f"{url}/api/v1/jobs")
-        if "blixard token create" in jobs:
-            followed.add("token")
-            token = run("blixard", "token", "create", "me", **variables).stdout.strip()
-            jobs = fetch(f"{url}/api/v1/jobs", Authorization=f"Bearer {token}")
+        assert "blixard token create" in fetch(f"{url}/api/v1/jobs")
+        token = run("blixard", "token", "create", "me", **variables).stdout.strip()
+        jobs = fetch(f"{url}/api/v1/jobs", Authorization=f"Bearer {token}")
         assert "find_longest" in jobs, jobs
     print(json.dumps(sorted(followed)))
 

@@ -5,11 +5,11 @@ import datetime as dt
 import re
 import time
 
-import aiohttp
 import pytest
 
 from tests.cluster.operator import Machine, form_cluster, program
 from tests.counterparts.mistakes.fake_time import preload_faketime
+from tests.support import own_user
 from tests.support.processes import run
 from tests.waiting import PATIENCE, until_async
 
@@ -53,8 +53,8 @@ class Host(Machine):
             return {job.id: job.state for job in (await client.jobs()).jobs}
 
     async def fetch(self, path):
-        async with aiohttp.ClientSession() as client, client.get(self.url + path) as response:
-            return await response.text()
+        async with own_user.async_client(follow_redirects=True) as client:
+            return (await client.get(self.url + path)).text
 
     async def see_alert(self, code, *, is_raised=True):
         async def matches():
@@ -137,8 +137,8 @@ async def test_a_resumed_vm_refuses_only_changes_by_time(host):
     await host.see_alert("clock_jumped")
     job = await host.submit()
     form = {"action": "cancel", "filter": "queue:default"}
-    async with aiohttp.ClientSession(headers={"sec-fetch-site": "same-origin"}, raise_for_status=True) as client:
-        await client.post(f"{host.url}/ui/jobs/all", data=form)
+    async with own_user.async_client(headers={"sec-fetch-site": "same-origin"}) as client:
+        assert not (await client.post(f"{host.url}/ui/jobs/all", data=form)).is_error
 
     code, _, error = await run(host.build_command("prune", "--ended-until", "2d", "--yes"), timeout=PATIENCE)
     assert code != 0

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 
-import aiohttp
 import obstore
 import pytest
 
@@ -16,7 +15,7 @@ from tests.cluster.operator import Machine, form_cluster
 from tests.counterparts import seaweed
 from tests.counterparts.mistakes.fake_time import preload_faketime
 from tests.integration.own_network import own_network
-from tests.support import previous_release
+from tests.support import own_user, previous_release
 from tests.support.processes import run
 from tests.waiting import until, until_async
 
@@ -170,10 +169,10 @@ async def test_clone_advances_first(bucket, add):
     assert "is contested" in notes
 
     await production.see(lambda status: select_codes(status) == ["blobs_contested"], "status")
-    async with aiohttp.ClientSession(production.url) as session:
-        metrics = await (await session.get("/metrics")).text()
+    async with own_user.async_client(base_url=production.url, follow_redirects=True) as session:
+        metrics = (await session.get("/metrics")).text
         assert any("blobs_contested" in line and float(line.split()[-1]) == 1 for line in metrics.splitlines())
-        assert "blixard store takeover" in await (await session.get("/")).text()
+        assert "blixard store takeover" in (await session.get("/")).text
     assert production.log.count("is contested") == 1
 
     await production.call("store", "takeover")

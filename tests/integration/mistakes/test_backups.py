@@ -4,10 +4,10 @@ import json
 import re
 import subprocess
 
-import httpx
 import pytest
 
 from tests.integration.serve_rig import running
+from tests.support import own_user
 from tests.support.manual import Section
 from tests.support.processes import ROOT
 from tests.support.runbooks import DATA_DIR, open_site
@@ -59,7 +59,7 @@ async def test_the_timer_rotates_only_its_own_store(host):
     with running(host.data_dir) as server:
 
         def read_gauge():
-            metrics = httpx.get(f"{server.url}/metrics").text
+            metrics = own_user.get(f"{server.url}/metrics").text
             return float(re.search(r"\nblixard_last_backup_timestamp_seconds (.*)", metrics)[1])
 
         assert read_gauge() == 0

@@ -3,13 +3,12 @@
 import datetime as dt
 import re
 import signal
-import ssl
 
-import httpx
 import pytest
 
 from blixard.server.api.http.certificate import Validity
 from blixard.server.api.http.certificate_expiry import find_alert
+from tests.support import own_user
 from tests.support.certificates import make_certificate
 from tests.support.runbooks import open_site
 from tests.waiting import until_async
@@ -39,8 +38,7 @@ async def test_an_alert_precedes_the_expiry(host, port):
     make_certificate(host.home / "crt", host.home / "key", age=80, days_left=10)
     await host.start()
     assert "certificate expires on" in await host.blixard("status")
-    trust = ssl.create_default_context(cafile=host.home / "crt")
-    async with httpx.AsyncClient(base_url=f"https://127.0.0.1:{port}", verify=trust) as client:
+    async with own_user.async_client(base_url=f"https://127.0.0.1:{port}") as client:
         assert "certificate expires on" in (await client.get("/ui/")).text
         metrics = (await client.get("/metrics")).text
     assert 'blixard_troubles{code="certificate_expires"} 1' in metrics

@@ -1,12 +1,12 @@
 """A bulk operation applies its whole filter or refuses it."""
 
-import httpx
 import pytest
 
 from blixard import JobFilter
 from tests.integration.serve_rig import running
+from tests.support import own_user
 from tests.support.shell import run
-from tests.waiting import PATIENCE, until
+from tests.waiting import until
 
 PAST, FUTURE = "2001-01-01T00:00:00Z", "2999-01-01T00:00:00Z"
 TEXTS = ("name", "tag", "queue", "batch", "schedule", "error", "parent", "key", "actor", "contains", "sequence")
@@ -35,7 +35,7 @@ def home(tmp_path_factory):
 def http(home):
     with (
         running(home / "data", worker=True) as server,
-        httpx.Client(base_url=server.url, trust_env=False, timeout=PATIENCE) as client,
+        own_user.client(base_url=server.url) as client,
     ):
         for customer in (77, 78):
             run(home, "run", "--name", "mail", "--tag", f"customer:{customer}", "--tag", "export", "--", "true")

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from tests.conformance.services.receiver import Receiver
-from tests.support import previous_release
+from tests.support import own_user, previous_release
 from tests.support.manual import Section
 from tests.support.runbooks import DATA_DIR, open_site
 from tests.waiting import PATIENCE, until_async
@@ -145,7 +145,7 @@ async def test_staging_copy(host, url, source):
         await host.follow([*exports, in_place if source == "directory" else from_backup])
         host.unit[DATA_DIR] = staging
         await host.start()
-        async with httpx.AsyncClient(base_url=url, timeout=PATIENCE) as http:
+        async with own_user.async_client(base_url=url) as http:
             assert "blixard store resume" in (await http.get("/ui/")).text
             assert "charge" in (await http.get("/ui/events")).text
         assert "a server is running" in (await host.attempt(in_place))[2]

@@ -7,6 +7,9 @@ from blixard.protocol.route import PREFIX, SOCKET_NAME
 from blixard.protocol.transport.connections import HttpRequest, NotListening
 from blixard.protocol.transport.loopback import SOCKET_HEADER, LoopbackTransport
 
+PROBED = AsyncMock(headers={})
+"""The response by which the client learns the store of a socket."""
+
 
 async def test_the_socket_is_tried_again_after_a_restart(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -14,7 +17,7 @@ async def test_the_socket_is_tried_again_after_a_restart(tmp_path, monkeypatch):
         listener.bind(SOCKET_NAME)
     tcp, unix = AsyncMock(), AsyncMock()
     tcp.send.return_value = AsyncMock(status=401, headers={SOCKET_HEADER: str(tmp_path / SOCKET_NAME)})
-    unix.send.side_effect = ["before", NotListening("restarting"), "after"]
+    unix.send.side_effect = [PROBED, "before", NotListening("restarting"), PROBED, "after"]
     transport = LoopbackTransport(tcp, lambda _: unix)
     request = HttpRequest(method="GET", url=f"http://127.0.0.1:1{PREFIX}/jobs", connect_seconds=1, read_seconds=1)
     assert [await transport.send(request) for _ in range(2)] == ["before", "after"]
@@ -30,6 +33,6 @@ async def test_a_server_restored_into_another_directory_is_followed(tmp_path, mo
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(SOCKET_NAME)
         tcp.send.return_value = AsyncMock(status=401, headers={SOCKET_HEADER: str(tmp_path / name / SOCKET_NAME)})
-        unix.send.side_effect = [name, NotListening("gone")]
+        unix.send.side_effect = [PROBED, name, NotListening("gone")]
         assert await transport.send(request) == name
-    sockets["old"].close.assert_awaited_once()
+    assert sockets["old"].close.await_count == sockets["new"].close.await_count + 1

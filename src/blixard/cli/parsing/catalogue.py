@@ -48,6 +48,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "cluster": ("system.cluster", _SERVE, "Create and manage a cluster."),
     "status": ("system.cluster", _MONITOR, "Show the health of this host or cluster."),
     "top": ("top", _MONITOR, "Show a live overview of queues, running jobs and failures."),
+    "dashboard": ("system.dashboard", _MONITOR, "Print a link that signs you in to the dashboard."),
     "stats": ("system.admin", _MONITOR, "Count jobs by state and queue."),
     "doctor": ("system.doctor", _MONITOR, "Diagnose this host and suggest fixes."),
     "webhook": ("automation.webhook", _MONITOR, "Send events to other services."),

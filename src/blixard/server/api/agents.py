@@ -80,12 +80,11 @@ class AgentEndpoint:
         self._threads.shutdown(wait=False)
 
     async def _handle(self, scope: HTTPScope, receive: Receive) -> Response:
-        exchange = get_exchange(scope)
         if has_foreign_origin(decode_headers(scope)):  # MCP requires this check even with a token
             raise Forbidden(
                 f"cross-origin requests to {PATH} are not allowed", hint="send the request without an Origin header"
             )
-        access = await self._authenticator.admit(scope, CREATE_SANDBOX, exchange.caller, trusted=exchange.trusted)
+        access = await self._authenticator.admit(scope, CREATE_SANDBOX, get_exchange(scope).peer)
         # Imported lazily, since most servers have no remote agents.
         from blixard.server.mcp.lines import MAX_LINE_BYTES
         from blixard.server.mcp.remote import (

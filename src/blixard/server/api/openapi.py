@@ -48,8 +48,8 @@ _COMMON_PROBLEMS = (400, 401, 403, 404, 500, 503)
 """Error statuses of every authenticated route. 404 is included because any request can name an unknown namespace."""
 _DESCRIPTION = (
     "Durable jobs in isolated sandboxes.\n\nErrors are problem documents (RFC 9457) with a stable `code`. Writes are "
-    "idempotent when repeated with the same ids.\nSend a token as `Authorization: Bearer blx_…`. Until the first "
-    "token is created, a server on a loopback address accepts requests from its own user without one.\n"
+    "idempotent when repeated with the same ids.\nSend a token as `Authorization: Bearer blx_…`. Only the Unix "
+    "socket accepts requests without one, from the server's own user.\n"
 )
 
 

@@ -97,13 +97,13 @@ async def whoami(call: HttpCall[None]) -> Identity:
 
 
 async def create_token(call: HttpCall[CreateTokenRequest]) -> CreateTokenReply:
-    """Create a token. The first one makes tokens mandatory. Only owners can grant the ``owner`` scope."""
+    """Create a token. Only owners can grant the ``owner`` scope."""
     if Scope.OWNER in call.body.scopes and Scope.OWNER not in call.access.scopes:
         raise Forbidden(
             "this operation requires a token with the scope `owner`", hint="ask an owner for a token with this scope"
         )
     reply = await call.plane.tokens.create(call.namespace, call.body, made_by=call.actor)
-    call.context.authenticator.require_token()
+    call.context.authenticator.note_token()
     return reply
 
 

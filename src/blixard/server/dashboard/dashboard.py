@@ -11,10 +11,11 @@ from urllib.parse import unquote, urlsplit
 
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.rules.namespaces import check_namespace
-from blixard.errors import Forbidden, LoginFailed, NotFound, Unauthenticated
+from blixard.errors import Forbidden, InvalidRequest, LoginFailed, NotFound, Unauthenticated
 from blixard.protocol.route import Scope
 from blixard.protocol.routes import JSON
 from blixard.protocol.transport.problems import problem_from_error
+from blixard.server.api.auth import sign_in_links
 from blixard.server.api.auth.access import Access, check_origin
 from blixard.server.api.http.bodies import raw_path
 from blixard.server.api.http.headers import decode_headers, get_header
@@ -52,7 +53,7 @@ class Dashboard:
         self._assets = load_assets()
         self._templates = load_templates(self._assets.hash)
         self._new_request = partial(PageRequest, context, self._endpoints, self._templates)
-        self._logins = Logins(context.plane)
+        self._logins = Logins(context.plane, context.sign_in_links)
         self._login_page = LoginPage(self._logins)
         self._sign_in = sign_in.SignIn(self._logins)
         self._live_views = LiveViews(context.plane.changes, context.plane.events)
@@ -62,7 +63,10 @@ class Dashboard:
         namespace, path = split_namespace(raw_path(scope).removeprefix(PATH))
         if path.startswith(STATIC):
             return self._serve_static(scope, path.removeprefix(STATIC))
-        request = self._new_request(_NO_ACCESS, scope, receive, path=path, parameters={})
+        try:
+            request = self._new_request(_NO_ACCESS, scope, receive, path=path, parameters={})
+        except InvalidRequest as error:  # A page cannot be rendered without its query.
+            return error_response(error, get_exchange(scope).request_id)
         try:
             method = "GET" if scope["method"] == "HEAD" else scope["method"]
             if method != "GET":
@@ -70,6 +74,8 @@ class Dashboard:
             request.is_in_namespace = bool(namespace)
             if (method, path) == ("POST", "login"):
                 return await self._login_page.begin(request)
+            if (scope["method"], scope["path"]) == ("GET", PATH + sign_in_links.PAGE):  # HEAD must not use it up.
+                return await self._login_page.follow_link(request)
             if (method, scope["path"]) == ("GET", PATH + sign_in.BEGIN):
                 return await self._sign_in.begin(request)
             if (method, scope["path"]) == ("GET", PATH + sign_in.CALLBACK):
@@ -138,8 +144,7 @@ class Dashboard:
         if (value := get_cookie(scope, login_cookie_name(scope))) is not None:
             access, renewed = await self._logins.resume(scope, value)
             return access, renewed or ""
-        exchange = get_exchange(scope)
-        return await self._context.authenticator.identify(scope, exchange.caller, trusted=exchange.trusted), None
+        return await self._context.authenticator.identify(scope, get_exchange(scope).peer), None
 
     def _serve_static(self, scope: HTTPScope, name: str) -> Response:
         try:

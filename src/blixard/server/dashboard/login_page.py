@@ -1,17 +1,19 @@
-"""Token login. Afterwards, a cookie identifies the user."""
+"""Login with a token or a sign-in link. Afterwards, a cookie identifies the user."""
 
 from __future__ import annotations
 
+import contextlib
 import time
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from blixard.errors import BlixardError, LoginFailed, Unauthenticated
+from blixard.errors import BlixardError, LoginFailed, Unauthenticated, Unavailable
+from blixard.server.api.auth.access import TRUSTED
 from blixard.server.api.http.bodies import is_encrypted, raw_path
 from blixard.server.api.http.client_address import client_address
 from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
-from blixard.server.dashboard.logins import MAX_SECONDS, Logins, get_cookie
+from blixard.server.dashboard.logins import MAX_SECONDS, Logins, find_session, get_cookie
 from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first
 
 if TYPE_CHECKING:
@@ -44,7 +46,7 @@ class LoginPage:
         return self._render_form(request, HTTPStatus.UNAUTHORIZED, error, wanted=requested_page(request))
 
     def reject(self, request: PageRequest, error: LoginFailed) -> Response:
-        """Respond with the login form after single sign-on has failed."""
+        """Respond with the login form after single sign-on or a sign-in link has failed."""
         return self._render_form(request, HTTPStatus.UNAUTHORIZED, error, wanted="")
 
     async def begin(self, request: PageRequest) -> Response:
@@ -68,6 +70,23 @@ class LoginPage:
         response.headers.append(login_cookie(request.scope, cookie))
         return response
 
+    async def follow_link(self, request: PageRequest) -> Response:
+        """Use up a sign-in link, set the login cookie and redirect to the overview. Raises ``LoginFailed``."""
+        response = request.redirect("")
+        try:
+            cookie = await self._logins.redeem(get_first(request.query, "code"))
+        except LoginFailed:
+            with contextlib.suppress(Unauthenticated):  # The browser that has used the link may open it again.
+                await self._logins.resume(request.scope, _get_login_cookie(request))
+                return response
+            raise
+        context = request.context
+        with contextlib.suppress(Unavailable):  # The operator needs the dashboard most when the store is in trouble.
+            if await context.authenticator.token_exists():
+                await context.audit.record(SIGN_IN, TRUSTED, client_address(request.scope, context.trusted_proxies))
+        response.headers.append(login_cookie(request.scope, cookie))
+        return response
+
     @staticmethod
     def _render_form(request: PageRequest, status: int, error: BlixardError, *, wanted: str) -> Response:
         provider = request.context.provider
@@ -83,12 +102,17 @@ class LoginPage:
 
 
 async def log_out(request: PageRequest) -> Response:
-    """Log out. This ends a single sign-on session, but an access token remains valid."""
+    """Log out. This ends the session of single sign-on or of a link, but an access token remains valid."""
     if request.is_logged_in and request.access.token_id is not None:
         await request.context.plane.tokens.sign_out(request.access.token_id)
+    request.context.sign_in_links.end_session(await find_session(request.context.plane, _get_login_cookie(request)))
     response = request.redirect("", "You are logged out.")
     response.headers.append(login_cookie(request.scope, ""))
     return response
+
+
+def _get_login_cookie(request: PageRequest) -> str:
+    return get_cookie(request.scope, login_cookie_name(request.scope)) or ""
 
 
 def cookie_name(scope: HTTPScope, name: str) -> str:

@@ -1,7 +1,8 @@
 """Login cookies, which hold an encrypted reference to the user's token.
 
 There is no server-side session, so any cluster node accepts the cookie. The token is checked on every request, so a
-login ends when its token expires or is revoked.
+login ends when its token expires or is revoked. A login through a sign-in link has no token, and refers to a session in
+the memory of the server that made the link.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from blixard.errors import Unauthenticated
-from blixard.server.api.auth.access import Access, access_from_permissions
+from blixard.server.api.auth.access import TRUSTED, Access, access_from_permissions
 from blixard.server.api.auth.authority import Lookups, register_check
 from blixard.server.api.auth.sealed import seal, unseal
 from blixard.server.api.http.headers import list_header_values
 
 if TYPE_CHECKING:
     from blixard.core.services.control_plane import ControlPlane
+    from blixard.server.api.auth.sign_in_links import SignInLinks
     from blixard.server.api.http.asgi import HTTPScope
 
 IDLE_SECONDS = 12 * 3600.0
@@ -34,11 +36,14 @@ class LoginRecord(msgspec.Struct, frozen=True, array_like=True):
     digest: str
     began: int
     seen: int
+    session: str = ""
+    """Set instead of ``digest`` after a sign-in link."""
 
 
 class Logins:
-    def __init__(self, plane: ControlPlane) -> None:
+    def __init__(self, plane: ControlPlane, links: SignInLinks) -> None:
         self._plane = plane
+        self._links = links
 
     async def begin(self, secret: str) -> tuple[Access, str]:
         """Authenticate a token, and return its permissions and a cookie value. Raises ``Unauthenticated``."""
@@ -46,27 +51,40 @@ class Logins:
         now = self._plane.system_clock.now()
         return access, await seal(self._plane, LoginRecord(self._plane.tokens.hash_token(secret), now, now), _PURPOSE)
 
+    async def redeem(self, code: str) -> str:
+        """Use up a sign-in link, and return a cookie value. Raises ``LoginFailed``."""
+        now = self._plane.system_clock.now()
+        return await seal(self._plane, LoginRecord("", now, now, self._links.redeem(code)), _PURPOSE)
+
     async def resume(self, scope: HTTPScope, value: str) -> tuple[Access, str | None]:
         """Return a cookie's permissions, and a new value if it is due for renewal. Raises ``Unauthenticated``."""
         record, now = await unseal(self._plane, value, LoginRecord, _PURPOSE), self._plane.system_clock.now()
         if record is None:
             raise Unauthenticated("the login is no longer valid", hint="log in again with a token")
-        _check_age(record, now)
+        self._check(record)
         register_check(scope, self._check_again, record)
-        identity = await self._plane.tokens.identify(record.digest)
-        access = access_from_permissions(identity)
+        tokens = self._plane.tokens
+        access = TRUSTED if record.session else access_from_permissions(await tokens.identify(record.digest))
         if now - record.seen < RENEW_AFTER_SECONDS * 1e6:
             return access, None
         return access, await seal(self._plane, msgspec.structs.replace(record, seen=now), _PURPOSE)
 
     async def _check_again(self, lookups: Lookups, record: LoginRecord) -> None:
         del lookups
-        _check_age(record, self._plane.system_clock.now())
+        self._check(record)
+
+    def _check(self, record: LoginRecord) -> None:
+        now = self._plane.system_clock.now()
+        if now - record.began > MAX_SECONDS * 1e6 or now - record.seen > IDLE_SECONDS * 1e6:
+            raise Unauthenticated("the login has expired", hint="log in again with a token")
+        if record.session:
+            self._links.check_session(record.session)
 
 
-def _check_age(record: LoginRecord, now: int) -> None:
-    if now - record.began > MAX_SECONDS * 1e6 or now - record.seen > IDLE_SECONDS * 1e6:
-        raise Unauthenticated("the login has expired", hint="log in again with a token")
+async def find_session(plane: ControlPlane, value: str) -> str:
+    """Return the session of a cookie from a sign-in link, or an empty string for any other."""
+    record = await unseal(plane, value, LoginRecord, _PURPOSE)
+    return "" if record is None else record.session
 
 
 def get_cookie(scope: HTTPScope, name: str) -> str | None:

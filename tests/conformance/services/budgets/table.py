@@ -188,6 +188,7 @@ TABLE = {
         "batch head_blob sandbox put_image image remove_image set_member remove_member set_person add_namespace "
         "set_namespace set_quota report_outbox ignore_problem pause_queue resume_queue put_schedule schedule "
         "remove_schedule pause_schedule resume_schedule set_secret remove_secret begin_sign_in sign_in_state sign_out "
+        "create_sign_in_link "
         "create_token revoke_token put_trigger trigger remove_trigger pause_trigger resume_trigger rotate_trigger "
         "add_webhook remove_webhook resume_webhook test_webhook register cordon_worker drain_worker uncordon_worker",
         "none: it names one record of limited size",

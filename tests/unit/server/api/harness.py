@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +16,6 @@ from blixard.local_peers import PeerKind
 from blixard.server.api.application import create_application
 from blixard.server.api.auth.access import Authenticator
 from blixard.server.api.auth.authority import AuthorityWatch
-from blixard.server.api.auth.caller import Caller
 from blixard.server.api.auth.identity_provider import IdentityProvider
 from blixard.server.api.http.asgi import HTTPScope, Receive, Send
 from blixard.server.api.http.middleware import ServerMiddleware
@@ -25,13 +23,18 @@ from blixard.server.api.metrics import ApiMetrics
 from blixard.server.api.operation import ApiContext
 from blixard.testing.storage import memory_database
 
+URL = "http://127.0.0.1:3020"
 SPEC = {"name": "greet", "payload": {"kind": "command", "argv": ["true"]}}
 OFFER = {"capabilities": {"process": ["minimal", "standard"]}, "slots": 4, "cpus": 4, "memory_mb": 4096}
+Door = Callable[[HTTPScope, Receive, Send], Awaitable[None]]
 
 
 @dataclass(frozen=True)
 class Api:
-    """``client`` comes over TCP on loopback, ``trusted`` over the Unix socket."""
+    """``tcp`` comes over TCP on loopback, and ``trusted`` over the Unix socket.
+
+    ``client`` acts like Blixard's own clients: it uses TCP with a token or cookie, and otherwise the Unix socket.
+    """
 
     plane: ControlPlane
     context: ApiContext
@@ -39,6 +42,7 @@ class Api:
     local: ServerMiddleware
     client: httpx.AsyncClient
     trusted: httpx.AsyncClient
+    tcp: httpx.AsyncClient
 
     async def submit(self, count: int = 1, **spec: object) -> list[str]:
         body = {"spec": {**SPEC, **spec}, "jobs": [{} for _ in range(count)]}
@@ -66,7 +70,6 @@ async def open_api(
     *,
     host: str = "127.0.0.1",
     lease_seconds: float = 10.0,
-    caller: Caller | None = None,
     provider: IdentityProvider | None = None,
     owner_groups: tuple[str, ...] = (),
 ) -> AsyncIterator[Api]:
@@ -88,14 +91,19 @@ async def open_api(
         ),
         metrics=ApiMetrics(),
         provider=provider,
+        url=URL,
     )
     application = create_application(context)
     watch = AuthorityWatch()
     public = ServerMiddleware(application, trusted=False, watch=watch)
     local = ServerMiddleware(application, trusted=True, watch=watch)
     try:
-        async with _client(public, caller or SameUser()) as client, _client(local, SameUser()) as trusted:
-            yield Api(plane, context, public, local, client, trusted)
+        async with (
+            _client(as_own_user(public, local)) as client,
+            _client(as_own_user(local, local)) as trusted,
+            _client(public) as tcp,
+        ):
+            yield Api(plane, context, public, local, client, trusted, tcp)
     finally:
         await public.waits.stop()
         await local.waits.stop()
@@ -103,17 +111,20 @@ async def open_api(
         await plane.close()
 
 
-class SameUser(Caller):
-    async def find_user(self) -> int | None:
-        return os.geteuid()
+def as_own_user(public: ServerMiddleware, local: ServerMiddleware) -> Door:
+    """Return an application that gives requests with credentials to ``public``, and all others to ``local``."""
 
-    async def find_peer(self) -> PeerKind:
-        return PeerKind.HOST
+    async def choose(scope: HTTPScope, receive: Receive, send: Send) -> None:
+        has_credentials = any(
+            name == b"authorization" or (name == b"cookie" and b"blixard_login" in value)
+            for name, value in scope["headers"]
+        )
+        scope["state"] = {**scope.get("state", {}), "peer": PeerKind.HOST}
+        await (public if has_credentials else local)(scope, receive, send)
+
+    return choose
 
 
-def _client(door: ServerMiddleware, caller: Caller) -> httpx.AsyncClient:
-    async def app(scope: HTTPScope, receive: Receive, send: Send) -> None:
-        await door({**scope, "state": {"caller": caller}}, receive, send)  # type: ignore[arg-type]  # as a listener does
-
-    transport = httpx.ASGITransport(app=app)  # type: ignore[arg-type]  # an ASGI application in another library's words
-    return httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:3020/api/v1")
+def _client(door: Door) -> httpx.AsyncClient:
+    transport = httpx.ASGITransport(app=door)  # type: ignore[arg-type]  # an ASGI application in another library's words
+    return httpx.AsyncClient(transport=transport, base_url=f"{URL}/api/v1")

@@ -1,4 +1,4 @@
-"""Who may do what: every route with every scope, and what keeps browsers out of an open loopback server."""
+"""Who may do what: every route with every scope, and that a TCP address grants nothing."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import pytest
 from blixard.core.services.alerts import AlertService
 from blixard.protocol.route import Scope
 from blixard.protocol.routes import EVENT_STREAM, PREFIX, ROUTES
+from blixard.protocol.sign_ins import CREATE_SIGN_IN_LINK
+from blixard.protocol.transport.loopback import SOCKET_HEADER
 from blixard.protocol.troubles import Trouble
 from tests.unit.server.api.harness import OFFER, Api, open_api
 
@@ -29,6 +31,7 @@ async def test_every_scope_opens_its_own_routes_and_no_others(api: Api) -> None:
         for route in ROUTES:
             status = (await api.client.request(route.method, address_of(route.path), headers=headers)).status_code
             may = not route.scopes or scope in route.scopes or scope in {Scope.ADMIN, Scope.OWNER}
+            may &= route is not CREATE_SIGN_IN_LINK
             assert (status == 403) is not may, f"{route.name} with {scope}: {status}"
             assert status != 401
             admitted += may
@@ -72,18 +75,14 @@ async def test_a_worker_s_token_cannot_speak_for_another_one_s_session(api: Api)
     assert again.status_code == 200, "a stranger's good-bye changes nothing"
 
 
-async def test_loopback_is_open_until_the_first_token_and_closed_for_good_afterwards(api: Api, monkeypatch) -> None:
-    assert (await api.client.get("/stats")).status_code == 200
-    made = await api.trusted.post("/tokens", json={"name": "first", "scopes": ["admin"]})
-
-    refused = await api.client.get("/stats")
-    assert refused.status_code == 401
-    assert refused.headers["www-authenticate"] == "Bearer"
-    assert "blixard token create" in refused.json()["hint"]
-
-    monkeypatch.setattr("blixard.server.api.auth.access.TOKENS_CHECK_SECONDS", 0)
-    await api.trusted.delete(f"/tokens/{made.json()['token']['id']}")
-    assert (await api.client.get("/stats")).status_code == 401
+async def test_loopback_grants_no_route_before_the_first_token(api: Api) -> None:
+    for route in ROUTES:
+        if route.scopes:
+            refused = await api.tcp.request(route.method, address_of(route.path))
+            assert refused.status_code == 401, route.name
+            assert refused.headers["www-authenticate"] == "Bearer"
+            assert refused.headers[SOCKET_HEADER].endswith("/server.sock")
+    assert "blixard token create" in (await api.tcp.get("/stats")).json()["hint"]
 
 
 async def test_the_socket_needs_no_token_but_a_wrong_one_is_refused_there_too(api: Api) -> None:
@@ -95,10 +94,11 @@ async def test_the_socket_needs_no_token_but_a_wrong_one_is_refused_there_too(ap
     assert (await api.trusted.get("/tokens", headers=only_read)).status_code == 403
 
 
-async def test_another_address_than_loopback_is_never_open(tmp_path: Path) -> None:
+async def test_another_address_than_loopback_names_no_socket(tmp_path: Path) -> None:
     async with open_api(tmp_path, host="0.0.0.0") as api:
-        assert (await api.client.get("/stats")).status_code == 401
-        assert (await api.client.get("/health/live")).status_code == 200
+        refused = await api.tcp.get("/stats")
+        assert (refused.status_code, SOCKET_HEADER in refused.headers) == (401, False)
+        assert (await api.tcp.get("/health/live")).status_code == 200
 
 
 @pytest.mark.parametrize(
@@ -119,32 +119,6 @@ async def test_a_revoked_token_is_worthless_at_once(api: Api) -> None:
     await api.trusted.delete(f"/tokens/{made['token']['id']}")
 
     assert (await api.client.get("/stats", headers=headers)).status_code == 401
-
-
-@pytest.mark.parametrize("host", ["evil.example", "evil.example:3020", "127.0.0.1.evil.example", "", "[::", "10.0.0.1"])
-async def test_a_foreign_host_name_is_refused_without_a_token(api: Api, host: str) -> None:
-    response = await api.client.get("/stats", headers={"Host": host})
-
-    assert response.status_code == 403
-
-
-@pytest.mark.parametrize("host", ["localhost", "localhost:3020", "127.0.0.1:3020", "127.1.2.3", "[::1]:3020"])
-async def test_the_names_of_this_machine_are_fine(api: Api, host: str) -> None:
-    assert (await api.client.get("/stats", headers={"Host": host})).status_code == 200
-
-
-@pytest.mark.parametrize(
-    ("origin", "status"),
-    [
-        ("http://127.0.0.1:3020", 200),
-        ("http://evil.example", 403),
-        ("null", 403),
-        ("http://127.0.0.1:8000", 403),
-        ("http://[", 403),
-    ],
-)
-async def test_only_pages_of_this_server_may_use_it_without_a_token(api: Api, origin: str, status: int) -> None:
-    assert (await api.client.get("/stats", headers={"Origin": origin})).status_code == status
 
 
 async def test_a_token_makes_host_and_origin_irrelevant(api: Api) -> None:
@@ -179,6 +153,6 @@ async def test_who_may_not_read_webhooks_learns_no_name_of_one_from_troubles(
 
 
 @pytest.mark.parametrize("header", ["Forwarded", "X-Forwarded-For"])
-async def test_a_forwarded_request_needs_a_token(api, header):
-    assert (await api.client.get("/jobs")).status_code == 200
-    assert (await api.client.get("/jobs", headers={header: "127.0.0.1"})).status_code == 401
+async def test_a_proxy_is_not_told_the_path_of_the_socket(api, header):
+    refused = await api.tcp.get("/jobs", headers={header: "127.0.0.1"})
+    assert (refused.status_code, SOCKET_HEADER in refused.headers) == (401, False)

@@ -34,6 +34,7 @@ NOT_NOTED = {
     *("register", "goodbye", "sync", "worker_logs", "worker_call", "worker_artifacts"),
     "join_cluster",  # its token was noted
     *("begin_sign_in", "sign_in_state"),  # who confirms it is
+    "create_sign_in_link",  # its use is
     "deliver",  # the job says which trigger started it
     *("run_cell", "end_context", "write_sandbox_file", "remove_sandbox_file"),
     *("start_program", "give_input", "signal_program", "resize_terminal", "connect_sandbox_port"),
@@ -173,7 +174,7 @@ async def test_refusals_are_noted_once_a_minute_for_each_caller(api: Api, monkey
 
 async def test_who_is_sent_to_the_socket_was_not_refused(api: Api) -> None:
     await member(api, AccessRole.VIEWER, "bob")
-    sent_on = await api.client.put("/secrets/KEY", json={"value": "x"})
+    sent_on = await api.tcp.put("/secrets/KEY", json={"value": "x"})
     assert (sent_on.status_code, "blixard-socket" in sent_on.headers) == (401, True)
     assert [entry["action"] for entry in await entries(api)] == ["create_token"]
 

@@ -235,8 +235,14 @@ async def test_an_owners_stream_ends_with_the_selected_namespace(live, passes, f
     await check_ends(passes, response, plane.namespaces.remove("default", "shop"))
 
 
-async def test_a_stream_without_a_token_ends_with_the_first_token(live, passes, follow):
-    await check_ends(passes, await follow(), live.api.token("read"))
+async def test_a_page_ends_with_the_session_of_its_link(live, passes, follow):
+    link = httpx.URL((await live.api.trusted.post("/sign-in/link")).json()["url"])
+    await live.client.get(link.copy_with(port=live.port))
+    page = await follow(url=link.copy_with(port=live.port, raw_path=b"/ui/live?view=jobs"))
+    log_out = live.client.post(
+        link.copy_with(port=live.port, raw_path=b"/ui/logout"), headers={"Sec-Fetch-Site": "same-origin"}
+    )
+    await check_ends(passes, page, log_out)
 
 
 async def test_other_changes_of_roles_end_nothing(live, passes, follow):

@@ -9,9 +9,10 @@ import msgspec
 import pytest
 
 from blixard.core.storage.database import Statement
+from blixard.local_peers import PeerKind
 from blixard.protocol.events import StreamEvent
 from blixard.server.api import events
-from tests.unit.server.api.harness import Api, SameUser
+from tests.unit.server.api.harness import Api
 from tests.waiting import PATIENCE
 
 Blocks = list[dict[str, str]]
@@ -78,9 +79,9 @@ async def test_a_place_that_is_gone_is_410(api: Api) -> None:
     assert (answer.status_code, answer.json()["code"], answer.json()["extra"]["oldest"]) == (410, "events_gone", "4")
 
 
-async def test_reading_needs_a_token_once_there_is_one(api: Api) -> None:
+async def test_reading_needs_a_token(api: Api) -> None:
     token = await api.token("worker")
-    assert (await api.client.get("/events", params={"follow": "false"})).status_code == 401
+    assert (await api.tcp.get("/events", params={"follow": "false"})).status_code == 401
     assert (await api.client.get("/events", params={"follow": "false"}, headers=token)).status_code == 403
     reader = await api.token("read")
     assert (await api.client.get("/events", params={"follow": "false"}, headers=reader)).status_code == 200
@@ -98,9 +99,9 @@ class Follower:
             "query_string": query,
             "headers": [(b"host", b"127.0.0.1:3020")], "client": ("127.0.0.1", 1), "server": ("127.0.0.1", 3020),
             "scheme": "http", "http_version": "1.1", "root_path": "", "asgi": {"version": "3.0"}, "extensions": {},
-            "state": {"caller": SameUser()},
+            "state": {"peer": PeerKind.HOST},
         }  # fmt: skip
-        self.task = asyncio.create_task(api.public(scope, self._receive, self._send))  # type: ignore[arg-type]  # a plain ASGI scope
+        self.task = asyncio.create_task(api.local(scope, self._receive, self._send))  # type: ignore[arg-type]  # a plain ASGI scope
 
     async def _receive(self) -> dict[str, object]:
         await self.gone.wait()
@@ -152,7 +153,7 @@ async def test_silence_is_filled_with_heartbeats_that_move_the_place_on(
 async def test_a_stopping_server_says_so_and_ends(api: Api) -> None:
     follower = Follower(api)
     await follower.until("retry")
-    await api.public.waits.stop()
+    await api.local.waits.stop()
     assert "the server is stopping" in await follower.until("event: end")
     await asyncio.wait_for(follower.task, PATIENCE)
 

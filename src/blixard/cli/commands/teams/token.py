@@ -15,7 +15,7 @@ from blixard.cli.parsing.quantities import parse_seconds
 from blixard.client.async_client import AsyncClient
 from blixard.errors import InvalidRequest, TokenNotFound
 from blixard.protocol.route import ROLE_SCOPES, AccessRole, Scope, role_of
-from blixard.protocol.tokens import MAX_LISTED, CreateTokenReply, CreateTokenRequest, E2bUse, TokenView
+from blixard.protocol.tokens import MAX_LISTED, CreateTokenRequest, E2bUse, TokenView
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Create, list and revoke access tokens.")
@@ -70,11 +70,7 @@ def create(
             hint="name the namespace; for an owner of the server, that is `default`",
         )
 
-    async def run_with_client(client: AsyncClient) -> tuple[CreateTokenReply, bool]:
-        is_first = not await client.tokens()
-        return await client.create_token(request), is_first
-
-    reply, is_first = invocation.call(run_with_client)
+    reply = invocation.call(lambda client: client.create_token(request))
     if as_json:
         print_json(reply)
         return 0
@@ -87,8 +83,6 @@ def create(
             if e2b
             else "use it as BLIXARD_TOKEN, or as server.token in the configuration"
         )
-        if is_first:
-            note("the server now requires a token from all clients except local processes running as the same user")
     return 0
 
 

@@ -51,9 +51,8 @@ async def _refuse(context: ApiContext, scope: HTTPScope, expected: str) -> Respo
 
 async def _report(context: ApiContext, scope: HTTPScope, alert: Trouble) -> None:
     """Raise an alert only for a caller that may run the operator's own workers, since every namespace sees it."""
-    exchange = get_exchange(scope)
     with contextlib.suppress(BlixardError):
-        access = await context.authenticator.admit(scope, REGISTER, exchange.caller, trusted=exchange.trusted)
+        access = await context.authenticator.admit(scope, REGISTER, get_exchange(scope).peer)
         if access.namespace in (DEFAULT_NAMESPACE, ALL_NAMESPACES):
             context.plane.identity.report(alert)
 

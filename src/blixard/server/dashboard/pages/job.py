@@ -178,6 +178,6 @@ def example_commands(request: PageRequest, job: JobDetail) -> list[PageCommand]:
             )
     elif not job.state.is_terminal:
         commands.append(PageCommand("Cancel the job", f"{request.cli_prefix} cancel {job.id}"))
-    token = ' -H "Authorization: Bearer $BLIXARD_TOKEN"' if request.access.token_id else ""
-    commands.append(PageCommand("Over HTTP", f"curl{token} {request.url}{PREFIX}/jobs/{job.id}"))
+    curl = 'curl -H "Authorization: Bearer $BLIXARD_TOKEN"'
+    commands.append(PageCommand("Over HTTP", f"{curl} {request.url}{PREFIX}/jobs/{job.id}"))
     return commands

@@ -152,7 +152,7 @@ UPDATE tokens SET e2b = 'used' WHERE id = :id RETURNING id;
 SELECT id FROM tokens WHERE id > '' LIMIT 1;
 
 -- name: has_token
--- Whether a valid token exists. Once there is one it stays so except by revoking, after which a server asks for tokens all the same.
+-- Whether a valid token exists.
 -- local
 -- quick
 SELECT EXISTS (SELECT 1 FROM tokens WHERE revoked_at IS NULL AND (expires_at IS NULL OR expires_at > :now));

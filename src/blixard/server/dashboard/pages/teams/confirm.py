@@ -23,7 +23,7 @@ async def confirm(request: PageRequest) -> Response:
     """Approve the sign-in, which issues the client's token."""
     code, plane = get_first(await request.form(), "code"), request.context.plane
     if request.access.token_id is None:
-        raise Forbidden("you are not logged in, so you cannot approve a sign-in", hint="log in first")
+        raise Forbidden("only a token or a user can approve a sign-in", hint="log out, then log in with a token")
     waiting = await plane.sign_ins.find(code)
     address = client_address(request.scope, request.context.trusted_proxies)
     await request.context.audit.record(CONFIRM, request.access, address, waiting.client)

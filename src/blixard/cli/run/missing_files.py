@@ -15,6 +15,7 @@ from blixard.cli.run.target import shell_hint
 from blixard.domain.payload import CommandPayload
 from blixard.domain.requirements import Isolation
 from blixard.execution.backends.sandbox.hints import ownership_hint
+from blixard.execution.backends.sandbox.layout import is_system_path
 from blixard.execution.backends.sandbox.path_hints import symlink_hint
 from blixard.execution.backends.sandbox.plan import WORK
 
@@ -136,7 +137,7 @@ def _file_hint(word: str, prepared: PreparedSubmission) -> str | None:
     if path.is_absolute():
         if prepared.spec.requirements.isolation is Isolation.MINIMAL:
             return None
-        if _is_inside_any(path, ("/usr", "/dev", "/proc", *grants.seen())):
+        if is_system_path(str(path)) or _is_inside_any(path, ("/dev", "/proc", *grants.seen())):
             return None
         path = _find_virtualenv(path) or path
         return f"the sandbox hides {path}; grant it with --allow-read {shlex.quote(str(path))}"

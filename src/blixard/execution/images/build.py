@@ -306,6 +306,6 @@ def _read_requirements(request: ImageRequest) -> list[RequirementLine]:
 
 def _prefix_to_mount(python: HostPython | None) -> str | None:
     """Return the directory of a Python that sandboxes do not see anyway."""
-    if python is None or python == worker_python() or layout.is_subpath(python.prefix, layout.SYSTEM):
+    if python is None or python == worker_python() or layout.is_system_path(python.prefix):
         return None
     return python.prefix

@@ -14,6 +14,8 @@ from pathlib import Path
 import blixard
 from blixard.errors import NotSupportedHere
 from blixard.execution.backends.processors import CpuLimit
+from blixard.execution.backends.sandbox import prefixes
+from blixard.execution.backends.sandbox.package_records import CONDA_RECORDS, find_editable_code
 from blixard.execution.backends.sandbox.plan import (
     CGROUP,
     HOME,
@@ -26,6 +28,8 @@ from blixard.execution.backends.sandbox.plan import (
 )
 
 SYSTEM = "/usr"
+SYSTEM_PREFIXES = (SYSTEM, "/usr/local")
+_NIX_STORE = "/nix/store"
 SYSTEM_LINKS = ("/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")
 SYSTEM_FILES = (
     "/etc/alternatives",
@@ -35,7 +39,7 @@ SYSTEM_FILES = (
     "/etc/services",
     "/etc/protocols",
     "/etc/mime.types",
-    "/nix/store",
+    _NIX_STORE,
 )
 """Non-secret files that programs in /usr need: alternatives, the linker cache, the time zone, fonts, port names."""
 PROGRAM_SETTINGS = (
@@ -47,6 +51,7 @@ PROGRAM_SETTINGS = (
     *(f"/etc/R/{name}" for name in ("ldpaths", "Makeconf", "Renviron", "repositories")),
     "/etc/php/*/mods-available",
     "/etc/php/*/cli/conf.d",
+    "/etc/php/conf.d",
     "/etc/mono",
     "/etc/groff",
     "/etc/ghostscript",
@@ -54,7 +59,7 @@ PROGRAM_SETTINGS = (
     "/etc/libreoffice",
     "/etc/chromium.d",
 )
-"""Glob patterns for configuration without which programs in /usr fail.
+"""Glob patterns for configuration without which programs in /usr fail. They also apply below ``SYSTEM_PREFIXES``.
 
 Files that often contain passwords, such as Maven's settings.xml and php.ini, are excluded, as is any file that is not
 world-readable.
@@ -65,6 +70,8 @@ NETWORK_FILES = (
     "/etc/pki/tls/certs",
     "/etc/pki/ca-trust/extracted",
     "/etc/ca-certificates/extracted",
+    "/usr/local/ssl/certs",
+    "/usr/local/ssl/cert.pem",
 )
 PROCESSORS = "/sys/devices/system/cpu"
 SYSROOT = "/run/blixard/machine"
@@ -81,7 +88,8 @@ _HOSTS = "127.0.0.1 localhost blixard\n::1 localhost ip6-localhost\n"
 
 
 def system_binds() -> Iterator[BindMount]:
-    yield BindMount(SYSTEM, SYSTEM)
+    for part in _find_system_parts():
+        yield from _show_part(part, part)
     for path in (*SYSTEM_LINKS, *SYSTEM_FILES):
         if os.path.exists(path) and not (path in SYSTEM_LINKS and os.path.islink(path)):
             yield BindMount(os.path.realpath(path), path)
@@ -91,9 +99,42 @@ def system_binds() -> Iterator[BindMount]:
         yield BindMount(PROCESSORS, SYSROOT + PROCESSORS)
 
 
+def _show_part(source: str, target: str) -> Iterator[BindMount]:
+    """Mount a part of a prefix. Programs only source activation scripts, and check that conda's records exist."""
+    prefix, name = os.path.split(source)
+    yield BindMount(source, target, is_empty=name == CONDA_RECORDS)
+    if name == "bin" and prefix not in SYSTEM_PREFIXES:
+        for script in prefixes.find_activation_scripts(source):
+            yield BindMount(f"{source}/{script}", f"{target}/{script}", is_optional=True, is_empty=True)
+
+
+def _list_system_prefixes() -> list[str]:
+    return [prefix for prefix in SYSTEM_PREFIXES if not os.path.islink(prefix)]
+
+
+def _find_system_parts() -> list[str]:
+    parts = (part for prefix in _list_system_prefixes() for part in prefixes.find_system_parts(prefix))
+    return [part for part in parts if os.path.realpath(part) == part]
+
+
+def _find_system_symlinks() -> list[str]:
+    paths = (f"{prefix}/{name}" for prefix in _list_system_prefixes() for name in prefixes.list_names(prefix))
+    return [path for path in (*SYSTEM_LINKS, *paths) if os.path.islink(path)]
+
+
+def is_system_path(path: str) -> bool:
+    """Return whether a path is in the part of /usr that sandboxes see."""
+    if not is_subpath(path, SYSTEM):
+        return False
+    shown = (*_find_system_parts(), *_find_system_symlinks())
+    return path in SYSTEM_PREFIXES or any(is_subpath(path, part) for part in shown)
+
+
 @functools.cache
 def _find_program_settings() -> list[str]:
-    found = (path for pattern in PROGRAM_SETTINGS for path in sorted(glob.glob(pattern)))
+    others = [prefix for prefix in _list_system_prefixes() if not os.path.islink(f"{prefix}/etc")]
+    below_system = (prefix + pattern for prefix in others for pattern in (*SYSTEM_FILES, *PROGRAM_SETTINGS))
+    found = (path for pattern in (*PROGRAM_SETTINGS, *below_system) for path in sorted(glob.glob(pattern)))
     return [part for path in found for part in find_world_readable_paths(path)]
 
 
@@ -118,7 +159,7 @@ def find_world_readable_paths(path: str) -> list[str]:
 
 def system_links() -> tuple[SymbolicLink, ...]:
     """Return the host's symlinks such as /bin -> usr/bin, plus the symlinks into /proc that programs expect."""
-    links = [SymbolicLink(path, os.readlink(path)) for path in SYSTEM_LINKS if os.path.islink(path)]
+    links = [SymbolicLink(path, os.readlink(path)) for path in _find_system_symlinks()]
     return (*links, SymbolicLink("/etc/mtab", "/proc/self/mounts"), SymbolicLink(f"{SYSROOT}/proc", "/proc"))
 
 
@@ -159,19 +200,51 @@ def network_binds() -> Iterator[BindMount]:
             yield BindMount(os.path.realpath(path), path)
 
 
+def _list_site_directories() -> set[str]:
+    found = {path for path in sys.path if os.path.basename(path) in {"site-packages", "dist-packages"}}
+    return found | {os.path.realpath(path) for path in found}
+
+
+def _list_own_prefixes() -> set[str]:
+    found = {sys.base_prefix, sys.prefix, sys.base_exec_prefix, sys.exec_prefix}
+    found |= {os.path.realpath(path) for path in found}
+    return found | {os.path.dirname(os.path.dirname(os.path.realpath(sys.executable)))}
+
+
 def interpreter_directories() -> list[str]:
     """Return the directories of this interpreter and its packages outside /usr, outermost first.
 
     Raises ``NotSupportedHere`` if one of them contains the user's home directory.
     """
-    packages = [path for path in sys.path if os.path.basename(path) in {"site-packages", "dist-packages"}]
-    wanted = {sys.base_prefix, sys.prefix, sys.base_exec_prefix, sys.exec_prefix, *packages}
-    wanted |= {os.path.realpath(path) for path in wanted}
-    wanted |= {os.path.dirname(os.path.dirname(os.path.realpath(sys.executable)))}
+    wanted = _list_own_prefixes() | _list_site_directories()
     found = [path for path in remove_nested_paths(wanted) if os.path.isdir(path)]
     for path in found:
         _reject_home_directory(path)
     return [path for path in found if not is_subpath(path, SYSTEM)]
+
+
+def find_environments() -> list[str]:
+    """Return this interpreter's prefixes, other than the system's own."""
+    found = (path for path in sorted(_list_own_prefixes()) if os.path.isdir(path))
+    return [path for path in found if path not in SYSTEM_PREFIXES and not _is_reached_otherwise(path)]
+
+
+def _is_reached_otherwise(path: str) -> bool:
+    """Return whether a path needs no mount, because it is in Nix's store or leads through a symlink in /usr."""
+    return is_subpath(path, _NIX_STORE) or (path != os.path.realpath(path) and is_system_path(path))
+
+
+def environment_binds(prefix: str) -> list[BindMount]:
+    """Return the mounts for the parts of a Python environment. A symlink, such as lib64, must lead to another part."""
+    real = os.path.realpath(prefix)
+    parts = prefixes.find_environment_parts(real)
+    plain = [part for part in parts if not os.path.islink(part)]
+    return [
+        bind
+        for part in parts
+        if _is_in_any(source := os.path.realpath(part), plain) and os.path.exists(source)
+        for bind in _show_part(source, prefix + part.removeprefix(real))
+    ]
 
 
 def _reject_home_directory(path: str) -> None:
@@ -196,6 +269,10 @@ def is_subpath(path: str, directory: str) -> bool:
     return path == directory or path.startswith(directory.rstrip("/") + "/")
 
 
+def _is_in_any(path: str, directories: Iterable[str]) -> bool:
+    return any(is_subpath(path, directory) for directory in directories)
+
+
 def package_directory() -> str:
     return os.path.dirname(os.path.realpath(blixard.__file__))
 
@@ -209,8 +286,16 @@ def library_root() -> str | None:
 
 
 def interpreter_binds() -> Iterator[BindMount]:
-    for directory in interpreter_directories():
-        yield BindMount(os.path.realpath(directory), directory)
-    root = library_root()
+    """Yield the mounts for this interpreter, its packages and Blixard."""
+    root, package, sites = library_root(), package_directory(), _list_site_directories()
+    binds = {bind.target: bind for prefix in find_environments() for bind in environment_binds(prefix)}
+    # An editable install elsewhere is the user's project, which reaches a job as its code or through a grant.
+    homes = (SYSTEM, *interpreter_directories())
+    editable = (path for path in find_editable_code(sites) if _is_in_any(os.path.realpath(path), homes))
+    wanted = {*sites, *(path for path in editable if _is_in_any(path, homes)), *([package] if root is None else [])}
+    for path in remove_nested_paths(wanted):
+        if os.path.exists(path) and not (_is_in_any(path, (_NIX_STORE, *binds)) or is_system_path(path)):
+            binds[path] = BindMount(os.path.realpath(path), path)
     if root is not None:
-        yield BindMount(package_directory(), f"{root}/blixard")
+        binds[f"{root}/blixard"] = BindMount(package, f"{root}/blixard")
+    yield from binds.values()

@@ -110,9 +110,10 @@ def _list_directory(directory: str) -> list[str]:
 
 def _visible_paths(grants: Grants) -> set[str]:
     """Return the host paths that the job's sandbox exposes."""
-    binds = (*layout.system_binds(), *(layout.network_binds() if grants.network or grants.hosts else ()))
+    network = layout.network_binds() if grants.network or grants.hosts else ()
+    binds = (*layout.system_binds(), *layout.interpreter_binds(), *network)
     granted = map(os.path.realpath, (*grants.read, *grants.write))
-    return {*granted, *layout.interpreter_directories(), *(path for b in binds for path in (b.source, b.target))}
+    return {*granted, *(path for b in binds for path in (b.source, b.target))}
 
 
 def _find_hidden_target(path: str, grants: Grants, visible: set[str]) -> str | None:
@@ -120,4 +121,5 @@ def _find_hidden_target(path: str, grants: Grants, visible: set[str]) -> str | N
     if not any(is_subpath(path, root) for root in (layout.SYSTEM, *grants.read, *grants.write)):
         return None
     target = os.path.realpath(path)
-    return None if any(is_subpath(target, root) for root in visible) or not os.path.exists(target) else target
+    is_visible = target in layout.SYSTEM_PREFIXES or any(is_subpath(target, root) for root in visible)
+    return None if is_visible or not os.path.exists(target) else target

@@ -81,6 +81,7 @@ def test_a_job_that_waits_with_its_standard_input_runs_after_a_restore(terminal:
     assert terminal.run("backup", "copy").code == 0
     assert terminal.run("verify", "copy").code == 0
     assert terminal.run("--data-dir", "new", "restore", "copy").code == 0
+    assert terminal.run("--data-dir", "new", "store", "resume").code == 0
     assert terminal.run("--data-dir", "new", "wait", "reader").code == 0
     assert terminal.run("--data-dir", "new", "logs", "reader").out == "kept\n"
     (kept,) = (terminal.directory / "copy" / "logs").rglob("*.log")
@@ -176,11 +177,7 @@ def test_output_whose_file_is_gone_is_not_taken_for_none(terminal: Terminal) -> 
     assert terminal.run("run", "--id", "loud", "--", "seq", "9").code == 0
     assert terminal.run("backup", "copy").code == 0
     assert terminal.run("--data-dir", "new", "restore", "copy").code == 0
-    assert (
-        "[output missing: 18 bytes; the output was not in the restored backup"
-        in terminal.run("--data-dir", "new", "logs", "loud").err
-    )
-    assert terminal.run("--data-dir", "new", "verify").code == 0, "a backup has no output, which is no damage"
+    assert terminal.run("--data-dir", "new", "logs", "loud").out.split() == list("123456789")
 
     (log,) = (terminal.directory / "data" / "logs").rglob("*.log")
     log.unlink()
@@ -188,6 +185,26 @@ def test_output_whose_file_is_gone_is_not_taken_for_none(terminal: Terminal) -> 
     checked = terminal.run("verify")
     assert checked.code == 1
     assert "18 bytes of a job's output are missing" in checked.out
+
+    assert terminal.run("backup", "later").code == 0, "the log could have been pruned meanwhile"
+    assert terminal.run("--data-dir", "newer", "restore", "later").code == 0
+    assert "the output was not in the restored backup" in terminal.run("--data-dir", "newer", "logs", "loud").err
+    assert terminal.run("--data-dir", "newer", "verify").code == 0
+
+
+def test_a_restore_reports_missing_blobs(terminal: Terminal) -> None:
+    terminal.write("work.py", "def double(n):\n    return 2 * n\n")
+    assert terminal.run("submit", "work.py:double", "4").code == 0
+    data = terminal.directory / "data"
+    assert "1 job, 1 blob" in terminal.run("restore", "--paused", str(data)).out
+    (blob,) = data.glob("blobs/??/*")
+    blob.unlink()
+    assert terminal.run("backup", "copy").code == 1
+    for arguments in (["restore", "--paused", str(data)], ["--data-dir", "new", "restore", "copy"]):
+        done = terminal.run(*arguments, "--json")
+        report = json.loads(done.out)
+        assert (done.code, report["blobs"], report["missing"], report["paused"]) == (1, 0, [blob.name], True)
+        assert "missing or corrupt: 1 blob" in done.err
 
 
 def test_after_a_restore_without_the_key_secrets_can_be_stored_again(terminal: Terminal) -> None:

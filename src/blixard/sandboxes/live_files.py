@@ -11,13 +11,14 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 
 from blixard.domain.text.quantities import format_size
 from blixard.errors import LimitExceeded
 from blixard.sandboxes.fleet.checkpoints import (
     Entry,
+    ReadFile,
     create_entry,
     finish_entries,
     get_needed_mode,
@@ -45,32 +46,50 @@ def disk_usage(directory: Path) -> int:
 
 def copy_files(source: Path, target: Path, max_bytes: int) -> None:
     """Copy what a checkpoint would keep of the working and home directories. Raises ``LimitExceeded``."""
-    copier = _Copier(os.fsencode(target), max_bytes)
-    for part in WRITABLE:
+    root, entries, size = os.fsencode(target), [], 0
+
+    def count(added: int) -> None:
+        nonlocal size
+        size += added
+        if size > max_bytes:
+            raise LimitExceeded(
+                f"the sandbox's files exceed the limit of {format_size(max_bytes)}",
+                hint="remove files, or increase sandbox.disk",
+            )
+
+    with contextlib.closing(read_files(source, WRITABLE)) as files:
+        for entry, pieces in files:
+            if b"/" not in entry.path:
+                entry.mode |= 0o700  # As at every start. Moving a directory also requires permission to write to it.
+            create_entry(root, entry)
+            entries.append(entry)
+            if not entry.size:
+                count(MIN_ENTRY_BYTES)
+            for at, piece in pieces:
+                count(write_piece(root, entry, at, piece))
+    finish_entries(root, entries)
+
+
+def read_files(source: Path, parts: Iterable[str]) -> Generator[ReadFile]:
+    """Yield what a checkpoint would keep of these top-level names. Consume a file's pieces before the next file."""
+    reader = _Reader()
+    for part in parts:
         names: list[bytes] = []
         with contextlib.closing(_walk(source / part, FileNotFoundError)) as found:
             for depth, parent, name, _ in found:
                 names[depth:] = [os.fsencode(name if depth else part)]
                 # A program may have removed it.
                 with contextlib.suppress(FileNotFoundError), _pin(parent, name) as descriptor:
-                    copier.copy(descriptor, b"/".join(names))
-    for entry in copier.entries:
-        if b"/" not in entry.path:
-            entry.mode |= 0o700  # As at every start. Moving a directory also requires permission to write to it.
-    finish_entries(os.fsencode(target), copier.entries)
+                    yield from reader.read(descriptor, b"/".join(names), is_inside=depth > 0 and part in WRITABLE)
 
 
-class _Copier:
-    def __init__(self, root: bytes, max_bytes: int) -> None:
-        self.entries: list[Entry] = []
-        self._root = root
-        self._max_bytes = max_bytes
-        self._size = 0
+class _Reader:
+    def __init__(self) -> None:
         self._kinds: dict[bytes, str] = {b"": "directory"}
         self._linked: dict[tuple[int, int], bytes] = {}
 
-    def copy(self, descriptor: int, path: bytes) -> None:
-        # The parent may have been a symlink at the moment when it was copied.
+    def read(self, descriptor: int, path: bytes, *, is_inside: bool) -> Iterator[ReadFile]:
+        # The parent may have been a symlink at the moment when it was read.
         if self._kinds.get(path.rpartition(b"/")[0]) != "directory" or path in self._kinds:
             return
         status = os.fstat(descriptor)
@@ -78,36 +97,25 @@ class _Copier:
         identity = status.st_ino, status.st_mtime_ns  # The number of a deleted inode is reused.
         if stat.S_ISDIR(status.st_mode):
             entry.kind = "directory"
-        elif stat.S_ISLNK(status.st_mode):
+        elif is_inside and stat.S_ISLNK(status.st_mode):
             entry.kind = "symlink"
             entry.target = os.readlink(b"", dir_fd=descriptor)
-        elif stat.S_ISFIFO(status.st_mode):
+        elif is_inside and stat.S_ISFIFO(status.st_mode):
             entry.kind = "fifo"
         elif not stat.S_ISREG(status.st_mode):
             return
-        elif status.st_nlink > 1 and self._linked.setdefault(identity, path) != path:
+        elif is_inside and status.st_nlink > 1 and self._linked.setdefault(identity, path) != path:
             entry.kind = "hardlink"
             entry.target = self._linked[identity]
         else:
             entry.size = status.st_size
-        create_entry(self._root, entry)
-        self.entries.append(entry)
         self._kinds[path] = entry.kind
-        if not entry.size:
-            self._count(MIN_ENTRY_BYTES)
         if entry.kind in ("directory", "file"):
             with _make_readable(descriptor) as source:
                 entry.attributes = read_attributes(source)
-                for at, piece in read_pieces(source, entry.size):
-                    self._count(write_piece(self._root, entry, at, piece))
-
-    def _count(self, size: int) -> None:
-        self._size += size
-        if self._size > self._max_bytes:
-            raise LimitExceeded(
-                f"the sandbox's files exceed the limit of {format_size(self._max_bytes)}",
-                hint="remove files, or increase sandbox.disk",
-            )
+                yield entry, read_pieces(source, entry.size)
+        else:
+            yield entry, ()
 
 
 def _walk(top: Path, ignored: type[OSError]) -> Generator[tuple[int, int | None, str, os.stat_result]]:
@@ -131,7 +139,7 @@ def _walk(top: Path, ignored: type[OSError]) -> Generator[tuple[int, int | None,
                     with contextlib.ExitStack() as stack:
                         descriptor = stack.enter_context(_pin(parent, name, os.O_DIRECTORY))
                         children = os.listdir(os.fsdecode(stack.enter_context(_make_readable(descriptor))))
-                        levels.append((descriptor, children, stack.pop_all()))
+                        levels.append((descriptor, sorted(children), stack.pop_all()))
     finally:
         for _, _, opened in reversed(levels):
             opened.close()

@@ -16,7 +16,7 @@ import hmac
 import os
 import stat
 import zlib
-from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -61,6 +61,10 @@ class Entry(msgspec.Struct, array_like=True):
     size: int = 0
     target: bytes = b""
     attributes: list[tuple[bytes, bytes]] = []
+
+
+ReadFile = tuple[Entry, Iterable[tuple[int, bytes]]]
+"""An entry, and the offset and content of its pieces."""
 
 
 class Chunk(msgspec.Struct, array_like=True):
@@ -143,7 +147,31 @@ class Checkpoints:
         signatures = await self._read_index(previous) if before.entries else {}
         manifest = Manifest()
         chunks = _TreeReader(os.fsencode(directory), manifest.entries).read(before, signatures)
+        own, needed = await self._store(directory, manifest, chunks, known)
+        await self._write_index(directory, own, manifest)
+        return own, needed
 
+    async def save_files(self, directory: Path, files: Generator[ReadFile]) -> tuple[list[str], list[str]]:
+        """Like ``save``, for the files of ``directory`` as another reader yields them."""
+        manifest = Manifest()
+
+        def list_pieces() -> Iterator[_Piece]:
+            for index, (entry, pieces) in enumerate(files):
+                manifest.entries.append(entry)
+                yield from (_Piece(index, entry.path, at, len(content), content) for at, content in pieces)
+
+        def read_chunks() -> Generator[tuple[Chunk, bytes]]:
+            for pieces in _group(list_pieces()):
+                parts = [(piece.index, piece.at, piece.length) for piece in pieces]
+                content = b"".join(piece.content for piece in pieces)
+                yield Chunk(parts, hashlib.sha256(content).digest()), content
+
+        with contextlib.closing(files):
+            return await self._store(directory, manifest, read_chunks(), {})
+
+    async def _store(
+        self, directory: Path, manifest: Manifest, chunks: Generator[tuple[Chunk, bytes]], known: Mapping[bytes, str]
+    ) -> tuple[list[str], list[str]]:
         async def upload() -> None:
             while (found := await loop.run_in_executor(thread, next, chunks, None)) is not None:
                 chunk, content = found
@@ -159,7 +187,6 @@ class Checkpoints:
         starts = range(0, len(encoded), CHUNK_BYTES)
         _check_count(len(starts), MAX_MANIFEST_CHUNKS)
         own = [await self._upload(encoded[at : at + CHUNK_BYTES]) for at in starts]
-        await self._write_index(directory, own, manifest)
         return own, sorted({*own, *(chunk.digest for chunk in manifest.chunks)})
 
     async def restore(self, directory: Path, digests: Sequence[str], untrusted: Untrusted | None = None) -> None:
@@ -292,22 +319,13 @@ class _TreeReader:
             self._hashes[layout] = chunk.content_hash
             for path, at, length in layout:
                 self._extents.setdefault(path, []).append((at, length))
-        pack: list[_Piece] = []
-        size = 0
         with contextlib.ExitStack() as modes:
-            for entry, status in _walk(self._root, modes):
-                for piece in self._add(entry, is_unchanged=signatures.get(entry.path) == get_signature(status)):
-                    if piece.length >= SMALL_BYTES:
-                        yield self._join([piece])
-                        continue
-                    pack.append(piece)
-                    size += piece.length
-                    if size > CHUNK_BYTES - SMALL_BYTES or zlib.crc32(entry.path) % FILES_PER_PACK == 0:
-                        yield self._join(pack)
-                        pack = []
-                        size = 0
-            if pack:
-                yield self._join(pack)
+            pieces = (
+                piece
+                for entry, status in _walk(self._root, modes)
+                for piece in self._add(entry, is_unchanged=signatures.get(entry.path) == get_signature(status))
+            )
+            yield from map(self._join, _group(pieces))
 
     def _add(self, entry: Entry, *, is_unchanged: bool) -> Iterator[_Piece]:
         index = len(self._entries)
@@ -342,6 +360,24 @@ class _Piece(msgspec.Struct, frozen=True):
     content: bytes = b""
 
 
+def _group(pieces: Iterable[_Piece]) -> Iterator[list[_Piece]]:
+    """Yield the pieces of each chunk."""
+    pack: list[_Piece] = []
+    size = 0
+    for piece in pieces:
+        if piece.length >= SMALL_BYTES:
+            yield [piece]
+            continue
+        pack.append(piece)
+        size += piece.length
+        if size > CHUNK_BYTES - SMALL_BYTES or zlib.crc32(piece.path) % FILES_PER_PACK == 0:
+            yield pack
+            pack = []
+            size = 0
+    if pack:
+        yield pack
+
+
 def _matches(root: bytes, manifest: Manifest, signatures: Mapping[bytes, Signature]) -> bool:
     entries: list[Entry] = []
     chunks = _TreeReader(root, entries).read(manifest, signatures)
@@ -350,9 +386,14 @@ def _matches(root: bytes, manifest: Manifest, signatures: Mapping[bytes, Signatu
     return entries == manifest.entries and found == expected
 
 
+def list_parts(root: bytes) -> list[bytes]:
+    """Return the top-level names of a working copy that a checkpoint keeps."""
+    return sorted(set(os.listdir(root)) - _LOCAL)
+
+
 def _walk(root: bytes, modes: contextlib.ExitStack) -> Iterator[tuple[Entry, os.stat_result]]:
     """Yield all entries but sockets. Unreadable ones are made readable until ``modes`` is closed."""
-    names, inodes = sorted(set(os.listdir(root)) - _LOCAL), dict[int, bytes]()
+    names, inodes = list_parts(root), dict[int, bytes]()
     while names:
         status = os.lstat(path := os.path.join(root, name := names.pop()))
         entry = Entry(name, "file", status.st_mode & 0o1777, status.st_mtime_ns)

@@ -352,7 +352,7 @@ class Holder(SandboxHost):
             elif not copy.stamp:  # Release 0.4 labeled it, so it may be damaged or newer.
                 await self._set_aside(copy)
         await self._discard(row.id)
-        if (saved := row.checkpoint) is not None:
+        if (saved := row.checkpoint or row.backup) is not None:
             key = await self.job_store.call(WorkerCalls.get_key, row.id) if saved.is_encrypted else None
             lock = None if (image := get_build_image(row.record.asked)) is None else image.lock
             limits = None if saved.is_trusted else Untrusted(row.record.in_vm, self._disk, lock)

@@ -150,6 +150,11 @@ class LocalHolder(Holder):
             if self.records.find_by_id(sandbox_id) is None:
                 raise
 
+    async def _restore(self, row: SandboxRow) -> None:
+        await super()._restore(row)
+        if row.backup is not None:  # From now on, the working copy has the only files, as for any local sandbox.
+            await self.job_store.call(WorkerCalls.mark_dirty, row.id, row.record.epoch)
+
     async def _begin_run(self, record: SandboxRecord) -> str | None:
         try:
             return await super()._begin_run(record)
@@ -160,6 +165,8 @@ class LocalHolder(Holder):
 
     async def _upload(self, sandbox_id: str) -> None:
         try:
+            if self.is_draining:  # The files may still be those of a restored backup.
+                await self._refresh(sandbox_id)
             await super()._upload(sandbox_id)
         except StoreUnavailable:
             if self.is_draining:

@@ -89,6 +89,8 @@ class SandboxRow(msgspec.Struct, kw_only=True):
     retired: dict[str, tuple[int, int]] = {}
     """For each former holder, the epoch and stamp of the newest copy that it may delete."""
     kept: KeptCopy | None = None
+    backup: Checkpoint | None = None
+    """A local sandbox's files in a backup, and in a restored store until its holder has unpacked them."""
 
     @classmethod
     def new(cls, namespace: str, request: CreateSandboxRequest, holder: str = "") -> SandboxRow:
@@ -208,6 +210,15 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         self.is_dirty = False
         self.use(now)
 
+    def keep_backup(self, files: Checkpoint) -> None:
+        """Make this the row of a backup, in which the sandbox is paused and has no working copy."""
+        if self.session is not None:
+            self.record.pause = "the server was restored from a backup"
+        self.backup = files
+        self.session = None
+        self.is_dirty = False
+        self.is_missing = False
+
     def move(self, holder: str, now: dt.datetime, *, drops_changes: bool = False) -> None:
         """Make all working copies obsolete. The holder keeps one with unsaved changes, unless ``drops_changes``."""
         if self.holder and self.run:
@@ -238,6 +249,7 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         if drops_all:
             self.retired = {}
         self.checkpoint = None
+        self.backup = None
         self.kept = None
         self.record.ended_at = now
         self.record.end = reason
@@ -286,6 +298,11 @@ class SandboxRow(msgspec.Struct, kw_only=True):
 decode_row = msgspec.json.Decoder(SandboxRow).decode
 
 
+def get_tombstone(directory: Path | None, sandbox_id: str) -> str:
+    """Return the path of the empty file, which takes no disk space, that marks a local sandbox as deleted."""
+    return f"{directory}/del{sandbox_id.removeprefix('box')}"
+
+
 class SandboxRows:
     """``directory`` is that of the local holder, if there is one."""
 
@@ -327,8 +344,7 @@ class SandboxRows:
         return row
 
     def _get_tombstone(self, row: SandboxRow) -> str:
-        """Return the path of an empty file, which takes no disk space."""
-        return f"{self._directory}/del{row.id.removeprefix('box')}"
+        return get_tombstone(self._directory, row.id)
 
     async def list_workers(self, namespace: str) -> list[FleetWorker]:
         bodies = await self._table.list_workers(namespace, self._plane.clock.now())
@@ -400,6 +416,9 @@ class SandboxRows:
         """Store a row unless it has changed since it was read. With ``chunks``, release all its other chunks."""
         if row.session is None and row.record.ended_at is None:
             then = [*then, *self.release_job(row, is_lost=True)]
+        if row.is_dirty and row.backup is not None:  # The working copy has replaced it.
+            row.backup = None
+            chunks = chunks or []
         namespace, row.version = row.record.namespace, row.version + 1
         body = msgspec.json.encode(row).decode()
         if await self._table.update(namespace, row.id, row.version - 1, body, quota=quota, chunks=chunks, then=then):

@@ -18,6 +18,7 @@ from blixard.core.storage.recovery.backup import BackupManifest, make_backup, re
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job import NewJob
 from blixard.errors import ConfigError, Conflict, StoreFull, StoreUnavailable
+from blixard.infrastructure import open_blob_store
 from blixard.protocol.jobs import SubmitRequest
 from tests.conformance.services.worker import NAMESPACE, make_spec
 from tests.migrated_store import copy_migrated_store
@@ -37,7 +38,8 @@ async def plane(tmp_path: Path) -> ControlPlane:
 
 
 async def back_up(plane: ControlPlane, directory: Path) -> BackupManifest:
-    return await make_backup(directory / "blixard.db", plane.blobs, directory / "backup", now=1, version="1")
+    database, logs = directory / "blixard.db", directory / "logs"
+    return await make_backup(database, plane.blobs, directory / "backup", now=1, version="1", logs=logs)
 
 
 def names(directory: Path, pattern: str) -> list[str]:
@@ -114,19 +116,49 @@ async def test_a_database_on_a_full_disk_is_told_as_such(
         await back_up(plane, tmp_path)
 
 
-async def test_a_blob_that_is_collected_while_it_is_copied_does_not_fail_the_backup(
-    plane: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_blob_that_is_pruned_meanwhile_does_not_fail_the_backup(plane, tmp_path, monkeypatch):
     find = plane.blobs.open_path
+    later = []
 
-    async def find_and_lose(digest: str) -> Path | None:
+    async def replace_blob(digest):
         path = await find(digest)
-        await plane.blobs.delete(digest)
+        if not later:
+            later.append(await plane.blobs.put(b"later"))
+            with closing(apsw.Connection(str(tmp_path / "blixard.db"))) as server:
+                server.execute("UPDATE blob_refs SET digest = ?", later)
+            await plane.blobs.delete(digest)
         return path
 
-    monkeypatch.setattr(plane.blobs, "open_path", find_and_lose)
+    monkeypatch.setattr(plane.blobs, "open_path", replace_blob)
     made = await back_up(plane, tmp_path)
-    assert (len(made.blobs), len(made.missing)) == (0, 1)
+    assert made.is_complete
+    assert (
+        [record.digest for record in made.blobs] == later == backup.list_blob_references(tmp_path / "backup/blixard.db")
+    )
+
+
+async def test_only_the_logs_of_the_snapshot_are_copied(plane, tmp_path):
+    """A restored store would find the log of its next attempt already ended."""
+    with closing(apsw.Connection(str(tmp_path / "blixard.db"))) as server:
+        job = server.execute("UPDATE jobs SET attempt = 2 RETURNING id").get
+    for name, attempt in ((job, 2), (job, 3), ("later", 1)):
+        path = LocalLogStore(tmp_path / "logs").get_path((NAMESPACE, name, attempt))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("output")
+    await back_up(plane, tmp_path)
+    await restore_backup(tmp_path / "backup", tmp_path / "restored")
+    assert names(tmp_path, "restored/logs/*/*/*") == [f"{job}.2.log"]
+
+
+async def test_missing_and_corrupt_blobs_are_found(plane, tmp_path):
+    good, lost, corrupt = [await plane.blobs.put(content) for content in (b"good", b"lost", b"corrupt")]
+    await plane.blobs.delete(lost)
+    (path := await plane.blobs.open_path(corrupt)).chmod(0o600)
+    path.write_bytes(b"")
+    assert await backup.find_missing_blobs(plane.blobs, [good, lost, corrupt]) == [lost, corrupt]
+    bucket = open_blob_store("memory:///", data_dir=tmp_path / "other")
+    await bucket.put(b"good")
+    assert await backup.find_missing_blobs(bucket, [good, lost]) == [lost]
 
 
 async def test_a_backup_is_restored_into_the_directory_that_exists_since_it_may_be_a_mount(

@@ -9,7 +9,8 @@ from obstore.store import MemoryStore
 from blixard.core.storage.files import free_space, temp_blob
 from blixard.core.storage.files.blobs import BlobInTransit, LocalBlobStore
 from blixard.core.storage.files.object_blobs import ObjectBlobStore, move_blobs
-from blixard.core.storage.recovery.backup import check_blob, copy_blobs
+from blixard.core.storage.recovery.backup import check_blob
+from blixard.core.storage.recovery.backup_files import copy_blobs
 from blixard.core.storage.replication import blobs
 from blixard.core.storage.replication.http_peer import HttpPeer
 from blixard.domain.rules import limits

@@ -1,18 +1,23 @@
 """Which backups a rotation deletes."""
 
+import errno
 import functools
+import os
 import shutil
+from contextlib import closing
 
+import apsw
 import pytest
 
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.storage.files.blobs import LocalBlobStore
-from blixard.core.storage.files.logs import LocalLogStore
-from blixard.core.storage.recovery.backup import make_backup
+from blixard.core.storage.files.logs import LocalLogStore, LogAppend
+from blixard.core.storage.recovery.backup import make_backup, verify_backup
 from blixard.core.storage.recovery.backup_records import SERIES
 from blixard.core.storage.recovery.rotation import add_backup
 from blixard.core.storage.sqlite.database import SqliteDatabase
 from blixard.domain.job import NewJob
+from blixard.domain.job_io.log import LogRecord
 from blixard.errors import Conflict, StoreDamaged
 from blixard.protocol.jobs import SubmitRequest
 from tests.conformance.services.worker import NAMESPACE, make_spec
@@ -26,11 +31,21 @@ class Store:
         self.data = directory / "data"
         self.backups = directory / "backups"
         self.blobs = LocalBlobStore(self.data / "blobs")
-        self.make = functools.partial(make_backup, self.data / "blixard.db", self.blobs, now=1, version="1")
+        self.make = functools.partial(
+            make_backup, self.data / "blixard.db", self.blobs, now=1, version="1", logs=self.data / "logs"
+        )
 
     async def rotate(self, make=None, directory=None, **changes):
         options = {"data_dir": self.data, "store": "a", "keep": 1, "now": 50 * YEAR} | changes
         return (await add_backup(make or self.make, directory or self.backups, **options)).path
+
+    async def write_output(self, attempt, text):
+        with closing(apsw.Connection(str(self.data / "blixard.db"))) as connection:
+            connection.execute("UPDATE jobs SET attempt = ?", (attempt,))
+        logs = LocalLogStore(self.data / "logs")
+        records = [LogRecord(0, "stdout", text)]
+        await logs.append([LogAppend(namespace=NAMESPACE, job_id="report", attempt=attempt, records=records)])
+        await logs.close()
 
     def entries(self):
         return set(self.backups.iterdir())
@@ -42,7 +57,7 @@ async def store(tmp_path):
     database = SqliteDatabase(copy_migrated_store(store.data / "blixard.db"))
     plane = build_control_plane(database, store.blobs, LocalLogStore(store.data / "logs"), ControlPlaneConfig())
     await plane.open()
-    job = NewJob(arguments_blob=await store.blobs.put(b"large"))
+    job = NewJob(id="report", arguments_blob=await store.blobs.put(b"large"))
     await plane.submissions.submit(NAMESPACE, SubmitRequest(spec=make_spec(), jobs=[job]))
     await plane.close()
     return store
@@ -91,7 +106,7 @@ async def test_a_backup_opened_in_the_finder_is_rotated(store):
 
 
 async def test_a_corrupt_backup_replaces_none(store):
-    async def corrupt(path):
+    async def corrupt(path, _earlier):
         manifest = await store.make(path)
         (path / "blixard.db").write_bytes(b"")
         return manifest
@@ -112,7 +127,7 @@ async def test_an_incomplete_backup_replaces_only_its_kind(store):
 
 
 async def test_an_interrupted_run_is_cleaned_up(store, monkeypatch):
-    async def interrupt(path):
+    async def interrupt(path, _earlier):
         await store.make(path)
         path.with_name(f"{path.name}.partial").mkdir()
         raise EOFError
@@ -128,10 +143,46 @@ async def test_an_interrupted_run_is_cleaned_up(store, monkeypatch):
 
 
 async def test_a_second_run_is_refused(store):
-    async def overlap(path):
+    async def overlap(path, _earlier):
         manifest = await store.make(path)
         with pytest.raises(Conflict, match="is running"):
             await store.rotate()
         return manifest
 
     assert {await store.rotate(overlap)} == store.entries()
+
+
+def count_links(backup):
+    """Return the link counts of the blob and of each attempt's log."""
+    return [path.stat().st_nlink for pattern in ("blobs/??/*", "logs/*/*/*") for path in sorted(backup.glob(pattern))]
+
+
+async def test_unchanged_files_are_shared(store):
+    await store.write_output(1, b"finished")
+    await store.write_output(2, b"running")
+    first = await store.rotate(keep=2)
+    await store.write_output(2, b" still")
+    second = await store.rotate(keep=2)
+    assert count_links(second) == [2, 2, 1]
+    assert await verify_backup(first) == []
+    assert count_links(await store.rotate()) == [1, 1, 1], "nothing is shared with the store itself"
+
+
+async def test_corrupt_files_are_not_shared(store):
+    await store.write_output(1, b"output")
+    first = await store.rotate()
+    for path in (*first.glob("blobs/??/*"), *first.glob("logs/*/*/*")):
+        path.chmod(0o600)
+        path.write_bytes(bytes(path.stat().st_size))
+    assert len(await verify_backup(first)) == 2
+    assert count_links(await store.rotate(keep=2)) == [1, 1]
+
+
+async def test_a_file_system_without_hard_links_gets_copies(store, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    await store.write_output(1, b"output")
+    await store.rotate()
+    monkeypatch.setattr(os, "link", refuse)
+    assert count_links(await store.rotate(keep=2)) == [1, 1]

@@ -16,13 +16,15 @@ from blixard.errors import ConfigError
 from blixard.local_paths import check_not_on_host
 
 if TYPE_CHECKING:
+    from blixard.config.settings import Settings
+    from blixard.core.storage.sealing import KeyRing
     from blixard.sandboxes.records import SandboxRecord
 
 app = CommandGroup()
 BACKUP_HELP = (
-    "Back up a consistent snapshot of the database, with its blobs and stored job input, to a new directory. The "
-    "server keeps running. In a cluster, run this on one node. Job output, local sandboxes, certificates and the "
-    "encryption key for secrets are not included."
+    "Back up a consistent snapshot of the database to a new directory, with its blobs, the jobs' input and output, and "
+    "local sandboxes. The server and sandboxes keep running. In a cluster, run this on one node. Settings, "
+    "certificates and the encryption key for secrets are not included."
 )
 
 
@@ -37,7 +39,7 @@ def backup(
             min=1,
             max=1000,
             help="Create the backup inside DIR, verify it, and then delete all but the newest N that this store has "
-            "made there.",
+            "made there. They share unchanged files.",
         ),
     ] = None,
     as_json: Json = False,
@@ -48,12 +50,13 @@ def backup(
     from blixard.core.storage.recovery.backup import make_backup
     from blixard.core.storage.recovery.backup_records import LAST_BACKUP, write_record
     from blixard.core.storage.recovery.rotation import add_backup
+    from blixard.sandboxes.backup import save_sandboxes
 
     check_not_on_host(target)
     settings = get_local_settings(invocation)
     require_named_directory(invocation)
     check_store_id(settings.storage.data_dir, settings.storage.id)
-    database, _ = find_database(settings.storage.data_dir)
+    database, kind = find_database(settings.storage.data_dir)
     try:
         blobs = open_blobs(settings.storage.data_dir, settings)
     except ConfigError as error:
@@ -62,9 +65,12 @@ def backup(
         report(error, invocation)
         return 1  # as for any other backup whose blobs are missing
     now = SystemClock().now()
-    logs = settings.storage.data_dir / "logs"
-    make = functools.partial(make_backup, database, blobs, now=now, version=__version__, logs=logs)
     data_dir = settings.storage.data_dir
+    load_keys = functools.partial(_load_keys, settings, database)
+    save = functools.partial(save_sandboxes, data_dir / "boxes", load_keys) if kind == "machine" else None
+    make = functools.partial(
+        make_backup, database, blobs, now=now, version=__version__, logs=data_dir / "logs", save_sandboxes=save
+    )
     deleted: list[str] = []
     if keep is None:
         result = invocation.run(make(target.absolute()))
@@ -76,7 +82,7 @@ def backup(
         target /= added.path.name
         result = added.manifest
         deleted = added.deleted
-    if not result.missing and not write_record(data_dir / LAST_BACKUP, now):
+    if result.is_complete and not write_record(data_dir / LAST_BACKUP, now):
         note(f"{data_dir} cannot be written, so the metrics will not show this backup")
     if as_json:
         print_json(
@@ -84,33 +90,44 @@ def backup(
                 "backup": str(target),
                 "jobs": result.jobs,
                 "blobs": len(result.blobs),
+                "sandboxes": result.sandboxes,
                 "missing": result.missing,
+                "unsaved": result.unsaved,
                 "commit": result.commit,
                 "deleted": deleted,
             }
         )
     else:
-        print_line(f"{target}: {plural(result.jobs, 'job')}, {plural(len(result.blobs), 'blob')}")
+        sandboxes = f", {plural(result.sandboxes, 'sandbox', 'sandboxes')}" if result.sandboxes else ""
+        print_line(f"{target}: {plural(result.jobs, 'job')}, {plural(len(result.blobs), 'blob')}{sandboxes}")
         for name in deleted:
             print_line(f"deleted {name}")
-        _warn_about_sandboxes(settings.storage.data_dir)
+        for problem in result.unsaved[:MAX_PRINTED]:
+            note(problem)
         for digest in result.missing[:MAX_PRINTED]:
             note(f"blob {digest} is missing locally and was not backed up; in a cluster, it may exist on another node")
-    return 1 if result.missing else 0
+    return 0 if result.is_complete else 1
 
 
-def _warn_about_sandboxes(data_dir: Path) -> None:
-    """Warn that persistent sandboxes are not included in the backup, if there are any."""
-    if live := find_sandboxes(data_dir):
-        name = live[0].asked.name or live[0].id
-        note(
-            f"persistent sandboxes are not backed up ({len(live)} found); copy their files with: "
-            f"blixard sandbox copy {name}:. DIR"
+def _load_keys(settings: Settings, database: Path) -> KeyRing:
+    """Return the server's keys. Any other would encrypt files that its operator could not restore."""
+    from blixard.config.recorded import has_external_key, read_recorded
+    from blixard.core.storage.recovery.key_check import count_sealed
+    from blixard.infrastructure import ProductionInfrastructureFactory
+
+    keys = ProductionInfrastructureFactory(settings).create_key_source()
+    known, used = set(keys.read_ids()), count_sealed(database)
+    is_unset = read_recorded(settings.storage.data_dir).has_external_key and not has_external_key(settings)
+    if is_unset or not known or (used and known.isdisjoint(used)):
+        raise ConfigError(
+            "this command lacks the server's encryption key",
+            hint="set the server's secrets.key or secrets.key_file for it, or put secret.key back",
         )
+    return keys.ring(create=False)
 
 
 def find_sandboxes(data_dir: Path) -> list[SandboxRecord]:
-    """Return the sandboxes of the host itself. They are neither backed up nor copied into a cluster."""
+    """Return the sandboxes of the host itself. They are not copied into a cluster."""
     from blixard.sandboxes.copies import WorkingCopies
 
     return [record for record in WorkingCopies(data_dir / "boxes").list_all() if record.ended_at is None]

@@ -18,12 +18,11 @@ from blixard.core.storage.recovery.backup import (
     BLOBS,
     DATABASE,
     LOGS,
-    BlobRecord,
-    copy_blobs,
     create_staging,
     list_blob_references,
     staging_directory,
 )
+from blixard.core.storage.recovery.backup_files import BlobRecord, copy_blobs
 from blixard.core.storage.recovery.origin import record_origin
 from blixard.core.storage.recovery.rescue_gaps import SCHEMA, fill_gaps, restore_migrations, restore_schema_pages
 from blixard.core.storage.recovery.restart import prepare_copy

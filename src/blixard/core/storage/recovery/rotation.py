@@ -59,7 +59,7 @@ class AddedBackup(msgspec.Struct, frozen=True):
 
 
 async def add_backup(
-    make: Callable[[Path], Awaitable[BackupManifest]],
+    make: Callable[[Path, Path | None], Awaitable[BackupManifest]],
     directory: Path,
     *,
     data_dir: Path,
@@ -69,8 +69,9 @@ async def add_backup(
 ) -> AddedBackup:
     """Call ``make`` with a new path in ``directory``, verify the result, and keep this store's newest ``keep`` backups.
 
-    A backup that lacks blobs can still be restored, so it is kept, but replaces only another such backup. Raises
-    ``StoreDamaged`` if the new backup is corrupt, ``Conflict`` during another rotation, and ``StoreUnavailable``.
+    ``make`` also gets the latest backup, if any, whose files it may share. A backup that lacks blobs or sandboxes can
+    still be restored, so it is kept, but replaces only another such backup. Raises ``StoreDamaged`` if the new backup
+    is corrupt, ``Conflict`` during another rotation, and ``StoreUnavailable``.
     """
     with translate_os_errors(directory, "the backups"), _lock(data_dir):
         series = _load_series(data_dir, directory, store)
@@ -82,10 +83,12 @@ async def add_backup(
         name = f"{made_at:%Y-%m-%d-%H%M%S}-{series.id}-{series.count}"
         series.names = [*series.names, name][-MAX_NAMES:]
         write_record(data_dir / SERIES, series)  # If this fails, the next run starts a new series.
-        path, manifest = await _make_verified(make, directory / name)
+        earlier = [*_find(series, directory), *_find(series, directory, _INCOMPLETE)]
+        latest = max(earlier, key=lambda each: series.names.index(each.stem), default=None)
+        path, manifest = await _make_verified(lambda target: make(target, latest), directory / name)
         surplus = [each for each in _find(series, directory, _INCOMPLETE) if each != path and _is_untouched(each)]
         complete = [each for each in _find(series, directory) if _is_untouched(each)]
-        if not manifest.missing:
+        if manifest.is_complete:
             surplus += complete[:-keep]
         for old in surplus:
             shutil.rmtree(old.rename(old.with_suffix(_DELETING)))
@@ -125,13 +128,13 @@ async def _make_verified(make: Callable[[Path], Awaitable[BackupManifest]], path
     unverified = path.with_suffix(_UNVERIFIED)
     manifest = await make(unverified)
     problems = await verify_backup(unverified)
-    if len(problems) > len(manifest.missing):
+    if len(problems) > len(manifest.describe_gaps()):
         shutil.rmtree(unverified)
         raise StoreDamaged(
             f"the new backup is corrupt and was discarded: {problems[0]}",
             hint="the earlier backups were kept; run `blixard verify`, and check the backup's disk",
         )
-    published = unverified.rename(path.with_suffix(_INCOMPLETE) if manifest.missing else path)
+    published = unverified.rename(path if manifest.is_complete else path.with_suffix(_INCOMPLETE))
     sync_path(path.parent)
     return published, manifest
 

@@ -254,9 +254,7 @@ class SandboxProgram:
 
     def add(self, stream: int, data: bytes) -> None:
         # Terminal output cannot be buffered to match a partial secret, because the user is waiting for the echo.
-        is_terminal = self.request.terminal is not None
-        masked = self._masker.mask_complete(data) if is_terminal else self._masker.feed(STREAMS[stream], data)
-        self.spool.add(stream, masked)
+        self.spool.add(stream, self._masker.feed(STREAMS[stream], data, may_wait=self.request.terminal is None))
         self._unread += len(data)
         self._notify()
 

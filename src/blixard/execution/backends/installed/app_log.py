@@ -150,9 +150,8 @@ class AppLog:
             self._dropped = 0
 
     def _log_lines(self, emit: Callable[[str], None], lines: bytes) -> Iterator[None]:
-        for line in io.BytesIO(lines):
-            masked = self._masker.mask_complete(line.rstrip(b"\r\n"))
-            if masked:
+        for line in io.BytesIO(self._masker.mask_complete(lines)):  # A secret may span lines.
+            if masked := line.rstrip(b"\r\n"):
                 emit(masked[:MAX_LINE_BYTES].decode(errors="replace"))
             yield
 

@@ -32,6 +32,7 @@ from blixard.protocol.routes import (
 )
 from blixard.protocol.system import PRUNE
 from blixard.protocol.transport.problems import Problem
+from blixard.protocol.workers import WORKER_LINK
 
 # An OpenAPI document is free-form JSON, hence Any.
 Json = dict[str, Any]
@@ -224,7 +225,7 @@ def _problem_statuses(route: Route[object, object]) -> list[int]:
         statuses |= {409, 422, 429}  # 422 on an unsuitable host; 429 because any call may resume a sandbox
     if route is SUBMIT or route is SUBMIT_GRAPH or route is SUBMIT_FUNCTION or route is RERUN:
         statuses |= {429}
-    if route is EVENT_STREAM:
+    if route is EVENT_STREAM or route is WORKER_LINK:
         statuses |= {410}
     if route is JOIN_CLUSTER:
         statuses |= {401}  # the token is in the body

@@ -52,7 +52,6 @@ services:
       BLIXARD_SERVER: http://server:3020
       BLIXARD_SERVER__TOKEN_FILE: /secrets/worker/token
       BLIXARD_SERVER__SHUTDOWN_GRACE: 5m
-      BLIXARD_SANDBOX__MEMORY_SCOPE: ${MEMORY_SCOPE:-process}
     volumes: [/var/lib/blixard, "worker-token:/secrets/worker:ro"]
     stop_grace_period: 5m30s
     deploy:

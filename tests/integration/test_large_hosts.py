@@ -1,6 +1,5 @@
 """Limits on hosts with many CPUs, and without a cgroup."""
 
-import asyncio
 import contextlib
 import tempfile
 from pathlib import Path
@@ -8,11 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from blixard.domain.outcome import OutcomeKind
-from blixard.execution.backends.contract import StopReason
 from blixard.execution.backends.process import ProcessBackend
 from blixard.execution.backends.sandbox.backend import SandboxBackend
-from tests.conformance.backends.harness import Recorder
 from tests.support.sandbox_backend import function, place, run, run_command, settings_of
 
 __all__ = ["place"]
@@ -22,6 +18,12 @@ USE = "import time; data = b'x' * (200 << 20); time.sleep(600)"
 FOUR_PROCESSES = "import os, time; os.fork(); os.fork(); data = b'x' * (40 << 20); time.sleep(600)"
 FILE = "import time; open('/tmp/a', 'wb').writelines([bytes(1 << 20)] * 150); time.sleep(600)"
 SHARING = "import multiprocessing, time; data = b'x' * (60 << 20); multiprocessing.Pool(4).map(time.sleep, [1.5] * 4)"
+# The child of posix_spawn shares its parent's address space while it waits for the pipe's writer.
+SPAWNING = (
+    "import os, subprocess; data = b'x' * (100 << 20); os.mkfifo('pipe'); "
+    "subprocess.Popen('sleep 1; :>pipe', shell=True); actions = [(os.POSIX_SPAWN_OPEN, 0, 'pipe', 0, 0)]; "
+    "os.waitpid(os.posix_spawnp('true', ['true'], {}, file_actions=actions), 0); os.remove('pipe')"
+)
 
 
 @pytest.fixture
@@ -86,21 +88,21 @@ async def test_default_limit_is_enforced(start, place):
     assert await find_error(backend, place, "pass", None) is None
 
 
-async def test_limit_on_the_total(start, place):
-    backend = await start(limits_total_memory=True)
+@pytest.mark.parametrize("kind", [SandboxBackend, ProcessBackend])
+async def test_limit_on_the_total(start, place, kind):
+    backend = await start(kind)
     assert await find_error(backend, place, FOUR_PROCESSES) == "MemoryLimit"
-    assert await find_error(backend, place, FILE) == "MemoryLimit"
     assert await find_error(backend, place, SHARING, memory_mb=128) is None
+    assert await find_error(backend, place, SPAWNING, memory_mb=128) is None
 
 
-async def test_total_only_warns_by_default(start, place):
-    backend = await start()
-    execution = function(place, FOUR_PROCESSES, memory_mb=64)
-    observer = Recorder()
-    running = asyncio.create_task(backend.execute(execution, observer))
-    await observer.wait(lambda: "together exceed its memory limit of 64 MiB; raise it" in observer.stderr)
-    backend.interrupt(execution.ref, StopReason.CANCEL)
-    assert (await running).kind is OutcomeKind.CANCELLED
+async def test_private_files_count(start, place):
+    assert await find_error(await start(), place, FILE) == "MemoryLimit"
+
+
+async def test_limit_on_each_process(start, place):
+    body = "import subprocess; subprocess.run(['python', '-c', " + repr(FOUR_PROCESSES.replace("600", "1")) + "])"
+    assert await find_error(await start(limits_total_memory=False), place, body) is None
 
 
 @pytest.mark.parametrize(("setting", "limit"), [(512, 1256), (128, 872), (32, 32)])

@@ -8,7 +8,7 @@ from tests.kvm.host import HYPERVISORS, SECONDS, blixard, documented_unit, is_li
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(1800)
-# Each process stays below the limit, so only a cgroup can stop them. They hold their memory until all have it.
+# Each process stays below the limit, so only their sum exceeds it. They hold their memory until all have it.
 EATERS = """
 import os
 from multiprocessing import Barrier
@@ -27,6 +27,7 @@ OVER_THE_LIMIT = ("--memory", "100M", "--", "python3", "-S", "-c", EATERS)
 def test_a_system_unit_limits_a_job_as_a_whole(worker, services):
     done = blixard("run", "--label", f"hypervisor={worker}", *OVER_THE_LIMIT, check=False)
     assert "MemoryLimit" in done.stderr, done
+    assert "together exceed" not in done.stderr, "the supervisor stopped the job, so it had no cgroup"
     assert (
         run("systemctl", "show", "--value", "-p", "NRestarts", "blixard", "blixard-worker").stdout.split() == ["0"] * 2
     )

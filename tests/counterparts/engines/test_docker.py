@@ -29,7 +29,7 @@ def test_defaults(guest, stack):
 
 
 def test_profile_and_memory_limit(guest, checkout, stack, apparmor):
-    guest.write(f"{checkout}/deploy/.env", f"APPARMOR_PROFILE={apparmor}\nMEMORY_SCOPE=job\n")
+    guest.write(f"{checkout}/deploy/.env", f"APPARMOR_PROFILE={apparmor}\n")
     guest.run(f"cd {checkout}/deploy; docker compose up --detach --no-deps --scale worker=1 worker")
     stack.check_sandbox(f"{apparmor} (enforce)")
     stack.check_memory_limit()

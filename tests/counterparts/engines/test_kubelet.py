@@ -28,7 +28,7 @@ def test_default_worker(guest, node):
 def test_profiles_and_memory_limit(guest, checkout, node, apparmor):
     guest.run(f"install -D {checkout}/deploy/seccomp.json /var/lib/kubelet/seccomp/blixard.json")
     values = read_example("Confine workers and jobs")
-    values["workers"] = {"confined": values.pop("workerDefaults") | {"queues": ["confined"]}}
+    values["workers"] = {"confined": {"queues": ["confined"]}}
     node.start_worker("confined", values)
     node.jobs.check_sandbox(f"{apparmor} (enforce)", "confined")
     node.jobs.check_memory_limit("confined")

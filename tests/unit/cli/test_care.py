@@ -333,7 +333,7 @@ def test_doctor_gives_each_piece_of_advice_once(shell: Shell, monkeypatch: pytes
     monkeypatch.setattr("blixard.execution.backends.sandbox.cgroups.find_hierarchies", tuple)
     monkeypatch.setattr("blixard.execution.backends.sandbox.backend.find_hierarchies", tuple)
     text = shell.run("doctor").out
-    assert "without a memory cgroup" in text
+    assert "without a cpu cgroup" in text
     assert (text.count("systemd-run"), text.count("limits the module's own memory")) == (1, 1)
 
 

@@ -70,7 +70,7 @@ SAMPLES: dict[str, tuple[str, str, object]] = {
     "sandbox.default_isolation": ('"minimal"', "minimal", "minimal"),
     "sandbox.memory": ('"64MiB"', "64MiB", 64 * 2**20),
     "sandbox.memory_counts": ('"use"', "use", "use"),
-    "sandbox.memory_scope": ('"job"', "job", "job"),
+    "sandbox.memory_scope": ('"process"', "process", "process"),
     "sandbox.processes": ("2", "2", 2),
     "sandbox.disk": ('"2MiB"', "2MiB", 2 * 2**20),
     "sandbox.open_files": ("64", "64", 64),

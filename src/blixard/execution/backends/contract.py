@@ -278,8 +278,8 @@ class BackendSettings(msgspec.Struct, frozen=True, kw_only=True):
     memory_mb: int = DEFAULT_MEMORY_MB
     memory_counts: Literal["auto", "use", "reservations"] = "auto"
     """What a memory limit counts without a cgroup. With "auto", only the built-in default ignores reservations."""
-    limits_total_memory: bool = False
-    """Whether a sandbox's memory limit applies to the sum of its processes even without a cgroup."""
+    limits_total_memory: bool = True
+    """Whether a job's memory limit applies to the sum of its processes even without a cgroup."""
     host_cpus: int = msgspec.field(default_factory=lambda: os.cpu_count() or 1)
     """All of the host's CPUs, since some libraries ignore quotas and affinity."""
     processes: int = DEFAULT_PROCESSES

@@ -22,14 +22,12 @@ ctypes.CDLL(None).pthread_exit(None)
 """
 
 
-@pytest.mark.parametrize(
-    "rule", [MemoryRule(16, limits_processes=True), MemoryRule(16, limits_processes=False, total="kill")]
-)
+@pytest.mark.parametrize("rule", [MemoryRule(16, limits_processes=True), MemoryRule(16, limits_processes=False)])
 def test_process_without_its_main_thread(rule, monkeypatch):
     read = memory_guard._read_usage
     # The guard adds its own memory to the limit, and pytest has a lot.
     monkeypatch.setattr(memory_guard, "_read_usage", lambda path: {} if "self" in path else read(path))
-    monkeypatch.setattr(memory_guard, "ENFORCING_INTERVAL", 0)
+    monkeypatch.setattr(memory_guard, "MIN_INTERVAL", 0)
     monkeypatch.setattr(memory_guard, "MAX_INTERVAL", 0)
     reports = []
     with subprocess.Popen([sys.executable, "-c", PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:

@@ -9,7 +9,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from blixard.domain.rules.limits import KIB, MIB
 from blixard.execution.backends import linux
@@ -17,8 +17,7 @@ from blixard.execution.backends.limit_reports import PROCESS_NOTICE
 from blixard.execution.backends.sandbox.deadlock import DEADLOCK_CHECK_SECONDS, is_deadlocked
 from blixard.execution.backends.zygote.messages import MemoryExceeded, MemoryRule
 
-ENFORCING_INTERVAL = 0.1
-WARNING_INTERVAL = 1.0
+MIN_INTERVAL = 0.1
 MAX_INTERVAL = 5.0
 MAX_CPU_SHARE = 0.02
 """Jobs with many threads or much shared memory are expensive to measure, so they are checked less often."""
@@ -44,11 +43,8 @@ class MemoryGuard:
         self._list_processes = list_processes
         self._notify = notify
         self._directory = directory
-        is_enforcing = rule is not None and (rule.limits_processes or rule.total == "kill")
-        self._interval = ENFORCING_INTERVAL if is_enforcing else WARNING_INTERVAL
-        self._next_at = time.monotonic() + self._interval
+        self._next_at = time.monotonic() + MIN_INTERVAL
         self._was_above = False
-        self._has_warned = False
         self._has_reached_processes = False
         self._active_at: float | None = None
         """When a job that has lost a process was last seen not to be deadlocked."""
@@ -69,13 +65,13 @@ class MemoryGuard:
         above = [pid for pid in usage if _count_private(usage[pid]) > allowed]
         if above and self._rule.limits_processes:
             self._kill(above, f"a process was killed because it exceeded the memory limit of {self._rule.limit_mb} MiB")
-        elif usage and self._rule.total != "ignore" and not self._has_warned:
+        elif usage and self._rule.limits_total:
             self._check_total(self._rule, usage, allowed)
         if not self._rule.outlives_processes:
             self._check_deadlock(list(usage))
         self._check_threads(self._rule, list(usage))
-        pause = (time.process_time() - cpu_time) / MAX_CPU_SHARE
-        self._next_at = time.monotonic() + min(max(self._interval, pause), MAX_INTERVAL)
+        pause = 0 if self._was_above else (time.process_time() - cpu_time) / MAX_CPU_SHARE
+        self._next_at = time.monotonic() + min(max(MIN_INTERVAL, pause), MAX_INTERVAL)
 
     def _check_threads(self, rule: MemoryRule, processes: list[int]) -> None:
         """Warn once at the process limit, since the kernel does not count the calls that RLIMIT_NPROC refuses."""
@@ -84,37 +80,31 @@ class MemoryGuard:
             self._notify(MemoryExceeded(PROCESS_NOTICE))
 
     def _check_total(self, rule: MemoryRule, usage: Mapping[int, Usage], allowed: int) -> None:
-        is_above = self._measure_total(usage, allowed) > allowed
-        # One measurement can count pages twice while a process forks or exits.
+        is_above = self._exceeds(usage, allowed)
         is_confirmed = is_above and self._was_above
         self._was_above = is_above and not is_confirmed
         if not is_confirmed:
             return
-        text = f"the job's processes and private files together exceed its memory limit of {rule.limit_mb} MiB"
-        if rule.total == "warn":
-            self._has_warned = True
-            self._notify(MemoryExceeded(f"{text}; raise it with --memory (in Python: memory_mb)"))
-        elif rule.outlives_processes:
-            self._kill([max(usage, key=lambda pid: _count_private(usage[pid]))], text)
-        else:
+        counted = "processes" if self._directory is None else "processes and private files"
+        text = f"the job's {counted} together exceed its memory limit of {rule.limit_mb} MiB"
+        if not rule.outlives_processes:
             self._kill(list(usage), text)
+        elif programs := list(usage)[1:]:  # The first is the sandbox's agent, without which its files would be lost.
+            self._kill([max(programs, key=lambda pid: _count_private(usage[pid]))], text)
 
-    def _measure_total(self, usage: Mapping[int, Usage], allowed: int) -> int:
-        """Return the job's memory, counting shared pages once, or an upper bound if that is within ``allowed``."""
+    def _exceeds(self, usage: Mapping[int, Usage], allowed: int) -> bool:
+        """Return whether the job's processes and files take more than ``allowed``, counting shared pages once."""
         files = 0
         if self._directory is not None:
             disk = os.fstatvfs(self._directory)
             files = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
-        bound = files + sum(_count_private(each) + each.get(b"RssShmem", 0) for each in usage.values())
-        if bound <= allowed:  # Dividing the shared pages requires a walk of the page tables.
-            return bound
-        private = shared = 0
-        for pid in usage:
-            # A process that hides its mappings counts in full.
-            found = _read_process(pid, "smaps_rollup") or _read_process(pid, "status")
-            private += found.get(b"Pss_Anon", 0) + found.get(b"SwapPss", 0) + _count_private(found)
-            shared += found.get(b"Pss_Shmem", 0) + found.get(b"RssShmem", 0)
-        return private + max(shared, files)  # A mapped file is part of both.
+        if files + sum(_count_private(each) + each.get(b"RssShmem", 0) for each in usage.values()) <= allowed:
+            return False  # Dividing the shared pages requires a walk of the page tables.
+        shares = {pid: _measure_share(pid) for pid in usage}
+        if _add_shares(shares.values(), files) <= allowed:
+            return False
+        # A process that exits during the walk passes its share to those that are read after it.
+        return _add_shares((min(share, _measure_share(pid)) for pid, share in shares.items()), files) > allowed
 
     def _check_deadlock(self, processes: list[int]) -> None:
         """Kill a job that waits forever for a killed process, as ``multiprocessing.Pool`` does."""
@@ -142,6 +132,30 @@ class MemoryGuard:
                         linux.pidfd_send_signal(handles[pid], signal.SIGKILL)
                     else:  # Such a kernel runs no sandboxes, so the number is valid here.
                         os.kill(pid, signal.SIGKILL)
+
+
+def _measure_share(pid: int) -> tuple[int, int]:
+    """Return a process's proportional share of private and of shared memory."""
+    status = _read_process(pid, "status")
+    # Between vfork and exec, a child reports its parent's memory. A real fork starts without its mapped files.
+    if not status or status == _read_process(_find_parent(pid), "status"):
+        return 0, 0
+    found = _read_process(pid, "smaps_rollup") or _read_process(pid, "status")  # Hidden mappings count in full.
+    private = found.get(b"Pss_Anon", 0) + found.get(b"SwapPss", 0) + _count_private(found)
+    return private, found.get(b"Pss_Shmem", 0) + found.get(b"RssShmem", 0)
+
+
+def _add_shares(shares: Iterable[tuple[int, int]], files: int) -> int:
+    private, shared = map(sum, zip(*shares, strict=True))
+    return private + max(shared, files)  # A mapped file is part of both.
+
+
+def _find_parent(pid: int) -> int:
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return int(file.read().rpartition(b")")[2].split()[1])
+    except (OSError, IndexError):  # The process has exited.
+        return 0
 
 
 def _count_threads(pid: int) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 import os
-from typing import Literal
 
 import msgspec
 
@@ -69,8 +68,8 @@ class MemoryRule(msgspec.Struct, frozen=True, array_like=True):
     limit_mb: int
     limits_processes: bool
     """Whether to kill a process that exceeds the limit by itself. False if RLIMIT_DATA already prevents that."""
-    total: Literal["ignore", "warn", "kill"] = "ignore"
-    """What happens if the job's processes and private files exceed the limit together."""
+    limits_total: bool = True
+    """Whether the limit also applies to the sum of the job's processes and private files."""
     processes: int | None = None
     """The number of processes and threads at which the job gets a warning."""
     outlives_processes: bool = False

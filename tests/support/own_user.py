@@ -37,6 +37,12 @@ def _is_tokenless(request: httpx.Request) -> bool:
     return "authorization" not in request.headers and "blixard_login" not in request.headers.get("cookie", "")
 
 
+def _for_socket(request: httpx.Request) -> httpx.Request:
+    """Return a copy without TLS, whose connection closes with the response."""
+    url, headers = request.url.copy_with(scheme="http"), {**request.headers, "connection": "close"}
+    return httpx.Request(request.method, url, headers=headers, stream=request.stream, extensions=request.extensions)
+
+
 class _Transport(httpx.HTTPTransport):
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         if _is_tokenless(request):
@@ -44,8 +50,7 @@ class _Transport(httpx.HTTPTransport):
             refusal.read()
             if found := _find_socket(refusal):
                 with socket_address(found) as path:
-                    request.headers["Connection"] = "close"
-                    return httpx.HTTPTransport(uds=path, verify=False).handle_request(request)
+                    return httpx.HTTPTransport(uds=path).handle_request(_for_socket(request))
         return super().handle_request(request)
 
 
@@ -56,8 +61,7 @@ class _AsyncTransport(httpx.AsyncHTTPTransport):
             await refusal.aread()
             if found := _find_socket(refusal):
                 with socket_address(found) as path:
-                    request.headers["Connection"] = "close"
-                    return await httpx.AsyncHTTPTransport(uds=path, verify=False).handle_async_request(request)
+                    return await httpx.AsyncHTTPTransport(uds=path).handle_async_request(_for_socket(request))
         return await super().handle_async_request(request)
 
 

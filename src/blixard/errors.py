@@ -21,7 +21,7 @@ BlixardError
 │   ├── Unauthenticated         no valid token
 │   │   └── LoginFailed         the sign-in at the provider did not lead to a person
 │   ├── Forbidden               the token lacks the scope
-│   │   ├── StorePaused         a restored store waits for `blixard store resume`
+│   │   ├── StorePaused         a restored or copied store waits for `blixard store resume`
 │   │   └── NotAMember          the person is known, and has no role here
 │   ├── ImageBuildFailed        a job's image cannot be built
 │   └── NotSupportedHere        this host cannot give the isolation or feature asked for
@@ -427,7 +427,7 @@ class NotAMember(Forbidden):
 
 
 class StorePaused(Forbidden):
-    """The store was restored with `--paused`, and refuses this operation until `blixard store resume`."""
+    """The store was restored or copied, and refuses this operation until `blixard store resume`."""
 
     code = "store_paused"
 

@@ -132,20 +132,28 @@ PRUNE = Route(
 )
 
 
+class ResumeStoreQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """``release_sandboxes`` lets every sandbox that waits for a lost worker resume from its last checkpoint."""
+
+    release_sandboxes: bool = False
+
+
 class ResumeStoreReply(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     """``was_paused`` is false if there was no hold to end."""
 
     was_paused: bool
+    released_sandboxes: int = 0
 
 
 RESUME_STORE = Route(
     name="resume_store",
-    summary="Resume a store that was restored with --paused",
+    summary="Resume a restored or copied store",
     method="POST",
     path="/store/resume",
     request=NOTHING,
     reply=ResumeStoreReply,
     scopes=OWNER_SCOPE,
+    query=ResumeStoreQuery,
 )
 
 

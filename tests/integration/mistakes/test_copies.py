@@ -35,10 +35,22 @@ async def test_staging_in_a_shell_that_is_set_up_for_production(host, port):
     assert "later" in await host.run(f"blixard --data-dir {host.data_dir} jobs --state waiting")
 
 
+async def test_a_copy_can_be_reviewed_but_runs_nothing(host):
+    (host.home / "double.py").write_text("def double(number):\n    return 2 * number\n")
+    await host.run(f"cp -a {host.data_dir} copy")
+    host.variables[DATA_DIR] = str(host.home / "copy")
+    for command in ("wait kept", "logs -f kept", "run -- true", "run --id named -- true", "map double.py:double 1"):
+        code, _, error = await host.attempt(f"blixard {command}")
+        assert (code, "so no job can run" in error, "blixard store resume" in error) == (2, True, True), error
+    states = [job["state"] for job in json.loads(await host.run("blixard jobs --json"))]
+    assert sorted(states) == ["cancelled", "pending", "pending", "pending"]
+    await host.run("blixard logs kept && blixard cancel named && blixard store resume && blixard wait kept")
+
+
 async def test_a_backup_is_not_opened_as_a_store(host):
     _, _, error = await host.attempt("blixard --data-dir monday jobs")
     await host.run("blixard verify monday")
-    assert "restore --paused" in error
+    assert "NEW restore" in error
     code, _, warning = await host.attempt("cp -r monday copy && blixard --data-dir copy job kept")
     assert code == 0
     assert "was a backup" in warning

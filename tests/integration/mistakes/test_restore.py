@@ -77,11 +77,11 @@ async def host(site, port):
     return host
 
 
-async def restore(host, options=""):
+async def restore(host):
     """Replace the service's store with the backup `monday`, and return the summary."""
     await host.kill()
     host.unit[DATA_DIR] = host.variables[DATA_DIR] = str(host.home / "new")
-    summary = await host.run(f"blixard restore monday --json {options}")
+    summary = await host.run("blixard restore monday --json")
     await host.start()
     return json.loads(summary)
 
@@ -101,6 +101,7 @@ async def test_a_follower_and_a_running_job_notice_a_restore(site, host, url):
     await asyncio.wait_for(follower.process.stdout.readline(), PATIENCE)
 
     await restore(host)
+    await host.run("blixard store resume")
     await until_async(lambda: (host.home / "steps").read_text() == "abb", "the job restarts from the backup's state")
     await host.run("touch b.go && blixard wait steps")
     assert (host.home / "steps").read_text() == "abbc"
@@ -112,9 +113,10 @@ async def test_review_before_resuming(host, url):
     await host.run("blixard submit --id charge --at-most-once -- true && blixard submit --id wanted -- true")
     leaked = (await host.run("blixard token create leaked --role viewer")).strip()
     await host.run("blixard backup monday")
-    summary = await restore(host, "--paused")
+    summary = await restore(host)
     assert summary["backup_age_seconds"] >= 0
     assert (summary["unfinished_jobs"], summary["at_most_once_jobs"], summary["valid_tokens"]) == (2, 1, 1)
+    assert [token["name"] for token in summary["tokens"]] == ["leaked"]
     assert summary["at_most_once"] == [{"namespace": "default", "id": "charge"}]
     async with httpx.AsyncClient(base_url=url, headers={"Authorization": f"Bearer {leaked}"}, timeout=PATIENCE) as http:
         assert 'blixard_troubles{code="store_paused"} 1' in (await http.get("/api/v1/metrics")).text
@@ -159,7 +161,7 @@ async def test_staging_copy(host, url, source):
 async def test_relays_keep_their_rows(host, url):
     (host.home / "relay.py").write_text(RELAY)
     await host.run("blixard submit -- true && blixard backup monday")
-    await restore(host, "--paused")
+    await restore(host)
     host.variables["BLIXARD_SERVER"] = url
     for python in (sys.executable, previous_release.python()):
         _, printed, error = await host.attempt(f"{python} relay.py")
@@ -180,8 +182,8 @@ async def test_restore_drill(site, host):
 @pytest.mark.release
 async def test_a_release_without_pauses_opens_only_an_unpaused_restore(host):
     old = previous_release.blixard("0.6.0")
-    await host.run(f"{old} submit --id before -- true && {old} backup monday")
-    await host.run("blixard --data-dir paused restore --paused monday")
+    await host.run(f"{old} submit --id before -- true && {old} backup sunday && {old} wait before")
+    await host.run(f"{old} backup monday && blixard --data-dir paused restore sunday")
     assert "newer Blixard" in (await host.attempt(f"{old} --data-dir paused wait before"))[2]
     shutil.rmtree(host.data_dir)
     await host.run(f"blixard restore monday && {old} wait before")
@@ -190,10 +192,13 @@ async def test_a_release_without_pauses_opens_only_an_unpaused_restore(host):
 
 @pytest.mark.release
 @pytest.mark.cluster
-async def test_a_hold_survives_cluster_init_and_a_failover(site):
+@pytest.mark.parametrize("source", ["backup", "copy"])
+async def test_a_hold_survives_cluster_init_and_a_failover(site, source):
     first, second, third = [await site.add() for _ in range(3)]
     await first.run("blixard --data-dir old submit --id held -- true && blixard --data-dir old backup monday")
-    await first.blixard("restore --paused monday")
+    await first.run(
+        f"cp -a old {first.data_dir}" if source == "copy" else f"blixard --data-dir {first.data_dir} restore monday"
+    )
     await site.create_cluster([first, second, third], f"--from {first.data_dir}")
     await first.shut_down()
     assert "the store is paused" in await second.blixard("why held")

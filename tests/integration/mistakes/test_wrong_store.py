@@ -1,18 +1,22 @@
 """A server starts on an unmounted volume, a copy or a restored backup."""
 
+import asyncio
 import contextlib
+import json
 import shutil
 from unittest import mock
 
 import httpx
 import pytest
 
+from blixard import App
 from blixard.domain.lease import SyncRequest
 from blixard.domain.requirements import Isolation, WorkerType
 from blixard.domain.worker import Registration, WorkerOffer
-from blixard.errors import SessionExpired, Unavailable
+from blixard.errors import SessionExpired, Unauthenticated, Unavailable
 from blixard.execution.worker.gateways.backoff import Backoff
 from blixard.execution.worker.gateways.http_gateway import HttpGateway
+from blixard.sdk.installed import outbox
 from tests.integration.serve_rig import running
 from tests.ports import hold_ports
 from tests.support.fleet import connect
@@ -76,12 +80,41 @@ def test_a_worker_waits_for_its_store(site):
 @pytest.mark.release
 def test_a_rejected_token_names_the_empty_store(site):
     server = site.serve("server")
-    worker = site.work("worker", server.url)
     unmount(server)
     del server.env["BLIXARD_SERVER__DECLARED_TOKENS"]
     server.start()
-    assert worker.process.wait(PATIENCE) == 2
-    assert "new or empty store" in worker.log
+    with connect(server.url, token=site.token) as client, pytest.raises(Unauthenticated) as refused:
+        client.stats()
+    assert "new or empty store" in refused.value.hint
+
+
+def test_running_processes_keep_to_their_origin(site, tmp_path):
+    server = site.serve("server")
+    worker = site.work("worker", server.url)
+    request = {"spec": {"name": "note", "payload": {"kind": "command", "argv": ["true"]}}, "jobs": [{"id": "row"}]}
+    table = mock.AsyncMock(read=mock.AsyncMock(return_value=[("row", json.dumps(request))]))
+    with connect(server.url, token=site.token) as client:
+        app = App("shop", client=client)
+        assert len(client.workers()) == 1
+        assert run(server.data_dir, "backup", tmp_path / "backup").returncode == 0
+        unmount(server)
+        server.start()
+        for call in (client.stats, lambda: client.put_blob(b"lost"), lambda: asyncio.run(outbox.flush(app, table))):
+            with pytest.raises(Unavailable, match="first used"):
+                call()
+        assert (table.delete.called, table.set_error.called) == (False, False)
+        until(lambda: "first used" in worker.log)
+        with connect(server.url, token=site.token) as newcomer:
+            assert (newcomer.workers(), newcomer.jobs().jobs) == ([], [])
+        assert "is unrelated" in run(server.data_dir, "status").stdout
+
+        server.stop()
+        shutil.rmtree(server.data_dir)
+        assert run(server.data_dir, "restore", tmp_path / "backup").returncode == 0
+        server.start()
+        asyncio.run(outbox.flush(app, table))
+        table.delete.assert_awaited_once_with(["row"])
+        until(lambda: worker.log.count("opened session") == 2)
 
 
 @pytest.mark.release

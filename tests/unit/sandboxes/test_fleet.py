@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from blixard import errors
-from blixard.core.storage.recovery.restart import hold_store
+from blixard.core.storage.recovery.origin import put_fact
 from blixard.domain.job_limits import Limit, LimitRule
 from blixard.domain.quota import Quota
 from blixard.domain.rules.limits import MIB
@@ -150,6 +150,20 @@ async def test_a_pinned_sandbox_needs_its_worker_or_a_rollback(fleet, box, holde
         await holder.connect()
     files = list_intact(await fleet.resume(box, rollback=not returns))
     assert files == ({"old", "new"} if returns else {"old"})
+
+
+async def test_a_release_frees_only_stranded_sandboxes_and_deletes_no_files(fleet, box, holder, other):
+    await fleet.restore(pins=True)
+    await other.connect()
+    running = await fleet.create()
+    await fleet.pause(running)
+    await fleet.resume(running)
+    assert await fleet.plane.sandbox_rows.release_stranded(fleet.rows.now()) == 1
+    assert (await fleet.rows.get(running)).is_dirty
+    assert list_intact(await fleet.resume(box)) == {"old"}
+    await holder.connect()
+    (kept,) = holder.directory.glob(f"*{box}*")
+    assert list_intact(kept / "work") == {"old", "new"}
 
 
 @pytest.mark.parametrize("ending", ["rollback", "expiry"])
@@ -375,7 +389,7 @@ async def test_a_worker_advertises_a_changed_hypervisor(fleet):
 
 
 async def test_a_paused_store_starts_and_expires_no_sandbox(fleet, box):
-    hold_store(fleet.plane.database._connections[0])
+    put_fact(fleet.plane.database._connections[0], "hold", True)
     fleet.plane.hold._is_released = False  # as after a restart
     with pytest.raises(errors.StorePaused):
         await fleet.resume(box)

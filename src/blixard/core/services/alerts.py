@@ -219,7 +219,7 @@ class AlertService:
             text = f"the latest files of {_name_sandboxes(names)} are only on worker {worker}, which is offline"
             remedy = (
                 "start that worker with its data directory, or accept the loss with "
-                "`blixard sandbox resume NAME --rollback`"
+                "`blixard sandbox resume NAME --rollback`, or for all with `blixard store resume --release-sandboxes`"
             )
             found.append(Trouble(code=SANDBOX_STRANDED, text=text, unblock=remedy))
         return found

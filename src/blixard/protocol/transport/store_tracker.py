@@ -7,7 +7,7 @@ import math
 import time
 from collections import deque
 
-from blixard.protocol.route import STORE_HEADER
+from blixard.protocol.route import ORIGIN_HEADER, STORE_HEADER
 from blixard.protocol.transport.connections import HttpResponse
 
 MAX_STORES = 8
@@ -18,7 +18,11 @@ logger = logging.getLogger(__name__)
 
 
 class StoreTracker:
-    """Logs when the store changes. ``expected`` is ``storage.id``, which the server enforces."""
+    """Logs when the store changes. ``expected`` is ``storage.id``.
+
+    The server enforces ``request_headers``, which name that ID, or else the origin of the first store that accepted a
+    request. A store that refused says nothing, because it may be the wrong one.
+    """
 
     def __init__(self, address: str, expected: str) -> None:
         self.request_headers = {STORE_HEADER: expected} if expected else {}
@@ -39,6 +43,8 @@ class StoreTracker:
 
     def observe(self, response: HttpResponse) -> None:
         """Record a Blixard server's response."""
+        if not self.request_headers and response.status < 400 and (origin := response.headers.get(ORIGIN_HEADER)):
+            self.request_headers = {ORIGIN_HEADER: origin}
         store = response.headers.get(STORE_HEADER)
         if not store:
             return

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import re
 import tarfile
 from importlib.resources import files
 from types import SimpleNamespace
@@ -254,6 +255,18 @@ async def test_backups_of_earlier_releases(stores, tmp_path, archive):
     assert await plane.hold.is_held()
     with pytest.raises(EventsGone):
         await read(plane, 1_000_000)
+
+
+async def test_copies_that_an_earlier_release_made_share_an_origin(stores, tmp_path):
+    origins = []
+    for archive in ("data-8bdb4b43", "backup-8bdb4b43", "data-killed-8bdb4b43"):
+        with tarfile.open(ROOT / f"tests/compat/{archive}.tar.xz") as packed:
+            databases = [each for each in packed if re.fullmatch(r"(data|backup)/blixard.db(-wal)?", each.name)]
+            packed.extractall(tmp_path / archive, databases, filter="tar")
+        plane = await stores.open(next(tmp_path.glob(f"{archive}/*/blixard.db")))
+        await plane.identity.load_origin()
+        origins.append(plane.identity.origin)
+    assert origins[0] == origins[1] != origins[2]
 
 
 @pytest.mark.parametrize("is_sent", [True, False])

@@ -7,6 +7,7 @@ from typing import Annotated
 
 from blixard.cli.output import print_result, prompt
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, examples, option
+from blixard.domain.text.quantities import plural
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Put a restored or moved store into service.")
@@ -14,14 +15,22 @@ app.add_group(group, "store")
 
 
 @group.command(
-    help="Resume a store that `blixard restore --paused` has paused, in all namespaces. Jobs start, webhooks are sent, "
-    "and each schedule applies its --missed policy. Queues, functions and schedules that were paused individually "
-    "stay paused.",
-    epilog=examples("store resume", "--data-dir /srv/blixard store resume"),
+    help="Resume a restored or copied store, in all namespaces. Jobs start, webhooks are sent, and each schedule "
+    "applies its --missed policy. Queues, functions and schedules that were paused individually stay paused.",
+    epilog=examples("store resume", "--data-dir /srv/blixard store resume", "store resume --release-sandboxes"),
 )
-def resume(ctx: Context, as_json: Json = False) -> int:
-    reply = ctx.obj.call(lambda client: client.store.resume())
-    print_result(reply, "resumed the store" if reply.was_paused else "the store is not paused", as_json=as_json)
+def resume(
+    ctx: Context,
+    release_sandboxes: Annotated[
+        bool, option("--release-sandboxes", help="Let sandboxes whose workers are lost resume from their last pause.")
+    ] = False,
+    as_json: Json = False,
+) -> int:
+    reply = ctx.obj.call(lambda client: client.store.resume(release_sandboxes=release_sandboxes))
+    text = "resumed the store" if reply.was_paused else "the store is not paused"
+    if release_sandboxes:
+        text += f"; released {plural(reply.released_sandboxes, 'sandbox', 'sandboxes')}"
+    print_result(reply, text, as_json=as_json)
     return 0
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 from collections.abc import Iterator, Sequence
 
 import msgspec
@@ -149,6 +150,10 @@ class SandboxRepository(Repository):
     async def list_stranded(self, namespace: str) -> dict[str, list[str]]:
         """Return the names of the sandboxes whose latest files are on an offline worker, by that worker's name."""
         return await self._list_by_worker(self._sql["list_stranded_sandboxes"], namespace)
+
+    async def release_stranded(self, now: dt.datetime) -> int:
+        """Untie the sandboxes of all namespaces from workers that are offline or lack the files. Return how many."""
+        return len(await self._database.write(self._sql["release_sandboxes"], {"now": now.isoformat()}))
 
     async def list_outdated(self, namespace: str) -> dict[str, list[str]]:
         """Return the names of the sandboxes of which a worker has files that the store lacks, by that worker's name."""

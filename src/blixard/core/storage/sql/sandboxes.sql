@@ -123,14 +123,28 @@ EXISTS (
 -- quick
 SELECT 1 FROM sessions AS s WHERE s.id = :session AND {revoked};
 
+-- list: has_live_holder
+-- Whether the worker directory of the sandbox b is in use.
+EXISTS (
+    SELECT 1 FROM sandbox_workers AS w CROSS JOIN sessions AS s ON s.id = w.session
+    WHERE w.holder = b.holder AND s.state IN ('online', 'draining')
+)
+
+-- name: release_sandboxes
+-- Let every stranded sandbox move from its checkpoint. Unlike a rollback, this leaves its worker the newer files.
+UPDATE sandboxes AS b SET version = version + 1, session = NULL, body = json_set(
+    body, '$.is_dirty', json('false'), '$.is_missing', json('false'), '$.session', NULL,
+    '$.record.used_at', :now, '$.record.is_warned', json('false')
+)
+WHERE b.is_ended = 0 AND b.holder <> '(local)' AND b.body ->> '$.is_dirty' AND b.body ->> '$.checkpoint' IS NOT NULL
+    AND (b.body ->> '$.is_missing' OR NOT {has_live_holder})
+RETURNING id;
+
 -- name: list_stranded_sandboxes
 -- The name and worker of each sandbox whose latest files are on a worker that is offline.
 -- local
 SELECT coalesce(b.name, b.id), coalesce(b.body ->> '$.worker', '') FROM sandboxes AS b
-WHERE b.namespace = :namespace AND b.is_ended = 0 AND b.holder <> '(local)' AND NOT EXISTS (
-    SELECT 1 FROM sandbox_workers AS w CROSS JOIN sessions AS s ON s.id = w.session
-    WHERE w.holder = b.holder AND s.state IN ('online', 'draining')
-) AND b.body ->> '$.is_dirty';
+WHERE b.namespace = :namespace AND b.is_ended = 0 AND b.holder <> '(local)' AND NOT {has_live_holder} AND b.body ->> '$.is_dirty';
 
 -- name: list_outdated_sandboxes
 -- The name of each sandbox of which a worker has files that the store lacks, and that worker.

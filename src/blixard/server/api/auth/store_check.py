@@ -8,7 +8,7 @@ import re
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.rules.namespaces import ALL_NAMESPACES
 from blixard.errors import BlixardError, Unavailable
-from blixard.protocol.route import STORE_HEADER, STORES_SEEN_HEADER
+from blixard.protocol.route import ORIGIN_HEADER, STORE_HEADER, STORES_SEEN_HEADER
 from blixard.protocol.routes import REGISTER
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.protocol.transport.store_tracker import ONE_STORE_HINT
@@ -18,12 +18,13 @@ from blixard.server.api.http.response import Response, problem_response
 from blixard.server.api.operation import ApiContext, get_exchange
 
 _STORE = STORE_HEADER.lower().encode()
+_ORIGIN = ORIGIN_HEADER.lower().encode()
 _STORES_SEEN = STORES_SEEN_HEADER.lower().encode()
 _ID = re.compile(rb"(?:store|cluster)_\w{1,40}")
 
 
 async def check_store(context: ApiContext, scope: HTTPScope) -> Response | None:
-    """Return the refusal of a request that names another store.
+    """Return the refusal of a request that names another store or origin.
 
     This precedes authentication, because an empty store knows no token and a worker exits if its token is rejected. The
     status is 503, so that workers wait for their store and clients try their next server.
@@ -34,6 +35,8 @@ async def check_store(context: ApiContext, scope: HTTPScope) -> Response | None:
             await _report(context, scope, Trouble(code=TWO_STORES, text=text, unblock=ONE_STORE_HINT))
         elif name == _STORE and value != context.plane.identity.id.encode():
             return await _refuse(context, scope, _format_ids(value))
+        elif name == _ORIGIN and context.plane.identity.origin not in (value, b""):
+            return await _refuse_origin(context, scope)
     return None
 
 
@@ -46,6 +49,17 @@ async def _refuse(context: ApiContext, scope: HTTPScope, expected: str) -> Respo
     text = f"A worker or client expects {expected}, but this server has {own}"
     await _report(context, scope, Trouble(code=WRONG_STORE, text=text, unblock=hint))
     error = Unavailable(f"storage.id is {expected}, but the server has {own}", hint=hint)
+    return problem_response(problem_from_error(error, request_id=get_exchange(scope).request_id), ())
+
+
+async def _refuse_origin(context: ApiContext, scope: HTTPScope) -> Response:
+    hint = (
+        "check the server's address and that its volume is mounted; if you have replaced the store on purpose, restart "
+        "the workers and clients"
+    )
+    text = "A running worker or client has used a store at this address that is unrelated to this server's"
+    await _report(context, scope, Trouble(code=WRONG_STORE, text=text, unblock=hint))
+    error = Unavailable("the server's store is neither the one that this process first used, nor a copy", hint=hint)
     return problem_response(problem_from_error(error, request_id=get_exchange(scope).request_id), ())
 
 

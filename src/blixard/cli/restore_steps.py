@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import msgspec
-
-from blixard.config.settings import Settings, StorageSettings
-from blixard.config.units import format_duration
-from blixard.core.services.guards import linked, pruning_delay
+from blixard.config.settings import Settings
+from blixard.core.services.guards import linked
 from blixard.core.services.guards.store_id import DATABASE, find_standalone_id
 from blixard.core.storage.recovery.restart import Repeats, TokenRef
 from blixard.core.storage.repositories.maintenance import blob_claim
@@ -23,7 +20,7 @@ MAX_TOKENS = 50
 
 def describe_steps(settings: Settings, data_dir: Path, repeats: Repeats, *, lacks_key: bool) -> Iterator[str]:
     """Yield the steps that apply, in order. Each may have several lines."""
-    facts = {str(row["name"]): str(row["value"]) for row in read_table(data_dir / DATABASE, "store_facts")}
+    facts = {row["name"] for row in read_table(data_dir / DATABASE, "store_facts")}
     has_bucket = blob_claim.FACT in facts or bool(settings.storage.blob_url)
     has_links = any((data_dir / name / linked.MARKER).exists() for name in ("blobs", "logs"))
     directory = shlex.quote(str(data_dir))
@@ -33,10 +30,8 @@ def describe_steps(settings: Settings, data_dir: Path, repeats: Repeats, *, lack
 
     if lacks_key:
         yield f"copy the original's secret.key into {directory}, or set secrets.key_file"
-    known_settings = list(_describe_retention(facts))
-    if has_bucket:
-        known_settings.append("storage.blob_url and its credentials; a copy beside its original needs another URL")
-    yield "\n".join(("apply the original's settings, which are not restored", *known_settings))
+    bucket = "\nstorage.blob_url and its credentials; a copy beside its original needs another URL"
+    yield f"apply the original's settings, of which only retention is restored{bucket if has_bucket else ''}"
     if store_id := find_standalone_id(data_dir):
         yield f"wherever storage.id is set for this store, change it to {store_id}, or to a new cluster's ID"
     if repeats.tokens:  # Before the server starts, since even a paused store accepts them.
@@ -59,13 +54,3 @@ def _describe_tokens(tokens: Sequence[TokenRef], command: str) -> Iterator[str]:
         yield f"{command}{namespace} token revoke {token.id}  # {token.name!r}"
     if len(tokens) > MAX_TOKENS:
         yield f"and {len(tokens) - MAX_TOKENS:,} more, which `token list` shows in each namespace"
-
-
-def _describe_retention(facts: Mapping[str, str]) -> Iterator[str]:
-    """Yield the recorded retention periods that differ from the defaults."""
-    if pruning_delay.FACT not in facts:
-        return
-    record = msgspec.json.decode(facts[pruning_delay.FACT], type=pruning_delay.PruningRecord)
-    for name, seconds in record.longest_periods.items():
-        if name in StorageSettings.fields and seconds != StorageSettings.fields[name].make():
-            yield f'storage.{name} = "{format_duration(seconds)}"'

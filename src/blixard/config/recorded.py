@@ -63,14 +63,6 @@ def read_recorded(data_dir: Path) -> RecordedSettings:
     return RecordedSettings()
 
 
-def inherit_retention(settings: Settings) -> Settings:
-    """Return the settings with each retention period that was left unset raised to the last server's."""
-    storage = settings.storage
-    recorded = read_recorded(storage.data_dir).retentions
-    unset = {name: max(getattr(storage, name), recorded.get(name, 0)) for name in list_unset_retentions(settings)}
-    return settings.model_copy(update={"storage": storage.model_copy(update=unset)})
-
-
 def list_unset_retentions(settings: Settings) -> tuple[str, ...]:
     """Return the names of the retention periods that the user has not set."""
     return tuple(name for name in RETENTIONS if not settings.storage.is_explicit(name))

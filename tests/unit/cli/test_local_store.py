@@ -27,6 +27,13 @@ def test_a_configured_server_needs_a_named_directory(shell, data_dir, monkeypatc
     assert shell.run("--data-dir", "data", *command.split()).code == 0
 
 
+def test_config_shows_a_recorded_period(shell, data_dir):
+    with contextlib.closing(apsw.Connection(str(data_dir / "blixard.db"))) as connection:
+        put_fact(connection, "pruning", {"periods": {"completed_retention": 7 * 86400, "failed_retention": 99 * 86400}})
+    lines = [" ".join(line.split()) for line in shell.run("config", "show", "--sources").out.splitlines()]
+    assert {'failed_retention = "99d" # recorded by the store', 'completed_retention = "7d" # built-in'} <= set(lines)
+
+
 def test_restore_omits_steps_that_do_not_apply(shell, data_dir, here):
     shell.run("backup", "saved")
     steps = shell.run("--data-dir", "new", "restore", "saved").err
@@ -37,12 +44,9 @@ def test_restore_omits_steps_that_do_not_apply(shell, data_dir, here):
 
 def test_restore_prints_the_remaining_steps(shell, data_dir, here, monkeypatch, unused_tcp_port):
     with contextlib.closing(apsw.Connection(str(data_dir / "blixard.db"))) as connection:
-        put_fact(connection, "pruning", {"periods": {"completed_retention": 7 * 86400, "failed_retention": 99 * 86400}})
         put_fact(connection, "blob_claim", {})
     shell.run("backup", "saved")
     monkeypatch.setenv("BLIXARD_SERVER", f"http://127.0.0.1:{unused_tcp_port}")
     steps = shell.run("--data-dir", "new store", "restore", "--paused", "saved").err
-    assert 'storage.failed_retention = "99d"' in steps
-    assert "completed_retention" not in steps
     for command in ("serve", "store resume", "store takeover"):
         assert f"BLIXARD_SERVER= blixard --data-dir '{here}/new store' {command}\n" in steps

@@ -1,12 +1,11 @@
 """What commands inherit from the server that last used their data directory."""
 
-import json
-
 import pytest
 
 from blixard.config.app_config import AppConfig
-from blixard.config.recorded import RECORD_NAME, inherit_retention, record_settings
+from blixard.config.recorded import RECORD_NAME, record_settings
 from blixard.config.settings import Settings
+from blixard.core.services.retention import PruningRecord, inherit_periods
 from blixard.execution.worker.processes.program_config import build_program_config
 from blixard.infrastructure import ProductionInfrastructureFactory
 from tests.support.processes import ROOT
@@ -23,32 +22,43 @@ def record(tmp_path):
     record_settings(make_settings(tmp_path, completed_retention="90d", failed_retention="1d"))
 
 
-def test_only_a_longer_period_is_inherited(tmp_path):
-    storage = inherit_retention(make_settings(tmp_path)).storage
-    assert (storage.completed_retention, storage.failed_retention) == (90 * DAY, 30 * DAY)
+async def load_days(settings):
+    plane = ProductionInfrastructureFactory(settings).create_control_plane()
+    await plane.open()
+    try:
+        periods = await plane.retention.load()
+    finally:
+        await plane.close()
+    return periods["completed_retention"] / DAY, periods["failed_retention"] / DAY
 
 
-def test_explicit_default_applies(tmp_path):
-    assert inherit_retention(make_settings(tmp_path, completed_retention="7d")).storage.completed_retention == 7 * DAY
+async def test_unset_periods_are_inherited(tmp_path):
+    assert await load_days(make_settings(tmp_path)) == (90, 1)
+    assert await load_days(make_settings(tmp_path, completed_retention="7d")) == (7, 1)
 
 
-def test_file_of_defaults_is_not_explicit(tmp_path):
+async def test_a_server_without_settings_keeps_the_record(tmp_path):
+    record_settings(make_settings(tmp_path))
+    assert await load_days(make_settings(tmp_path)) == (90, 1)
+
+
+async def test_file_of_defaults_is_not_explicit(tmp_path):
     config = AppConfig.load_with_layers({"storage.data_dir": str(tmp_path)}, environment={}, directory=ROOT)
-    assert inherit_retention(config.settings).storage.completed_retention == 90 * DAY
+    assert await load_days(config.settings) == (90, 1)
 
 
-def test_embedded_worker_inherits(tmp_path):
-    sent = json.loads(bytes(build_program_config(make_settings(tmp_path)).settings))
-    assert sent["storage"]["completed_retention"] == 90 * DAY
+def test_embedded_worker_learns_what_is_unset(tmp_path):
+    config = build_program_config(make_settings(tmp_path, completed_retention="1d", audit_retention="1d"))
+    assert config.unset_retentions == ("failed_retention", "events_retention")
 
 
-@pytest.mark.parametrize(("serves", "days"), [(True, 7), (False, 90)])
-def test_server_inherits_nothing(tmp_path, serves, days):
-    plane = ProductionInfrastructureFactory(make_settings(tmp_path), serves=serves).create_control_plane()
-    assert plane._core.config.pruner.completed_retention == days * DAY
+@pytest.mark.parametrize(("found", "recorded", "applied"), [(30, 365, 365), (365, 30, 365)])
+def test_a_found_file_only_lengthens_a_period(found, recorded, applied):
+    record = PruningRecord({"completed_retention": recorded * DAY})
+    assert inherit_periods({"completed_retention": found * DAY}, record, None) == {"completed_retention": applied * DAY}
 
 
-def test_corrupt_record_is_replaced(tmp_path):
+async def test_corrupt_record_is_replaced(tmp_path):
     (tmp_path / RECORD_NAME).write_text("{")
     record_settings(make_settings(tmp_path, completed_retention="60d"))
-    assert inherit_retention(make_settings(tmp_path)).storage.completed_retention == 60 * DAY
+    assert await load_days(make_settings(tmp_path)) == (60, 30)

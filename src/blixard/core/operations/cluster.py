@@ -28,7 +28,7 @@ async def _describe_expired_jobs(call: Call[None]) -> str | None:
     """Return advice about jobs past their retention, which accumulate if embedded programs exit before they prune."""
     plane = call.plane
     with contextlib.suppress(Unavailable):
-        count = await plane.maintenance.count_expired_jobs(await plane.load_prune_periods())
+        count = await plane.maintenance.count_expired_jobs()
         if count and not await plane.hold.exists():
             return (
                 f"the store has {plural(count, 'job')} past the retention period, because short runs without a server "

@@ -26,6 +26,7 @@ from blixard.core.services.maintenance.config import (
     PrunerConfig,
     SchedulerConfig,
 )
+from blixard.core.services.retention import Periods, RetentionPeriods
 from blixard.core.services.sandboxes import NoSandboxes, SandboxService
 from blixard.core.services.waiting.subscriptions import Subscriptions
 from blixard.core.storage.database import Database
@@ -68,11 +69,21 @@ class ControlPlaneConfig(msgspec.Struct, frozen=True, kw_only=True):
     audit_retention: float = 365 * DAY
     """Retention of audit log entries, in seconds."""
     unset_retentions: tuple[str, ...] = ()
-    """Names of the retention periods that the user has not set. ``prune`` raises them to those in the database."""
+    """Names of the retention periods that the user has not set. The store's record replaces them."""
     audit_file: Path | None = None
     """File that receives a copy of the audit log."""
     make_sandboxes: Callable[[Any], SandboxService] = NoSandboxes  # Importing ControlPlane would be circular.
     """Factory for the persistent sandbox service, called with the control plane on first use."""
+
+    @property
+    def periods(self) -> Periods:
+        """The configured retention periods. ``Core.retention`` has those that apply."""
+        return {
+            "completed_retention": self.pruner.completed_retention,
+            "failed_retention": self.pruner.failed_retention,
+            "events_retention": self.pruner.events_retention,
+            "audit_retention": self.audit_retention,  # It also applies to ended tokens.
+        }
 
 
 class Core(msgspec.Struct, frozen=True):
@@ -92,6 +103,7 @@ class Core(msgspec.Struct, frozen=True):
     placement: PlacementService
     limits: LimitService
     dependency_resolver: DependencyResolver
+    retention: RetentionPeriods
     hold: StoreHold
     guard_alerts: GuardAlerts
     linked_directories: LinkedDirectories
@@ -143,6 +155,7 @@ def make_core(
     if isinstance(local_logs, LocalLogStore):
         local_logs.may_delete = partial(linked.may_delete, "logs")
     changes = ChangeNotifier(database)
+    retention = RetentionPeriods(repositories.store_facts, config.periods, config.unset_retentions, config.data_dir)
     return Core(
         database=database,
         repositories=repositories,
@@ -155,7 +168,8 @@ def make_core(
         changes=changes,
         subscriptions=Subscriptions(repositories.events, changes),
         disk=DiskSpaceService(database, cluster, config.data_dir, config.disk_reserve),
-        hold=StoreHold(repositories.store_facts, guard_alerts, clock, config.pruner),
+        retention=retention,
+        hold=StoreHold(repositories.store_facts, guard_alerts, clock, retention),
         placement=placement,
         limits=LimitService(repositories.limits, repositories.jobs, placement, clock, config.unsized_mb),
         dependency_resolver=DependencyResolver(repositories.dependencies, clock),

@@ -14,6 +14,7 @@ from blixard.core.services.guards.clock_guard import EARLIEST_TIME
 from blixard.core.services.guards.clock_skew import ClockComparison, PeerClock
 from blixard.core.services.guards.guarded_clock import DOUBT_SECONDS, SECOND, GuardedClock
 from blixard.core.services.maintenance.config import DAY, PrunerConfig
+from blixard.core.services.maintenance.pruner import Pruner
 from blixard.core.storage.repositories.maintenance.store_facts import HOLD, StoreFactRepository
 from blixard.domain.audit import AuditRecord
 from blixard.domain.outcome import Outcome, OutcomeKind
@@ -267,18 +268,23 @@ async def test_an_upgrade_infers_whether_the_retention_changed(host, age, retent
     assert await host.prunes() == prunes
 
 
-def make_client(host, **periods):
-    unset = tuple(name for name in ("completed_retention", "events_retention") if name not in periods)
+def make_plane(host, **periods):
+    unset = tuple(
+        name for name in ("completed_retention", "events_retention", "audit_retention") if name not in periods
+    )
     config = ControlPlaneConfig(pruner=PrunerConfig(**periods), unset_retentions=unset)
-    plane = build_control_plane(host.database, host.plane.blobs, host.plane.log_store, config, GuardedClock(host.clock))
-    return AsyncClient(LocalLink(plane, NAMESPACE))
+    return build_control_plane(host.database, host.plane.blobs, host.plane.log_store, config, GuardedClock(host.clock))
+
+
+def make_client(host, **periods):
+    return AsyncClient(LocalLink(make_plane(host, **periods), NAMESPACE))
 
 
 @pytest.mark.parametrize(
     ("recorded", "age", "explicit", "jobs"),
-    [(365, 40, {}, 0), (365, 366, {}, 1), (1, 5, {}, 0), (365, 40, {"completed_retention": 7 * DAY}, 1)],
+    [(365, 40, {}, 0), (365, 366, {}, 1), (1, 5, {}, 1), (365, 40, {"completed_retention": 7 * DAY}, 1)],
 )
-async def test_longest_period_applies_unless_one_is_set(host, recorded, age, explicit, jobs):
+async def test_recorded_period_applies_unless_one_is_set(host, recorded, age, explicit, jobs):
     await host.start(completed_retention=recorded * DAY)
     await host.run_job()
     await host.wait(age * DAY)
@@ -288,7 +294,32 @@ async def test_longest_period_applies_unless_one_is_set(host, recorded, age, exp
     assert (await client.prune())["jobs"] == jobs
 
 
-async def test_prune_keeps_the_delay_of_lost_settings(host):
+@pytest.mark.parametrize("starts_first", [False, True], ids=["restart", "another node"])
+async def test_a_server_without_settings_keeps_the_recorded_period(host, starts_first):
+    unconfigured = make_plane(host)
+    if starts_first:
+        await unconfigured.clock_guard.delay.start(is_server=True)
+    await host.start(completed_retention=365 * DAY)
+    await host.run_job()
+    host.plane = unconfigured
+    for days, kept in ((30, 1), (1, 1), (335, 0), (1, 0)):
+        await host.wait(days * DAY)
+        await host.plane.maintenance.find(Pruner).run_once()
+        assert len((await make_client(host).jobs()).jobs) == kept
+        assert "pruning_delayed" not in await host.list_alerts()
+
+
+async def test_removing_a_mistaken_period_ends_its_delay(host):
+    await host.start(completed_retention=365 * DAY)
+    await host.run_job()
+    await host.wait(DAY / 2)
+    await host.start(completed_retention=7)
+    host.plane = make_plane(host)
+    await host.wait(2 * HOUR)
+    assert (await make_client(host).prune())["jobs"] == 0
+
+
+async def test_prune_keeps_the_delay_of_a_shorter_period(host):
     await host.start(completed_retention=365 * DAY, events_retention=365 * DAY)
     await host.run_job()
     await host.wait(100 * DAY)

@@ -11,7 +11,12 @@ import msgspec
 from blixard.cli.output import note, print_result
 from blixard.cli.parsing.grammar import CommandGroup, Context, examples, option
 from blixard.config import SettingSource, describe_sources
+from blixard.config.app_config import show_recorded_periods
 from blixard.config.locations import OWN_FILE
+from blixard.config.recorded import list_unset_retentions
+from blixard.config.settings import Settings
+from blixard.errors import BlixardError
+from blixard.platforms import IS_WINDOWS
 
 app = CommandGroup()
 group = CommandGroup(no_args_is_help=True, help="Show settings and their sources.")
@@ -37,6 +42,8 @@ def show(
 ) -> int:
     invocation = ctx.obj
     settings = describe_sources(invocation.config)
+    if not (invocation.is_remote or IS_WINDOWS):
+        settings = show_recorded_periods(settings, _read_recorded_periods(invocation.config.settings))
     if sources:
         for name in invocation.config.skipped:
             note(
@@ -49,6 +56,26 @@ def show(
         as_json=as_json,
     )
     return 0
+
+
+def _read_recorded_periods(settings: Settings) -> dict[str, float]:
+    """Return what applies instead of the unset retention periods, or nothing if there is no readable store."""
+    import apsw
+
+    from blixard.cli.local_store import find_database
+    from blixard.core.services.retention import FACT, PruningRecord, inherit_periods
+    from blixard.core.storage.sqlite.existing import read_table
+
+    storage = settings.storage
+    unset = {name: getattr(storage, name) for name in list_unset_retentions(settings)}
+    try:
+        facts = {
+            row["name"]: str(row["value"]) for row in read_table(find_database(storage.data_dir)[0], "store_facts")
+        }
+        record = msgspec.json.decode(facts[FACT], type=PruningRecord) if FACT in facts else None
+        return inherit_periods(unset, record, storage.data_dir)
+    except (BlixardError, OSError, apsw.Error):
+        return {}
 
 
 def _parse_value(setting: SettingSource) -> object:

@@ -11,6 +11,7 @@ import msgspec
 
 from blixard.core.services.changes import ChangeNotifier
 from blixard.core.services.jobs.submissions import SubmissionService
+from blixard.core.services.retention import RetentionPeriods
 from blixard.core.services.views import check_page_limit, mask_environment, to_datetime, to_optional_datetime
 from blixard.core.storage.repositories.schedules import ScheduleRepository, StoredSchedule
 from blixard.core.storage.slices import map_in_turns
@@ -73,9 +74,8 @@ class ScheduleService:
         submissions: SubmissionService,
         changes: ChangeNotifier,
         clock: Clock,
-        retention: float,
+        retention: RetentionPeriods,
     ) -> None:
-        """``retention`` is the number of seconds for which a completed job is kept."""
         self._retention = retention
         self._schedules = schedules
         self._submissions = submissions
@@ -243,10 +243,11 @@ class ScheduleService:
             after = await self._schedules.list_unfinished_runs(found, with_backfills=True)
             warnings += _describe_turn_deadlines(found.schedule) if ids and len(ids) + len(after) > 1 else []
         created = 0 if request.dry_run or not ids else await self._submit(namespace, found, ids, after)
-        kept_since = self._clock.now() - int(self._retention * SECOND)
+        retention = (await self._retention.load(local=True))["completed_retention"]
+        kept_since = self._clock.now() - int(retention * SECOND)
         if ticks and (created or request.dry_run) and max(ticks[0], found.created_at) < kept_since:
             warnings.append(
-                f"completed jobs are kept for {format_duration(self._retention)} (storage.completed_retention), so "
+                f"completed jobs are kept for {format_duration(retention)} (storage.completed_retention), so "
                 "older ticks run again even if they have already run"
             )
         return BackfillReply(ids=ids, created=created, warnings=warnings or msgspec.UNSET)

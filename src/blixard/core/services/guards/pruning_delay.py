@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-import msgspec
 from msgspec.structs import replace
 
 from blixard.core.services.core import ControlPlaneConfig, Core
 from blixard.core.services.guards.guarded_clock import LARGE_STEP, MIN_STEP, SECOND, ClockStep, GuardedClock
+from blixard.core.services.retention import FACT, Delay, Periods, PruningRecord
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.repositories.maintenance import Retention
 from blixard.domain.text.quantities import format_duration, plural
@@ -17,59 +17,13 @@ from blixard.errors import Unavailable
 from blixard.protocol.troubles import PRUNING_DELAYED, Trouble
 from blixard.telemetry import Logger
 
-FACT = "pruning"
 DELAY = 3600 * SECOND
 HEARTBEAT = 3600 * SECOND
 """Interval at which an idle store is written, so that a restart is not mistaken for a long outage."""
 UPDATE_SECONDS = 60.0
 MAX_CHECKED_AT_START = 1_000
 """Number of jobs that a count may check while startup or the maintenance loop waits for it."""
-Periods = dict[str, float]
-"""Retention periods in seconds, by the name of their setting."""
 _log = Logger("blixard.retention")
-
-
-class Delay(msgspec.Struct, frozen=True):
-    """Depending on the reason, ``periods`` are the shorter periods that apply afterwards, or ``downtime`` is set."""
-
-    until: int
-    reason: str
-    periods: Periods = {}
-    downtime: int = 0
-    lacks_count: bool = False
-    """Whether the number of jobs that the shorter periods delete has yet to be added to ``reason``."""
-
-    def add_count(self, count: int) -> Delay:
-        return replace(self, reason=f"{self.reason}, which will delete {plural(count, 'more job')}", lacks_count=False)
-
-    def is_from_future(self, now: int) -> bool:
-        """Return whether the clock has been set back since the delay began."""
-        return self.until > now + DELAY + MIN_STEP
-
-
-class PruningRecord(msgspec.Struct, frozen=True):
-    """The stored fact. ``periods`` are those last applied."""
-
-    periods: Periods
-    written_at: int = 0
-    for_time: Delay | None = None
-    for_retention: Delay | None = None
-
-    @property
-    def longest_periods(self) -> Periods:
-        """The applied periods, and those that were raised while another's reduction is delayed."""
-        pending = self.for_retention.periods if self.for_retention else {}
-        return {name: max(seconds, pending.get(name, 0)) for name, seconds in self.periods.items()}
-
-
-async def inherit_periods(core: Core, names: tuple[str, ...]) -> ControlPlaneConfig:
-    """Return the configuration with the named retention periods raised to those that the database records."""
-    record = await core.repositories.store_facts.find(FACT, PruningRecord)
-    recorded = record.longest_periods if record else {}
-    periods = _get_periods(core.config)
-    periods |= {name: max(periods[name], recorded.get(name, 0)) for name in names}
-    audit_retention = periods.pop("audit_retention")
-    return replace(core.config, audit_retention=audit_retention, pruner=replace(core.config.pruner, **periods))
 
 
 class PruningDelay:
@@ -79,7 +33,7 @@ class PruningDelay:
         self._core = core
         self._clock = clock
         self._repositories = core.repositories
-        self._periods = _get_periods(core.config)
+        self._periods = core.retention.latest
         self._lock = asyncio.Lock()
         self._next_update = 0.0
         self._new_delay: Delay | None = None
@@ -125,6 +79,7 @@ class PruningDelay:
         """Begin and end delays in the record."""
         async with self._lock:
             stored = await self._load()
+            self._periods = self._core.retention.resolve(stored)
             now = self._clock.now()
             record = await self._check_retention(stored or await self._make_first_record(now), now)
             delays = _select_active(self._clock.now(), record.for_time, self._new_delay)
@@ -147,7 +102,7 @@ class PruningDelay:
         async with self._lock:
             record = await self._load()
             if record is not None and record.for_retention == delay:  # `prune` may have ended it meanwhile.
-                delay = delay.add_count(count)
+                delay = _add_count(delay, count)
                 await self._save(replace(record, for_retention=delay))
                 _log.warning(delay.reason)
             self._uncounted = None
@@ -159,7 +114,7 @@ class PruningDelay:
         Periods under an hour are probably mistakes, so for them any finished job counts. If there are too many jobs
         to check, the safe assumption is that some have expired.
         """
-        defaults = _get_periods(ControlPlaneConfig())
+        defaults = ControlPlaneConfig().periods
         if not self._list_shorter(defaults):
             return PruningRecord(self._periods)
         is_brief = min(self._periods.values()) * SECOND < DELAY
@@ -170,7 +125,7 @@ class PruningDelay:
     async def _check_retention(self, record: PruningRecord, now: int) -> PruningRecord:
         delay = record.for_retention
         if self._list_shorter(record.periods):
-            if delay is None or self._list_shorter(delay.periods) or delay.is_from_future(now):
+            if delay is None or self._list_shorter(delay.periods) or _is_from_future(delay, now):
                 return replace(record, for_retention=await self._begin_delay(record.periods, now + DELAY))
             if now < delay.until:
                 return record
@@ -186,7 +141,7 @@ class PruningDelay:
         )
         delay = Delay(until, changes, self._periods, lacks_count=True)
         after, before = [await self._count_few(retention) for retention in _build_retentions(previous, delay)]
-        return delay if after is None or before is None else delay.add_count(after - before)
+        return delay if after is None or before is None else _add_count(delay, after - before)
 
     async def _count_few(self, retention: Retention) -> int | None:
         try:
@@ -202,7 +157,7 @@ class PruningDelay:
                 return
             record = replace(stored, for_time=None)
             delay = record.for_retention
-            applied = _get_periods(await inherit_periods(self._core, self._core.config.unset_retentions))
+            applied = self._core.retention.resolve(stored)
             if delay is not None and all(applied.get(name, 0) <= kept for name, kept in delay.periods.items()):
                 record = replace(record, periods=delay.periods, for_retention=None)
             if record != stored:
@@ -211,8 +166,8 @@ class PruningDelay:
     async def has_shorter_periods(self) -> bool:
         """Return whether ``prune`` would apply a shorter retention period than the one that was last applied."""
         record = await self._load()
-        shorter = self._list_shorter(record.periods) if record else []
-        return any(name not in self._core.config.unset_retentions for name in shorter)
+        self._periods = self._core.retention.resolve(record)
+        return record is not None and bool(self._list_shorter(record.periods))
 
     async def is_active(self) -> bool:
         """Return whether pruning is delayed, and update the alert."""
@@ -269,13 +224,13 @@ def _build_retentions(previous: Periods, delay: Delay) -> tuple[Retention, Reten
 
 
 def _select_active(now: int, *delays: Delay | None) -> list[Delay]:
-    return [delay for delay in delays if delay is not None and now < delay.until and not delay.is_from_future(now)]
+    return [delay for delay in delays if delay is not None and now < delay.until and not _is_from_future(delay, now)]
 
 
-def _get_periods(config: ControlPlaneConfig) -> Periods:
-    return {
-        "completed_retention": config.pruner.completed_retention,
-        "failed_retention": config.pruner.failed_retention,
-        "events_retention": config.pruner.events_retention,
-        "audit_retention": config.audit_retention,  # It also applies to ended tokens.
-    }
+def _is_from_future(delay: Delay, now: int) -> bool:
+    """Return whether the clock has been set back since the delay began."""
+    return delay.until > now + DELAY + MIN_STEP
+
+
+def _add_count(delay: Delay, count: int) -> Delay:
+    return replace(delay, reason=f"{delay.reason}, which will delete {plural(count, 'more job')}", lacks_count=False)

@@ -13,7 +13,7 @@ from typing import Protocol, TypeVar, runtime_checkable
 import msgspec
 
 from blixard.core.services.changes import ChangeNotifier
-from blixard.core.services.maintenance.config import MaintenanceConfig, PrunerConfig
+from blixard.core.services.maintenance.config import MaintenanceConfig
 from blixard.core.services.maintenance.expirer import Expirer
 from blixard.core.services.maintenance.history_aggregator import HistoryAggregator
 from blixard.core.services.maintenance.problem_finder import ProblemFinder
@@ -282,28 +282,28 @@ class Maintenance:
         await self._aggregator.run_once()
         await self._finder.catch_up()
 
-    async def prune_now(self, *, unused: bool = False, periods: PrunerConfig | None = None) -> dict[str, int]:
+    async def prune_now(self, *, unused: bool = False) -> dict[str, int]:
         """Delete everything past its retention, including blobs. Return counts by type, and blob sizes.
 
         ``unused`` also deletes the text that deleted jobs have left, and unreferenced blobs that are less than a day
-        old. ``periods`` replaces the retention periods of automatic pruning.
+        old.
         """
         self._pruner.reset()
         counts = {
-            **await self._pruner.run_once(periods),
+            **await self._pruner.run_once(),
             **await self._aggregator.prune(),
             **await self._finder.prune(),
         }
         rest = await self.prune_only_unused(unused=unused)
         return counts | {kind: counts.get(kind, 0) + count for kind, count in rest.items()}
 
-    async def plan_pruning(self, *, unused: bool = False, periods: PrunerConfig | None = None) -> dict[str, int]:
+    async def plan_pruning(self, *, unused: bool = False) -> dict[str, int]:
         """Return what ``prune_now`` would report for jobs, events and blobs, without deleting anything."""
-        counts, blobs = await self._pruner.plan(_get_grace_period(unused), periods)
+        counts, blobs = await self._pruner.plan(_get_grace_period(unused))
         return counts | _summarize_blobs(blobs)
 
-    async def count_expired_jobs(self, periods: PrunerConfig) -> int:
-        return await self._pruner.count_expired_jobs(periods)
+    async def count_expired_jobs(self) -> int:
+        return await self._pruner.count_expired_jobs()
 
     async def prune_only_unused(self, *, unused: bool, dry_run: bool = False) -> dict[str, int]:
         """Like ``prune_now``, or ``plan_pruning`` for a dry run, but delete no record for having expired."""

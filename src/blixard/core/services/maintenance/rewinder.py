@@ -21,12 +21,16 @@ class Rewinder:
     def __init__(self, core: Core) -> None:
         self._repositories = core.repositories
         self._clock = core.clock
-        retention = core.config.pruner
-        # Only the id of its job keeps a tick from running twice, so that job must not have been pruned.
-        self._max_rewind = min(DAY, retention.completed_retention, retention.failed_retention) * SECOND
+        self._retention = core.retention
         self._checked_at: int | None = None
         self._skipped = range(0)
         """The times that the clock passed over in its last long step forward."""
+
+    @property
+    def _max_rewind(self) -> float:
+        # Only the id of its job keeps a tick from running twice, so that job must not have been pruned.
+        periods = self._retention.latest
+        return min(DAY, periods["completed_retention"], periods["failed_retention"]) * SECOND
 
     async def run_once(self) -> dict[str, int]:
         """Move stored times back if the clock may have stepped back. This pass has no counters."""

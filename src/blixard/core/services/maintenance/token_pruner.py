@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from blixard.core.services.retention import RetentionPeriods
 from blixard.core.storage.repositories.teams.tokens import TokenRepository
 from blixard.domain.clock import Clock
 
@@ -10,15 +11,16 @@ JOBS_PER_READ = 10_000
 
 
 class TokenPruner:
-    def __init__(self, tokens: TokenRepository, clock: Clock, retention: float) -> None:
-        """``retention`` is the number of seconds for which an expired or revoked token stays listed."""
+    def __init__(self, tokens: TokenRepository, clock: Clock, retention: RetentionPeriods) -> None:
+        """An expired or revoked token stays listed for the audit log's retention period."""
         self._tokens = tokens
         self._clock = clock
         self._retention = retention
 
     async def run_once(self) -> dict[str, int]:
         """Delete old tokens and unused actors, and return their counts."""
-        before = self._clock.now() - int(self._retention * 1e6)
+        periods = await self._retention.load()
+        before = self._clock.now() - int(periods["audit_retention"] * 1e6)
         removed = 0
         while count := await self._tokens.delete_old(before, ROWS_PER_WRITE):
             removed += count

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from blixard.core.services.retention import RetentionPeriods
 from blixard.core.services.views import to_datetime
 from blixard.core.storage.repositories.all import Repositories
 from blixard.domain.audit import AuditRecord
@@ -24,21 +25,24 @@ BATCH_SIZE = 1_000
 
 
 class AuditService:
-    def __init__(self, repositories: Repositories, clock: Clock, retention: float, copy_path: Path | None) -> None:
+    def __init__(
+        self, repositories: Repositories, clock: Clock, retention: RetentionPeriods, copy_path: Path | None
+    ) -> None:
         """Create the service.
 
-        ``retention`` (in seconds) applies to new entries; existing entries keep their original expiry. Each entry is
+        The retention period applies to new entries; existing entries keep their original expiry. Each entry is
         also appended to the file ``copy_path``, which is reopened for every write so that it can be rotated.
         """
         self._copy_path = copy_path
         self._repositories = repositories
         self._clock = clock
-        self._retention = int(retention * 1e6)
+        self._retention = retention
 
     async def record(self, entry: AuditRecord) -> AuditRecord:
         """Store an entry with the current time, and return it with its sequence number."""
         entry = msgspec.structs.replace(entry, at=self._clock.now())
-        seq = await self._repositories.audit.add(entry, entry.at + self._retention)
+        periods = await self._retention.load(local=True)
+        seq = await self._repositories.audit.add(entry, entry.at + int(periods["audit_retention"] * 1e6))
         entry = msgspec.structs.replace(entry, seq=seq)
         if self._copy_path is not None:
             try:

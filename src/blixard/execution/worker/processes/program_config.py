@@ -49,7 +49,7 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     is_map: bool = False
     """Whether many similar jobs will follow."""
     unset_retentions: tuple[str, ...] = ()
-    """Names of the retention periods that a worker without a server raises to those in the database."""
+    """Names of the retention periods that are unset, which ``settings`` does not show. Only without a server."""
 
     @property
     def is_short_lived(self) -> bool:
@@ -60,10 +60,9 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
 def build_program_config(settings: Settings, **fields: object) -> WorkerProgramConfig:
     """Return the configuration for a worker with these settings."""
     if not (fields.get("server") or fields.get("socket")):
-        from blixard.config.recorded import inherit_retention, list_unset_retentions
+        from blixard.config.recorded import list_unset_retentions
 
         fields["unset_retentions"] = list_unset_retentions(settings)
-        settings = inherit_retention(settings)  # The worker prunes the store, and cannot tell which values were unset.
     raw = msgspec.Raw(settings.model_dump_json(exclude_none=True).encode())
     ca_file = str(settings.server.ca_file or "")
     if fields.get("socket") and are_peers_anonymous():

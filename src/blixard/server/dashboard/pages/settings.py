@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from blixard.config.app_config import show_recorded_periods
 from blixard.protocol import routes
 from blixard.protocol.route import AccessRole, Scope, role_of
 from blixard.protocol.webhooks import DEFAULT_TYPES
@@ -16,6 +17,7 @@ async def show(request: PageRequest) -> Response:
     webhooks = await request.call(routes.WEBHOOKS)
     secrets = await request.call(routes.SECRETS)
     is_owner = Scope.OWNER in request.access.scopes
+    periods = await request.context.plane.retention.load(local=True)
     return request.render(
         "settings.html",
         may_change=True,
@@ -25,5 +27,5 @@ async def show(request: PageRequest) -> Response:
         roles=[role for role in AccessRole if role is not AccessRole.OWNER or request.namespaces],
         role_of=role_of,
         event_types=DEFAULT_TYPES,
-        sources=request.context.sources if is_owner else (),
+        sources=show_recorded_periods(request.context.sources, periods) if is_owner else (),
     )

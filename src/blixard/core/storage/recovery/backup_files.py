@@ -16,6 +16,7 @@ import msgspec
 
 from blixard.core.storage.files.blobs import BlobStore, LocalBlobStore
 from blixard.core.storage.files.logs import LocalLogStore, LogKey, check_log
+from blixard.domain.identifiers.ids import RUNS_NAMESPACE
 from blixard.domain.job_io.standard_input import INPUT_LOG
 from blixard.errors import BlobNotFound, InvalidRequest
 from blixard.filesystem import make_private_directory, sync_file_system, sync_path, sync_tree
@@ -32,8 +33,9 @@ UPDATE attempts SET error = json_set(error, '$.output', -(error ->> 'output'))
 WHERE job = (SELECT seq FROM jobs WHERE namespace = ? AND id = ?) AND attempt = ?
 """
 """Negates the recorded output size, which tells readers that the log was not backed up."""
-_JOBS = """
+_JOBS = f"""
 SELECT jobs.namespace, jobs.id, jobs.attempt, specs.body ->> 'stdin' FROM jobs LEFT JOIN specs ON specs.id = spec_id
+WHERE jobs.namespace <> '{RUNS_NAMESPACE}'
 """
 
 

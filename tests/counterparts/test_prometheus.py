@@ -20,6 +20,7 @@ import pytest
 from tests.counterparts.install import install
 from tests.integration.serve_rig import running
 from tests.ports import hold_ports
+from tests.support import own_user
 from tests.waiting import until
 
 ROOT = Path(__file__).parents[2]
@@ -29,6 +30,7 @@ global: {scrape_interval: 1s, evaluation_interval: 1s}
 rule_files: [%s]
 scrape_configs:
   - job_name: blixard
+    authorization: {credentials: "%s"}
     static_configs: [{targets: ["%s"]}]
 """
 
@@ -64,7 +66,8 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
         backup = [sys.executable, "-m", "blixard", "--data-dir", directory / "data", "backup", directory / "backup"]
         subprocess.run(backup, check=True)
         config = directory / "prometheus.yml"
-        config.write_text(CONFIG % (MONITORING / "alerts.yaml", urllib.parse.urlsplit(server.url).netloc))
+        token = own_user.create_token(server.url, "read")
+        config.write_text(CONFIG % (MONITORING / "alerts.yaml", token, urllib.parse.urlsplit(server.url).netloc))
         address = f"127.0.0.1:{port}"
         words = [programs / "prometheus", f"--config.file={config}", f"--web.listen-address={address}"]
         process = subprocess.Popen([*words, f"--storage.tsdb.path={directory / 'series'}"], stderr=subprocess.DEVNULL)

@@ -351,7 +351,6 @@ def sign_in_programs(person: Person, site: Site) -> None:
 
 
 def use_tokens(person: Person, site: Site) -> None:
-    """The first token closes the dashboard to everybody without one."""
     page = person.page
     page.goto("/ui/settings")
     person.use(page.locator("summary", has_text="Create a token"))
@@ -360,8 +359,6 @@ def use_tokens(person: Person, site: Site) -> None:
     person.push("Create")
     secret = page.locator("pre.secret").inner_text()
     person.use(page.get_by_role("link", name="Done"))
-    person.write(page.get_by_label("Token", exact=True), secret)
-    person.push("Log in")
     if not person.has_keyboard:
         person.push("Menu")
     person.push("Log out")
@@ -395,7 +392,7 @@ def test_every_button_does_what_it_says(
         site = Site(server.url)
         worker = Worker(site, name="hands")
         worker.register()
-        with open_tab(browser, server.url, width=width, scheme=scheme, allowed="401", is_signed_in=False) as page:
+        with open_tab(browser, server.url, width=width, scheme=scheme, allowed="401") as page:
             page.on("request", note)
             person = Person(page, has_keyboard)
             change_jobs(person, site, worker)

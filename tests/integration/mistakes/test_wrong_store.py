@@ -91,8 +91,10 @@ def test_a_rejected_token_names_the_empty_store(site):
 def test_running_processes_keep_to_their_origin(site, tmp_path):
     server = site.serve("server")
     worker = site.work("worker", server.url)
-    request = {"spec": {"name": "note", "payload": {"kind": "command", "argv": ["true"]}}, "jobs": [{"id": "row"}]}
-    table = mock.AsyncMock(read=mock.AsyncMock(return_value=[("row", json.dumps(request))]))
+    spec = {"name": "echo", "payload": {"kind": "function", "function": "shop:echo"}}
+    request = {"spec": spec | {"requirements": {"isolation": "minimal", "app": "shop"}}, "jobs": [{"id": "row"}]}
+    rows = [("row", json.dumps(request))]
+    table = mock.AsyncMock(read=mock.AsyncMock(side_effect=[rows, rows, []]))
     with connect(server.url, token=site.token) as client:
         app = App("shop", client=client)
         assert len(client.workers()) == 1

@@ -6,11 +6,11 @@ import itertools
 import re
 import tarfile
 from importlib.resources import files
-from types import SimpleNamespace
 
 import pytest
 
-from blixard.core.operations.system import resume_store
+from blixard.client.links.local_link import LocalLink
+from blixard.client.store import StoreCalls
 from blixard.core.services.control_plane import ControlPlaneConfig, build_control_plane
 from blixard.core.services.maintenance.config import DAY, MaintenanceConfig
 from blixard.core.storage.files.blobs import LocalBlobStore
@@ -91,6 +91,10 @@ async def connect(plane, session="session_a"):
     worker = ScriptedWorker(plane, session)
     await worker.register()
     return worker
+
+
+async def resume(plane):
+    return await StoreCalls(LocalLink(plane, NAMESPACE)).resume()
 
 
 async def state(plane, job):
@@ -217,7 +221,7 @@ async def test_a_job_that_expired_during_the_hold_does_not_start(stores, origina
     plane = await stores.restore(original, is_paused=True)
     worker = await connect(plane)
     stores.clock.advance(61)
-    assert (await resume_store(SimpleNamespace(plane=plane))).was_paused
+    assert (await resume(plane)).was_paused
     assert await worker.claim() == []
 
 
@@ -276,7 +280,7 @@ async def test_pruning_waits_for_webhooks_after_a_long_hold(stores, original, is
         await submit(original, 2)
         restored = await stores.restore(original, is_paused=True)
         stores.clock.advance(100 * DAY)
-        await resume_store(SimpleNamespace(plane=restored))
+        await resume(restored)
         restarted = await stores.open(stores.paths[restored])
         assert "pruning_awaits_webhooks" in [alert.code for alert in await restarted.alerts.find("default")]
         assert not await restarted.pruning_gate.is_open()

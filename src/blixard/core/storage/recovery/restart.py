@@ -74,7 +74,7 @@ def prepare_copy(connection: apsw.Connection, *, always_pauses: bool = False) ->
             migrate(connection, migrations, applied_at=time.time_ns() // 1_000)
         put_fact(connection, HOLD, True)
     pin_sandboxes(connection)
-    _disown_later_history(connection)
+    disown_later_history(connection)
     connection.execute("DELETE FROM store_facts WHERE name = ?", (DATABASE_FILE,))  # Opening must not repeat this.
 
 
@@ -84,7 +84,7 @@ def pin_sandboxes(connection: apsw.Connection) -> None:
         connection.execute(f"UPDATE sandboxes SET body = json_set(body, '$.is_dirty', json('true')) WHERE {_ON_WORKER}")
 
 
-def _disown_later_history(connection: apsw.Connection) -> None:
+def disown_later_history(connection: apsw.Connection) -> None:
     """End all worker sessions, and leave a gap for the event numbers that readers may have seen since."""
     now = time.time_ns() // 1_000
     with connection:

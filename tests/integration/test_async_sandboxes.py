@@ -52,6 +52,8 @@ async def test_all_calls_work_in_an_event_loop(client: AsyncClient | Client, tmp
         await box.files.download("data", tmp_path / "copy")
         await box.files.upload(tmp_path / "copy")
         assert await box.files.read("copy/a.csv") == "1,2\n"
+        await box.files.download("copy/a.csv", tmp_path / "single")
+        assert (tmp_path / "single").read_text() == "1,2\n"
         assert [view.id for view in await AsyncSandbox.list(client=client)] == [box.id]
         await box.pause()
         assert (await box.info()).state is SandboxState.PAUSED

@@ -180,3 +180,9 @@ def test_file_moves_out_of_tmp(port, box):
     )
     assert response.status_code == 200, response.text
     assert output(port, box, "cat moved /tmp/moved") == "content\n"
+
+
+def test_a_command_whose_output_is_incomplete_fails(port, box):
+    *events, last = port.run(box, "head -c 11000000 /dev/zero")
+    assert last["error"]["code"] == "data_loss"
+    assert not [message for message in events if "end" in message["event"]]

@@ -40,7 +40,7 @@ def agent(shared_agent: Agent) -> Iterator[Agent]:
     """The module's server, with no sandboxes and an empty shared directory."""
     yield shared_agent
     for name in re.findall(r"^(\S+)(?: \(the project\))?: ", shared_agent.use("list_sandboxes")[0], re.MULTILINE):
-        assert shared_agent.use("stop_sandbox", sandbox=name)[0] != "error"
+        assert shared_agent.use("delete_sandbox", sandbox=name)[0] != "error"
     for path in (shared_agent.directory / "shared").iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
 
@@ -185,6 +185,11 @@ def test_large_output_is_cut_and_kept_and_an_image_is_shown(agent: Agent) -> Non
     assert agent.use("read_file", path="dot.png") == ("image",)
 
 
+def test_a_command_whose_output_is_incomplete_is_an_error(agent: Agent) -> None:
+    kind, text = agent.use("run_command", command="seq 2000000")
+    assert (kind, text[:4], "output is incomplete" in text) == ("error", "1\n2\n", True)
+
+
 def test_an_image_that_a_model_would_refuse_is_told_in_words(agent: Agent) -> None:
     head = PIXEL[:16]
     files = {
@@ -309,7 +314,7 @@ def test_an_agent_stays_within_what_the_person_allows(agent: Agent) -> None:
     with Client(lambda: open_client(data_dir=agent.directory / "data")) as client:
         Sandbox.create("report", client=client, allow_read=[str(outside)])
         assert agent.use("run_command", command=f"cat {outside}", sandbox="report")[1] == "exit code 1"
-        assert agent.use("stop_sandbox", sandbox="report") == ("report and its files were deleted.",)
+        assert agent.use("delete_sandbox", sandbox="report") == ("report and its files were deleted.",)
         assert [view.name for view in Sandbox.list(client=client) if view.name == "report"] == ["report"]
 
 
@@ -431,7 +436,7 @@ def test_the_number_of_sandboxes_is_limited(tmp_path: Path) -> None:
     agent = Agent(tmp_path, "--max-sandboxes", "1")
     agent.use("create_sandbox", name="first")
     assert "sandbox limit reached" in agent.use("create_sandbox", name="second")[1]
-    agent.use("stop_sandbox", sandbox="first")
+    agent.use("delete_sandbox", sandbox="first")
     assert agent.use("create_sandbox", name="second")[0] != "error"
     agent.close()
 

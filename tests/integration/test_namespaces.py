@@ -197,7 +197,7 @@ def test_no_tool_of_an_agent_opens_another_namespace(stranger: Path, say: Say, m
         "list_sandboxes": {},
         "pause_sandbox": {"sandbox": "shared"},
         "roll_back_sandbox": {"sandbox": "shared"},
-        "stop_sandbox": {"sandbox": "shared"},
+        "delete_sandbox": {"sandbox": "shared"},
         "submit_job": {"command": "true", "after": ["job-a"]},
         "list_jobs": {},
         "cancel_job": {"id": "job-a"},

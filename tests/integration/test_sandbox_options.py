@@ -230,7 +230,13 @@ def test_the_command_line_has_the_same_options(tmp_path: Path) -> None:
     assert "there is no image" in run("sandbox", "create", "two", "--image", "debian", code=2)
     assert [box["name"] for box in json.loads(run("sandbox", "list", "--label", "zone", "--json"))] == ["one"]
     assert json.loads(run("sandbox", "list", "--label", "zone=b", "--json")) == []
-    assert "kept until" in run("sandbox", "extend", "one", "--keep", "30d")
+    assert json.loads(run("sandbox", "pause", "one", "--json"))["expires_at"] is None
+    assert "kept until 2" in run("sandbox", "extend", "one", "--keep", "30d")
+    run("sandbox", "fork", "one", "copy")
+    assert "kept until it is deleted" in run("sandbox", "pause", "copy")
+    assert "kept until it is deleted" in run("sandbox", "extend", "one", "--keep", "forever")
+    assert "output is incomplete" in run("sandbox", "exec", "one", "--", "seq", "2000000", code=125)
+    assert "output is incomplete" in run("sandbox", "code", "one", "print('x' * 11_000_000)", code=125)
     assert "\tpaused\t" in run("events", "--sandboxes")
     assert run("events") == ""
 

@@ -152,10 +152,18 @@ def test_what_no_program_can_have_is_refused(client: Client, box: Sandbox) -> No
     assert [found.id for found in box.commands.list()] == [program.id]
 
 
-def test_output_that_is_too_much_is_counted_and_the_sandbox_lives(box: Sandbox) -> None:
-    done = box.commands.run("head -c 100000000 /dev/zero")
-    assert len(done.stdout) == 10 * MIB
-    assert done.missing_bytes == 100_000_000 - 10 * MIB
+def test_output_that_is_too_much_fails_the_call_and_the_sandbox_lives(box: Sandbox) -> None:
+    assert len(box.commands.run(f"head -c {10 * MIB} /dev/zero").stdout) == 10 * MIB
+    flood = f"head -c {11 * MIB} /dev/zero"
+    program = box.commands.run(flood, background=True)
+    for call in (
+        lambda: box.commands.run(f"{flood}; exit 1"),
+        lambda: box.run_code(f"print('x' * {11 * MIB})"),
+        program.wait,
+        lambda: [program.read() for _ in range(20)],
+    ):
+        with pytest.raises(errors.LimitExceeded, match=r"output is incomplete: 1.* MiB"):
+            call()
     assert box.commands.run("echo alive").stdout == "alive\n"
 
 

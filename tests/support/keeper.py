@@ -17,6 +17,12 @@ Talk = Callable[[messages.AgentCommand], bytes]
 """What the keeper sends when it hears an order."""
 
 
+def reply_without_tmp(command: messages.AgentCommand, other: object = None) -> bytes:
+    """Reply as an agent whose /tmp is empty, and with ``other`` to the commands that are no part of a pause."""
+    values = {messages.StopAll: None, messages.PackTmp: b"", messages.ReportTmp: messages.TmpReport()}
+    return messages.encode_frame(messages.AgentReply(command.number, messages.encode(values.get(type(command), other))))
+
+
 class Possessed(FakeBackend):
     """Its jobs connect as a keeper does, and say what the test wants."""
 

@@ -20,7 +20,6 @@ from blixard.domain.rules.limits import MIB
 from blixard.domain.worker import Registration, WorkerOffer
 from blixard.protocol import boxes
 from blixard.protocol.tokens import CreateTokenRequest, Scope
-from blixard.sandboxes import messages
 from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.fleet.holder import Holder
 from blixard.sandboxes.fleet.link import Link, Tasks
@@ -30,7 +29,7 @@ from blixard.sandboxes.fleet.worker import SandboxWorker
 from blixard.sandboxes.images import SandboxImages
 from blixard.testing import infrastructure
 from blixard.testing.clock import FakeClock
-from tests.support.keeper import Possessed
+from tests.support.keeper import Possessed, reply_without_tmp
 from tests.waiting import until
 
 KEEP = 3600.0
@@ -44,15 +43,11 @@ class IdleAgents:
         self._agents = {}
 
     def execute(self, execution, observer):
-        self._agents[execution.ref] = Possessed(self._reply)
+        self._agents[execution.ref] = Possessed(lambda command: reply_without_tmp(command, 0))
         return self._agents[execution.ref].execute(execution, observer)
 
     def interrupt(self, ref, reason):
         self._agents[ref].interrupt(ref, reason)
-
-    def _reply(self, command):
-        value = None if isinstance(command, messages.StopAll) else 0
-        return messages.encode_frame(messages.AgentReply(command.number, messages.encode(value)))
 
 
 class SettlingHolder(Holder):

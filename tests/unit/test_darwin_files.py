@@ -30,8 +30,11 @@ def twins(request, tmp_path):
     first, second = request.param
     (tmp_path / first).touch()
     if not (tmp_path / second).exists():
-        (tmp_path / second).symlink_to(first)
-    return [SimpleNamespace(name=name, kind="file", size=1, data=name.encode()) for name in request.param]
+        (tmp_path / second).hardlink_to(tmp_path / first)
+    return [
+        SimpleNamespace(name=name, kind="file", size=1, data=name.encode(), mode=0o644, target=None)
+        for name in request.param
+    ]
 
 
 async def test_colliding_artifacts_are_reported(twins, tmp_path, monkeypatch):
@@ -42,7 +45,7 @@ async def test_colliding_artifacts_are_reported(twins, tmp_path, monkeypatch):
 
 
 async def test_colliding_sandbox_files_are_reported(twins, tmp_path, monkeypatch):
-    monkeypatch.setattr("blixard.sdk.async_sandbox.is_sandbox_directory", AsyncMock(return_value=True))
+    monkeypatch.setattr("blixard.sdk.async_sandbox.find_directory", AsyncMock(return_value=(True, None)))
     files = AsyncFiles(Mock(files=AsyncMock(side_effect=[twins, []])), "box")
     with pytest.raises(InvalidRequest, match="only one of them was kept"):
         await files.download("results", tmp_path)

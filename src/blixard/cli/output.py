@@ -17,7 +17,6 @@ import msgspec
 
 from blixard import __version__
 from blixard.cli.streams import write_error, write_out
-from blixard.domain.text.quantities import format_size
 from blixard.domain.text.terminal_text import escape_controls
 
 if TYPE_CHECKING:
@@ -119,12 +118,6 @@ def note(text: str, *, label: str = "", colour: str = "") -> None:
     if colour:
         data = f"{colour}{label}{_PLAIN}".encode() + data.removeprefix(label.encode())
     write_error(data)
-
-
-def warn_truncated_output(count: int) -> None:
-    """Report how much output of a command or code cell was dropped, if any."""
-    if count:
-        note(f"{format_size(count)} of output was dropped because it exceeded the limit; write to a file instead")
 
 
 def print_json(value: object) -> None:

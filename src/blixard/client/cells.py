@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from blixard.client.programs import OutputCollector, Show, follow_after_start, follow_blocking
+from blixard.client.programs import OutputCollector, Show, check_output, follow_after_start, follow_blocking
 from blixard.domain.cell import DISPLAY_STREAM, CellError, CellEvent, Fresh, Shown, decode_event
 from blixard.domain.rules.limits import POLL_SECONDS
 from blixard.domain.values.json_view import JsonView
@@ -27,7 +27,7 @@ class CellResult(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     - ``shown``: the displayed values and figures, in order.
     - ``problem``: why the cell was terminated, if it was; ``timed_out`` is true if the cause was its timeout.
     - ``fresh``: why the variables of earlier cells were lost. Only the first cell after the loss has it.
-    - ``missing_bytes``: the amount of output that was dropped.
+    - ``missing_bytes``: the amount of output that was dropped, if the cell was terminated.
     """
 
     stdout: str
@@ -91,6 +91,7 @@ class CellReader(OutputCollector):
                 self._fresh = reason
 
     def result(self, cell: ProgramView) -> CellResult:
+        check_output(cell)
         return CellResult(
             stdout=self.text(1),
             stderr=self.text(2),

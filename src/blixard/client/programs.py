@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from blixard.domain.rules.limits import POLL_SECONDS
-from blixard.errors import BlixardError, Conflict
+from blixard.domain.rules.error_reasons import ErrorReason, with_reason
+from blixard.domain.rules.limits import MAX_PROGRAM_OUTPUT_BYTES, POLL_SECONDS
+from blixard.domain.text.quantities import format_size
+from blixard.errors import BlixardError, Conflict, LimitExceeded
 from blixard.protocol.boxes import ProgramOutput, ProgramView, StartProgramRequest, TerminalSize
 
 if TYPE_CHECKING:
@@ -35,6 +37,18 @@ class OutputCollector:
 
     def text(self, stream: int) -> str:
         return b"".join(self._chunks[stream]).decode(errors="replace")
+
+
+def check_output(program: ProgramView) -> None:
+    """Raise ``LimitExceeded`` if output was dropped, unless the program's ``problem`` already reports a failure."""
+    if program.missing_bytes and not program.problem:
+        state = "is still running" if program.exit_code is None else f"ended with exit code {program.exit_code}"
+        error = LimitExceeded(
+            f"the program {state}, but its output is incomplete: {format_size(program.missing_bytes)} did not fit in "
+            f"the limit of {format_size(MAX_PROGRAM_OUTPUT_BYTES)}, or on the disk",
+            hint="write the output to a file in the sandbox, and copy that file",
+        )
+        raise with_reason(error, ErrorReason.MISSING_OUTPUT)
 
 
 async def run_program(sandboxes: SandboxCalls, sandbox: str, request: StartProgramRequest, show: Show) -> ProgramView:

@@ -13,7 +13,7 @@ from blixard.domain.grants import Grants, InputFile
 from blixard.domain.image import Image
 from blixard.domain.job_limits import Limit, Share
 from blixard.domain.requirements import Isolation
-from blixard.domain.rules.limits import MAX_TIMEOUT_SECONDS
+from blixard.domain.rules.limits import MAX_FILES_PER_REQUEST, MAX_TIMEOUT_SECONDS
 from blixard.domain.spec import DEFAULT_QUEUE
 from blixard.domain.values.json_view import JsonView
 from blixard.errors import InvalidRequest
@@ -22,6 +22,9 @@ from blixard.protocol.route import NOTHING, READ_SCOPE, SUBMIT_SCOPE, Position, 
 
 DEFAULT_IDLE_SECONDS = 600.0
 DEFAULT_KEEP_SECONDS = 7 * 24 * 3600.0
+MAX_KEEP_SECONDS = 366 * 24 * 3600.0
+KEEP_FOREVER = 1000 * MAX_KEEP_SECONDS
+"""The ``keep`` of a sandbox that never expires. It is a period, so that every release that reads the row obeys it."""
 FORKED_FILES = "0" * 64
 """The ``files`` of a fork's image. No blob has this digest, because a fork's files are copied directly."""
 WARNING_SECONDS = 24 * 3600.0
@@ -88,6 +91,11 @@ class ForkSandboxRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     name: str | None = None
     temporary: bool = False
 
+    def to_create_request(self, source: CreateSandboxRequest) -> CreateSandboxRequest:
+        """Return the fork's options. A temporary fork expires, because its client may fail to delete it."""
+        keep = DEFAULT_KEEP_SECONDS if self.temporary and source.keep == KEEP_FOREVER else source.keep
+        return msgspec.structs.replace(source, inputs=(), keep=keep, **msgspec.structs.asdict(self))
+
 
 def check_supported(isolation: Isolation) -> None:
     """Raise ``InvalidRequest`` for an isolation level that persistent sandboxes do not support."""
@@ -112,6 +120,7 @@ class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     ``pauses_at`` is the deadline that ``pause_after`` sets, and ``timed_out`` means that it paused the sandbox.
     ``worker`` is the worker that last ran it, unless the server's host does, and ``checkpoint_at`` is when that worker
     last uploaded its files. ``is_stranded`` means that it needs that worker, which is lost, or a rollback.
+    ``tmp_loss`` describes the files in ``/tmp`` that its last run could not keep.
     """
 
     id: str
@@ -141,6 +150,7 @@ class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     worker: str | None = None
     checkpoint_at: dt.datetime | None = None
     is_stranded: bool = False
+    tmp_loss: str | None = None
 
     def expires_soon(self, now: dt.datetime) -> bool:
         """Return whether the sandbox's files will be deleted within a day unless it is used."""
@@ -312,10 +322,11 @@ class PathQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
 
 class FilePart(msgspec.Struct, JsonView, frozen=True, kw_only=True):
-    """A chunk of a file. ``size`` is the size of the whole file."""
+    """A chunk of a file. ``size`` is the size of the whole file, and ``mode`` has its permission bits."""
 
     data: bytes
     size: int
+    mode: int | None = None
 
 
 class FilesQuery(PathQuery, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -347,6 +358,7 @@ class FileView(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_default
     """A directory entry.
 
     ``kind`` is ``file``, ``directory``, ``link`` or ``other``. ``data`` is the content of a small file, if requested.
+    ``mode`` has the permission bits, and ``target`` is the text of a link.
     """
 
     name: str
@@ -354,6 +366,27 @@ class FileView(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_default
     size: int
     changed_at: dt.datetime
     data: bytes | None = None
+    mode: int | None = None
+    target: str | None = None
+
+
+Mode = Annotated[int, msgspec.Meta(ge=0, le=0o777)]
+"""Permission bits."""
+_ONE_REQUEST = msgspec.Meta(max_length=MAX_FILES_PER_REQUEST)
+
+
+class ArrangeFilesRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Change a sandbox's paths, in the order of the fields.
+
+    ``directories`` are made writable, or created with the given mode in place of a link. Those paths in ``unlinked``
+    that are links are removed. ``links`` maps paths to the texts of new links, which replace files and links.
+    ``modes`` sets permission bits.
+    """
+
+    directories: Annotated[dict[str, Mode], _ONE_REQUEST] = {}
+    unlinked: Annotated[tuple[str, ...], _ONE_REQUEST] = ()
+    links: Annotated[dict[str, str], _ONE_REQUEST] = {}
+    modes: Annotated[dict[str, Mode], _ONE_REQUEST] = {}
 
 
 CREATE_SANDBOX = Route(
@@ -540,6 +573,18 @@ WRITE_SANDBOX_FILE = Route(
     example={"id": "file_1", "path": "notes.txt", "data": "aGVsbG8K"},
     audit_writes=False,
 )
+ARRANGE_SANDBOX_FILES = Route(
+    name="arrange_sandbox_files",
+    summary="Create directories and links in a sandbox, and set modes",
+    method="POST",
+    path="/sandboxes/{sandbox}/tree",
+    request=ArrangeFilesRequest,
+    reply=NOTHING,
+    scopes=SUBMIT_SCOPE,
+    status=204,
+    example={"directories": {"bin": 493}, "links": {"latest": "bin"}},
+    audit_writes=False,
+)
 REMOVE_SANDBOX_FILE = Route(
     name="remove_sandbox_file",
     summary="Delete a file or directory tree in a sandbox",
@@ -580,6 +625,7 @@ SANDBOX_ROUTES = (
     RESIZE_TERMINAL,
     READ_SANDBOX_FILE,
     WRITE_SANDBOX_FILE,
+    ARRANGE_SANDBOX_FILES,
     REMOVE_SANDBOX_FILE,
     LIST_SANDBOX_FILES,
 )

@@ -105,7 +105,7 @@ async def snapshot(call: SandboxCall[protocol.SnapshotSandboxRequest]) -> Image:
 
 
 async def fork(call: SandboxCall[protocol.ForkSandboxRequest]) -> protocol.SandboxView:
-    request = msgspec.structs.replace(call.live_record.asked, inputs=(), **msgspec.structs.asdict(call.body))
+    request = call.body.to_create_request(call.live_record.asked)
     if call.host.records.find_by_id(request.id) is None:  # A known id means that the request is a retry.
         return call.host.view(await call.host.fork(call.live_record, request, call.request.owner))
     return call.host.view(await call.host.create(call.request.namespace, request, call.request.owner))
@@ -184,7 +184,7 @@ async def read_file(call: SandboxCall[None]) -> protocol.FilePart:
     query = call.parse_query(protocol.PathQuery)
     async with call.host.use_run(call.live_record, may_wake=call.request.may_wake) as run:
         piece = await run.read(query.path, query.at, may_see_processes=call.request.may_wake)
-        return protocol.FilePart(data=piece.data, size=piece.size)
+        return protocol.FilePart(data=piece.data, size=piece.size, mode=piece.mode)
 
 
 async def write_file(call: SandboxCall[protocol.WriteFileRequest]) -> None:
@@ -205,6 +205,11 @@ async def write_file(call: SandboxCall[protocol.WriteFileRequest]) -> None:
         await run.write(
             request.path, request.data, at=request.at, last=request.last, key=request.id, files=request.files
         )
+
+
+async def arrange_files(call: SandboxCall[protocol.ArrangeFilesRequest]) -> None:
+    async with call.host.use_run(call.live_record) as run:
+        await run.arrange(call.body)
 
 
 async def remove_file(call: SandboxCall[None]) -> None:
@@ -240,6 +245,7 @@ _ROUTES: tuple[tuple[Route[Any, Any], Callable[[SandboxCall[Any]], Awaitable[Any
     (protocol.RESIZE_TERMINAL, resize_terminal),
     (protocol.READ_SANDBOX_FILE, read_file),
     (protocol.WRITE_SANDBOX_FILE, write_file),
+    (protocol.ARRANGE_SANDBOX_FILES, arrange_files),
     (protocol.REMOVE_SANDBOX_FILE, remove_file),
     (protocol.LIST_SANDBOX_FILES, list_files),
 )

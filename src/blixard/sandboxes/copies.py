@@ -33,6 +33,7 @@ from blixard.execution.backends.sandbox.plan import UNPRIVILEGED_ID
 from blixard.execution.vm.hypervisor.saved import read_suspended_host
 from blixard.filesystem import translate_os_errors
 from blixard.protocol.boxes import (
+    KEEP_FOREVER,
     CreateSandboxRequest,
 )
 from blixard.sandboxes.records import (
@@ -45,7 +46,6 @@ from blixard.sandboxes.records import (
     WRITABLE,
     SandboxRecord,
 )
-from blixard.sandboxes.request import MAX_KEEP_SECONDS
 from blixard.sandboxes.syncing import sync_tree
 
 _RECORD_PREFIX = re.compile(rb'\{"namespace":"([\w.:-]+)"(?:,"asked":\{"id":"\w+"(?:,"name":"([\w.:-]+)")?)?')
@@ -209,7 +209,7 @@ def _decode(content: bytes, path: Path) -> SandboxRecord:
         asked=CreateSandboxRequest(
             id=path.parent.name,
             name=name.decode() or None,
-            keep=MAX_KEEP_SECONDS,
+            keep=KEEP_FOREVER,
             isolation=Isolation.MAXIMUM if path.with_name(VM).exists() else Isolation.STANDARD,
         ),
         created_at=now,

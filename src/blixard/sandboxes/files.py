@@ -157,9 +157,10 @@ def read_chunk(command: messages.ReadChunk) -> messages.FileChunk:
             raise ValueError(f"{command.path!r} is not a file")
         if not command.may_see_processes and status.st_dev == os.stat("/proc").st_dev:
             raise ValueError(f"{command.path!r} can expose secrets, so reading it requires the `submit` scope")
+        mode = status.st_mode & 0o777
         if not status.st_blocks and status.st_size <= GENERATED_READ_BYTES:
-            return _read_generated(fd, command)
-        return messages.FileChunk(os.pread(fd, messages.CHUNK_BYTES, command.at), status.st_size)
+            return msgspec.structs.replace(_read_generated(fd, command), mode=mode)
+        return messages.FileChunk(os.pread(fd, messages.CHUNK_BYTES, command.at), status.st_size, mode)
     finally:
         os.close(fd)
 
@@ -172,6 +173,30 @@ def _read_generated(fd: int, command: messages.ReadChunk) -> messages.FileChunk:
         if len(data) > MAX_GENERATED_BYTES:
             raise ValueError(f"{command.path!r} has more than {MAX_GENERATED_BYTES} bytes; read it with a command")
     return messages.FileChunk(bytes(data[command.at : command.at + messages.CHUNK_BYTES]), len(data))
+
+
+def arrange(command: messages.ArrangeFiles) -> None:
+    for path, mode in command.directories.items():
+        _ensure_directory(expand_home(path), mode)
+    for path in filter(os.path.islink, map(expand_home, command.unlinked)):
+        os.unlink(path)
+    for path, target in command.links.items():
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(expand_home(path))
+        os.symlink(target, expand_home(path))
+    for path, mode in command.modes.items():
+        if os.stat(expand_home(path)).st_mode & 0o777 != mode:  # A granted path may belong to another user.
+            os.chmod(expand_home(path), mode)
+
+
+def _ensure_directory(path: str, mode: int) -> None:
+    if os.path.islink(path):
+        os.unlink(path)
+    if not os.path.isdir(path):
+        os.makedirs(path)
+        os.chmod(path, mode | stat.S_IRWXU)
+    elif not os.access(path, os.W_OK | os.X_OK):
+        os.chmod(path, stat.S_IMODE(os.stat(path).st_mode) | stat.S_IRWXU)
 
 
 def remove(command: messages.RemovePath) -> None:
@@ -247,13 +272,23 @@ def _list_with_contents(path: str, after: str) -> list[messages.DirectoryEntry]:
 
 
 def _name(entry: os.DirEntry[str]) -> str:
-    return os.fsencode(entry.name).decode(errors="replace")
+    return _to_text(entry.name)
+
+
+def _to_text(path: str) -> str:
+    return os.fsencode(path).decode(errors="replace")
 
 
 def _to_directory_entry(entry: os.DirEntry[str]) -> messages.DirectoryEntry:
     status = entry.stat(follow_symlinks=False)
     changed_at = dt.datetime.fromtimestamp(min(max(status.st_mtime, FIRST_TIME), LAST_TIME), dt.UTC)
-    return messages.DirectoryEntry(_name(entry), _get_file_type(status), status.st_size, changed_at)
+    target = None
+    if stat.S_ISLNK(status.st_mode):
+        with contextlib.suppress(PermissionError):  # some links in /proc
+            target = _to_text(os.readlink(entry.path))
+    return messages.DirectoryEntry(
+        _name(entry), _get_file_type(status), status.st_size, changed_at, mode=status.st_mode & 0o777, target=target
+    )
 
 
 def _get_file_type(status: os.stat_result) -> str:

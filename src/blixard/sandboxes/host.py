@@ -424,6 +424,7 @@ class SandboxHost:
                 self._add_event(record, EventType.RESUMED, f"restarted from its files, because {run.restart_reason}")
             elif record.used_at != record.created_at:
                 self._add_event(record, EventType.RESUMED)
+            record.tmp_loss = run.tmp_loss
             self._record_pause(record, KILLED, is_awake=True)  # persists if this process is killed
             self._record_use(run)
             if record.asked.pause_after is not None:
@@ -445,7 +446,7 @@ class SandboxHost:
                 run = await self.get_machines().create_run(record, directory, next(self._numbers), secrets, image)
             else:
                 run = SandboxRun(record, directory, self._backend, next(self._numbers), secrets, image)
-                run.max_tmp_bytes = get_tmp_limit(record, self._disk)
+                run.max_tmp_bytes = get_tmp_limit(self._disk)
             await run.start()
         except BaseException:
             self._images.unpin(image)
@@ -456,8 +457,9 @@ class SandboxHost:
     def _on_run_stopped(self, run: SandboxRun) -> None:
         self._images.unpin(run.image)
         if run.pause is not None:
+            run.record.tmp_loss = run.tmp_loss
             self._record_pause(run.record, run.pause, is_awake=False, timed_out=run.has_timed_out)
-            self._add_event(run.record, EventType.PAUSED, run.pause)
+            self._add_event(run.record, EventType.PAUSED, run.record.pause_report)
 
     def _record_pause(self, record: SandboxRecord, reason: str, *, is_awake: bool, timed_out: bool = False) -> None:
         record.pause, record.used_at = reason, dt.datetime.now(dt.UTC)

@@ -94,6 +94,7 @@ class SandboxAgent:
         self._contexts = InterpreterContexts(self._selector, self._notify, python)
         self._is_done = False
         uploads = files.Uploads()
+        tmp_packer = snapshots.TmpPacker()
         self._handlers: Mapping[
             type[messages.AgentCommand], Callable[[Any], object]
         ] = {  # Command types vary by handler.
@@ -112,10 +113,12 @@ class SandboxAgent:
             messages.ReadChunk: files.read_chunk,
             messages.WriteChunk: uploads.write,
             messages.DiscardUpload: uploads.discard,
+            messages.ArrangeFiles: files.arrange,
             messages.RemovePath: files.remove,
             messages.ListDirectory: files.list_directory,
             messages.PackFiles: snapshots.Packer().pack,
-            messages.PackTmp: snapshots.Packer().pack,
+            messages.PackTmp: tmp_packer.pack,
+            messages.ReportTmp: lambda _: tmp_packer.report,
             messages.UnpackFiles: _unpack,
         }
 
@@ -253,5 +256,7 @@ def _format_error(error: Exception, command: messages.AgentCommand) -> str:
         return str(error)
     if isinstance(command, messages.UnpackFiles):
         return f"cannot unpack the snapshot: {error}"
+    if isinstance(command, messages.ArrangeFiles):
+        return f"{error.filename2 or error.filename!r}: {error.strerror}"
     name = command.argv[0] if isinstance(command, messages.StartProgram) else getattr(command, "path", "")
     return f"{name!r}: {error.strerror}"

@@ -20,6 +20,9 @@ CHUNK_BYTES = 4 * MIB
 """Chunk size for reading and writing files."""
 TMP_ARCHIVE = "tmp.tar.gz"
 """The file in ``SOCKET_DIR`` from which a starting agent restores ``/tmp``, if it exists."""
+TMP_PACK_SECONDS = 10.0
+"""After this long, the remaining files of ``/tmp`` are omitted, so that the host's deadline does not lose them all."""
+MAX_TMP_EXAMPLES = 3
 SNAPSHOT_CHUNK_BYTES = MIB
 """A shorter chunk ends a snapshot."""
 INPUT_WINDOW = 256 * KIB
@@ -115,6 +118,16 @@ class WriteChunk(msgspec.Struct, frozen=True, tag="write", array_like=True):
     files: dict[str, bytes] = {}
 
 
+class ArrangeFiles(msgspec.Struct, frozen=True, tag="arrange", array_like=True):
+    """See ``ArrangeFilesRequest``."""
+
+    number: int
+    directories: dict[str, int]
+    unlinked: tuple[str, ...]
+    links: dict[str, str]
+    modes: dict[str, int]
+
+
 class RemovePath(msgspec.Struct, frozen=True, tag="remove", array_like=True):
     number: int
     path: str
@@ -197,6 +210,12 @@ class PackTmp(PackFiles, frozen=True, tag="pack_tmp", array_like=True):
     """Request the next chunk of an archive of ``/tmp``. It omits the files that are unreadable or do not fit."""
 
 
+class ReportTmp(msgspec.Struct, frozen=True, tag="report_tmp", array_like=True):
+    """Request the ``TmpReport`` of the latest archive."""
+
+    number: int
+
+
 class UnpackFiles(msgspec.Struct, frozen=True, tag="unpack", array_like=True):
     number: int
     path: str
@@ -229,6 +248,7 @@ AgentCommand = (
     | ReadChunk
     | WriteChunk
     | DiscardUpload
+    | ArrangeFiles
     | RemovePath
     | ListDirectory
     | MeasureCpuTime
@@ -239,6 +259,7 @@ AgentCommand = (
     | ConnectPort
     | PackFiles
     | PackTmp
+    | ReportTmp
     | UnpackFiles
     | Reconfigure
     | StopAll
@@ -304,9 +325,18 @@ class ContextEnded(msgspec.Struct, frozen=True, tag="gone", array_like=True):
 AgentMessage = AgentReply | Output | CellOutput | InputConsumed | ProgramEnded | OutputClosed | ContextEnded
 
 
+class TmpReport(msgspec.Struct, array_like=True):
+    """How many entries of ``/tmp`` an archive has and omits. ``examples`` are the paths of the first omitted ones."""
+
+    packed: int = 0
+    omitted: int = 0
+    examples: list[str] = []
+
+
 class FileChunk(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
     size: int
+    mode: int | None = None
 
 
 class DirectoryEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -315,6 +345,8 @@ class DirectoryEntry(msgspec.Struct, frozen=True, array_like=True):
     size: int
     changed_at: dt.datetime
     data: bytes | None = None
+    mode: int | None = None
+    target: str | None = None
 
 
 decode_command = msgspec.msgpack.Decoder(AgentCommand).decode

@@ -21,6 +21,8 @@ from blixard.errors import (
     SandboxEnded,
 )
 from blixard.protocol.boxes import (
+    KEEP_FOREVER,
+    MAX_KEEP_SECONDS,
     CreateSandboxRequest,
     ExtendSandboxRequest,
     SandboxesQuery,
@@ -85,6 +87,8 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     ended_at: dt.datetime | None = None
     end: str | None = None
     timed_out: bool = False
+    tmp_loss: str | None = None
+    """What its last run could not keep of ``/tmp``."""
     compatibility: str = ""
     """The release and host that saved its memory, if it has any. See ``SandboxHost.resumable``."""
     epoch: int = 0
@@ -118,13 +122,25 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         return bool(self.asked.limits or self.asked.share or self.asked.queue != DEFAULT_QUEUE)
 
     @property
+    def can_expire(self) -> bool:
+        return self.asked.keep != KEEP_FOREVER
+
+    @property
+    def stray_keep(self) -> dt.timedelta:
+        """How long a worker keeps a copy that its store does not use. No user could delete it, so it always expires."""
+        return dt.timedelta(seconds=min(self.asked.keep, MAX_KEEP_SECONDS))
+
+    @property
+    def kept_since(self) -> dt.datetime:
+        return self.used_at if self.extended_at is None else max(self.used_at, self.extended_at)
+
+    @property
     def expires_at(self) -> dt.datetime:
-        since = self.used_at if self.extended_at is None else max(self.used_at, self.extended_at)
-        return since + dt.timedelta(seconds=self.asked.keep)
+        return self.kept_since + dt.timedelta(seconds=self.asked.keep)
 
     def get_unsaved_expiry(self, since: dt.datetime) -> dt.datetime:
         """Return when files that no checkpoint has expire, counting from ``since``."""
-        return since + dt.timedelta(seconds=max(self.asked.keep, MIN_UNSAVED_SECONDS))
+        return since + max(self.stray_keep, dt.timedelta(seconds=MIN_UNSAVED_SECONDS))
 
     def advance_stamp(self, minimum: int) -> None:
         """Mark the copy as newer than before and than ``minimum``, which another worker's clock may have produced."""
@@ -158,7 +174,7 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
             grants=self.asked.grants,
             created_at=self.created_at,
             used_at=self.used_at,
-            expires_at=self.expires_at if state is SandboxState.PAUSED else None,
+            expires_at=self.expires_at if state is SandboxState.PAUSED and self.can_expire else None,
             idle_timeout=self.asked.idle_timeout,
             programs=programs,
             secrets=self.asked.secrets,
@@ -174,17 +190,22 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
             pauses_at=None if seconds_left is None else dt.datetime.now(dt.UTC) + dt.timedelta(seconds=seconds_left),
             timed_out=self.timed_out,
             auto_resume=self.asked.auto_resume,
+            tmp_loss=self.tmp_loss if state is SandboxState.PAUSED else None,
         )
 
     def _get_reason(self) -> str:
         if self.ended_at:
             return f"ended: {self.end}; its files were deleted"
         kept = "files and memory" if self.compatibility else "files"
-        return f"paused: {self.pause}; the next call resumes it with its {kept}, which are {self.expiry}"
+        return f"paused: {self.pause_report}; the next call resumes it with its {kept}, which are {self.expiry}"
+
+    @property
+    def pause_report(self) -> str:
+        return self.pause if self.tmp_loss is None else f"{self.pause}; {self.tmp_loss}"
 
     @property
     def expiry(self) -> str:
-        return format_expiry(self.expires_at)
+        return format_expiry(self.expires_at) if self.can_expire else "kept until it is deleted"
 
 
 def format_expiry(at: dt.datetime) -> str:

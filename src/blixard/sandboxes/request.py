@@ -15,12 +15,11 @@ from blixard.domain.rules.options import fill_spec
 from blixard.domain.spec import JobSpec, check_spec
 from blixard.errors import InvalidRequest
 from blixard.execution.backends.sandbox.plan import WORK
-from blixard.protocol.boxes import CreateSandboxRequest, check_supported
+from blixard.protocol.boxes import KEEP_FOREVER, MAX_KEEP_SECONDS, CreateSandboxRequest, check_supported
 
 AGENT_OUTPUT_BYTES = 64 * KIB
 """Limit on the sandbox agent's own output, which goes to the host's log."""
 MIN_IDLE_SECONDS = 1.0
-MAX_KEEP_SECONDS = 366 * 24 * 3600.0
 
 
 def to_job_spec(request: CreateSandboxRequest) -> JobSpec:
@@ -91,7 +90,7 @@ def check_durations(request: CreateSandboxRequest) -> None:
     for field, value, minimum, maximum in (
         ("idle_timeout", request.idle_timeout, MIN_IDLE_SECONDS, MAX_TIMEOUT_SECONDS),
         ("pause_after", request.pause_after, MIN_IDLE_SECONDS, MAX_TIMEOUT_SECONDS),
-        ("keep", request.keep, 0.0, MAX_KEEP_SECONDS),
+        ("keep", None if request.keep == KEEP_FOREVER else request.keep, 0.0, MAX_KEEP_SECONDS),
     ):
         if value is not None and not minimum <= value <= maximum:
             raise InvalidRequest(

@@ -39,7 +39,14 @@ from blixard.execution.backends.network.package_index import allow_pip
 from blixard.execution.backends.sandbox import layout
 from blixard.execution.backends.sandbox.plan import HOME as HOME_INSIDE
 from blixard.execution.backends.sandbox.plan import WORK as WORK_INSIDE
-from blixard.protocol.boxes import GiveInputRequest, ProgramOutput, ProgramState, StartProgramRequest, TerminalSize
+from blixard.protocol.boxes import (
+    ArrangeFilesRequest,
+    GiveInputRequest,
+    ProgramOutput,
+    ProgramState,
+    StartProgramRequest,
+    TerminalSize,
+)
 from blixard.protocol.cells import RunCellRequest
 from blixard.sandboxes import e2b, messages, saved_tmp
 from blixard.sandboxes.cells import CellContexts, to_program_request
@@ -117,7 +124,11 @@ class SandboxRun:
         self.packing = asyncio.Lock()
         """Held during a snapshot, because the agent packs one at a time."""
         self.max_tmp_bytes = 0
-        """How much of ``/tmp`` a pause keeps."""
+        """How much of ``/tmp`` a pause keeps. In a VM, it is on the disk instead."""
+        self.tmp_loss: str | None = None
+        """What is lost of ``/tmp`` if this run ends now."""
+        self._earlier_tmp_loss = record.tmp_loss
+        """What the previous run lost, until a program's output has reported it."""
         self._directory = directory
         self._backend = backend
         self._ref = AttemptRef(record.namespace, record.id, number)
@@ -166,7 +177,9 @@ class SandboxRun:
         if PIP in spec.grants.hosts:
             spec = await asyncio.to_thread(allow_pip, spec)
         if self.max_tmp_bytes:
-            saved_tmp.offer_tmp(self._directory)
+            self.tmp_loss = saved_tmp.NOT_SAVED
+            if not await asyncio.to_thread(saved_tmp.offer_tmp, self._directory):
+                self._earlier_tmp_loss = saved_tmp.NOT_SAVED
         with _listen(self._directory / SOCKET_DIR, "socket") as listener:
             execution = Execution(
                 ref=self._ref,
@@ -307,10 +320,18 @@ class SandboxRun:
                     async with asyncio.timeout(GRACE_SECONDS + 2):
                         await self._request(messages.StopAll(next(self._numbers), GRACE_SECONDS, keeps_tmp), None)
             if keeps_tmp:
-                chunks = self.pack(self.max_tmp_bytes, messages.PackTmp)
-                await saved_tmp.save_tmp(self._directory, chunks, self.max_tmp_bytes)
+                await self._save_tmp()
             self._backend.interrupt(self._ref, StopReason.KILL)
         await self._reader_task
+
+    async def _save_tmp(self) -> None:
+        report = await saved_tmp.save_tmp(
+            self._directory,
+            self.pack(self.max_tmp_bytes, messages.PackTmp),
+            lambda: self._request(messages.ReportTmp(next(self._numbers)), messages.TmpReport),
+            self.max_tmp_bytes,
+        )
+        self.tmp_loss = saved_tmp.describe_loss(self.record, report, self.max_tmp_bytes) or self._earlier_tmp_loss
 
     def adopt(self, previous: SandboxRun) -> None:
         """Adopt the previous run's finished programs, and continue its numbering to avoid collisions."""
@@ -411,6 +432,9 @@ class SandboxRun:
         program = self.programs[request.id] = SandboxProgram(
             next(self._numbers), request, spools, self._create_masker()
         )
+        if self._earlier_tmp_loss is not None:
+            program.spool.add(2, f"{MESSAGE_PREFIX}{self._earlier_tmp_loss}\n".encode())
+            self._earlier_tmp_loss = None
         return program
 
     def _create_masker(self) -> Masker:
@@ -547,6 +571,9 @@ class SandboxRun:
 
     async def unpack(self, path: str, max_bytes: int) -> None:
         await self._request(messages.UnpackFiles(next(self._numbers), path, max_bytes), None, UNPACK_SECONDS)
+
+    async def arrange(self, request: ArrangeFilesRequest) -> None:
+        await self._request(messages.ArrangeFiles(next(self._numbers), **msgspec.structs.asdict(request)), None)
 
     async def remove(self, path: str) -> None:
         await self._request(messages.RemovePath(next(self._numbers), path), None)

@@ -14,6 +14,7 @@ import os
 import shutil
 import stat
 import tarfile
+import time
 import zlib
 from collections.abc import Iterator
 
@@ -38,13 +39,25 @@ class Packer:
 
     def pack(self, command: messages.PackFiles) -> bytes:
         if command.is_first:
-            is_tmp = isinstance(command, messages.PackTmp)
-            self._chunks = _compress(_pack((TEMPORARY,) if is_tmp else ROOTS, command.max_bytes, may_skip=is_tmp))
+            self._chunks = self._start(command.max_bytes)
         return next(self._chunks)
 
+    def _start(self, max_bytes: int) -> Iterator[bytes]:
+        return _compress(_pack(ROOTS, max_bytes, None), level=1)
 
-def _compress(parts: Iterator[bytes]) -> Iterator[bytes]:
-    compressor, buffer = zlib.compressobj(1, wbits=_GZIP), bytearray()
+
+class TmpPacker(Packer):
+    def __init__(self) -> None:
+        super().__init__()
+        self.report = messages.TmpReport()
+
+    def _start(self, max_bytes: int) -> Iterator[bytes]:
+        self.report = messages.TmpReport()
+        return _compress(_pack((TEMPORARY,), max_bytes, self.report), level=0)  # Compression would delay the pause.
+
+
+def _compress(parts: Iterator[bytes], level: int) -> Iterator[bytes]:
+    compressor, buffer = zlib.compressobj(level, wbits=_GZIP), bytearray()
     for part in parts:
         buffer += compressor.compress(part)
         if len(buffer) >= messages.SNAPSHOT_CHUNK_BYTES:
@@ -55,8 +68,9 @@ def _compress(parts: Iterator[bytes]) -> Iterator[bytes]:
     yield b""
 
 
-def _pack(roots: tuple[str, ...], max_bytes: int, *, may_skip: bool) -> Iterator[bytes]:
-    """Yield a tar archive. With ``may_skip``, omit unreadable entries and those beyond the limit, rather than fail."""
+def _pack(roots: tuple[str, ...], max_bytes: int, report: messages.TmpReport | None) -> Iterator[bytes]:
+    """Yield a tar archive. With a ``report``, omit unreadable entries and those beyond the limits, rather than fail."""
+    deadline = time.monotonic() + messages.TMP_PACK_SECONDS
     mounted, size = list_mount_points(), 0
     names: dict[int, str] = {}
     paths = [f"{root}/{name}" for root in roots for name in os.listdir(root)]
@@ -67,7 +81,8 @@ def _pack(roots: tuple[str, ...], max_bytes: int, *, may_skip: bool) -> Iterator
         try:
             status = os.lstat(path)
             needed = max(status.st_size if stat.S_ISREG(status.st_mode) else 0, MIN_ENTRY_BYTES)
-            if may_skip and size + needed > max_bytes:
+            if report is not None and (size + needed > max_bytes or time.monotonic() > deadline):
+                _omit(report, path)
                 continue
             if stat.S_ISDIR(status.st_mode):
                 entry.type = tarfile.DIRTYPE
@@ -84,9 +99,12 @@ def _pack(roots: tuple[str, ...], max_bytes: int, *, may_skip: bool) -> Iterator
         except FileNotFoundError:  # deleted in the meantime
             continue
         except OSError as error:
-            if may_skip:
+            if report is not None:
+                _omit(report, path)
                 continue
             raise ValueError(f"cannot add {path!r} to the snapshot: {error.strerror}") from error
+        if report is not None:
+            report.packed += 1
         with file or contextlib.nullcontext():
             entry.mode, entry.mtime = status.st_mode & 0o777, int(status.st_mtime)
             if entry.isreg() or entry.isdir():
@@ -101,6 +119,12 @@ def _pack(roots: tuple[str, ...], max_bytes: int, *, may_skip: bool) -> Iterator
     # Readers ignore what follows the end marker. Random bytes there give each snapshot its own digest, even if
     # another namespace has a sandbox with the same files.
     yield bytes(2 * tarfile.BLOCKSIZE) + os.urandom(16)
+
+
+def _omit(report: messages.TmpReport, path: str) -> None:
+    report.omitted += 1
+    if len(report.examples) < messages.MAX_TMP_EXAMPLES:
+        report.examples.append(os.fsencode(path).decode(errors="replace"))
 
 
 def _read_xattrs(path: str) -> dict[str, str]:

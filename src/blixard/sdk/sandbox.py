@@ -153,7 +153,7 @@ class Commands:
         """Run a command and return its result.
 
         If ``check`` is true, a non-zero exit code raises ``CommandFailed``. ``on_output`` is called with output as it
-        arrives.
+        arrives. Raises ``LimitExceeded`` if the output is too large to be returned in full.
 
         If ``background`` is true, a ``Program`` is returned immediately. Its standard input is ``stdin`` or, if
         ``interactive`` is true, the data passed to ``Program.write``.
@@ -222,15 +222,16 @@ class Files:
     ) -> None:
         """Copy a local file or directory into the sandbox, by default under its own name.
 
-        If ``path`` is a directory, a file is copied into it. If ``inside`` is set, symlinks that point outside that
-        local directory are skipped.
+        If ``path`` is a directory, a file is copied into it. Modes and inner symlinks are kept. A symlink to a file
+        elsewhere becomes that file, unless it is outside the directory ``inside``. Other symlinks are skipped.
         """
         self._run(lambda files: files.upload(local, path, inside=inside))
 
     def download(self, path: str, local: str | os.PathLike[str]) -> None:
-        """Copy a file, or a directory and its contents, from the sandbox to ``local``. Symlinks are skipped.
+        """Copy a file, or a directory and its contents, from the sandbox to ``local``.
 
-        If ``local`` is a directory, a file is copied into it.
+        If ``local`` is a directory, a file is copied into it. Modes and inner symlinks are kept, and other symlinks
+        are skipped.
         """
         self._run(lambda files: files.download(path, local))
 

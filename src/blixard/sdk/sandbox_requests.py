@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 import msgspec
 
 from blixard.client.images import PROGRESS_SECONDS, OnProgress
-from blixard.client.programs import OutputCollector, Show
+from blixard.client.programs import OutputCollector, Show, check_output
 from blixard.client.submission import upload_inputs
 from blixard.domain.cell import DISPLAY_STREAM
 from blixard.domain.identifiers.ids import new_id
@@ -36,6 +36,7 @@ from blixard.protocol.boxes import (
     StartProgramRequest,
     check_supported,
 )
+from blixard.sdk.copying.inputs import complete_inputs
 
 if TYPE_CHECKING:
     from blixard.client.async_client import AsyncClient
@@ -67,8 +68,8 @@ class SandboxOptions(TypedDict, total=False):
 class CommandResult(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     """The result of a command.
 
-    ``problem`` explains why the command was terminated, if it was. ``missing_bytes`` is the amount of output that was
-    dropped.
+    ``problem`` explains why the command was terminated, if it was. ``missing_bytes`` is the amount of its output that
+    was dropped. Any other command whose output is incomplete raises ``LimitExceeded``.
     """
 
     exit_code: int
@@ -80,6 +81,7 @@ class CommandResult(msgspec.Struct, JsonView, frozen=True, kw_only=True):
 
 def make_command_result(program: ProgramView, collector: OutputCollector, *, check: bool) -> CommandResult:
     """Return the result of a finished command. Raises ``CommandFailed`` if it failed and ``check`` is true."""
+    check_output(program)
     exit_code = 1 if program.exit_code is None else program.exit_code
     result = CommandResult(
         exit_code=exit_code,
@@ -155,9 +157,18 @@ async def create_sandbox(
     ``on_progress`` regularly receives the reason why it has not started yet.
     """
     uploaded = await upload_inputs(client, inputs, "input", logging.getLogger(__name__).warning)
-    files = await expand_directories((*request.inputs, *uploaded), client.get_blob)
+    listed = (*request.inputs, *uploaded)
+    files = await expand_directories(listed, client.get_blob)
     image = await client.images.upload(request.image) if isinstance(request.image, Image) else request.image
     request = msgspec.structs.replace(request, inputs=files, image=image)
+    view = await _create_reporting(client, request, on_progress)
+    await complete_inputs(client, view.id, listed, inputs)
+    return view
+
+
+async def _create_reporting(
+    client: AsyncClient, request: CreateSandboxRequest, on_progress: OnProgress | None
+) -> SandboxView:
     if on_progress is None:
         return await client.sandboxes.create(request)
     reporting = asyncio.create_task(_report_progress(client, request.id, on_progress), name="report progress")
@@ -212,7 +223,9 @@ class TextReader:
         return self._decoders[stream].decode(data)
 
     def read(self, output: ProgramOutput) -> str:
-        """Return the combined text of stdout and stderr."""
+        """Return the combined text of stdout and stderr. Raises ``LimitExceeded`` where dropped output begins."""
+        if not output.parts:
+            check_output(output.program)
         return "".join(self.add(part.stream, part.data) for part in output.parts)
 
 

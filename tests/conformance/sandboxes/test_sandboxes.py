@@ -2,6 +2,7 @@
 
 import hashlib
 import signal
+import stat
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -67,12 +68,62 @@ def test_files_survive_pauses(create, move, tmp_path):
     (tmp_path / "input").write_bytes(large[: 2 * MIB])
     box = create(files={"gone": "x"}, input={"input": tmp_path / "input"})
     box.files.write("deep/large", large)
-    box.commands.run("echo home > ~/note; ln -s deep/large link", check=True)
+    box.commands.run("echo home > ~/note; ln -s deep/large link; echo tmp > /tmp/note", check=True)
     move(box)
     box.commands.run("rm gone; echo again >> ~/note; touch deep/new", check=True)
     move(box)
-    assert box.commands.run("ls; cat ~/note").stdout.split() == ["deep", "input", "link", "home", "again"]
+    assert box.commands.run("ls; cat ~/note /tmp/note").stdout.split() == [
+        "deep",
+        "input",
+        "link",
+        "home",
+        "again",
+        "tmp",
+    ]
     assert (box.files.read_bytes("link"), box.files.read_bytes("input")) == (large, large[: 2 * MIB])
+
+
+def test_a_pause_reports_what_it_drops_of_tmp(create, move, isolation):
+    box = create()
+    box.commands.run("echo kept > /tmp/small; truncate -s 300M /tmp/large", check=True)
+    box.pause()
+    assert ("1 entry of /tmp ('/tmp/large')" in box.info().reason) == (isolation == "standard")
+    move(box)
+    first, second = (box.commands.run("cat /tmp/small") for _ in range(2))
+    assert (first.stdout, "'/tmp/large'" in first.stderr, second.stderr) == ("kept\n", isolation == "standard", "")
+
+
+def describe_tree(root):
+    def describe(path):
+        content = str(path.readlink()) if path.is_symlink() else path.is_file() and path.read_bytes()
+        return stat.filemode(path.lstat().st_mode), content
+
+    return {str(path.relative_to(root)): describe(path) for path in (root, *root.rglob("*"))}
+
+
+def test_copies_keep_modes_and_inner_links(create, tmp_path, caplog):
+    source = tmp_path / "app"
+    for name, mode in (("bin/run", 0o755), ("key", 0o600), ("frozen/data", 0o444), ("large", 0o750)):
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).write_bytes(bytes(2 * MIB) if name == "large" else b"#!/bin/sh\necho ran\n")
+        (source / name).chmod(mode)
+    (source / "empty").mkdir(0o700)
+    for name, text in (("run", "bin/run"), ("tools", "bin"), ("frozen/up", "../key"), ("broken", "missing")):
+        (source / name).symlink_to(text)
+    (source / "frozen").chmod(0o555)
+    box = create(input={"given": source})
+    for _ in range(2):
+        box.files.upload(source)
+        box.commands.run("ln -sf /etc/passwd app/outer", check=True)
+        box.files.download("app", tmp_path / "copy")
+        assert describe_tree(tmp_path / "copy") == describe_tree(source)
+        (source / "run").unlink()
+        (source / "run").write_text("a file that replaces a link")
+    assert "leave the directory: 'outer'" in caplog.text
+    box.files.upload(source / "bin/run", "single")
+    assert box.commands.run("./single; app/tools/run; given/bin/run; ls given/empty", check=True).stdout == "ran\n" * 3
+    box.files.download("single", tmp_path)
+    assert (tmp_path / "single").stat().st_mode & 0o777 == 0o755
 
 
 def test_port(create, client):

@@ -111,9 +111,9 @@ def test_the_vm_sweep_kills_only_its_own_orphans(tmp_path):
 def test_a_copy_leaves_the_originals_sandbox_running(site, tmp_path):
     original = site.serve("original").data_dir
     assert run(original, "sandbox", "create", "work").returncode == 0
-    assert run(original, "sandbox", "exec", "work", "--", "touch", "file", "/tmp/running").returncode == 0
+    assert run(original, "sandbox", "exec", "work", "--", "touch", "file", "/dev/shm/running").returncode == 0
     subprocess.run(["cp", "-a", original, tmp_path / "copy"], check=True)
     copy = site.serve("copy").data_dir
     assert run(copy, "sandbox", "delete", "work").returncode == 0
     assert run(copy, "prune", "--unused").returncode == 0
-    assert run(original, "sandbox", "exec", "work", "--", "ls", "file", "/tmp/running").returncode == 0
+    assert run(original, "sandbox", "exec", "work", "--", "ls", "file", "/dev/shm/running").returncode == 0

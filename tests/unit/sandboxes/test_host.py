@@ -19,7 +19,7 @@ from blixard.sandboxes import messages
 from blixard.sandboxes.copies import WorkingCopies
 from blixard.sandboxes.host import SandboxHost
 from blixard.sandboxes.records import SandboxRecord
-from tests.support.keeper import Possessed
+from tests.support.keeper import Possessed, reply_without_tmp
 from tests.unit.sandboxes.fake_job_store import FakeJobStore, make_host
 from tests.waiting import PATIENCE
 
@@ -73,7 +73,7 @@ async def test_one_that_does_not_answer_holds_up_no_other(tmp_path: Path, monkey
 
     def talk(order: messages.AgentCommand) -> bytes:
         if not isinstance(order, messages.MeasureCpuTime):
-            return messages.encode_frame(messages.AgentReply(order.number))
+            return reply_without_tmp(order)
         asked.append(order)
         return messages.encode_frame(messages.AgentReply(order.number, messages.encode(0.0))) if len(asked) > 1 else b""
 

@@ -35,13 +35,13 @@ from blixard.sandboxes.records import CANCELLED, KILLED, SandboxRecord
 from blixard.testing import infrastructure
 from blixard.testing.clock import FakeClock
 from tests.conformance.services.worker import submit
-from tests.support.keeper import Possessed
+from tests.support.keeper import Possessed, reply_without_tmp
 from tests.support.wakeups import CHANGES, Crowd
 from tests.waiting import PATIENCE, until_async
 
 
 def agree(order):
-    return messages.encode_frame(messages.AgentReply(order.number))
+    return reply_without_tmp(order)
 
 
 class Rig:
@@ -189,6 +189,23 @@ async def test_files_expire_a_day_after_one_warning(rig):
     await rig.rows.save(row)
     await rig.host.clean_up()
     assert await rig.states() == []
+
+
+async def test_a_sandbox_that_is_kept_forever_never_expires(rig):
+    view = await rig.create("one", keep=boxes.KEEP_FOREVER)
+    await rig.call(boxes.PAUSE_SANDBOX, "one")
+    await rig.age(view, 20 * 366)
+    await rig.host.clean_up()
+    assert [kind for kind, _ in await rig.events(view)] == ["created", "paused"]
+    view = await rig.call(boxes.EXTEND_SANDBOX, "one", boxes.ExtendSandboxRequest(idle_timeout=5))
+    assert (view.expires_at, view.reason.endswith("kept until it is deleted")) == (None, True)
+    assert rig.file(view).exists()
+
+
+@pytest.mark.parametrize(("temporary", "keep"), [(False, boxes.KEEP_FOREVER), (True, boxes.DEFAULT_KEEP_SECONDS)])
+def test_a_temporary_fork_expires(temporary, keep):
+    source = boxes.CreateSandboxRequest(id="box_1", keep=boxes.KEEP_FOREVER)
+    assert boxes.ForkSandboxRequest(id="box_2", temporary=temporary).to_create_request(source).keep == keep
 
 
 async def test_an_extended_sandbox_is_kept_and_stays_paused(rig):

@@ -4,13 +4,12 @@ import asyncio
 
 import pytest
 
-from blixard.domain.artifact import KEEP_TMP_VARIABLE
 from blixard.domain.rules.limits import MIB
 from blixard.errors import Unavailable
 from blixard.protocol.boxes import CreateSandboxRequest
-from blixard.sandboxes import saved_tmp
+from blixard.sandboxes import messages, saved_tmp, snapshots
 from blixard.sandboxes.fleet.checkpoints import Entry, Untrusted
-from blixard.sandboxes.messages import TMP_ARCHIVE
+from blixard.sandboxes.messages import TMP_ARCHIVE, TmpReport
 from blixard.sandboxes.records import SOCKET_DIR, SandboxRecord
 
 
@@ -34,15 +33,29 @@ async def test_a_bad_agent_neither_fails_the_pause_nor_leaves_a_file(tmp_path, m
     if agent is silent:
         monkeypatch.setattr(saved_tmp, "SAVE_SECONDS", 0.01)
     (tmp_path / SOCKET_DIR).mkdir()
-    await saved_tmp.save_tmp(tmp_path, agent(), 5000)
+    assert await saved_tmp.save_tmp(tmp_path, agent(), None, 5000) is None
     assert list(tmp_path.rglob("*")) == [tmp_path / SOCKET_DIR]
     assert "cannot keep /tmp" in caplog.text
 
 
-@pytest.mark.parametrize(("environment", "limit"), [({}, 0), ({KEEP_TMP_VARIABLE: "1"}, 256 * MIB)])
-def test_only_marked_sandboxes_keep_tmp(environment, limit):
-    record = SandboxRecord.new("default", CreateSandboxRequest(id="box_1", environment=environment))
-    assert saved_tmp.get_tmp_limit(record, 4096 * MIB) == limit
+@pytest.mark.parametrize("secrets", [(), ("KEY",)])
+def test_a_loss_names_files_only_without_secrets(secrets):
+    record = SandboxRecord.new("default", CreateSandboxRequest(id="box_1", secrets=secrets))
+    loss = saved_tmp.describe_loss(record, TmpReport(1, 5, ["/tmp/a\x1b"]), MIB)
+    assert "5 entries of /tmp" in loss
+    assert (r"('/tmp/a\x1b', ...)" in loss) == (not secrets)
+
+
+@pytest.mark.parametrize(("seconds", "packed"), [(60, 1), (-1, 0)])
+def test_the_agent_reports_what_exceeds_the_size_or_the_time(tmp_path, monkeypatch, seconds, packed):
+    monkeypatch.setattr(snapshots, "TEMPORARY", str(tmp_path))
+    monkeypatch.setattr(snapshots, "list_mount_points", set)
+    monkeypatch.setattr(messages, "TMP_PACK_SECONDS", seconds)
+    (tmp_path / "small").touch()
+    (tmp_path / "large").write_bytes(bytes(2 * MIB))
+    packer = snapshots.TmpPacker()
+    packer.pack(messages.PackTmp(1, True, MIB))
+    assert (packer.report.packed, packer.report.omitted) == (packed, 2 - packed)
 
 
 def test_an_untrusted_checkpoint_keeps_the_archive():

@@ -9,8 +9,9 @@ from typing import Any, cast
 import pytest
 
 from blixard.errors import InvalidRequest, SandboxEnded
-from blixard.protocol.boxes import FilePart
+from blixard.protocol.boxes import ArrangeFilesRequest, FilePart
 from blixard.sdk.async_sandbox import AsyncFiles
+from blixard.sdk.copying.rules import confine_link, limit_mode
 
 
 class Boxes:
@@ -20,6 +21,7 @@ class Boxes:
         self._name = name
         self._link = self
         self.parts = []
+        self.links = {}
         self.written: dict[str, bytes] = {}
 
     async def files(self, sandbox: str, path: str, *, after: str | None = None) -> list[Any]:
@@ -27,10 +29,13 @@ class Boxes:
         if after:
             return []
         if path == ".":
-            return [SimpleNamespace(name="out", kind="directory", data=None)]
-        return [SimpleNamespace(name=self._name, kind="file", data=None)]
+            return [SimpleNamespace(name="out", kind="directory", data=None, mode=0o755)]
+        return [SimpleNamespace(name=self._name, kind="file", data=None, mode=0o644, target=None)]
 
     async def call(self, _route, request=None, *, query=None, **_):
+        if isinstance(request, ArrangeFilesRequest):
+            self.links |= request.links
+            return None
         if request is not None:
             self.parts.append((request.at, request.data, request.last))
             return None
@@ -56,7 +61,7 @@ async def test_a_download_writes_nothing_outside_of_its_directory(tmp_path: Path
     (tmp_path / "mine").write_text("mine")
     (tmp_path / "target").mkdir()
     (tmp_path / "target/link").symlink_to(tmp_path / "mine")
-    with pytest.raises(InvalidRequest, match="is outside"):
+    with pytest.raises(InvalidRequest, match=r"is outside|invalid name"):
         await files(Boxes(name)).download("out", tmp_path / "target")
     assert (tmp_path / "mine").read_text() == "mine"
 
@@ -69,7 +74,8 @@ async def test_an_upload_reads_nothing_outside_of_the_directory_that_it_is_told(
     (tmp_path / "source/link").symlink_to(tmp_path / "mine")
     boxes = Boxes("")
     await files(boxes).upload(tmp_path / "source", "there", inside=tmp_path / "source")
-    assert boxes.written == {"there/a": b"a", "there/inner": b"a"}
+    assert boxes.written == {"there/a": b"a"}
+    assert boxes.links == {"there/inner": "a"}
     await files(boxes).upload(tmp_path / "source", "there")
     assert boxes.written["there/link"] == b"mine"
 
@@ -101,3 +107,23 @@ async def test_a_file_is_overwritten_in_place_once_it_has_arrived(tmp_path):
     assert (tmp_path / "a").read_text() == "old"
     await files(Boxes("")).download("a", tmp_path / "a")
     assert (tmp_path / "same").read_text() == "hostile"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        *((text, text) for text in ("b", "./b/", "..", "../x/y", "up/x")),
+        *(("/work/app/x", "../x"), ("/work/app", ".."), ("d/../b", "b")),
+        *((text, None) for text in ("../..", "../../app/x", "/work/apple", "/etc/passwd", "up/..", "up/d/../..")),
+    ],
+)
+def test_only_a_link_that_stays_in_the_copy_leaves_the_sandbox(text, expected):
+    assert confine_link("app", "sub/link", text, {"sub/link", "sub/up"}) == expected
+
+
+@pytest.mark.parametrize(
+    ("mode", "existing", "expected"),
+    [(0o6775, None, 0o775), (0o644, 0o600, 0o600), (0o600, 0o644, 0o600), (0o755, 0o640, 0o750), (0o644, 0o755, 0o644)],
+)
+def test_a_copy_opens_an_existing_file_to_nobody_new(mode, existing, expected):
+    assert limit_mode(mode, existing) == expected

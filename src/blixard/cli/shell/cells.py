@@ -12,16 +12,17 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from blixard.cli.error_report import TIMED_OUT
-from blixard.cli.output import note, print_json, warn_truncated_output
+from blixard.cli.error_report import OURS, TIMED_OUT, show_error
+from blixard.cli.output import note, print_json
 from blixard.cli.streams import write_error, write_out
 from blixard.client.async_client import AsyncClient
 from blixard.client.blocking import Client
 from blixard.client.cells import run_cell
 from blixard.domain.cell import CellError, CellEvent, Fresh, Shown
 from blixard.domain.identifiers.ids import new_id
+from blixard.domain.rules.error_reasons import ErrorReason, has_reason
 from blixard.domain.rules.limits import MAX_CELL_CODE_BYTES
-from blixard.errors import BlixardError
+from blixard.errors import BlixardError, LimitExceeded
 from blixard.protocol.cells import RunCellRequest
 
 
@@ -46,12 +47,17 @@ class CodeRunner:
         self._cell = new_id("cell")
         request = RunCellRequest(id=self._cell, code=code, context=self._context, timeout=self._timeout)
         show, on_event = (None, self._save) if self._as_json else (_write, self._print_event)
-        result = run_cell(self._client.sandboxes, self._sandbox, request, show, on_event)
+        try:
+            result = run_cell(self._client.sandboxes, self._sandbox, request, show, on_event)
+        except LimitExceeded as error:
+            if not has_reason(error, ErrorReason.MISSING_OUTPUT):
+                raise
+            show_error(error.message, error.hint)
+            return OURS
         if self._as_json:
             print_json(result)
         elif result.problem:
             note(f"the code was terminated: {result.problem}")
-        warn_truncated_output(result.missing_bytes)
         if result.timed_out:
             return TIMED_OUT
         self.requested_exit_code = None if result.error is None else _requested_exit_code(result.error)

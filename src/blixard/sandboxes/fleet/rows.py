@@ -198,6 +198,7 @@ class SandboxRow(msgspec.Struct, kw_only=True):
             record.contexts = copy.contexts
             record.compatibility = copy.compatibility
             record.timed_out = copy.timed_out
+            record.tmp_loss = copy.tmp_loss
             record.pause = self.lost_reason if copy.is_awake else copy.pause
 
     def lose_run(self, now: dt.datetime) -> None:
@@ -274,7 +275,8 @@ class SandboxRow(msgspec.Struct, kw_only=True):
         elif self.is_missing or (self.is_pinned and self.find_holder(workers) is None):
             error = self.stranded_error()
             reason = f"paused: {error.message}; {error.hint}"
-            view = msgspec.structs.replace(view, reason=reason, is_stranded=True, expires_at=self.expires_at)
+            expires_at = self.expires_at if self.record.can_expire else None
+            view = msgspec.structs.replace(view, reason=reason, is_stranded=True, expires_at=expires_at)
         if self.kept is not None:
             reason = f"{view.reason}; worker {self.kept.worker} has files that may be newer, and its log says where"
             view = msgspec.structs.replace(view, reason=reason)

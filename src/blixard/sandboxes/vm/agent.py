@@ -90,7 +90,7 @@ class GuestSandboxAgent(keeper.SandboxAgent):
     def _execute(self, command: messages.AgentCommand) -> messages.AgentReply:
         reply = super()._execute(command)
         is_upload = isinstance(command, messages.WriteChunk) and command.last
-        if is_upload or isinstance(command, messages.UnpackFiles | messages.RemovePath):
+        if is_upload or isinstance(command, messages.UnpackFiles | messages.ArrangeFiles | messages.RemovePath):
             os.sync()  # A killed VM loses its page cache.
         return reply
 

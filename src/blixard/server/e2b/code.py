@@ -17,7 +17,7 @@ from typing import NoReturn
 
 import msgspec
 
-from blixard.client.programs import OutputCollector, run_program
+from blixard.client.programs import OutputCollector, check_output, run_program
 from blixard.domain.cell import (
     CHART_TYPE,
     COLUMNS_TYPE,
@@ -309,6 +309,7 @@ class CellPort:
             if was_stopped(output.program):
                 variables = {}  # restoring them would resume the sandbox
                 await break_stream(request)
+            check_output(output.program)
             if output.program.problem:
                 yield encode_line("error", name="Interrupted", value=output.program.problem, traceback="")
             if len(self._counts) > MAX_COUNTED:

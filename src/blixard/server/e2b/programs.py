@@ -12,9 +12,18 @@ from typing import Annotated, Self, TypeVar
 
 import msgspec
 
+from blixard.client.programs import check_output
 from blixard.domain.rules.error_reasons import ErrorReason, has_reason
 from blixard.domain.rules.limits import MAX_LOADED_BYTES, MAX_TIMEOUT_SECONDS
-from blixard.errors import BlixardError, Conflict, InvalidRequest, NotFound, SandboxEnded, SandboxNotFound
+from blixard.errors import (
+    BlixardError,
+    Conflict,
+    InvalidRequest,
+    LimitExceeded,
+    NotFound,
+    SandboxEnded,
+    SandboxNotFound,
+)
 from blixard.protocol.boxes import (
     Cells,
     ProgramOutput,
@@ -247,14 +256,14 @@ def _exit_events(program: ProgramView) -> bytes:
     if program.exit_code is None:
         problem = {"code": "unavailable", "message": program.problem or "the program was lost"}
         return encode_frame({"error": problem}, is_last=True)
-    events = b""
-    if program.missing_bytes:
-        note = f"\n[{program.missing_bytes} bytes of output omitted]\n"
-        events = encode_frame({"event": {"data": {"stderr": base64.b64encode(note.encode()).decode()}}})
+    try:
+        check_output(program)
+    except LimitExceeded as error:  # Clients would present resource_exhausted as a rate limit.
+        return encode_frame({"error": {"code": "data_loss", "message": f"{error.message}; {error.hint}"}}, is_last=True)
     end = {"exitCode": program.exit_code, "exited": True, "status": f"exit status {program.exit_code}"}
     if program.problem:
         end["error"] = program.problem
-    return events + encode_frame({"event": {"end": end}}) + encode_frame({}, is_last=True)
+    return encode_frame({"event": {"end": end}}) + encode_frame({}, is_last=True)
 
 
 async def list_running(request: E2bRequest) -> Response:

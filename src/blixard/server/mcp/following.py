@@ -10,8 +10,9 @@ import time
 from collections.abc import Callable
 
 from blixard.client.cells import CellReader
+from blixard.client.programs import check_output
 from blixard.domain.cell import CellError, CellEvent, Fresh, Shown
-from blixard.errors import BlixardError
+from blixard.errors import BlixardError, LimitExceeded
 from blixard.platforms import REMOTE_SIGKILL
 from blixard.protocol.boxes import ProgramView
 from blixard.sdk.sandbox import Commands, Program
@@ -118,10 +119,18 @@ class RunningProgram:
                 self._report_progress(call)
             if output.is_last:
                 self.is_finished = True
-                return self._flush_content(self._describe_outcome(output.program))
+                return self._finish(output.program)
             is_late = time.monotonic() >= deadline + (DRAIN_SECONDS if output.parts else 0.0)
             if call.cancelled.is_set() or (is_late and not call.is_task):
                 return self._flush_content(f"It is still running. Call `wait` with the id {self.program.id}.")
+
+    def _finish(self, program: ProgramView) -> list[Object]:
+        content = self._flush_content(self._describe_outcome(program))
+        try:
+            check_output(program)
+        except LimitExceeded as error:
+            raise LimitExceeded(f"{content[0]['text']}\n{error.message}", hint=error.hint) from None
+        return content
 
     def _report_progress(self, call: ToolCall) -> None:
         """Report the last line of output as progress. Several chunks are joined, as one is often a partial line."""

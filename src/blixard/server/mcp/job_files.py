@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import posixpath
+import stat
 from collections.abc import Sequence
 
 import msgspec
 
 from blixard.client.blocking import Client
+from blixard.client.sandbox_trees import quote_path
 from blixard.domain.artifact import WORK_PREFIX, Artifact, check_artifact_name
 from blixard.domain.grants import InputFile
 from blixard.domain.job_io.manifest import Manifest, ManifestFile
@@ -15,7 +17,7 @@ from blixard.domain.rules.limits import MAX_DIRECTORY_FILES, MIB
 from blixard.domain.text.quantities import format_size
 from blixard.errors import Conflict, InvalidRequest, LimitExceeded
 from blixard.sdk.async_sandbox import next_batch
-from blixard.server.mcp.sandbox_files import SandboxFiles, quote_path
+from blixard.server.mcp.sandbox_files import SandboxFiles
 from blixard.server.mcp.text import describe_groups
 
 MAX_DELIVERED_BYTES = 100 * MIB
@@ -36,13 +38,12 @@ def upload_input(client: Client, files: SandboxFiles, path: str, skipped: list[s
             skipped.append(posixpath.join(path, name))
         return not is_hidden
 
-    executables = files.find_executables(path) or set()
     listed = []
     directories = []
-    for name, kind, data in files.walk(path, is_visible):
-        if kind == "file":
-            listed.append(ManifestFile(name, client.put_blob(data), name in executables))
-        elif kind == "directory":
+    for name, entry, data in files.walk(path, is_visible):
+        if entry.kind == "file":
+            listed.append(ManifestFile(name, client.put_blob(data), bool((entry.mode or 0) & stat.S_IXUSR)))
+        elif entry.kind == "directory":
             directories.append(name)
         else:
             skipped.append(posixpath.join(path, name))

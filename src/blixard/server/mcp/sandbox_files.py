@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import posixpath
-import shlex
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError
 from typing import TypeVar
 
 from blixard.client.blocking import Client
-from blixard.client.sandboxes import SandboxCalls
-from blixard.domain.identifiers.ids import new_id
+from blixard.client.sandbox_trees import arrange_files
+from blixard.client.sandboxes import SandboxCalls, read_parts
 from blixard.errors import Conflict, InvalidRequest, LimitExceeded, NotFound
-from blixard.protocol.boxes import FileView
-from blixard.sdk.async_sandbox import AsyncCommands, is_sandbox_directory, read_pages
+from blixard.protocol.boxes import ArrangeFilesRequest, FileView
+from blixard.sdk.async_sandbox import AsyncCommands, find_directory, read_pages
+from blixard.sdk.copying.rules import check_entry
 from blixard.server.mcp.messages import ToolCall
 
 R = TypeVar("R")
@@ -25,10 +25,7 @@ MAX_PROBLEM = 300
 
 
 class SandboxFiles:
-    """A sandbox's files. Cancelling ``call`` makes the current operation, and all later ones, raise ``Conflict``.
-
-    The file routes know nothing of modes and links, so shell commands handle those.
-    """
+    """A sandbox's files. Cancelling ``call`` makes the current operation, and all later ones, raise ``Conflict``."""
 
     def __init__(self, client: Client, sandbox_id: str, call: ToolCall) -> None:
         self.id = sandbox_id
@@ -53,6 +50,13 @@ class SandboxFiles:
     def read(self, path: str) -> bytes:
         return self._run(lambda boxes: boxes.read(self.id, path))
 
+    def read_with_mode(self, path: str) -> tuple[bytes, int | None]:
+        async def read(boxes: SandboxCalls) -> tuple[bytes, int | None]:
+            parts = [part async for part in read_parts(boxes, self.id, path)]
+            return b"".join(part.data for part in parts), parts[0].mode
+
+        return self._run(read)
+
     def write(self, path: str, data: bytes) -> None:
         self._run(lambda boxes: boxes.write(self.id, path, data))
 
@@ -74,8 +78,15 @@ class SandboxFiles:
     def list_directory(self, path: str) -> list[FileView]:
         return self._run(lambda boxes: boxes.files(self.id, path))
 
+    def find_directory(self, path: str) -> tuple[bool, int | None]:
+        """Return whether a path is a directory, and its mode if that is known."""
+        return self._run(lambda boxes: find_directory(boxes, self.id, path))
+
     def is_directory(self, path: str) -> bool:
-        return self._run(lambda boxes: is_sandbox_directory(boxes, self.id, path))
+        return self.find_directory(path)[0]
+
+    def arrange(self, request: ArrangeFilesRequest) -> None:
+        self._run(lambda boxes: arrange_files(boxes, self.id, request))
 
     def read_directory(self, path: str) -> Iterator[FileView]:
         """Yield a directory's entries, with the content of small files."""
@@ -91,8 +102,8 @@ class SandboxFiles:
         while page := self._run(read_page):
             yield from page
 
-    def walk(self, root: str, is_wanted: Callable[[str], bool]) -> Iterator[tuple[str, str, bytes]]:
-        """Yield the relative path, kind and content of each entry below ``root``, parents first.
+    def walk(self, root: str, is_wanted: Callable[[str], bool]) -> Iterator[tuple[str, FileView, bytes]]:
+        """Yield the relative path, description and content of each entry below ``root``, parents first.
 
         ``is_wanted`` receives each relative path. A directory that it rejects is not entered.
         """
@@ -103,16 +114,15 @@ class SandboxFiles:
             for entry in self.read_directory(posixpath.join(root, directory)):
                 count += 1
                 check_entry_count(count)
-                if entry.name in ("", ".", "..") or "/" in entry.name or "\0" in entry.name:
-                    raise InvalidRequest(f"the sandbox listed the invalid name {entry.name[:MAX_PROBLEM]!r}")
                 name = posixpath.join(directory, entry.name)
                 if not is_wanted(name):
                     continue
+                check_entry(entry)
                 if entry.kind == "directory":
                     pending.append(name)
                 is_unread = entry.kind == "file" and entry.data is None
                 data = self.read(posixpath.join(root, name)) if is_unread else entry.data
-                yield name, entry.kind, data or b""
+                yield name, entry, data or b""
 
     def run_script(self, script: str) -> str:
         """Run a shell script. Return its errors, or an empty string if it succeeded."""
@@ -123,26 +133,6 @@ class SandboxFiles:
         if done.exit_code == 0:
             return ""
         return done.stderr.strip()[:MAX_PROBLEM] or f"exit code {done.exit_code}"
-
-    def find_executables(self, directory: str, name: str = "") -> set[str] | None:
-        """Return the relative paths of a directory's executable files, or None if the sandbox cannot list them.
-
-        ``name`` limits the search to one entry.
-        """
-        # A command's output would have secrets masked, even within names.
-        listing = f"/tmp/.{new_id('modes')}"  # noqa: S108 - the sandbox's own directory
-        search = f"find -H {shlex.quote(f'./{name}')} -type f -perm -100 -print0"
-        problem = self.run_script(f"cd {quote_path(directory)} && {search} > {listing}")
-        paths = [] if problem else self.read(listing).decode(errors="replace").split("\0")
-        self.remove(listing)
-        return None if problem else {posixpath.normpath(path) for path in paths if path}
-
-
-def quote_path(path: str) -> str:
-    """Quote a sandbox path for the shell, so that it means the same as in a file call and is never an option."""
-    if path == "~" or path.startswith("~/"):
-        return f"~/{shlex.quote(path[2:])}"
-    return shlex.quote(posixpath.join(".", path))
 
 
 def check_entry_count(count: int) -> None:

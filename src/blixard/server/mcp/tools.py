@@ -50,7 +50,7 @@ PROGRAMS = ("run_code", "run_command", "submit_job")
 """Tools that can do anything that the grants allow a program to do."""
 WRITERS = ("write_file", "copy_in")
 """Tools that can write to any path that a program could write to."""
-DESTRUCTIVE = ("stop_sandbox", "roll_back_sandbox", "copy_out", "cancel_job")
+DESTRUCTIVE = ("delete_sandbox", "roll_back_sandbox", "copy_out", "cancel_job")
 """Tools that can destroy data without any grant."""
 NARROW = "chosen-hosts"
 """Tag for sandboxes whose hosts the agent chose itself. They never receive additional grants later."""
@@ -139,8 +139,8 @@ class CopyIn(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 class CopyOut(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Copy a file or directory from the sandbox to a shared directory.
 
-    Over the original, it writes only what you changed, and refuses if the user changed the same file. It never deletes,
-    creates links or changes an existing .git.
+    Over the original, it writes only what you changed, and refuses if the user changed the same file. It replaces only
+    files that were copied before, never deletes, and never changes an existing .git.
     """
 
     source: Annotated[str, msgspec.Meta(description="Path in the sandbox.")]
@@ -178,7 +178,7 @@ class RollBackSandbox(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     sandbox: SandboxName = None
 
 
-class StopSandbox(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class DeleteSandbox(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Permanently delete a sandbox and its files. Rarely needed: idle sandboxes pause automatically."""
 
     sandbox: str
@@ -217,7 +217,7 @@ class Toolset:
             "list_sandboxes": (ListSandboxes, self._list_sandboxes, True),
             "pause_sandbox": (PauseSandbox, self._pause_sandbox, False),
             "roll_back_sandbox": (RollBackSandbox, self._roll_back_sandbox, False),
-            "stop_sandbox": (StopSandbox, self._stop_sandbox, False),
+            "delete_sandbox": (DeleteSandbox, self._delete_sandbox, False),
         }
         self._jobs = JobTools(client, limits.spec, self._open_files, self._project)
         if limits.jobs:
@@ -290,12 +290,12 @@ class Toolset:
                     ),
                 )
             if self._limits.spec.requirements.in_vm and view.isolation is not Isolation.MAXIMUM:
-                hint = "use another name, or delete it (stop_sandbox)"
+                hint = "use another name, or delete it (delete_sandbox)"
                 raise Conflict("the sandbox was not created with maximum isolation", hint=hint)
             if not set(self._image_tags()) <= set(view.tags):
                 raise Conflict(
                     f"the sandbox was not created with the image {self._limits.spec.requirements.image}",
-                    hint="use another name, or delete it (stop_sandbox)",
+                    hint="use another name, or delete it (delete_sandbox)",
                 )
             if NARROW not in view.tags and self._missing_permissions(view):
                 allowed = request_from_spec(self._limits.spec)
@@ -347,7 +347,7 @@ class Toolset:
         if count >= self._limits.max_sandboxes:
             raise LimitExceeded(
                 f"sandbox limit reached: agents have {count} sandboxes; the user allows {self._limits.max_sandboxes}",
-                hint="reuse an existing sandbox (list_sandboxes), or delete one (stop_sandbox)",
+                hint="reuse an existing sandbox (list_sandboxes), or delete one (delete_sandbox)",
             )
         tags = (*self._limits.spec.tags, *self._image_tags())
         request = request_from_spec(self._limits.spec, name=full, tags=tags, idle_timeout=self._limits.idle_timeout)
@@ -380,9 +380,11 @@ class Toolset:
     def _pause_sandbox(self, params: PauseSandbox, call: ToolCall) -> list[Object]:
         del call
         name = check_id(params.sandbox or self._project, field="sandbox")
-        if self._client.sandboxes.pause(self._prefix + name).isolation is Isolation.MAXIMUM:
+        view = self._client.sandboxes.pause(self._prefix + name)
+        if view.isolation is Isolation.MAXIMUM:
             return [text_block(f"{name} is paused. Its files, programs and variables are kept.")]
-        return [text_block(f"{name} is paused. Its files are kept; its programs and variables are lost.")]
+        loss = "" if view.tmp_loss is None else f", but {view.tmp_loss}"
+        return [text_block(f"{name} is paused. Its files are kept{loss}; its programs and variables are lost.")]
 
     def _roll_back_sandbox(self, params: RollBackSandbox, call: ToolCall) -> list[Object]:
         del call
@@ -405,7 +407,7 @@ class Toolset:
         ]
         return [text_block(join_fitting(lines) or "No sandboxes yet; one is created when you first run a command.")]
 
-    def _stop_sandbox(self, params: StopSandbox, call: ToolCall) -> list[Object]:
+    def _delete_sandbox(self, params: DeleteSandbox, call: ToolCall) -> list[Object]:
         del call
         sandbox = Sandbox.connect(self._prefix + check_id(params.sandbox, field="sandbox"), client=self._client)
         sandbox.kill()
@@ -474,10 +476,11 @@ class Toolset:
 
     def _follow(self, running: RunningProgram, seconds: float, call: ToolCall, *, ends: bool) -> list[Object]:
         lru_put(self._running, running.program.id, running)
-        content = running.follow(seconds, call, stop_on_cancel=ends)
-        if running.is_finished:
-            self._running.pop(running.program.id, None)
-        return content
+        try:
+            return running.follow(seconds, call, stop_on_cancel=ends)
+        finally:
+            if running.is_finished:
+                self._running.pop(running.program.id, None)
 
     def _wait(self, params: Wait, call: ToolCall) -> list[Object]:
         with self._exclusive_wait(params.id, call):

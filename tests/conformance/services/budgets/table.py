@@ -181,7 +181,7 @@ TABLE = {
     **each(
         "run_cell contexts end_context read_sandbox_file write_sandbox_file remove_sandbox_file sandbox_files "
         "start_program programs program_output give_input signal_program resize_terminal "
-        "snapshot_sandbox link_sandbox_port connect_sandbox_port worker_link",
+        "arrange_sandbox_files snapshot_sandbox link_sandbox_port connect_sandbox_port worker_link",
         "none: the server relays it to the sandbox's host",
     ),
     **each(

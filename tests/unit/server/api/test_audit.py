@@ -36,7 +36,7 @@ NOT_NOTED = {
     *("begin_sign_in", "sign_in_state"),  # who confirms it is
     "create_sign_in_link",  # its use is
     "deliver",  # the job says which trigger started it
-    *("run_cell", "end_context", "write_sandbox_file", "remove_sandbox_file"),
+    *("run_cell", "end_context", "write_sandbox_file", "arrange_sandbox_files", "remove_sandbox_file"),
     *("start_program", "give_input", "signal_program", "resize_terminal", "connect_sandbox_port"),
 }
 """Routes that change something and are not in the log: submissions, the work of workers, and what happens inside of a

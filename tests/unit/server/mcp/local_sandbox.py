@@ -1,10 +1,13 @@
 """A local directory that stands in for a sandbox's files."""
 
+import contextlib
 import shutil
 import subprocess
-from types import SimpleNamespace
+
+import msgspec
 
 from blixard.errors import InvalidRequest
+from blixard.sandboxes import files, messages
 from blixard.server.mcp.copying.copy_in import copy_in
 from blixard.server.mcp.copying.copy_out import copy_out
 from blixard.server.mcp.copying.record_store import RecordStore
@@ -48,13 +51,21 @@ class LocalFiles(SandboxFiles):
             shutil.rmtree(self.root / path)
         (self.root / path).unlink(missing_ok=True)
 
-    def is_directory(self, path):
-        return (self.root / path).is_dir()
+    def read_with_mode(self, path):
+        return self.read(path), (self.root / path).stat().st_mode & 0o777
+
+    def find_directory(self, path):
+        return (True, (self.root / path).stat().st_mode & 0o777) if (self.root / path).is_dir() else (False, None)
 
     def read_directory(self, path):
-        for entry in sorted((self.root / path).iterdir()):
-            kind = "link" if entry.is_symlink() else "directory" if entry.is_dir() else "file"
-            yield SimpleNamespace(name=entry.name, kind=kind, data=None)
+        try:
+            return iter(files.list_directory(messages.ListDirectory(0, str(self.root / path))))
+        except OSError as error:
+            raise InvalidRequest(str(error)) from None
+
+    def arrange(self, request):
+        with contextlib.chdir(self.root):
+            files.arrange(messages.ArrangeFiles(0, **msgspec.structs.asdict(request)))
 
     def run_script(self, script):
         done = subprocess.run(["/bin/sh"], input=script, cwd=self.root, capture_output=True, text=True, check=False)

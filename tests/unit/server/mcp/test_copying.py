@@ -12,6 +12,7 @@ from blixard.errors import Conflict, Forbidden, InvalidRequest, LimitExceeded
 from blixard.platforms import IS_LINUX
 from blixard.server.mcp import sandbox_files
 from blixard.server.mcp.copying import copy_out, host_files, record
+from blixard.server.mcp.copying.copy_in import copy_in
 from blixard.server.mcp.copying.exclusion import is_excluded
 from blixard.server.mcp.copying.record_store import RecordStore
 from tests.support.host import run_as_ordinary_user
@@ -77,25 +78,71 @@ def test_report_names_what_was_written_and_left(project):
     project.copy_in()
     (project.box / "a").rename(project.box / "c")
     (project.box / "link").symlink_to("c")
+    (project.box / "outer").symlink_to("/etc/passwd")
     (project.box / "empty").mkdir()
     put(project.host / "b", "user")
     assert project.copy_out().splitlines()[1:] == [
-        "Wrote: c, empty/",
+        "Wrote: c, link, empty/",
         "Left alone, because they changed only on the user's machine: b",
-        "Not copied (links and special files): link",
+        "Skipped links that leave the directory: outer",
         "Removed in the sandbox, but only the user can delete them: a",
     ]
-    assert read_tree(project.host) == {"a": "old", "b": "user", "c": "old"}
+    assert read_tree(project.host) == {"a": "old", "b": "user", "c": "old", "link": "old"}
     assert project.copy_out().startswith("No file")
 
 
-def test_without_a_record_files_are_overwritten(project):
+@pytest.mark.parametrize(("source", "name"), [("app", ""), ("app/a", ""), ("app/a", "b")])
+def test_a_version_that_the_sandbox_has_not_seen_is_never_replaced(project, source, name):
+    put(project.box / "a", "agent")
+    put(project.box / "new", "agent")
+    with pytest.raises(Conflict, match="has not seen: a") as caught:
+        project.copy_out(source, name)
+    assert "copy_in the user's file" in caught.value.hint
+    assert read_tree(project.host) == {"a": "old", "b": "old"}
+    project.copy_in(name or "a", "app/a")
+    put(project.box / "a", "merged")
+    project.copy_out(source, name)
+    assert read_tree(project.host)[name or "a"] == "merged"
+
+
+def test_new_and_changed_modes_leave(project):
+    put(project.host / "keys/old", "")
     project.copy_in()
-    project.files.id = "box_2"
-    put(project.host / "a", "user")
-    (project.host / "a").chmod(0o750)
-    assert project.copy_out().endswith("no earlier copy is recorded: a")
-    assert (read_tree(project.host)["a"], mode(project.host / "a")) == ("old", 0o750)
+    (project.host / "b").chmod(0o664)
+    put(project.box / "frozen/file", "")
+    wanted = {"a": 0o600, "keys": 0o700, "frozen/file": 0o440, "frozen": 0o550}
+    for name, bits in wanted.items():
+        (project.box / name).chmod(bits)
+    project.copy_out()
+    assert {name: mode(project.host / name) for name in (*wanted, "b")} == wanted | {"b": 0o664}
+    assert project.copy_out().startswith("No file")
+
+
+def test_links_are_merged_like_files(project):
+    for name in ("mine", "yours", "both"):
+        (project.host / name).symlink_to("a")
+    project.copy_in()
+    for root, name, text in ((project.box, "mine", "b"), (project.host, "yours", "b")):
+        (root / name).unlink()
+        (root / name).symlink_to(text)
+    project.copy_out()
+    assert [str((project.host / name).readlink()) for name in ("mine", "yours", "both")] == ["b", "b", "a"]
+    for root, text in ((project.box, "b"), (project.host, "mine")):
+        (root / "both").unlink()
+        (root / "both").symlink_to(text)
+    with pytest.raises(Conflict, match=r"both sides.*: both"):
+        project.copy_out()
+
+
+def test_a_link_replaces_no_file_and_is_no_part_of_a_new_git(project):
+    project.copy_in()
+    (project.box / ".git").symlink_to(".")
+    assert "run a hook: .git" in project.copy_out()
+    (project.box / "a").unlink()
+    (project.box / "a").symlink_to("b")
+    with pytest.raises(Conflict, match="in the way: a"):
+        project.copy_out()
+    assert sorted(path.name for path in project.host.iterdir() if not path.is_symlink()) == ["a", "b"]
 
 
 def test_an_excluded_file_is_not_overwritten(project):
@@ -162,7 +209,7 @@ def test_an_edit_during_the_copy_is_kept(project):
     assert read_tree(project.host) == {"a": "old", "b": "user"}
 
 
-def test_only_the_executable_bit_leaves(project):
+def test_a_mode_opens_no_existing_file_to_others(project):
     (project.host / "a").chmod(0o640)
     (project.host / "b").chmod(0o755)
     project.copy_in()
@@ -174,13 +221,13 @@ def test_only_the_executable_bit_leaves(project):
     assert not mode(project.host / "new/.Git/hooks/pre-commit") & 0o111
 
 
-def test_copies_work_without_a_shell(project):
-    (project.host / "a").chmod(0o755)
-    project.files.run_script = lambda _: "no shell"
-    assert "missing: no shell" in project.copy_in()
-    put(project.box / "a", "agent")
-    assert "bits were not copied" in project.copy_out()
-    assert (read_tree(project.host)["a"], mode(project.host / "a")) == ("agent", 0o755)
+@pytest.mark.skipif(not IS_LINUX, reason="other systems refuse the name")
+def test_a_name_that_is_not_utf_8_fails_the_copy_unless_it_is_excluded(project):
+    for root, copy in ((project.host, project.copy_in), (project.box, project.copy_out)):
+        put(root / os.fsdecode(b"odd\xff"), "")
+        with pytest.raises(InvalidRequest, match="not UTF-8"):
+            copy()
+        copy(exclude=["odd*"])
 
 
 @pytest.mark.parametrize(
@@ -228,7 +275,7 @@ def test_an_obstacle_stops_the_whole_copy(project, name):
 @pytest.mark.parametrize("name", ["..", "../secret", "/secret", ""])
 def test_invalid_names_are_refused(project, name):
     project.box.mkdir()
-    project.files.read_directory = lambda _: [SimpleNamespace(name=name, kind="file", data=b"")]
+    project.files.read_directory = lambda _: [SimpleNamespace(name=name, kind="file", data=b"", target=None)]
     with pytest.raises(InvalidRequest, match="invalid name"):
         project.copy_out()
 
@@ -261,9 +308,12 @@ def test_a_damaged_record_is_not_ignored(project):
 def test_copies_work_without_data_and_temporary_directories(project, monkeypatch):
     project.data_dir.touch()
     monkeypatch.setattr(tempfile, "tempdir", str(project.data_dir))
-    assert "not recorded" in project.copy_in()
+    store = RecordStore(project.data_dir)
+    assert "only for this session" in copy_in(project.files, store, project.host, "app")
     put(project.box / "a", "agent")
-    assert "not recorded" in project.copy_out()
+    with pytest.raises(Conflict, match="has not seen"):
+        project.copy_out()
+    copy_out.copy_out(project.files, store, "app", project.host)
     assert read_tree(project.host) == {"a": "agent", "b": "old"}
 
 
@@ -276,12 +326,13 @@ def test_read_only_directories(project, request):
     put(project.host / "b", "user")
     for directory in (project.host, project.data_dir / "agent-copies"):
         directory.chmod(0o500)
-    assert "not recorded" in project.copy_out()
+    assert "only for this session" in project.copy_out()
     assert read_tree(project.host) == {"a": "agent", "b": "user"}
 
 
 @pytest.mark.parametrize("text", ["", "x", "longer"])
 def test_hard_links_are_kept(project, text):
+    project.copy_in()
     (project.root / "link").hardlink_to(project.host / "a")
     put(project.box / "a", text)
     project.copy_out()
@@ -294,6 +345,7 @@ def test_a_full_disk_leaves_no_partial_file(project, monkeypatch, name):
         file.write(data[:1])
         raise OSError(errno.ENOSPC, "full")
 
+    project.copy_in()
     put(project.box / name, "agent")
     monkeypatch.setattr(host_files, "write_all", write_one_byte)
     with pytest.raises(Conflict, match="full"):
@@ -308,6 +360,7 @@ def test_a_link_that_appears_after_the_check_is_not_followed(project, monkeypatc
         (project.root / name).symlink_to(project.root / "outside")
         return host_files.write_file(*arguments, **options)
 
+    project.copy_in()
     put(project.box / "a", "agent")
     monkeypatch.setattr(copy_out, "write_file", link_and_write)
     with pytest.raises(Conflict, match="stopped"):

@@ -47,7 +47,7 @@ def test_schemas_ask_for_nothing_that_can_be_left_out() -> None:
 
 def test_what_can_stop_a_program_is_not_read_only() -> None:
     found = hints(Grants())
-    assert not any(found[tool][0] for tool in ("wait", "pause_sandbox", "stop_sandbox", "cancel_job"))
+    assert not any(found[tool][0] for tool in ("wait", "pause_sandbox", "delete_sandbox", "cancel_job"))
 
 
 def make_tools(client):

@@ -12,6 +12,7 @@ from typing import IO
 
 from blixard.filesystem import write_all
 from blixard.protocol.transport.file_bodies import hash_file
+from blixard.sdk.copying.rules import limit_mode
 from blixard.server.mcp.copying.record import ABSENT, DIRECTORY, OBSTACLE, Version
 
 
@@ -33,6 +34,13 @@ def read_version(path: Path) -> Version:
     if stat.S_ISREG(mode):
         return Version(hash_file(path)[0], bool(mode & stat.S_IXUSR))
     return DIRECTORY if stat.S_ISDIR(mode) else OBSTACLE
+
+
+def read_link_version(path: Path) -> Version:
+    """Return what a path holds where the sandbox has a link."""
+    if resolve(path.parent) == path.parent and path.is_symlink():
+        return Version.from_link(os.readlink(path))  # noqa: PTH115 - Path would normalize the text
+    return read_version(path)
 
 
 def is_git_name(name: str) -> bool:
@@ -63,6 +71,26 @@ def make_directory(path: Path) -> None:
         os.mkdir(name, dir_fd=parent)
 
 
+def write_link(path: Path, text: str, *, is_new: bool) -> None:
+    with _open_parent(path) as (parent, name):
+        if not is_new:
+            os.unlink(name, dir_fd=parent)
+        os.symlink(text, name, dir_fd=parent)
+
+
+def change_mode(path: Path, mode: int, *, is_new: bool, is_executable: bool) -> None:
+    """Give a file or directory the sandbox's mode, except for whether it is executable."""
+    if sys.platform == "win32":
+        return
+    with _open_parent(path) as (parent, name):
+        descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
+        try:
+            mode = limit_mode(mode, None if is_new else os.fstat(descriptor).st_mode) | stat.S_IRUSR
+            _set_mode(descriptor, mode, is_executable=is_executable)
+        finally:
+            os.close(descriptor)
+
+
 def write_file(path: Path, data: bytes, *, is_new: bool, is_executable: bool) -> bool:
     """Write a file, and return whether the volume shows it as executable.
 
@@ -77,7 +105,7 @@ def write_file(path: Path, data: bytes, *, is_new: bool, is_executable: bool) ->
         try:
             with file:
                 _overwrite(file, data)
-                _set_executable(file.fileno(), is_executable=is_executable)
+                _set_mode(file.fileno(), os.fstat(file.fileno()).st_mode, is_executable=is_executable)
         except OSError:
             if is_new:  # The next copy would take it for a file of the user's.
                 os.unlink(name, dir_fd=parent)
@@ -122,9 +150,9 @@ def _overwrite(file: IO[bytes], data: bytes) -> None:
     file.truncate(len(data))
 
 
-def _set_executable(descriptor: int, *, is_executable: bool) -> None:
-    """Set or clear the executable bits, and clear setuid and setgid, which a write by root would keep."""
-    mode = os.fstat(descriptor).st_mode & 0o777
+def _set_mode(descriptor: int, mode: int, *, is_executable: bool) -> None:
+    """Set a mode with or without the executable bits, and clear setuid and setgid, which a write by root would keep."""
+    mode &= 0o777
     if is_executable != bool(mode & stat.S_IXUSR):
         mode = mode | (mode & 0o444) >> 2 if is_executable else mode & 0o666
     if sys.platform != "win32":

@@ -31,6 +31,8 @@ class RecordStore:
     def __init__(self, data_dir: Path) -> None:
         self.directory = data_dir.resolve() / "agent-copies"
         self._thread_lock = threading.Lock()
+        self._unsaved: dict[str, CopyRecord] = {}
+        """The records that could not be written, which last as long as this process."""
 
     @contextlib.contextmanager
     def edit(self, files: SandboxFiles, warnings: list[str]) -> Iterator[CopyRecord]:
@@ -42,7 +44,7 @@ class RecordStore:
             with contextlib.suppress(ConfigError, StoreUnavailable, OSError):
                 make_private_directory(self.directory)
                 locked.enter_context(self._lock(files))
-            record = self._load(files.id)
+            record = self._unsaved.get(files.id) or self._load(files.id)
             if record.serial and _read_serial(files) < record.serial:
                 record.note_rollback()
             before = msgspec.json.encode(record)
@@ -56,10 +58,11 @@ class RecordStore:
                         files.write_despite_cancel(SERIAL_FILE, str(record.serial).encode())
                     try:
                         self.save(files.id, record)
+                        self._unsaved.pop(files.id, None)
                     except OSError:
+                        self._unsaved[files.id] = record
                         warnings.append(
-                            f"This copy was not recorded, because {self.directory} cannot be written. Without a "
-                            "record, copy_out overwrites the user's edits, so copy out only the files that you changed."
+                            f"This copy is recorded only for this session, because {self.directory} is not writable."
                         )
         with contextlib.suppress(OSError):
             self._prune()
@@ -73,6 +76,7 @@ class RecordStore:
             os.utime(self._get_path(sandbox_id))
 
     def remove(self, sandbox_id: str) -> None:
+        self._unsaved.pop(sandbox_id, None)
         for suffix in ("json", "lock"):
             with contextlib.suppress(OSError):
                 self._get_path(sandbox_id, suffix).unlink()
@@ -89,7 +93,7 @@ class RecordStore:
         except msgspec.DecodeError as error:
             raise Conflict(
                 f"the record of this sandbox's copies is damaged: {error}",
-                hint=f"ask the user to delete {path}; copy_out then overwrites files until they are copied in again",
+                hint=f"ask the user to delete {path}; files must then be copied in before copy_out replaces them",
             ) from None
 
     @contextlib.contextmanager

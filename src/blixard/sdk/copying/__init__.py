@@ -1,0 +1,1 @@
+"""Copies of files and directories between this host and a sandbox."""

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from blixard.domain.grants import Grants
 from blixard.protocol.boxes import SandboxState
 from blixard.protocol.tokens import CreateTokenRequest, Scope
 from blixard.server.e2b.frames import STREAM_TYPE, EnvelopeReader, encode_frame
@@ -36,6 +37,15 @@ def key(port: E2bPort) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def box(port: E2bPort, key: dict[str, str]) -> dict[str, str]:
     return port.create(key)
+
+
+def test_a_key_cannot_use_a_sandbox_to_which_an_owner_has_granted_a_path(port: E2bPort, tmp_path: Path) -> None:
+    port.key_of_other()
+    headers = port.create(port.key())
+    with port.client() as client:
+        client.sandboxes.extend(full_id(headers["E2b-Sandbox-Id"]), grants=Grants(read=(str(tmp_path),)))
+    refused = port.http.get("/files", params={"path": str(tmp_path)}, headers=headers)
+    assert (refused.status_code, "only an owner" in refused.text) == (403, True)
 
 
 def test_a_port_that_is_taken_is_told_with_its_own_setting(port: E2bPort, tmp_path: Path) -> None:

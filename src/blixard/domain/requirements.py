@@ -12,7 +12,7 @@ from blixard.domain.job_limits import check_key
 from blixard.domain.payload import Runtime
 from blixard.domain.rules.limits import MAX_CPUS, MAX_LABELS, MAX_MEMORY_MB, MAX_RESOURCE_AMOUNT, MAX_RESOURCES, WireInt
 from blixard.domain.values.json_view import JsonView
-from blixard.errors import InvalidRequest
+from blixard.errors import ConfigError, InvalidRequest
 
 
 class Isolation(enum.StrEnum):
@@ -185,6 +185,15 @@ def check_image_name(name: str, *, field: str = "requirements.image") -> str:
             else "use up to 128 lowercase letters, digits, dots, dashes and underscores",
         )
     return name
+
+
+def check_may_run_apps(minimum: Isolation) -> None:
+    """Raise ``ConfigError`` if a worker with this minimum may not run an installed app or Celery tasks."""
+    if minimum is not Isolation.MINIMAL:
+        raise ConfigError(
+            f"sandbox.minimum_isolation is {minimum}, but this worker runs its jobs without a sandbox",
+            hint="set BLIXARD_SANDBOX__MINIMUM_ISOLATION=minimal for this worker",
+        )
 
 
 def check_policy(requirements: JobRequirements, minimum: Isolation) -> None:

@@ -48,7 +48,6 @@ PUT_IMAGE = Route(
     path="/images/{image}",
     request=PutImageRequest,
     reply=NamedImage,
-    served_by="images.put",
     scopes=SUBMIT_SCOPE,
     example={"python": "3.13", "packages": ["pandas==2.3.1"]},
 )

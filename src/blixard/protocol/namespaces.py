@@ -34,13 +34,15 @@ class NamespaceView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     """After an update: the number of jobs from the last week that request more access than is now allowed."""
     refused_unfinished: int = 0
     """How many of those jobs are unfinished. They fail when a shared worker claims them."""
+    is_guarded: bool = False
+    """Whether only owners may request minimal isolation, or paths other than ``read`` and ``write``."""
 
 
 class SetNamespaceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Set what a namespace's jobs may access on shared workers. Omitted fields are left unchanged.
 
-    Only the `default` namespace may set ``is_restricted`` to false, which gives its jobs full access. ``dry_run``
-    returns the result without applying it.
+    Only the `default` namespace may set ``is_restricted`` to false, which gives all its submitters full access.
+    ``dry_run`` returns the result without applying it.
     """
 
     is_restricted: bool | None = None

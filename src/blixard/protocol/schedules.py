@@ -159,7 +159,6 @@ PUT_SCHEDULE = Route(
     path="/schedules/{schedule}",
     request=PutScheduleRequest,
     reply=ScheduleView,
-    served_by="schedules.put",
     scopes=SUBMIT_SCOPE,
     example={
         "schedule": {

@@ -36,7 +36,7 @@ MAY_SCAN = {
     "limits": "find_claim_rules list_overdrawn_limits",
     "members": "list_tree_members",
     "namespaces": "add_namespace find_claim_rules has_namespaces list_open_namespaces list_sandbox_namespaces "
-    "list_token_creations",
+    "find_guarded_default list_token_creations",
     "nodes": "admit_node find_nodes list_nodes list_removed_nodes readmit_node " + WITH_AGE,
     "old_jobs": WITH_AGE,
     "people": "end_logins_of list_people note_person set_person_disabled",

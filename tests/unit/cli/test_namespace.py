@@ -34,7 +34,7 @@ def say(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.
 def test_a_namespace_is_added_used_changed_and_removed(say: Say, monkeypatch: pytest.MonkeyPatch) -> None:
     code, out, err = say("namespace", "add", "data")
     assert (code, out) == (0, "data\n")
-    assert "blixard namespace set default --restricted" in err
+    assert "owners: everything; others: reach any host" in say("namespace", "list")[1]
     assert "--namespace data token create" in err
     code, job, _ = say("--namespace", "data", "submit", "--", "true")
     assert code == 0

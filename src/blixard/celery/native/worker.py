@@ -51,7 +51,7 @@ from blixard.client.async_client import AsyncClient
 from blixard.config import AppConfig
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.outcome import Outcome, OutcomeKind
-from blixard.domain.requirements import WorkerType
+from blixard.domain.requirements import Isolation, WorkerType, check_may_run_apps
 from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.domain.worker import APP_LABEL, ROTATION_LABEL, Registration, WorkerOffer
 from blixard.errors import BlixardError, ConfigError
@@ -129,6 +129,7 @@ class NativeWorker:
         if app.conf.task_protocol != 2:
             raise ConfigError("Blixard does not support task_protocol = 1", hint="remove the setting")
         check_settings(app, self.broker)
+        check_may_run_apps(Isolation(AppConfig.load_with_layers({}).settings.sandbox.minimum_isolation))
         if self.broker.outbox:
             from blixard.celery.outbox import check_database  # Imported lazily: it needs Django.
 

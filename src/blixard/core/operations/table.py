@@ -12,7 +12,7 @@ from blixard.core.operations.operation import Call, Operation
 from blixard.protocol.route import NOTHING, Route
 
 _PARAMETER = re.compile(r"{(\w+)}")
-_MODULES = ("jobs", "system", "cluster", "sandboxes", "functions", "topics")
+_MODULES = ("jobs", "system", "cluster", "sandboxes", "functions", "topics", "definitions")
 """Modules with custom handlers. They are imported in order, only as far as needed, to keep CLI startup fast."""
 
 

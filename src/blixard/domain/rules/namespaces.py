@@ -29,8 +29,8 @@ class SharedGrants(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     write: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()
 
-    def find_denied_permission(self, isolation: Isolation, grants: Grants) -> str:
-        """Describe the first thing that the job requests beyond these grants, or return an empty string."""
+    def find_denied_host_access(self, isolation: Isolation, grants: Grants) -> str:
+        """Like ``find_denied_permission``, but only for access to the host's files."""
         if isolation is Isolation.MINIMAL:
             return "isolation minimal"
         for path in grants.write:
@@ -39,6 +39,12 @@ class SharedGrants(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         for path in grants.read:
             if path not in self.read and path not in self.write:
                 return f"to read {path}"
+        return ""
+
+    def find_denied_permission(self, isolation: Isolation, grants: Grants) -> str:
+        """Describe the first thing that the job requests beyond these grants, or return an empty string."""
+        if excess := self.find_denied_host_access(isolation, grants):
+            return excess
         if ANY_HOST in self.hosts:
             return ""
         if grants.network:

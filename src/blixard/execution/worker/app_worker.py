@@ -14,7 +14,7 @@ import msgspec
 from blixard.config.locations import VARIABLE_ALIASES
 from blixard.config.schema import all_keys
 from blixard.domain.clock import Clock
-from blixard.domain.requirements import Isolation, WorkerType
+from blixard.domain.requirements import Isolation, WorkerType, check_may_run_apps
 from blixard.domain.worker import APP_LABEL
 from blixard.errors import WorkerError
 from blixard.execution.backends.installed.backend import AppBackend
@@ -51,6 +51,9 @@ class AppWorker(Worker):
         self._backend, self._reloads = backend, reload
         backend.on_start_failure = self._stop_if_directory_deleted
         backend.may_run_services = False
+
+    def require_isolation(self, minimum: Isolation) -> None:
+        check_may_run_apps(minimum)
 
     async def run(self) -> None:
         """Run jobs until stopped. Raises ``ConfigError`` if the app cannot start."""

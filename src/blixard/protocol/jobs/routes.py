@@ -220,7 +220,6 @@ OPEN_BATCH = Route(
     path="/batches",
     request=OpenBatchRequest,
     reply=BatchView,
-    served_by="batches.open_batch",
     scopes=SUBMIT_SCOPE,
     example={"name": "measure", "identity": "5f1c0e6b", "total": 1000},
     audit_writes=False,

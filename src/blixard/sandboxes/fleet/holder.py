@@ -20,6 +20,7 @@ import msgspec
 from blixard.domain.clock import to_microseconds
 from blixard.errors import (
     BlixardError,
+    Forbidden,
     LeaseLost,
     LimitExceeded,
     SandboxEnded,
@@ -61,6 +62,7 @@ class Holder(SandboxHost):
     """Takes MiB from those that the worker offers to jobs, or returns them if negative."""
     is_draining = True
     has_offline_grace = False
+    requires_vms = False
     store_id = ""
     """The ID of the server's store. It is empty in the store's own data directory."""
 
@@ -161,6 +163,11 @@ class Holder(SandboxHost):
             return await super()._ensure_running(record, may_wake=may_wake)
 
     async def _start(self, record: SandboxRecord) -> SandboxRun:
+        if self.requires_vms and not record.in_vm:  # Placement does not apply to a sandbox whose files are only here.
+            raise Forbidden(
+                "the sandbox has standard isolation, but its worker now requires maximum",
+                hint="lower sandbox.minimum_isolation on that worker",
+            )
         with contextlib.ExitStack() as reservation:
             if record.in_vm and (reserve := self.reserve_memory) is not None:
                 size = self.get_machines().get_memory_mb(record)

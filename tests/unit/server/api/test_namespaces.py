@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from blixard.domain.rules.placement import CONFINED
 from blixard.errors import StoreUnavailable
 from blixard.protocol.cluster import ClusterView, NodeState, NodeView
 from blixard.protocol.events import EventFilter
@@ -189,6 +190,25 @@ async def test_a_worker_of_its_own_gives_a_namespace_the_whole_machine(api: Api)
     assert (await submit(api, DATA, "free", requirements={"isolation": "minimal"})).status_code == 201
     assert "claimed" not in await sync(api, "shared", ALL)
     assert [job["ref"] for job in (await sync(api, "own", DATA))["claimed"]] == [["data", "free", 1]]
+
+
+async def test_a_confined_worker_gets_the_restrictions_but_not_the_reach_of_a_shared_one(api: Api) -> None:
+    await api.trusted.post("/namespaces/data", json={"read": ["/srv/data"]})
+    await register(api, "own", DATA)
+    await submit(api, DATA, "free", requirements={"isolation": "minimal"})
+    await submit(api, DATA, "revoked", grants={"read": ["/srv/data"]})
+    await submit(api, DATA, "plain")
+    await submit(api, {}, "foreign")
+    await api.trusted.post("/namespaces/data", json={"read": []})
+    body = {"name": "own", "session": "own", "offer": {**OFFER, "labels": {CONFINED: "yes"}}}
+    await api.trusted.post("/workers", json=body, headers={NAMESPACE_HEADER: "default"})
+    assert (await submit(api, DATA, "too", requirements={"isolation": "minimal"}, name="too")).status_code == 201
+    await api.trusted.post("/workers", json=body, headers=DATA)
+    assert [job["ref"][1] for job in (await sync(api, "own", DATA))["claimed"]] == ["plain"]
+    states = [(await api.trusted.get(f"/jobs/{job}", headers=DATA)).json()["state"] for job in ("free", "revoked")]
+    assert states == ["pending", "failed"]
+    await register(api, "own", DATA)  # A delayed copy of the first registration.
+    assert (await submit(api, DATA, "late", requirements={"isolation": "minimal"}, name="late")).status_code == 403
 
 
 async def test_equal_content_opens_only_to_those_who_have_sent_it(api: Api) -> None:

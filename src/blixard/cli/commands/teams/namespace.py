@@ -7,8 +7,6 @@ from typing import Annotated
 
 from blixard.cli.output import format_time, note, print_json, print_line, print_list
 from blixard.cli.parsing.grammar import CommandGroup, Context, Json, argument, examples, option
-from blixard.client.async_client import AsyncClient
-from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.text.quantities import plural
 from blixard.errors import InvalidRequest
 from blixard.protocol.namespaces import NamespaceView
@@ -24,36 +22,19 @@ POLL_SECONDS = 0.5
 @group.command(
     help="Create a namespace with its own jobs, schedules, limits, secrets, webhooks, tokens and files.\n\n"
     "On hosts shared between namespaces, its jobs cannot use minimal isolation, host files or the network, except as "
-    "allowed by `blixard namespace set`.",
+    "allowed by `blixard namespace set`. In `default`, only owners can then use minimal isolation or unlisted host "
+    "files.",
     epilog=examples("namespace add data", "--namespace data token create ada --scope admin"),
 )
 def add(ctx: Context, name: Name, as_json: Json = False) -> int:
     invocation = ctx.obj
-
-    async def run_with_client(client: AsyncClient) -> tuple[NamespaceView, NamespaceView | None]:
-        created = await client.add_namespace(name)
-        default = next(each for each in await client.namespaces() if each.name == DEFAULT_NAMESPACE)
-        if default.is_restricted or as_json or invocation.quiet:
-            return created, None
-        return created, await client.set_namespace(DEFAULT_NAMESPACE, restricted=True, dry_run=True)
-
-    created, restricted = invocation.call(run_with_client)
+    created = invocation.call(lambda client: client.add_namespace(name))
     if as_json:
         print_json(created)
         return 0
     print_line(created.name)
     if not invocation.quiet:
         note(f"to grant access: `blixard --namespace {name} token create NAME --scope admin`")
-        if restricted is not None:
-            refused = (
-                f" (this would have rejected {plural(restricted.refused, 'job')} in the last week)"
-                if restricted.refused
-                else ""
-            )
-            note(
-                f"jobs in the default namespace still have full access to the server's host, so they can read the "
-                f"data of all namespaces; prevent this with `blixard namespace set default --restricted`{refused}"
-            )
     return 0
 
 
@@ -79,9 +60,11 @@ def _format_row(namespace: NamespaceView) -> tuple[str, ...]:
 
 
 def _describe(namespace: NamespaceView) -> str:
-    if not namespace.is_restricted:
+    if not (namespace.is_restricted or namespace.is_guarded):
         return "everything"
     allowed = [*(f"read {path}" for path in namespace.read), *(f"write {path}" for path in namespace.write)]
+    if namespace.is_guarded:
+        return f"owners: everything; others: {', '.join([*allowed, 'reach any host'])}"
     return ", ".join([*allowed, *(f"reach {host}" for host in namespace.hosts)]) or "sandboxes only"
 
 
@@ -115,7 +98,10 @@ def set_namespace(
         bool, option("--restricted", help="Restrict the `default` namespace like any other.")
     ] = False,
     unrestricted: Annotated[
-        bool, option("--unrestricted", help="Give the `default` namespace full host access (the initial setting).")
+        bool,
+        option(
+            "--unrestricted", help="Give every submitter in `default` full host access, and thus all namespaces' data."
+        ),
     ] = False,
     dry_run: Annotated[
         bool,

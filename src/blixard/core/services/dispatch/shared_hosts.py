@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from blixard.domain.grants import Grants
 from blixard.domain.requirements import Isolation
 from blixard.domain.rules.namespaces import SharedGrants, is_default
-from blixard.domain.rules.placement import SHARED
+from blixard.domain.rules.placement import applies_restrictions
 from blixard.domain.spec import JobSpec, get_effective_grants
+from blixard.domain.worker import WorkerOffer
 from blixard.errors import Forbidden
+from blixard.protocol.workers import StoreLocation
 
 if TYPE_CHECKING:
+    from blixard.core.services.core import Core
     from blixard.core.storage.repositories.all import Repositories
     from blixard.core.storage.repositories.teams.namespaces import StoredNamespace
 
@@ -26,6 +29,18 @@ class SharedHostPolicy:
     async def get_allowed(self, namespace: str) -> SharedGrants | None:
         """Return a namespace's current permissions, or None if it is unrestricted."""
         return _allowed_grants(namespace, await self._repositories.namespaces.find(namespace))
+
+    async def find_default_paths(self, *, local: bool) -> SharedGrants | None:
+        """Return the paths that a caller other than an owner may request in ``default``, or None if any is allowed.
+
+        The result is also None if ``default`` is restricted, because ``get_allowed`` then applies to everyone.
+        """
+        return await self._repositories.namespaces.find_guarded_default(local=local)
+
+    async def list_specs(self, namespace: str, ids: Sequence[str]) -> list[JobSpec]:
+        """Return the specs of the jobs that exist, usually once each."""
+        slices = self._repositories.jobs.find_in_slices(namespace, ids)
+        return list({id(job.spec): job.spec async for jobs in slices for job in jobs}.values())
 
     async def find_denied_permission(self, namespace: str, isolation: Isolation, grants: Grants) -> str:
         """Describe, for users, the first permission that is denied on shared hosts; empty if all are allowed.
@@ -64,7 +79,7 @@ class SharedHostPolicy:
     async def has_dedicated_workers(self, namespace: str) -> bool:
         """Return whether the namespace has a dedicated worker, which may give its jobs full host access."""
         return any(
-            SHARED not in worker.offer.labels and worker.offer.app is None
+            not applies_restrictions(worker.offer) and worker.offer.app is None
             for worker in await self._repositories.sessions.list_live(namespace)
         )
 
@@ -79,6 +94,13 @@ class SharedHostPolicy:
             raise _forbidden_error(namespace, excess)
 
 
+def locate_store(core: Core, offer: WorkerOffer) -> StoreLocation | None:
+    """Return the store that a worker must check for before it gives jobs full host access, or None if it is exempt."""
+    if core.config.data_dir is None or applies_restrictions(offer) or offer.app or offer.submitter:
+        return None
+    return StoreLocation(str(core.config.data_dir.absolute()), core.cluster.find_store_id())
+
+
 def _allowed_grants(namespace: str, stored: StoredNamespace | None) -> SharedGrants | None:
     """Return a namespace's permissions on shared hosts, or None if it is unrestricted."""
     if is_default(namespace) and (stored is None or not stored.is_restricted):
@@ -89,6 +111,6 @@ def _allowed_grants(namespace: str, stored: StoredNamespace | None) -> SharedGra
 def _forbidden_error(namespace: str, excess: str) -> Forbidden:
     return Forbidden(
         f"namespace {namespace} is not allowed to use the following on shared hosts: {excess}",
-        hint="remove the option, or start a worker with a token for this namespace; an owner can allow paths and "
-        f"hosts: `blixard namespace set {namespace} --help`",
+        hint="remove the option, or start a worker with a token for this namespace where it cannot open the server's "
+        f"data; an owner can allow paths and hosts: `blixard namespace set {namespace} --help`",
     )

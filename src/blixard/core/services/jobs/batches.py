@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from blixard.core.services.core import Core
 from blixard.core.services.views import batch_view
@@ -24,6 +24,7 @@ from blixard.protocol.jobs import (
 )
 
 MAX_BATCH_TOTAL = 10_000_000
+JobCheck = Callable[[list[str]], Awaitable[None]]
 
 
 class BatchService:
@@ -34,11 +35,13 @@ class BatchService:
         self._resolver = core.dependency_resolver
         self._clock = core.clock
 
-    async def open_batch(self, namespace: str, request: OpenBatchRequest) -> BatchView:
+    async def open_batch(
+        self, namespace: str, request: OpenBatchRequest, *, check_jobs: JobCheck | None = None
+    ) -> BatchView:
         """Return the newest batch with the requested identity, or create one.
 
         ``request.fresh`` always creates a batch, once for each ``request.key``. ``request.rerun`` retries the failed
-        and cancelled jobs of an existing one.
+        and cancelled jobs of an existing one. ``check_jobs`` may refuse to replace the inputs of some jobs.
         """
         _check_batch_request(request)
         if request.fresh and request.key is not None:
@@ -50,7 +53,7 @@ class BatchService:
         if newest.total != request.total:
             raise InvalidRequest(f"the batch has {newest.total} jobs, not {request.total}", field="total")
         if request.inputs:
-            await self._replace_inputs(newest, request.inputs)
+            await self._replace_inputs(newest, request.inputs, check_jobs)
         if request.rerun:
             await self._reopen_batch(newest)
         return await self._build_batch_view(newest)
@@ -101,7 +104,7 @@ class BatchService:
             after = ids[-1]
         return False
 
-    async def _replace_inputs(self, batch: BatchKey, inputs: Sequence[InputFile]) -> None:
+    async def _replace_inputs(self, batch: BatchKey, inputs: Sequence[InputFile], check_jobs: JobCheck | None) -> None:
         """Give new versions of their inputs to the jobs that have yet to run. Raises ``BlobNotFound``."""
         for item in inputs:
             await self._blob_access.ensure(batch.namespace, item.digest)
@@ -111,6 +114,8 @@ class BatchService:
         limit = MAX_BATCH_JOBS // len(inputs)
         after = ""
         while ids := await self._batches.list_ids(batch.namespace, batch.id, states, after=after, limit=limit):
+            if check_jobs is not None:
+                await check_jobs(ids)
             for part in await self._jobs.divide(batch.namespace, ids):
                 await self._batches.replace_inputs(batch.namespace, part, inputs)
             after = ids[-1]

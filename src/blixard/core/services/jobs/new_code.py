@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 import msgspec
@@ -36,11 +36,19 @@ class NewCodeService:
         self._resolver = core.dependency_resolver
         self._clock = core.clock
 
-    async def retry(self, namespace: str, job_id: str, request: NewCodeRequest) -> NewCodeReply:
+    async def retry(
+        self,
+        namespace: str,
+        job_id: str,
+        request: NewCodeRequest,
+        *,
+        check_specs: Callable[[Iterable[JobSpec]], Awaitable[None]] | None = None,
+    ) -> NewCodeReply:
         """Retry a failed or cancelled job and the jobs that failed or were cancelled with it.
 
         ``request.code`` optionally replaces their code. Completed jobs keep their results, and every job keeps its
         durable steps. For a child of a failed workflow, the outermost such workflow is retried instead.
+        ``check_specs`` may refuse new code for the specs of these jobs.
 
         Each commit covers up to ``MAX_GRAPH_JOBS`` jobs, parents first. If the call fails between commits, the
         remaining jobs stay failed or cancelled.
@@ -71,6 +79,8 @@ class NewCodeService:
             )
         await self._keys.check_retry(namespace, [job.id for job in pipeline])
         specs = await self._placement.get_specs({job.spec_id for job in pipeline})
+        if request.code and check_specs is not None:
+            await check_specs(specs.values())
         marks = await self._mark_reopened(namespace, retried, request.reopen)
         if not request.dry_run:
             await self._reopen(namespace, job_id, levels, specs, request, marks, run_now=run_now)

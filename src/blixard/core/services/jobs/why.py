@@ -500,7 +500,7 @@ def _suggest_worker(placement_class: PlacementClass, unfit: WorkerSession) -> st
         *([f"has {format_size(placement_class.memory_mb * MIB)} of memory"] if placement_class.memory_mb else []),
         *([f"was started with {labels}"] if labels else []),
         *(
-            [f"has a token for the namespace {placement_class.namespace}"]
+            [f"has a token for the namespace {placement_class.namespace}", "cannot open the server's data"]
             if WANTS_OWN in placement_class.labels
             else []
         ),

@@ -1,8 +1,9 @@
 -- name: add_session
--- Register a session of a worker; a repetition changes nothing.
+-- Register a session of a worker. Its owner can replace the offer until the first sync.
 INSERT INTO sessions (id, namespace, name, offer, state, host, pid, interpreter, registered_at, seen_at, token)
 VALUES (:id, :namespace, :name, :offer, 'online', :host, :pid, :interpreter, :now, :now, :token)
-ON CONFLICT (id) DO NOTHING
+ON CONFLICT (id) DO UPDATE SET offer = excluded.offer
+WHERE namespace = excluded.namespace AND token = excluded.token AND state = 'online' AND renewals = 0 AND last_number = 0
 RETURNING id;
 
 -- name: find_session

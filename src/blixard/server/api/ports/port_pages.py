@@ -6,8 +6,10 @@ import re
 import time
 from urllib.parse import unquote
 
+from blixard.core.operations.host_access import HostAccess
 from blixard.errors import BlixardError, CallerError, Unauthenticated
 from blixard.protocol.ports import LINK_PORT, SandboxPort
+from blixard.protocol.route import Scope
 from blixard.protocol.transport.problems import problem_from_error
 from blixard.server.api.http.asgi import HTTPScope, Receive
 from blixard.server.api.http.bodies import is_encrypted
@@ -41,9 +43,11 @@ async def _proxy(context: ApiContext, scope: HTTPScope, receive: Receive, target
     record = await context.ports.open(proof, target)
     if record.token:
         try:
-            await context.authenticator.admit_derived(scope, record.token, LINK_PORT, record.namespace)
+            access = await context.authenticator.admit_derived(scope, record.token, LINK_PORT, record.namespace)
         except CallerError:
             raise Unauthenticated("the token that created this link is no longer valid", hint=LINK_HINT) from None
+        is_owner = Scope.OWNER in access.scopes
+        await HostAccess(context.plane, record.namespace, is_owner=is_owner).check_sandbox(target.sandbox)
     from blixard.server.api.ports.port_forwarding import forward
 
     headers = [(name, value) for name, value in scope["headers"] if name != b"cookie"]

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 
+from blixard.core.operations.host_access import HostAccess
 from blixard.errors import NotSupportedHere
 from blixard.protocol import routes
 from blixard.protocol.ports import PortLink, PortLinkRequest, SandboxPort, parse_port
@@ -28,6 +29,7 @@ async def link(call: HttpCall[PortLinkRequest]) -> PortLink:
         is_served=True,
         may_wake=False,
     )
+    await HostAccess.of(call).check(view.isolation, view.grants, view.image)
     if call.context.ports is None:
         raise NotSupportedHere("this server does not support links to sandbox ports")
     host = get_header(call.scope, "host")
@@ -38,6 +40,7 @@ async def link(call: HttpCall[PortLinkRequest]) -> PortLink:
 async def connect(call: HttpCall[bytes]) -> Response:
     """Open a tunnel to a sandbox port, carried by the request and response bodies."""
     port = parse_port(call.parameters["port"])
+    await HostAccess.of(call).check_sandbox(call.parameters["sandbox"])
     stack = contextlib.AsyncExitStack()
     connected = await stack.enter_async_context(
         call.plane.sandboxes.connect_port(call.namespace, call.parameters["sandbox"], port)

@@ -98,10 +98,27 @@ class NamespaceRepository(Repository):
         params: Params = {"name": name, "most": max_count, "now": now}
         return bool(await self._database.write(self._sql["add_namespace"], params))
 
-    async def set(self, name: str, grants: SharedGrants, now: int, *, is_restricted: bool) -> bool:
-        """Set what a namespace's jobs may access on shared workers, and return whether the namespace exists."""
-        params: Params = {"name": name, "is_restricted": int(is_restricted), "grants": encode(grants), "now": now}
+    async def set(
+        self, name: str, grants: SharedGrants, now: int, *, is_restricted: bool, is_unrestricted: bool = False
+    ) -> bool:
+        """Set what a namespace's jobs may access on shared workers, and return whether the namespace exists.
+
+        ``is_unrestricted`` records an owner's explicit choice, which lasts until the namespace is restricted.
+        """
+        params: Params = {
+            "name": name,
+            "is_restricted": int(is_restricted),
+            "is_unrestricted": int(is_unrestricted),
+            "grants": encode(grants),
+            "now": now,
+        }
         return bool(await self._database.write(self._sql["set_namespace"], params))
+
+    async def find_guarded_default(self, *, local: bool) -> SharedGrants | None:
+        """Return the grants of ``default`` if another namespace exists, unless it is restricted or unrestricted."""
+        statement = self._sql["find_guarded_default"]
+        rows = await self._database.read(statement.local_read() if local else statement)
+        return _grants_decoder.decode(as_text(rows[0][0])) if rows else None
 
     async def close(self, name: str, now: int) -> None:
         """Close a namespace to all callers, and delete its schedules and triggers so that they create no more jobs."""

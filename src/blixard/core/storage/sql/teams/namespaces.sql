@@ -41,10 +41,18 @@ RETURNING name;
 
 -- name: set_namespace
 -- Change what the jobs of a namespace may use. `default` gets its row by this.
-INSERT INTO namespaces (name, created_at, is_restricted, grants)
-SELECT :name, :now, :is_restricted, :grants WHERE :name = 'default' OR EXISTS (SELECT 1 FROM namespaces WHERE name = :name AND closed_at IS NULL)
-ON CONFLICT (name) DO UPDATE SET is_restricted = excluded.is_restricted, grants = excluded.grants
+INSERT INTO namespaces (name, created_at, is_restricted, grants, is_unrestricted)
+SELECT :name, :now, :is_restricted, :grants, :is_unrestricted WHERE :name = 'default' OR EXISTS (SELECT 1 FROM namespaces WHERE name = :name AND closed_at IS NULL)
+ON CONFLICT (name) DO UPDATE SET is_restricted = excluded.is_restricted, grants = excluded.grants,
+    is_unrestricted = (is_unrestricted OR excluded.is_unrestricted) AND NOT excluded.is_restricted
 RETURNING name;
+
+-- name: find_guarded_default
+-- The grants of `default`, if another namespace exists and no owner has restricted or unrestricted it.
+-- quick
+SELECT coalesce((SELECT grants FROM namespaces WHERE name = 'default'), '{}')
+WHERE EXISTS (SELECT 1 FROM namespaces WHERE name <> 'default')
+    AND NOT EXISTS (SELECT 1 FROM namespaces WHERE name = 'default' AND (is_restricted OR is_unrestricted));
 
 -- name: close_namespace
 -- Close a namespace before its things are removed.

@@ -142,7 +142,7 @@ async def test_what_a_job_changes_in_granted_files_comes_back(rig: Rig) -> None:
         f"import os\nos.chdir({str(place)!r})\n"
         "open('changed', 'w').write('new'); os.remove('removed'); os.remove('sub/deep'); os.rmdir('sub')\n"
         "os.makedirs('made/here'); open('made/here/file', 'wb').write(bytes(3_000_000)); "
-        "os.symlink('changed', 'link')\n"
+        "os.symlink('changed', 'link'); os.chmod('.', 0o750); os.chmod('made/here/file', 0o751)\n"
         "import hashlib; print(hashlib.sha256(open('kept', 'rb').read()).hexdigest())\n"
     )
     outcome, heard = await rig.run(rig.program(source, grants=Grants(write=(str(place),))))
@@ -153,6 +153,7 @@ async def test_what_a_job_changes_in_granted_files_comes_back(rig: Rig) -> None:
     assert (place / "changed").read_text() == "new"
     assert (place / "made/here/file").stat().st_size == 3_000_000
     assert (place / "link").readlink() == Path("changed")
+    assert [(place / name).stat().st_mode & 0o777 for name in (".", "made/here/file")] == [0o750, 0o751]
     assert (place / "kept").stat().st_mtime_ns == kept.st_mtime_ns
 
 

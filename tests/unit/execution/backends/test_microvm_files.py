@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +22,7 @@ from blixard.execution.backends.microvm.files import (
     FileUpload,
     collect_files,
 )
+from blixard.execution.vm.guest.files import ChangedFiles
 from blixard.execution.vm.guest.protocol import EntryKind, EntryReader, FileEntry, Malformed, encode_attributes
 
 
@@ -26,14 +30,26 @@ def entry(kind: int, path: str, body: bytes = b"", mode: int = 0o644) -> bytes:
     return FileEntry(kind, path, mode, len(body)).encode() + body
 
 
-def taken(granted: Path, *stream: bytes) -> ChangedFileWriter:
-    returned = ChangedFileWriter({"0": str(granted)})
+def send(granted: Path, **options) -> ChangedFileWriter:
+    """Return the writer of a job that has just received its copy."""
+    upload = collect_files([FileSource("binds/0", str(granted))])
+    returned = ChangedFileWriter({"0": str(granted), "out": str(granted.parent / "out")}, upload.items, **options)
+    list(upload.stream(returned.seen))
+    return returned
+
+
+def write_back(returned: ChangedFileWriter, *stream: bytes) -> ChangedFileWriter:
     try:
         for piece in stream:
             returned.feed(piece)
+        returned.finish()
     finally:
         returned.close()
     return returned
+
+
+def taken(granted: Path, *stream: bytes) -> ChangedFileWriter:
+    return write_back(send(granted), *stream)
 
 
 @pytest.fixture
@@ -73,11 +89,12 @@ def test_attributes_stay_within_the_grant(tmp_path, granted):
         path.mkdir()
         path.chmod(0o2750)
     (granted / "link").symlink_to(tmp_path / "outside")
-    returned = ChangedFileWriter({"0": str(granted)}, hidden=[str(granted / "hidden")])
+    returned = send(granted, hidden=[str(granted / "hidden")])
     for name in ("link", "hidden", "shared", "missing/too"):
         returned.feed(encode_attributes(f"binds/0/{name}", 0o5077, 5))
+    returned.finish()
     found = [(granted / name).stat() for name in ("link", "hidden", "shared")]
-    assert [each.st_mode & 0o7777 for each in found] == [0o2750, 0o2750, 0o2577]
+    assert [each.st_mode & 0o7777 for each in found] == [0o2750, 0o2750, 0o2077]
     assert [each.st_mtime_ns == 5 for each in found] == [False, False, True]
 
 
@@ -130,8 +147,7 @@ def test_a_link_in_the_way_is_not_followed(tmp_path: Path, granted: Path) -> Non
     outside.mkdir()
     (outside / "file").write_text("safe")
     taken(granted, entry(EntryKind.LINK, "binds/0/way", str(outside).encode()))
-    with pytest.raises(OSError):
-        taken(granted, entry(EntryKind.FILE, "binds/0/way/file", b"evil"))
+    assert taken(granted, entry(EntryKind.FILE, "binds/0/way/file", b"evil")).conflicts
     taken(granted, entry(EntryKind.LINK, "binds/0/file", str(outside / "file").encode()))
     taken(granted, entry(EntryKind.FILE, "binds/0/file", b"mine"))
     assert (outside / "file").read_text() == "safe"
@@ -144,8 +160,7 @@ def test_a_link_in_the_way_is_not_followed(tmp_path: Path, granted: Path) -> Non
 
 def test_a_pipe_in_the_way_does_not_hang(granted: Path) -> None:
     os.mkfifo(granted / "pipe")
-    with pytest.raises(OSError):
-        taken(granted, entry(EntryKind.FILE, "binds/0/pipe", b"x"))
+    assert taken(granted, entry(EntryKind.FILE, "binds/0/pipe", b"x")).conflicts
 
 
 def test_no_bit_that_gives_rights_is_kept(granted: Path) -> None:
@@ -262,29 +277,158 @@ def test_what_has_become_something_else_comes_back_so(granted: Path) -> None:
     assert (granted / "link/f").read_bytes() == b"z"
 
 
-def test_what_others_have_changed_meanwhile_is_told_and_a_database_stays(granted: Path) -> None:
-    """Two jobs had copies of the same directory: the second one must not take the first one's rows away."""
-    for name in ("same", "changed", "shop.db", "live.db", "live.db-wal", "own.db"):
-        (granted / name).write_bytes(b"SQLite format 3\0 as it was")
-    returned = ChangedFileWriter({"0": str(granted)}, collect_files([FileSource("binds/0", str(granted))]).items)
-    log = b"\x37\x7f\x06\x82 of a server that goes on"
-    others = {
-        "changed": b"by others",
-        "made": b"by others",
-        "shop.db": b"SQLite format 3\0 and rows",
-        "live.db-wal": log,
+def read_tree(directory: Path) -> dict[str, bytes | str | None]:
+    """Return each entry's content or target, with the random part of a conflict's name removed."""
+    return {
+        re.sub("-[0-9a-f]{8}", "", str(path.relative_to(directory))): (
+            str(path.readlink()) if path.is_symlink() else path.read_bytes() if path.is_file() else None
+        )
+        for path in directory.rglob("*")
     }
-    for name, data in others.items():
-        (granted / name).write_bytes(data)
-        os.utime(granted / name, ns=(1, 1))
-    returned.feed(entry(EntryKind.REMOVED, "binds/0/live.db-wal"))
-    for name in ("same", "changed", "made", "shop.db", "shop.db-wal", "live.db", "own.db", "own.db-wal"):
-        returned.feed(entry(EntryKind.FILE, f"binds/0/{name}", b"by the job"))
-    returned.close()
-    assert returned.replaced == [str(granted / "changed"), str(granted / "made")]
-    assert returned.refused == [str(granted / "live.db"), str(granted / "shop.db")]
-    assert (granted / "shop.db").read_bytes().endswith(b"rows")
-    assert (granted / "live.db-wal").read_bytes() == log
-    assert not (granted / "shop.db-wal").exists()
-    for name in ("same", "changed", "made", "own.db", "own.db-wal"):
-        assert (granted / name).read_bytes() == b"by the job"
+
+
+def create(path: Path, kind: str, content: str) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    path.unlink(missing_ok=True)
+    if kind == "file":
+        path.write_text(content)
+    elif kind == "link":
+        path.symlink_to(content)
+    elif kind == "directory":
+        path.mkdir()
+        (path / "inner").write_text(content)
+
+
+KINDS = ("nothing", "file", "link", "directory")
+
+
+@pytest.mark.parametrize("job", KINDS)
+@pytest.mark.parametrize("host", ["unchanged", *KINDS])
+@pytest.mark.parametrize("first", KINDS)
+def test_neither_side_loses_data(tmp_path: Path, granted: Path, first: str, host: str, job: str) -> None:
+    create(granted / "x", first, "first")
+    copy = shutil.copytree(granted, tmp_path / "guest/binds/0", symlinks=True)
+    changes = ChangedFiles(str(tmp_path / "guest"), frozenset({"0"}))
+    changes.snapshot()
+    returned = send(granted)
+    create(copy / "x", job, "the job's")
+    (copy / "z").write_text("later")
+    if host != "unchanged":
+        create(granted / "x", host, "the host's")
+    hosts = read_tree(granted)
+    write_back(returned, *changes.stream())
+    found = read_tree(granted)
+    if host in {"unchanged", "nothing"}:
+        assert (found, returned.conflicts) == (read_tree(copy), {})
+    else:
+        assert hosts.items() <= found.items()
+        assert set(read_tree(copy).values()) <= set(found.values())
+        assert bool(returned.conflicts) == (not first == job == "nothing")
+        assert all(os.path.lexists(path) for path in returned.conflicts.values() if path)
+
+
+def test_an_edit_that_restores_the_mtime_is_a_conflict(granted: Path) -> None:
+    file = granted / ("f" * 255)
+    file.write_text("first")
+    returned, before = send(granted), file.stat()
+    while file.stat().st_ctime_ns == before.st_ctime_ns:
+        file.write_text("other")
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    write_back(returned, entry(EntryKind.FILE, f"binds/0/{file.name}", b"job"))
+    assert read_tree(granted) == {file.name: b"other", "0.conflict": b"job"}
+
+
+def test_an_edit_while_the_jobs_version_arrives_is_a_conflict(granted: Path) -> None:
+    (granted / "f").write_text("first")
+    returned, stream = send(granted), entry(EntryKind.FILE, "binds/0/f", b"job")
+    returned.feed(stream[:-1])
+    (granted / "f").write_text("host")
+    write_back(returned, stream[-1:])
+    assert read_tree(granted) == {"f": b"host", "f.conflict": b"job"}
+
+
+def test_a_truncated_stream_fails_and_replaces_nothing(granted: Path) -> None:
+    (granted / "f").write_text("first")
+    with pytest.raises(OSError, match="only a part"):
+        taken(granted, entry(EntryKind.FILE, "binds/0/f", b"job")[:-1])
+    assert read_tree(granted) == {"f": b"first"}
+
+
+def test_changes_that_lose_nothing_are_no_conflict(tmp_path: Path, granted: Path) -> None:
+    for name in ("touched", "linked", "only-host"):
+        (granted / name).write_text("first")
+    returned = send(granted)
+    os.utime(granted / "touched", ns=(1, 1))
+    (tmp_path / "backup").hardlink_to(granted / "linked")
+    (granted / "only-host").write_text("host")
+    (granted / "both").write_text("job")
+    contents = {"touched": b"job", "linked": b"job", "only-host": b"first", "both": b"job"}
+    modes = {name: (granted / name).stat().st_mode for name in contents}
+    write_back(returned, *(entry(EntryKind.FILE, f"binds/0/{name}", contents[name], modes[name]) for name in contents))
+    assert (read_tree(granted), returned.conflicts) == (contents | {"only-host": b"host"}, {})
+    assert (tmp_path / "backup").read_text() == "first"
+
+
+def test_the_jobs_version_of_a_granted_file_becomes_an_artifact(tmp_path: Path) -> None:
+    (tmp_path / "f").write_text("first")
+    returned = send(tmp_path / "f")
+    (tmp_path / "f").write_text("host")
+    write_back(returned, entry(EntryKind.FILE, "binds/0", b"job"), encode_attributes("binds/0", 0o644, 5))
+    assert read_tree(tmp_path) == {"f": b"host", "out": None, "out/f.conflict": b"job"}
+
+
+def test_an_unreadable_file_is_not_replaced(ordinary: Path) -> None:
+    (ordinary / "f").write_text("host")
+    (ordinary / "f").chmod(0o200)
+    taken(ordinary, entry(EntryKind.FILE, "binds/0/f", b"job"))
+    (ordinary / "f").chmod(0o600)
+    assert read_tree(ordinary) == {"f": b"host", "f.conflict": b"job"}
+
+
+def test_the_modes_of_directories_are_merged(ordinary: Path) -> None:
+    modes = {"job": (0o755, 0), "job/inner": (0o755, 0o100), "host": (0o700, 0o755), "both": (0o700, 0o777)}
+    for name in modes:
+        (ordinary / name).mkdir()
+        (ordinary / name).chmod(0o755)
+    returned = send(ordinary)
+    for name, (host, _) in modes.items():
+        (ordinary / name).chmod(host)
+    write_back(returned, *(encode_attributes(f"binds/0/{name}", job, 5) for name, (_, job) in modes.items()))
+    found = {}
+    for name in modes:
+        found[name] = (ordinary / name).stat().st_mode & 0o777
+        (ordinary / name).chmod(0o755)
+    assert found == {"job": 0, "job/inner": 0o100, "host": 0o700, "both": 0o700}
+    assert returned.conflicts == {str(ordinary / "both"): None}
+
+
+def test_a_mode_that_cannot_be_set_fails(granted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (granted / "f").write_text("first")
+    (granted / "f").chmod(0o666)
+    monkeypatch.setattr(os, "fchmod", Mock(side_effect=PermissionError))  # as for another user's file
+    taken(granted, entry(EntryKind.FILE, "binds/0/f", b"second", 0o666))
+    with pytest.raises(PermissionError):
+        taken(granted, entry(EntryKind.FILE, "binds/0/f", b"third", 0o755))
+    assert (granted / "f").read_text() == "second"
+
+
+def test_of_simultaneous_write_backs_one_wins(granted: Path) -> None:
+    (granted / "f").write_text("first")
+    writers = [send(granted) for _ in range(8)]
+    contents = [bytes([number]) * 2_000_000 for number in range(8)]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(write_back, writers, [entry(EntryKind.FILE, "binds/0/f", each) for each in contents]))
+    assert sorted(path.read_bytes() for path in granted.iterdir()) == contents
+
+
+def test_the_files_of_a_database_stay_together(granted: Path) -> None:
+    for name in ("live.db", "live.db-wal", "own.db"):
+        (granted / name).write_bytes(b"SQLite format 3\0 as it was")
+    returned, log = send(granted), b"\x37\x7f\x06\x82 of a server that goes on"
+    (granted / "live.db-wal").write_bytes(log)
+    names = ("live.db", "live.db-shm", "own.db", "own.db-wal")
+    stream = [entry(EntryKind.FILE, f"binds/0/{name}", b"job") for name in names]
+    write_back(returned, entry(EntryKind.REMOVED, "binds/0/live.db-wal"), *stream)
+    jobs = dict.fromkeys(("live.db.conflict", "live.db.conflict-shm", "own.db", "own.db-wal"), b"job")
+    assert read_tree(granted) == jobs | {"live.db": b"SQLite format 3\0 as it was", "live.db-wal": log}

@@ -24,7 +24,15 @@ from blixard.execution.backends.microvm import run as run_module
 from blixard.execution.backends.microvm.files import ChangedFileWriter
 from blixard.execution.backends.microvm.modules import ModuleSource
 from blixard.execution.vm.agent_link import AgentLink
-from blixard.execution.vm.guest.protocol import CHUNK_BYTES, WINDOW, WINDOW_BYTES, DataStream, FrameKind
+from blixard.execution.vm.guest.protocol import (
+    CHUNK_BYTES,
+    WINDOW,
+    WINDOW_BYTES,
+    DataStream,
+    EntryKind,
+    FileEntry,
+    FrameKind,
+)
 from blixard.execution.vm.lease import TooLarge, VmLease, VmRequirements
 from tests.support.guest_agent import Agent, make_world
 from tests.waiting import PATIENCE
@@ -90,12 +98,12 @@ SPEC = JobSpec(
 )
 
 
-async def run(directory: Path, leaser: Leaser, output: str | None = None) -> Outcome:
+async def run(directory: Path, leaser: Leaser, output: str | None = None, spec: JobSpec = SPEC) -> Outcome:
     runner = MicroVmBackend(BackendSettings(scratch=directory), leaser)
     await runner.start()
     try:
         async with asyncio.timeout(PATIENCE):
-            execution = Execution(ref=AttemptRef("default", "job_1", 1), spec=SPEC, output=output)
+            execution = Execution(ref=AttemptRef("default", "job_1", 1), spec=spec, output=output)
             return await runner.execute(execution, Deaf())
     finally:
         await runner.stop()
@@ -124,6 +132,28 @@ async def test_a_job_that_has_completed_stays_so_when_its_machine_dies_behind_it
     leaser = Leaser(end)
     assert (await run(tmp_path, leaser)).kind is OutcomeKind.COMPLETED
     assert leaser.returned == [True]
+
+
+async def test_a_conflict_fails_the_job_and_names_both_versions(tmp_path: Path) -> None:
+    file = tmp_path / "granted/results"
+    file.parent.mkdir()
+
+    async def write(agent: Agent, number: int) -> None:
+        file.write_text("host")
+        entry = FileEntry(EntryKind.FILE, "binds/0/results", 0o644, 3).encode()
+        agent.say(FrameKind.DATA, number, bytes([DataStream.FILES]) + entry + b"job")
+        await end(agent, number)
+        agent.say(FrameKind.CLOSED, number)
+        while await agent.reader.read(65536):
+            pass
+
+    spec = msgspec.structs.replace(SPEC, grants=Grants(write=(str(file.parent),)))
+    outcome = await run(tmp_path, Leaser(write), spec=spec)
+    [copy] = file.parent.glob("results.conflict-*")
+    assert (file.read_text(), copy.read_text()) == ("host", "job")
+    assert outcome.error is not None
+    assert outcome.error.type == "FilesNotWritten"
+    assert f"{file} (the job's version is {copy})" in outcome.error.message
 
 
 async def test_files_that_nobody_has_asked_for_lose_the_machine(tmp_path: Path) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
+from collections.abc import Mapping
 
 import msgspec
 
@@ -28,6 +30,8 @@ from blixard.execution.backends.zygote.messages import SpawnFailed
 from blixard.execution.vm.agent_link import GuestError, GuestExit
 
 MISUSED = "the job wrote to file descriptor 3, which is reserved for Blixard"
+MAX_REPORTED_CONFLICTS = 10
+_CONFLICT_HINT = "merge the versions; run jobs that write to the same files one at a time, or use standard isolation"
 
 
 def build_outcome(run: Run, end: GuestExit, settings: BackendSettings) -> Outcome:
@@ -37,15 +41,21 @@ def build_outcome(run: Run, end: GuestExit, settings: BackendSettings) -> Outcom
     attempt.is_disk_full = end.is_disk_full
     attempt.stray_files = tuple(name[:MAX_NAME_LENGTH] for name in end.forgotten)  # the guest is untrusted
     outcome = fail_on_save_error(_base_outcome(run, end, settings), run.files_error)
-    if run.refused_databases:
-        names = ", ".join(run.refused_databases)
-        problem = (
-            f"another process modified {names} while the job was using a copy, so the job's changes were discarded"
-        )
-        outcome = fail_on_save_error(
-            outcome, problem, "run jobs that write to the same database one at a time, or use standard isolation"
-        )
+    if run.conflicts:
+        problem = _describe_conflicts(run.conflicts)
+        if outcome.kind is not OutcomeKind.COMPLETED:
+            attempt.warn(problem)
+        outcome = fail_on_save_error(outcome, problem, _CONFLICT_HINT)
     return _add_error_hint(attempt.execution, outcome, end, settings)
+
+
+def _describe_conflicts(conflicts: Mapping[str, str | None]) -> str:
+    names = [
+        f"{path} (the job's version is {copy})" if copy else f"{path} (the job had deleted it or changed its mode)"
+        for path, copy in itertools.islice(conflicts.items(), MAX_REPORTED_CONFLICTS)
+    ]
+    more = f", and {len(conflicts) - len(names)} more" if len(conflicts) > len(names) else ""
+    return f"the host has versions that the job has not seen, which were kept: {', '.join(names)}{more}"
 
 
 def _base_outcome(run: Run, end: GuestExit, settings: BackendSettings) -> Outcome:

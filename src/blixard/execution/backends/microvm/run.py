@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -76,8 +76,8 @@ class Run(TaskRunner):
         """Whether the job has written to its runner's channel, which is then no longer trusted."""
         self.files_error = ""
         """Why the files that the job wrote could not be saved."""
-        self.refused_databases: Sequence[str] = ()
-        """Databases whose job version was discarded, because another program modified them concurrently."""
+        self.conflicts: Mapping[str, str | None] = {}
+        """See ``ChangedFileWriter.conflicts``."""
         self.has_all_files = False
         """Whether all files that the job wrote were saved."""
         self._execution = attempt.execution
@@ -90,7 +90,9 @@ class Run(TaskRunner):
         self._abandoned: asyncio.Future[str] = self._loop.create_future()
         self._disk = settings.disk_mb * MIB + plan.files.size
         self._files = (
-            ChangedFileWriter(plan.returned, plan.files.items, plan.hidden, self._disk) if plan.returned else None
+            ChangedFileWriter(plan.returned, plan.files.items, plan.hidden, self._disk, settings.scratch)
+            if plan.returned
+            else None
         )
         self._nice = attempt.execution.spec.nice if lease.pid else 0
         self._is_returning_files = False
@@ -126,13 +128,7 @@ class Run(TaskRunner):
                 self._chunks.put_nowait(None)
                 await helpers[-1]
                 self.has_all_files = not self.files_error
-                self.refused_databases = self._files.refused
-                if self._files.replaced:
-                    names = ", ".join(self._files.replaced)
-                    self.attempt.warn(
-                        "these files were modified on the host while the job ran, and were overwritten with the "
-                        f"job's versions: {names}"
-                    )
+                self.conflicts = self._files.conflicts
             return end
         finally:
             self.stop_timers()
@@ -244,7 +240,7 @@ class Run(TaskRunner):
         channel = self._channel
         assert channel is not None
         try:
-            chunks = self._plan.files.stream()
+            chunks = self._plan.files.stream(self._files and self._files.seen)
             while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
                 if self.attempt.ending is not None:  # The guest needs EOF on the files before it can kill the job.
                     break
@@ -318,6 +314,11 @@ class Run(TaskRunner):
                 except OSError as error:
                     self.files_error = format_save_error(error)
             self._channel.acknowledge(len(chunk))
+        if not self.files_error:
+            try:
+                await finish_in_thread(files.finish)
+            except OSError as error:
+                self.files_error = format_save_error(error)
 
 
 def read_last_packet(execution: Execution, packet: bytes) -> LastPacket:

@@ -131,12 +131,11 @@ class ChangedFiles:
     def _walk(self) -> Iterator[tuple[str, State]]:
         for name in self._names:
             top = f"{self._sandbox}/binds/{name}"
+            yield from self._stat(top)
             if os.path.isdir(top) and not os.path.islink(top):
                 for parent, directories, files in os.walk(top):
                     for child in (*directories, *files):
                         yield from self._stat(os.path.join(parent, child))
-            else:
-                yield from self._stat(top)
 
     def _stat(self, path: str) -> Iterator[tuple[str, State]]:
         found = os.lstat(path)

@@ -89,7 +89,7 @@ def main():
     assert take_step("blixard", "run", "--with=greeting", "report.py")[0] == "hello\n"
 
     doctor = run("blixard", "doctor")
-    assert (doctor.returncode, doctor.stderr) == (int("directory" in followed), ""), doctor
+    assert (doctor.returncode, doctor.stderr) == (int(bool(variables)), ""), doctor
     if variables:
         assert "cannot run" in doctor.stdout.splitlines()[0], doctor.stdout
         doctor = run("blixard", "doctor", **read_variables(doctor.stdout))

@@ -182,8 +182,7 @@ async def test_a_server_does_not_start_in_1970(host):
 @pytest.mark.parametrize(
     ("offset", "retention", "messages"),
     [
-        (120, "7", ["7 is in seconds, not days", "will delete 1 more job"]),
-        pytest.param(120, "1M", ["1M is in minutes, not months"], marks=pytest.mark.release),
+        (120, "7s", ["will delete 1 more job"]),
         pytest.param(YEAR, "7d", ["started 366 d after the store's last write"], marks=pytest.mark.release),
     ],
 )

@@ -13,6 +13,7 @@ import apsw
 import pytest
 
 from blixard.client.embedded import EmbeddedClient
+from blixard.config.recorded import read_recorded
 from blixard.config.settings import Settings
 from blixard.errors import ConfigError
 from tests.integration import serve_rig
@@ -215,8 +216,19 @@ async def test_restored_store_keeps_its_retention(host):
     await host.run(RUN_MAINTENANCE)
     assert "retention" not in await host.blixard("status")
     await host.start(options="--no-worker")
+    assert "retention" not in await host.blixard("status"), "the server has not begun to shorten the period"
     await host.blixard("prune --unused")
     assert "old" in list_jobs(host.data_dir)
+
+
+async def test_a_found_file_may_name_only_the_users_own_server(host):
+    await host.start(options="--no-worker")
+    host.variables["BLIXARD_TOKEN"] = (await host.run("blixard -q token create mine --role editor")).strip()
+    url = read_recorded(host.data_dir).url
+    await host.run(f"echo \"server.url = '{url}'\" > blixard.toml && blixard submit --id sent -- true")
+    code, _, error = await host.attempt(f"{DATA_DIR}=other blixard submit --id refused -- true")
+    assert (code, "refusing to use the server" in error) == (2, True)
+    assert list_jobs(host.data_dir) == ["sent"]
 
 
 async def test_short_runs_keep_expired_jobs(host):

@@ -29,6 +29,11 @@ def test_a_configured_server_needs_a_named_directory(shell, data_dir, monkeypatc
     assert shell.run("--data-dir", "data", *command.split()).code == 0
 
 
+def test_a_restore_beside_a_configured_server_needs_a_named_directory(shell, monkeypatch, unused_tcp_port):
+    monkeypatch.setenv("BLIXARD_SERVER", f"http://127.0.0.1:{unused_tcp_port}")
+    assert "BLIXARD_SERVER selects a server" in shell.run("restore", "saved").err
+
+
 def test_config_shows_a_recorded_period(shell, data_dir):
     with contextlib.closing(apsw.Connection(str(data_dir / "blixard.db"))) as connection:
         put_fact(connection, "pruning", {"periods": {"completed_retention": 7 * 86400, "failed_retention": 99 * 86400}})

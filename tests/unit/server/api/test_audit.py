@@ -212,10 +212,11 @@ async def test_entries_cannot_be_changed_and_go_only_when_their_time_is_over(api
         with pytest.raises((BlixardError, apsw.Error)):
             await database.write(Statement("change_audit", sql))
     assert await audit.delete_expired() == {"audit": 0}
-    kept, audit._retention = audit._retention, 1
+    periods = audit._retention.latest
+    kept, periods["audit_retention"] = periods["audit_retention"], 1e-6
     await member(api, AccessRole.ADMIN, "short")
     assert await audit.delete_expired() == {"audit": 0}  # nothing is newer
-    audit._retention = kept
+    periods["audit_retention"] = kept
     await member(api, AccessRole.ADMIN, "last")
     assert await audit.delete_expired() == {"audit": 1}
     assert [entry["subject"] for entry in await entries(api)] == ["ada", "ada", "last"]

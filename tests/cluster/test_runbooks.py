@@ -191,10 +191,11 @@ async def test_recover_from_lost_majority(site, nodes, source):
     (commands,) = recovery.blocks
     one, two, three = nodes
     await three.blixard("artifacts old report --output -")
+    await three.blixard("logs old")
     if source == "backup":
         await three.blixard("backup /srv/survivor")
         await three.kill()
-        commands = [each for each in commands[2:] if "/logs" not in each]
+        commands = commands[2:]
     await asyncio.gather(one.kill(), two.kill())
 
     printed = await three.follow(commands, {"10.0.0.1": three.address})
@@ -203,7 +204,7 @@ async def test_recover_from_lost_majority(site, nodes, source):
     await site.complete_cluster([three, await site.add(instead_of=one), await site.add(instead_of=two)], printed)
     ((take_over,),) = Section("copy-or-move.md", "Take over the blobs").blocks
     await three.run(take_over)
-    await site.restart_and_check(has_output=source == "survivor")
+    await site.restart_and_check()
     await check_client(site)
 
 

@@ -60,7 +60,7 @@ async def test_restore_backup(site, server, key):
     await move_service(server, "restored")
     if key == "lost":
         await server.blixard("secret set API_KEY <<< desserts")
-    await site.restart_and_check(has_output=False)
+    await site.restart_and_check()
 
 
 @pytest.mark.release

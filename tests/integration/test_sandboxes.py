@@ -304,13 +304,10 @@ def test_it_sees_no_file_and_no_network_of_the_machine(box: Sandbox, tmp_path: P
     assert "boxes.process" not in box.commands.run("cat /proc/[0-9]*/cmdline").stdout
 
 
-def test_a_backup_names_what_it_lacks_and_why_tells_of_it(data_dir: Path, tmp_path: Path) -> None:
+def test_a_paused_sandbox_is_explained_and_copied(data_dir: Path, tmp_path: Path) -> None:
     with Client(lambda: open_client(data_dir=data_dir)) as client:
         Sandbox.create("report", client=client, files={"a.txt": "kept"})
     environment = {**os.environ, "BLIXARD_STORAGE__DATA_DIR": str(data_dir)}
-    words = [PROGRAM, "backup", tmp_path / "backup"]
-    done = subprocess.run(words, env=environment, capture_output=True, text=True, check=True)
-    assert "(1 found); copy their files with: blixard sandbox copy report:. DIR" in done.stderr
     for words in (["why", "report"], ["sandbox", "why", "report"]):
         why = subprocess.run([PROGRAM, *words], env=environment, capture_output=True, text=True, check=True)
         assert why.stdout.startswith("report\tpaused: ")

@@ -3,6 +3,7 @@
 import pytest
 
 from blixard.core.services.maintenance.config import DAY
+from blixard.core.services.maintenance.rescuer import Rescuer
 from blixard.domain.lease import FinishedAttempt
 from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.errors import SessionExpired
@@ -87,3 +88,35 @@ async def test_a_repeated_sync_returns_only_the_claimed_jobs_that_it_still_holds
     await worker.finish(ended.ref)
     claimed = await plane._core.repositories.leases.list_claimed(worker.session, 1, plane.clock.now())
     assert [job.ref for job in claimed] == [held.ref]
+
+
+async def pass_polls(plane, worker, count, **fields):
+    """Sync every three seconds while the rescuer runs, and return the number of stored renewals."""
+    before = (await plane._core.repositories.sessions.find(worker.session)).session.renewals
+    for _ in range(count):
+        await worker.sync(**fields)
+        for _ in range(3):
+            plane.clock.advance(1)
+            await plane.maintenance.find(Rescuer).run_once()
+    return (await plane._core.repositories.sessions.find(worker.session)).session.renewals - before
+
+
+async def test_an_idle_worker_stores_a_renewal_every_minute(plane, worker, sessions):
+    is_cluster = plane.database.staleness() is not None
+    assert await pass_polls(plane, worker, 30) == (30 if is_cluster else 2)
+    (listed,) = await sessions.list_live(NAMESPACE)
+    assert plane.clock.now() - listed.seen_at == 3_000_000
+    assert await pass_polls(plane, worker, 2, heeds_recalls=True) == 2
+    await pass_polls(plane, worker, 1)
+    for _ in range(11):
+        plane.clock.advance(1)
+        await plane.maintenance.find(Rescuer).run_once()
+    with pytest.raises(SessionExpired):
+        await worker.sync()
+
+
+async def test_renewals_are_stored_for_a_rescuer_in_another_process(plane, worker, sessions):
+    for _ in range(3):
+        await worker.sync()
+        plane.clock.advance(3)
+    assert (await sessions.find(worker.session)).session.renewals == 3

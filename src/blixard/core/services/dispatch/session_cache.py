@@ -24,6 +24,8 @@ class SessionCache:
         self.has_synced = False
         """False until this process serves a sync: a crashed server may already have handled the same number."""
         self.renewed_at = float("-inf")
+        self.stored_at = float("-inf")
+        """The time of the last renewal that was written to the store."""
         self.renewal: asyncio.Task[SessionState | None] | None = None
         """The latest renewal outside a sync, which may still be waiting for the writer."""
         self.extension = 0.0

@@ -95,7 +95,10 @@ class Rescuer:
 
     async def _expire_sessions(self, elapsed: float) -> dict[str, int]:
         watched = [w for w in self._watched if w.id != LOCAL_SESSION]
+        for session_id in self._sessions.heartbeats.take_renewed():
+            self._seen.pop(session_id, None)
         stale = [w for w in watched if self._is_alive(w) and self._has_expired(w, elapsed)]
+        self._sessions.heartbeats.watch({w.id for w in watched if self._is_alive(w)} - {w.id for w in stale})
         # Expiry is conditional on the renewal count, so a session that renewed after it was read keeps its leases even
         # if this process stalls.
         expired = [w.id for w in stale if await self._sessions.expire(w.id, w.renewals, self._clock.now())]

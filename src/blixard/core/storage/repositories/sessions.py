@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 
 import msgspec
 
 from blixard.core.storage.database import Params, Row
+from blixard.core.storage.repositories.heartbeats import Heartbeats
 from blixard.core.storage.repositories.rows import as_float, as_int, as_optional_int, as_text, encode
 from blixard.core.storage.statements import Repository
 from blixard.domain.worker import Registration, SessionState, WorkerOffer, WorkerSession
@@ -35,7 +37,7 @@ class StoredSession(msgspec.Struct, frozen=True):
     token: str
 
 
-def _session_from_row(row: Row) -> StoredSession:
+def _session_from_row(row: Row, heartbeats: Heartbeats) -> StoredSession:
     session = WorkerSession(
         id=as_text(row[0]),
         name=as_text(row[2]),
@@ -45,7 +47,7 @@ def _session_from_row(row: Row) -> StoredSession:
         pid=as_int(row[6]),
         interpreter=as_text(row[7]),
         registered_at=as_int(row[8]),
-        seen_at=as_int(row[9]),
+        seen_at=max(as_int(row[9]), heartbeats.get_seen_at(as_text(row[0]))),
         renewals=as_int(row[10]),
         cordoned_at=as_optional_int(row[13]),
         leased=as_int(row[14]) if len(row) > 14 else 0,
@@ -57,6 +59,10 @@ def _session_from_row(row: Row) -> StoredSession:
 class SessionRepository(Repository):
     renewals = 0
     """Number of renewals made through this object. Watches do not report them."""
+
+    @cached_property
+    def heartbeats(self) -> Heartbeats:
+        return Heartbeats()
 
     async def add(self, namespace: str, session: str, registration: Registration, now: int, *, token: str) -> None:
         """Register a session. Idempotent."""
@@ -75,12 +81,12 @@ class SessionRepository(Repository):
 
     async def find(self, session: str) -> StoredSession | None:
         rows = await self._database.read(self._sql["find_session"], {"id": session})
-        return _session_from_row(rows[0]) if rows else None
+        return _session_from_row(rows[0], self.heartbeats) if rows else None
 
     async def find_local(self, session: str) -> StoredSession | None:
         """Return a session, preferring the local replica, which may lag briefly."""
         rows = await self._database.read(self._sql["find_session"].local_read(), {"id": session})
-        return _session_from_row(rows[0]) if rows else await self.find(session)
+        return _session_from_row(rows[0], self.heartbeats) if rows else await self.find(session)
 
     async def find_interrupted(self, sessions: Sequence[str], since: int) -> set[int]:
         """Return the indexes of the sessions that may have a drain, a cancellation, or a recall after ``since``."""
@@ -92,7 +98,7 @@ class SessionRepository(Repository):
         """Return online and draining sessions (at most 10,000) with the leases that each holds."""
         params: Params = {"namespace": namespace, "limit": MAX_LISTED}
         rows = await self._database.read(self._sql["list_sessions"], params)
-        return [_session_from_row(row).session for row in rows]
+        return [_session_from_row(row, self.heartbeats).session for row in rows]
 
     async def list_watched(self) -> list[WatchedSession]:
         rows = await self._database.read(self._sql["list_watched_sessions"])

@@ -181,7 +181,8 @@ async def test_files_fill_the_disk(tmp_path):
         two_minutes_ago = time.time() - 120
         for blob in server.data_dir.glob("blobs/??/*"):
             os.utime(blob, (two_minutes_ago, two_minutes_ago))
-        await server.call("prune", "--unused", stored)
+        await server.call("prune", stored)
+        await client.prune(unused=True)
         assert (await client.result(waiting, timeout=PATIENCE)).state == "completed"
         assert (await client.job(waiting)).attempt == 1
 

@@ -37,7 +37,8 @@ async def check_healthy(machine, *, alerts=()):
     blob.parent.mkdir(exist_ok=True)
     blob.write_bytes(b"unused")
     os.utime(blob, (time.time() - 3600,) * 2)
-    await machine.call("prune", "--unused")
+    async with machine.connect() as client:  # The command would wait a minute to erase the new job's options.
+        await client.prune(unused=True)
     assert not blob.exists()
     return status["cluster"]["store_id"]
 

@@ -94,7 +94,7 @@ async def prune(machine, *options, snapshot_of=None):
     main = ("-c", AS_SNAPSHOT + MAIN, snapshot_of.data_dir / "blixard.db") if snapshot_of else ("-c", MAIN)
     arguments = ("--data-dir", machine.data_dir, "prune", "--unused", "--json", *options)
     code, output, notes = await run([*preload_faketime(LATER), sys.executable, *main, *arguments])
-    assert code == 0, notes
+    assert code == ("kept_blobs" in output and "--dry-run" not in options), notes
     return json.loads(output)["blobs"], notes
 
 

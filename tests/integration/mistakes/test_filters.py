@@ -58,7 +58,7 @@ def test_pruning_named_jobs_does_not_apply_a_new_retention(tmp_path, monkeypatch
         run(tmp_path, "run", "--tag", tag, "--", "true")
     monkeypatch.setenv("BLIXARD_STORAGE__COMPLETED_RETENTION", "1s")
     until(lambda: "2 jobs" in run(tmp_path, "prune", "--dry-run").stdout, "both jobs have expired")
-    assert run(tmp_path, "prune", "--tag", "customer:77", "--unused").stdout == "removed 1 job\n"
+    assert run(tmp_path, "prune", "--tag", "customer:77").stdout == "removed 1 job\n"
     assert run(tmp_path, "prune").stdout == "removed 1 job\n"
 
 

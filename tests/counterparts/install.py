@@ -201,6 +201,7 @@ INSTALLERS: dict[str, Callable[[Path], None]] = {
     "identity_provider": npm_install,
     "installers": install_python_packages,
     "libraries": install_conda_environment,
+    "litestream": install_conda_packages,
     "mcp_clients": install_mcp_clients,
     "object_store": install_python_packages,
     "package_index": install_python_packages,

@@ -42,8 +42,8 @@ async def test_a_directory_named_like_a_url_is_reachable(host):
 
 def test_systemd_accepts_the_timer(tmp_path):
     for unit in UNITS.iterdir():
-        (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/blixard/bin/blixard", "/bin/true"))
-    command = ["systemd-analyze", "verify", *tmp_path.glob("blixard-backup.*")]
+        (tmp_path / unit.name).write_text(re.sub(r"ExecStart=\S+", "ExecStart=/bin/true", unit.read_text()))
+    command = ["systemd-analyze", "verify", *tmp_path.glob("blixard-*")]
     assert subprocess.check_output(command, stderr=subprocess.STDOUT) == b""
 
 

@@ -9,6 +9,7 @@ import apsw
 import msgspec
 
 from blixard.core.storage.free_pages import PAGE_BYTES
+from blixard.core.storage.litestream import describe_users
 from blixard.core.storage.sqlite.existing import open_existing
 from blixard.core.storage.sqlite.sqlite_errors import translate_error
 from blixard.domain.text.quantities import format_size
@@ -39,7 +40,7 @@ def compact_database(path: Path) -> Compaction:
                 raise _no_space_error(path, used) from error
             return Compaction(before, connection.pragma("page_count") * PAGE_BYTES)
     except apsw.BusyError as error:
-        raise Conflict(f"another process is using {path}", hint="stop the server and all local jobs first") from error
+        raise Conflict(f"another process is using {path}", hint=f"stop {describe_users(path.parent)} first") from error
     except apsw.Error as error:
         raise translate_error(error, path=str(path), statement="compact") from error
 

@@ -153,6 +153,7 @@ def _copy_tables(reader: apsw.Connection, schema: list[tuple[str, str, str]], ta
     with closing(apsw.Connection(str(target))) as writer:
         writer.pragma("synchronous", "OFF")  # everything is synced at the end
         writer.pragma("auto_vacuum", "INCREMENTAL")
+        writer.pragma("secure_delete", True)
         writer.execute("BEGIN")
         corrupt = []
         for _, name, sql in (entry for entry in schema if entry[0] == "table"):

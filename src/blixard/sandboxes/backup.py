@@ -12,11 +12,11 @@ import os
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import closing
 from pathlib import Path
+from typing import Protocol
 
 import apsw
 import msgspec
 
-from blixard.core.storage.sealing import KeyRing
 from blixard.errors import BlixardError, BlobNotFound, ConfigError, LimitExceeded, StoreFull, StoreUnavailable
 from blixard.filesystem import translate_os_errors
 from blixard.sandboxes.copies import read_label
@@ -30,6 +30,12 @@ MAX_ENTRIES = 1_000_000
 MAX_PATH_BYTES = 3_500
 """Unpacking needs the whole path, including that of the data directory, to fit in 4,096 bytes."""
 _MEMORY = f"{VM}/{PROGRAMS}"
+
+
+class KeyRing(Protocol):
+    def sign(self, text: str) -> str: ...
+
+    def seal(self, value: bytes, purpose: str) -> str: ...
 
 
 class _Changed(BlixardError):

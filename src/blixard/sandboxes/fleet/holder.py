@@ -495,14 +495,15 @@ class Holder(SandboxHost):
         if self._is_running(copy.id) or self._is_creating(copy.id) or copy.ended_at is not None:
             return True
         now = dt.datetime.fromtimestamp(min(time.time(), latest), dt.UTC)
+        expires_at = copy.kept_since + copy.stray_keep
         if copy.id not in self._unknown:
             until = copy.get_unsaved_expiry(copy.used_at)
             if until < now or not await self._report_kept(copy, until):
-                until = copy.expires_at
+                until = expires_at
             self._unknown[copy.id] = until
             if now < until:
                 _log_kept(copy, self.records.path(copy.id), until)
-        return now < max(self._unknown[copy.id], copy.expires_at)
+        return now < max(self._unknown[copy.id], expires_at)
 
     # -- other stores' copies ----------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import subprocess
 import sys
 
@@ -123,3 +124,24 @@ def test_a_worker_leaves_jobs_below_its_own_minimum_to_others(server):
     assert "minimum_isolation is standard" in server.run("why", weak).stdout
     server.add_worker("lenient", server.owner_token)
     until(lambda: server.owner.job(weak).state == "completed")
+
+
+def test_an_apps_worker_does_not_start_above_its_minimum(server, tmp_path):
+    (tmp_path / "shop.py").write_text("import blixard\napp = blixard.App('shop', installed=True)\n")
+    command = [sys.executable, "-m", "blixard", "--data-dir", tmp_path / "data", "worker", "--app", "shop:app"]
+    env = os.environ | {
+        "BLIXARD_SERVER": server.url,
+        "BLIXARD_TOKEN": server.owner_token,
+        "BLIXARD_SANDBOX__MINIMUM_ISOLATION": "standard",
+    }
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False, timeout=PATIENCE)
+    assert done.returncode != 0
+    assert "runs its jobs without a sandbox" in done.stderr
+
+
+def test_a_port_link_ends_when_its_creator_may_no_longer_use_the_sandbox(server, editor_token, tmp_path):
+    with Sandbox.create(client=server.owner) as sandbox:
+        link = httpx.URL(server.connect(editor_token).sandboxes.link_port(sandbox.id, 8000).url)
+        server.owner.sandboxes.extend(sandbox.id, grants=Grants(read=(str(tmp_path),)))
+        url, headers = link.copy_with(host="127.0.0.1"), {"Host": link.netloc.decode()}
+        assert OWNERS_ONLY in httpx.get(url, headers=headers, trust_env=False, timeout=PATIENCE).text

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable
+from importlib.resources import files
 from typing import Any
 
+import apsw
 import httpx
 import pytest
 
@@ -172,3 +175,15 @@ async def test_a_resumed_map_gives_no_files_to_jobs_with_host_access(
     stored = await api.plane.queries.find_by_id("default", job)
     assert stored is not None
     assert stored.inputs[0].digest == (old if refused else new)[0]["digest"]
+
+
+@pytest.mark.parametrize(
+    ("is_restricted", "grants", "is_unrestricted"), [(0, "{}", 1), (0, '{"read":["/srv"]}', 0), (1, "{}", 0)]
+)
+def test_an_upgrade_keeps_only_an_explicit_unrestricted(is_restricted: int, grants: str, is_unrestricted: int) -> None:
+    migration = files("blixard.core.storage") / "migrations" / "0105_unrestricted_default.sql"
+    with contextlib.closing(apsw.Connection(":memory:")) as database:
+        database.execute("CREATE TABLE namespaces (name, is_restricted, grants)")
+        database.execute("INSERT INTO namespaces VALUES ('default', ?, ?)", (is_restricted, grants))
+        database.execute(migration.read_text()).fetchall()
+        assert database.execute("SELECT is_unrestricted FROM namespaces").get == is_unrestricted

@@ -93,7 +93,7 @@ async def test_limit_on_the_total(start, place, kind):
     backend = await start(kind)
     assert await find_error(backend, place, FOUR_PROCESSES) == "MemoryLimit"
     assert await find_error(backend, place, SHARING, memory_mb=128) is None
-    assert await find_error(backend, place, SPAWNING, memory_mb=128) is None
+    assert await find_error(backend, place, SPAWNING, memory_mb=130) is None  # Another limit, so a new executor.
 
 
 async def test_private_files_count(start, place):

@@ -19,7 +19,7 @@ class SystemView:
 
     def __init__(self, scratch: Path) -> None:
         self._scratch = scratch
-        environments = layout.find_environments()
+        self._environments = environments = layout.find_environments()
         self._prefixes = (*layout.SYSTEM_PREFIXES, *environments)
         real = {os.path.realpath(prefix) for prefix in self._prefixes}
         watched = [*real, *(f"{prefix}/bin" for prefix in real), *(d for p in real for d in find_record_directories(p))]
@@ -40,19 +40,23 @@ class SystemView:
     def select(self, own: Sequence[BindMount]) -> tuple[BindMount, ...]:
         """Return the mounts to combine with a job's ``own``. Those decide about the paths that they cover.
 
-        The exception is an environment inside a granted project, whose parts stay read-only.
+        The exception is an environment inside a granted project. It stays read-only, since the worker runs its code.
         """
         granted = tuple(f"{bind.target.rstrip('/')}/" for bind in own)
         in_prefix = tuple(path for path in granted if path.startswith(tuple(f"{each}/" for each in self._prefixes)))
         binds = [
             bind for bind in self.binds if not f"{bind.target}/".startswith(granted if bind.is_empty else in_prefix)
         ]
-        covers = [
-            BindMount(create_mask(prefix, prefix, (*binds, *own), self._scratch), prefix)
-            for prefix in self._enclosed
-            if not f"{prefix}/".startswith(granted)
-        ]
-        return (*binds, *covers)
+        bases = []
+        for prefix in (layout.SYSTEM, *self._environments):
+            outer = [bind for bind in own if is_subpath(prefix, bind.target)]
+            if any(bind.target == prefix for bind in outer):
+                continue
+            if outer and any(is_subpath(os.path.realpath(prefix), bind.source) for bind in outer):
+                bases.append(BindMount(os.path.realpath(prefix), prefix))
+            elif prefix in self._enclosed:
+                bases.append(BindMount(create_mask(prefix, prefix, (*binds, *own), self._scratch), prefix))
+        return (*binds, *bases)
 
 
 def show_other_python(prefix: str, scratch: Path) -> tuple[BindMount, ...]:

@@ -81,7 +81,9 @@ async def check_erasure(servers, worker, home):
     await first.see(bool, "problems")
     await check_markers_are_stored(first)
 
-    await first.call("sandbox", "delete", mark("sandbox"))
+    if len(servers) == 1:  # A cluster's sandboxes need a worker that offers them.
+        await first.call("sandbox", "create", mark("sandbox"), "--env", f"CUSTOMER={mark('variable')}")
+        await first.call("sandbox", "delete", mark("sandbox"))
     await first.call("cancel", "--tag", TAG, "--yes")
     await first.call("schedule", "remove", "yearly")
     await first.call("secret", "remove", mark("secrets").upper())
@@ -109,7 +111,6 @@ async def submit_jobs(server, home):
     await server.call("limit", "set", "mail", "--concurrency", "5")
     await server.call("submit", "--id", mark("after"), "--tag", TAG, "--", "echo", mark("command"))
     await deliver(server)
-    await server.call("sandbox", "create", mark("sandbox"), "--env", f"CUSTOMER={mark('variable')}")
     code = home / "code"
     code.mkdir()
     shutil.copy(customer.__file__, code)

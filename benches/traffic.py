@@ -45,6 +45,7 @@ def fill_store(bench: Bench, kind: str, keys: int, jobs_per_key: int) -> Queue:
     @contextlib.contextmanager
     def start_copy(bench: Bench, venv: Path) -> Iterator[Store]:
         directory = shutil.copytree(original, bench.new_directory() / "data")
+        bench.run([venv / "bin/blixard", "--data-dir", directory, "store", "resume"])
         os.sync()
         with bench.serve(venv, "--no-worker", env={"BLIXARD_STORAGE__DATA_DIR": str(directory)}) as server:
             yield Store(server.url, server.pid, finished_jobs=keys * jobs_per_key if kind == "aged" else 0)

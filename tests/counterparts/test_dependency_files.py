@@ -42,6 +42,7 @@ def test_a_backup_has_the_files(place):
     shutil.rmtree(place.directory / "wheels")
     place.data = place.data.with_name("restored")
     place.run("blixard restore ../backup")
+    place.run("blixard store resume")
     assert not ImageDirectory(place.data / "images").list()
     assert place.installed("blixard run --image named") == {"corp": ["1.0", "local"]}
     place.run("blixard wait later")

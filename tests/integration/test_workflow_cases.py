@@ -270,6 +270,7 @@ def test_a_run_continues_from_a_backup(tmp_path):
     asyncio.run(restore_backup(backup, new))
     with Site("minimal", new) as site:
         site.restart()
+        assert app.client.store.resume().was_paused
         (run := app.handle(job_id)).signal("go", "restored")
         assert run.result() == [False, "restored"]
 

@@ -129,7 +129,9 @@ def test_a_workers_sandbox_outlasts_an_empty_store(site, monkeypatch):
     assert run(server.data_dir, "sandbox", "create", "work", "--keep", "1s").returncode == 0
     assert run(server.data_dir, "sandbox", "exec", "work", "--", "touch", "unsaved").returncode == 0
     unmount(server)
+    worker.stop()  # A running worker would refuse the empty store.
     server.start()
+    worker.start()
     until(lambda: f"keeps files of sandbox work for {store_id}" in worker.log)
     assert list(worker.data_dir.glob("worker-boxes/box_*/work/unsaved"))
 

@@ -164,6 +164,8 @@ def _usage_hint(error: BaseException, path: str, argv: Sequence[str]) -> str:
         return _job_option_hint(error, option, path, argv)
     if path.endswith(" map") and getattr(getattr(error, "param", None), "name", None) == "list_name":
         return f"pass a file with one input per line, or - for stdin; see `{path} --help` for examples"
+    if path.endswith(" sandbox") and "stop" in argv:
+        return f"`{path} pause` keeps the sandbox's files, and `{path} delete` deletes them"
     if path.endswith((" exec", " shell")) and (option or "extra argument" in str(error)):
         separator_hint = f"put the command after `--`: {path} NAME -- ls -l; see `{path} --help` for Blixard's options"
         return _spelling_hint(error, option or "") or separator_hint

@@ -188,12 +188,14 @@ class Commands:
 class Files:
     """Reads and writes a sandbox's files; available as ``box.files``.
 
-    Paths are absolute, or relative to the sandbox's working directory.
+    Paths are absolute, or relative to the sandbox's working directory. ``report`` receives the entries that a copy
+    skips, which are otherwise logged.
     """
 
-    def __init__(self, client: Client, sandbox: str) -> None:
+    def __init__(self, client: Client, sandbox: str, report: Callable[[str], object] | None = None) -> None:
         self._client = client
         self._sandbox = sandbox
+        self._report = report
 
     def read(self, path: str) -> str:
         """Return the content of a text file. Raises ``InvalidRequest`` if it is not text."""
@@ -236,7 +238,9 @@ class Files:
         self._run(lambda files: files.download(path, local))
 
     def _run(self, work: Callable[[AsyncFiles], Coroutine[None, None, R]]) -> R:
-        return self._client.ask(lambda client: work(AsyncFiles(client.sandboxes, self._sandbox)), waits=True)
+        return self._client.ask(
+            lambda client: work(AsyncFiles(client.sandboxes, self._sandbox, self._report)), waits=True
+        )
 
 
 class Sandbox:

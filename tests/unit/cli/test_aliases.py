@@ -94,6 +94,7 @@ def test_both_spellings_of_a_flag_set_the_same_parameter(line, new, old):
 def test_sandbox_stop_is_no_name_for_delete(shell):
     said = shell.run("sandbox", "stop", "a")
     assert (said.code, "no such command 'stop'" in said.err) == (2, True)
+    assert "sandbox pause` keeps" in said.err
 
 
 @pytest.mark.parametrize(

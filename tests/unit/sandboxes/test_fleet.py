@@ -58,6 +58,12 @@ def other(fleet, holder):
     return next(worker for worker in fleet.workers.values() if worker is not holder)
 
 
+async def test_a_worker_that_requires_vms_starts_no_standard_sandbox(fleet, box, holder):
+    holder.host.requires_vms = True
+    with pytest.raises(errors.Forbidden, match="requires maximum"):
+        await fleet.resume(box)
+
+
 async def test_a_pause_survives_a_power_failure_in_the_next_run(fleet, box, holder):
     await fleet.resume(box)
     await holder.lose_power()

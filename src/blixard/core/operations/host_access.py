@@ -56,7 +56,8 @@ class HostAccess:
             if spec.requirements.app is None:
                 name = spec.requirements.image
                 named = None if name is None else await self._plane.images.find(self._namespace, name)
-                await self.check(spec.requirements.isolation, get_effective_grants(spec), named and named.image)
+                image = None if named is None else named.image
+                await self.check(spec.requirements.isolation, get_effective_grants(spec), image)
 
     async def check_jobs(self, ids: list[str]) -> None:
         """Check the stored jobs that a request copies, or whose input it supplies."""

@@ -148,7 +148,7 @@ async def open_sandbox_worker(factory: HostFactory, config: WorkerProgramConfig)
         if host.resumable:
             host.isolations += (Isolation.MAXIMUM,)
             host.tasks.start(_watch_hypervisor(host, factory))
-        host.requires_vms = factory.settings.sandbox.minimum_isolation == Isolation.MAXIMUM
+        host.requires_vms = Isolation(factory.settings.sandbox.minimum_isolation) is Isolation.MAXIMUM
         if host.requires_vms:
             host.isolations = tuple(level for level in host.isolations if level is Isolation.MAXIMUM)
         host.tasks.start(host.watch())

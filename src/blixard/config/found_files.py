@@ -57,7 +57,13 @@ _RULES: dict[_Rule, tuple[str, ...]] = {
     lambda found, own: _allows_no_more(own, found): ("worker.require",),
     operator.le: ("webhooks.allow_private", "sandbox.local", "vm.share_memory"),
     operator.ge: ("maintenance.time_guard",),
-    operator.eq: ("server.host", "server.e2b_host", "worker.health_host", "sandbox.memory_counts"),
+    operator.eq: (
+        "server.host",
+        "server.e2b_host",
+        "worker.health_host",
+        "sandbox.memory_counts",
+        "sandbox.memory_scope",
+    ),
     _keeps_choice: (
         *("storage.id", "storage.blob_url", "server.ca_file", "images.index", "log.audit_file"),
         *("login.issuer", "login.client_id", "login.groups_claim", "secrets.key", "secrets.key_file"),

@@ -49,7 +49,7 @@ def explain_ambiguous_period(value: object) -> str:
         return f"{number}M could be months or minutes; write {Decimal(number) * 30}d or {number}m"
     if unit:
         return ""
-    return f"{number} needs a unit; write {f'{number}d or ' if Decimal(number) <= _MAX_DAYS else ''}{number}s"
+    return f"{number} has no unit; write {f'{number}d or ' if Decimal(number) <= _MAX_DAYS else ''}{number}s"
 
 
 def parse_size(value: object, *, bare: str = "bytes") -> int:

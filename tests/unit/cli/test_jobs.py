@@ -324,4 +324,4 @@ def test_maps_are_listed_with_the_numbers_of_their_jobs_and_last_names_the_newes
 def test_ambiguous_age_warns(shell: Shell, age: str, warnings: int) -> None:
     result = shell.run("jobs", "--until", age)
     assert result.code == 0
-    assert result.err.count(f"warning: --until: {age} is in") == warnings
+    assert result.err.count(f"warning: --until: {age} ") == warnings

@@ -128,7 +128,7 @@ def test_a_variable_of_a_script_is_accepted(tmp_path):
 def test_a_retention_period_needs_a_unit(name, toml, advice, tmp_path):
     assert f"write {advice}" in complaint(tmp_path, f"[storage]\n{name}_retention = {toml}")
     variable = {f"BLIXARD_STORAGE__{name.upper()}_RETENTION": "86400"}
-    assert "86400 needs a unit; write 86400s" in complaint(tmp_path, "", **variable)
+    assert "86400 has no unit; write 86400s" in complaint(tmp_path, "", **variable)
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("0", 0), ("1m", 60), ("7 days", 7 * 86400)])

@@ -71,9 +71,9 @@ class Plant:
     def answers(self) -> bool:
         return answers(self.port)
 
-    def client(self, *, patience: float = GIVE_UP_SECONDS) -> Client:
+    def client(self, *, patience: float = GIVE_UP_SECONDS, token: str = "") -> Client:
         """Return a client that asks a server which is away again for ``patience`` seconds."""
-        client = Client(lambda: HttpClient(ServerAddress(url=self.url, retry_window=patience)))
+        client = Client(lambda: HttpClient(ServerAddress(url=self.url, token=token, retry_window=patience)))
         self._clients.append(client)
         return client
 

@@ -21,7 +21,9 @@ from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import JobState
 from blixard.errors import StoreFull
 from blixard.sandboxes.run import FREE_SPACE_HINT
+from blixard.system.unix_sockets import socket_address
 from tests.faults.plant import PROGRAM, plant
+from tests.support import own_user
 from tests.waiting import PATIENCE, until
 
 NAMESPACE = ["unshare", "-m"] if os.geteuid() == 0 else ["unshare", "-m", "-U", "-r"]
@@ -53,7 +55,9 @@ def test_a_server_on_a_full_disk_is_not_ready_and_running_jobs_go_on(tmp_path: P
         words = [*NAMESPACE, "sh", "-c", script, "sh", str(site.data_dir), PROGRAM, str(site.port)]
         server = site.launch(words, "serve")
         until(site.answers, "the server answers")
-        client = site.client()
+        inside = Path(f"/proc/{server.pid}/root{site.data_dir}")  # Clients cannot find the socket there.
+        with socket_address(inside / "server.sock") as path, own_user.forwarded(Path(path)) as url:
+            client = site.client(token=own_user.create_token(url))
         go = tmp_path / "go"
         code = f"import os, time\nwhile not os.path.exists({str(go)!r}): time.sleep(0.02)"
         needs = JobRequirements(isolation=Isolation.MINIMAL)
@@ -61,7 +65,7 @@ def test_a_server_on_a_full_disk_is_not_ready_and_running_jobs_go_on(tmp_path: P
             JobSpec(name="long", payload=CommandPayload(argv=(sys.executable, "-c", code)), requirements=needs)
         )
         until(lambda: client.job(job).state is JobState.IN_PROGRESS, "the job runs")
-        filling = Path(f"/proc/{server.pid}/root{site.data_dir}/filling")
+        filling = inside / "filling"
         with contextlib.suppress(OSError), filling.open("wb", buffering=0) as file:
             while True:
                 file.write(bytes(4096))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import pty
 import re
@@ -12,10 +14,15 @@ import pytest
 
 from blixard import open_client
 from blixard.client.blocking import Client
+from blixard.client.links.http_link import ServerAddress, _create_transport
+from blixard.client.links.link import ClientMode
 from blixard.errors import Unauthenticated
+from blixard.protocol.transport.connections import HttpRequest
 from tests.integration.serve_rig import running
 from tests.support import own_user
 from tests.support.terminal import finish, serve, terminal
+from tests.unit.server.api.harness import SPEC
+from tests.waiting import PATIENCE
 
 __all__ = ["terminal"]
 
@@ -36,6 +43,26 @@ def test_a_client_does_not_mistake_a_local_server_for_a_tunnelled_one_with_the_s
         far.socket.symlink_to(near.socket)
         with Client(lambda: open_client(server=far.url)) as client, pytest.raises(Unauthenticated):
             client.jobs()
+
+
+@pytest.mark.parametrize("mode", ClientMode)
+async def test_a_client_switches_although_its_first_request_is_large(tmp_path, mode):
+    with running(tmp_path) as server:
+        transport = _create_transport(ServerAddress(url=server.url, mode=mode))
+        body = json.dumps({"spec": SPEC, "jobs": [{}]}).encode() + b" " * 4_000_000
+        request = HttpRequest(
+            method="POST",
+            url=f"{server.url}/api/v1/jobs",
+            headers={"Content-Type": "application/json"},
+            body=body,
+            connect_seconds=PATIENCE,
+            read_seconds=PATIENCE,
+        )
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(transport.close)
+            response = await transport.send(request)
+            await response.close()
+        assert response.status == 201
 
 
 def test_serve_prints_a_link_on_a_terminal(terminal):

@@ -39,12 +39,28 @@ async def test_a_copy_can_be_reviewed_but_runs_nothing(host):
     (host.home / "double.py").write_text("def double(number):\n    return 2 * number\n")
     await host.run(f"cp -a {host.data_dir} copy")
     host.variables[DATA_DIR] = str(host.home / "copy")
-    for command in ("wait kept", "logs -f kept", "run -- true", "run --id named -- true", "map double.py:double 1"):
+    for command in (
+        "wait kept",
+        "logs -f kept",
+        "run -- true",
+        "run --id named -- true",
+        "map double.py:double - <<< 1",
+    ):
         code, _, error = await host.attempt(f"blixard {command}")
         assert (code, "so no job can run" in error, "blixard store resume" in error) == (2, True, True), error
     states = [job["state"] for job in json.loads(await host.run("blixard jobs --json"))]
     assert sorted(states) == ["cancelled", "pending", "pending", "pending"]
     await host.run("blixard logs kept && blixard cancel named && blixard store resume && blixard wait kept")
+
+
+async def test_a_restore_prints_commands_that_revoke_the_valid_tokens(host):
+    await host.run("blixard namespace create team && blixard --namespace team token create leaked --role viewer")
+    await host.run("blixard token create leaked --role viewer && blixard backup tuesday")
+    _, _, steps = await host.attempt("blixard --data-dir new restore tuesday")
+    commands = [line.strip() for line in steps.splitlines() if "token revoke" in line]
+    assert len(commands) == 2
+    await host.run("\n".join(commands))
+    assert json.loads(await host.run("blixard --data-dir new restore --paused new --json"))["tokens"] == []
 
 
 async def test_a_backup_is_not_opened_as_a_store(host):

@@ -1,13 +1,11 @@
 """What the commands that work directly on a data directory print."""
 
 import contextlib
-import shlex
 
 import apsw
 import pytest
 
 from blixard.core.cluster.store_lookup import find_store_id
-from blixard.core.storage.recovery.backup import read_repeats
 from blixard.core.storage.recovery.origin import put_fact
 from tests.migrated_store import prepare_data_dir
 
@@ -47,17 +45,6 @@ def test_restore_omits_steps_that_do_not_apply(shell, data_dir, here):
     assert f"change it to {find_store_id(here / 'new')}" in steps
     unneeded = ("secret.key", "_retention", "blob_url", "token", "resume", "takeover")
     assert [word for word in unneeded if word in steps] == []
-
-
-def test_restore_prints_commands_that_revoke_the_valid_tokens(shell, data_dir):
-    shell.run("namespace", "create", "team")
-    for namespace in ("default", "team"):
-        shell.run("--namespace", namespace, "token", "create", "leaked", "--role", "viewer")
-    shell.run("backup", "saved")
-    steps = shell.run("--data-dir", "new", "restore", "saved").err
-    commands = [shlex.split(line, comments=True) for line in steps.splitlines() if "token revoke" in line]
-    assert [shell.run(*command[1:]).code for command in commands] == [0, 0]
-    assert read_repeats(data_dir.with_name("new") / "blixard.db").tokens == []
 
 
 def test_restore_prints_the_remaining_steps(shell, data_dir, here, monkeypatch, unused_tcp_port):

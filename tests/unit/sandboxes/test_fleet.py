@@ -166,6 +166,8 @@ async def test_a_release_frees_only_stranded_sandboxes_and_deletes_no_files(flee
     await fleet.resume(running)
     assert await fleet.plane.sandbox_rows.release_stranded(fleet.rows.now()) == 1
     assert (await fleet.rows.get(running)).is_dirty
+    await fleet.pause(running)
+    fleet.clock.advance(RECONNECT_SECONDS)
     assert list_intact(await fleet.resume(box)) == {"old"}
     await holder.connect()
     (kept,) = holder.directory.glob(f"*{box}*")

@@ -89,11 +89,13 @@ async def test_default_limit_is_enforced(start, place):
 
 
 @pytest.mark.parametrize("kind", [SandboxBackend, ProcessBackend])
-async def test_limit_on_the_total(start, place, kind):
-    backend = await start(kind)
-    assert await find_error(backend, place, FOUR_PROCESSES) == "MemoryLimit"
-    assert await find_error(backend, place, SHARING, memory_mb=128) is None
-    assert await find_error(backend, place, SPAWNING, memory_mb=130) is None  # Another limit, so a new executor.
+@pytest.mark.parametrize(
+    ("body", "memory_mb", "expected"),
+    [(FOUR_PROCESSES, 64, "MemoryLimit"), (SHARING, 128, None), (SPAWNING, 128, None)],
+    ids=["separate", "forked", "vforked"],
+)
+async def test_limit_on_the_total(start, place, kind, body, memory_mb, expected):
+    assert await find_error(await start(kind), place, body, memory_mb) == expected
 
 
 async def test_private_files_count(start, place):

@@ -90,7 +90,7 @@ class Run(TaskRunner):
         self._abandoned: asyncio.Future[str] = self._loop.create_future()
         self._disk = settings.disk_mb * MIB + plan.files.size
         self._files = (
-            ChangedFileWriter(plan.returned, plan.files.items, plan.hidden, self._disk, settings.scratch)
+            ChangedFileWriter(plan.returned, plan.files.items, plan.hidden, self._disk, str(settings.scratch))
             if plan.returned
             else None
         )
@@ -240,7 +240,7 @@ class Run(TaskRunner):
         channel = self._channel
         assert channel is not None
         try:
-            chunks = self._plan.files.stream(self._files and self._files.seen)
+            chunks = self._plan.files.stream(None if self._files is None else self._files.seen)
             while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
                 if self.attempt.ending is not None:  # The guest needs EOF on the files before it can kill the job.
                     break

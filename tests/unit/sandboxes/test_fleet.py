@@ -159,15 +159,12 @@ async def test_a_pinned_sandbox_needs_its_worker_or_a_rollback(fleet, box, holde
 
 
 async def test_a_release_frees_only_stranded_sandboxes_and_deletes_no_files(fleet, box, holder, other):
+    await fleet.resume(box)
+    assert await fleet.plane.sandbox_rows.release_stranded(fleet.rows.now()) == 0
+    await fleet.pause(box)
     await fleet.restore(pins=True)
     await other.connect()
-    running = await fleet.create()
-    await fleet.pause(running)
-    await fleet.resume(running)
     assert await fleet.plane.sandbox_rows.release_stranded(fleet.rows.now()) == 1
-    assert (await fleet.rows.get(running)).is_dirty
-    await fleet.pause(running)
-    fleet.clock.advance(RECONNECT_SECONDS)
     assert list_intact(await fleet.resume(box)) == {"old"}
     await holder.connect()
     (kept,) = holder.directory.glob(f"*{box}*")

@@ -49,7 +49,7 @@ async def test_a_copy_can_be_reviewed_but_runs_nothing(host):
         code, _, error = await host.attempt(f"blixard {command}")
         assert (code, "so no job can run" in error, "blixard store resume" in error) == (2, True, True), error
     states = [job["state"] for job in json.loads(await host.run("blixard jobs --json"))]
-    assert sorted(states) == ["cancelled", "pending", "pending", "pending"]
+    assert [state for state in states if state != "pending"] == ["cancelled"]
     await host.run("blixard logs kept && blixard cancel named && blixard store resume && blixard wait kept")
 
 

@@ -134,7 +134,7 @@ EXISTS (
 -- Let every stranded sandbox move from its checkpoint. Unlike a rollback, this leaves its worker the newer files.
 UPDATE sandboxes AS b SET version = version + 1, session = NULL, body = json_set(
     body, '$.is_dirty', json('false'), '$.is_missing', json('false'), '$.session', NULL,
-    '$.record.used_at', :now, '$.record.is_warned', json('false')
+    '$.version', version + 1, '$.record.used_at', :now, '$.record.is_warned', json('false')
 )
 WHERE b.is_ended = 0 AND b.holder <> '(local)' AND b.body ->> '$.is_dirty' AND b.body ->> '$.checkpoint' IS NOT NULL
     AND (b.body ->> '$.is_missing' OR NOT {has_live_holder})

@@ -7,7 +7,7 @@ from importlib.resources import files
 import apsw
 import pytest
 
-from blixard.core.storage.sqlite.migrator import load_migrations
+from blixard.core.storage.sqlite.migrator import load_migrations, migrate
 from blixard.domain.rules.history import BOUNDS, find_quantile
 from tests.seeds import seeded
 
@@ -17,8 +17,7 @@ DAY = 24 * 3600 * 1_000_000
 @pytest.fixture(scope="module")
 def store() -> apsw.Connection:
     connection = apsw.Connection(":memory:")
-    for migration in load_migrations(files("blixard.core.storage") / "migrations"):
-        connection.execute(migration.sql)
+    migrate(connection, load_migrations(files("blixard.core.storage") / "migrations"), applied_at=0)
     return connection
 
 

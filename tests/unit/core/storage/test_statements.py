@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from blixard.core.storage.sqlite.migrator import load_migrations
+from blixard.core.storage.sqlite.migrator import load_migrations, migrate
 from blixard.core.storage.statements import load_statements
 from blixard.errors import InternalError
 
@@ -129,8 +129,7 @@ def test_what_is_written_is_read_back(literals: dict[str, str]) -> None:
 
 def test_every_statement_of_the_product_fits_its_schema() -> None:
     connection = apsw.Connection(":memory:")
-    for migration in load_migrations(files("blixard.core.storage") / "migrations"):
-        connection.execute(migration.sql)
+    migrate(connection, load_migrations(files("blixard.core.storage") / "migrations"), applied_at=0)
     statements = load_statements(files("blixard.core.storage") / "sql")
     assert len(statements) > 20
     for statement in statements:

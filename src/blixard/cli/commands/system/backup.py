@@ -17,6 +17,7 @@ from blixard.local_paths import check_not_on_host
 
 if TYPE_CHECKING:
     from blixard.config.settings import Settings
+    from blixard.core.storage.recovery.backup import BackupManifest
     from blixard.core.storage.sealing import KeyRing
     from blixard.sandboxes.records import SandboxRecord
 
@@ -55,17 +56,17 @@ def backup(
     check_not_on_host(target)
     settings = get_local_settings(invocation)
     require_named_directory(invocation)
-    check_store_id(settings.storage.data_dir, settings.storage.id)
-    database, kind = find_database(settings.storage.data_dir)
+    data_dir = settings.storage.data_dir
+    check_store_id(data_dir, settings.storage.id)
+    database, kind = find_database(data_dir)
     try:
-        blobs = open_blobs(settings.storage.data_dir, settings)
+        blobs = open_blobs(data_dir, settings)
     except ConfigError as error:
         if settings.storage.blob_url:  # An invalid URL is a usage error.
             raise
         report(error, invocation)
         return 1  # as for any other backup whose blobs are missing
     now = SystemClock().now()
-    data_dir = settings.storage.data_dir
     load_keys = functools.partial(_load_keys, settings, database)
     save = functools.partial(save_sandboxes, data_dir / "boxes", load_keys) if kind == "machine" else None
     make = functools.partial(
@@ -85,28 +86,23 @@ def backup(
     if result.is_complete and not write_record(data_dir / LAST_BACKUP, now):
         note(f"{data_dir} cannot be written, so the metrics will not show this backup")
     if as_json:
-        print_json(
-            {
-                "backup": str(target),
-                "jobs": result.jobs,
-                "blobs": len(result.blobs),
-                "sandboxes": result.sandboxes,
-                "missing": result.missing,
-                "unsaved": result.unsaved,
-                "commit": result.commit,
-                "deleted": deleted,
-            }
-        )
+        counts = {"jobs": result.jobs, "blobs": len(result.blobs), "sandboxes": result.sandboxes}
+        gaps = {"missing": result.missing, "unsaved": result.unsaved}
+        print_json({"backup": str(target), **counts, **gaps, "commit": result.commit, "deleted": deleted})
     else:
-        sandboxes = f", {plural(result.sandboxes, 'sandbox', 'sandboxes')}" if result.sandboxes else ""
-        print_line(f"{target}: {plural(result.jobs, 'job')}, {plural(len(result.blobs), 'blob')}{sandboxes}")
-        for name in deleted:
-            print_line(f"deleted {name}")
-        for problem in result.unsaved[:MAX_PRINTED]:
-            note(problem)
-        for digest in result.missing[:MAX_PRINTED]:
-            note(f"blob {digest} is missing locally and was not backed up; in a cluster, it may exist on another node")
+        _print_result(target, result, deleted)
     return 0 if result.is_complete else 1
+
+
+def _print_result(target: Path, result: BackupManifest, deleted: list[str]) -> None:
+    sandboxes = f", {plural(result.sandboxes, 'sandbox', 'sandboxes')}" if result.sandboxes else ""
+    print_line(f"{target}: {plural(result.jobs, 'job')}, {plural(len(result.blobs), 'blob')}{sandboxes}")
+    for name in deleted:
+        print_line(f"deleted {name}")
+    for problem in result.unsaved[:MAX_PRINTED]:
+        note(problem)
+    for digest in result.missing[:MAX_PRINTED]:
+        note(f"blob {digest} is missing locally and was not backed up; in a cluster, it may exist on another node")
 
 
 def _load_keys(settings: Settings, database: Path) -> KeyRing:

@@ -44,7 +44,7 @@ MAY_SCAN = {
     "queues": "find_interrupted_sessions list_recalled reset_virtual_times",
     "quotas": "claim_limited_jobs find_claim_rules list_quotas list_storage_quotas list_submission_buckets",
     "sandbox_workers": "list_sandbox_workers",
-    "sandboxes": "count_sealed_values erase_ended_sandboxes list_signing_keys",
+    "sandboxes": "count_sealed_values erase_ended_sandboxes list_signing_keys release_sandboxes",
     "secrets": "count_sealed_values list_namespaces_with_secrets",
     "sessions": "list_taken_jobs_of_submitter list_watched_sessions",
     "settling": "has_settling settle_dependencies",

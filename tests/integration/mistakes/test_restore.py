@@ -197,7 +197,7 @@ async def test_a_hold_survives_cluster_init_and_a_failover(site, source):
     first, second, third = [await site.add() for _ in range(3)]
     await first.run("blixard --data-dir old submit --id held -- true && blixard --data-dir old backup monday")
     await first.run(
-        f"cp -a old {first.data_dir}" if source == "copy" else f"blixard --data-dir {first.data_dir} restore monday"
+        f"cp -a old/. {first.data_dir}" if source == "copy" else f"blixard --data-dir {first.data_dir} restore monday"
     )
     await site.create_cluster([first, second, third], f"--from {first.data_dir}")
     await first.shut_down()

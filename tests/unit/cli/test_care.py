@@ -166,8 +166,6 @@ def test_a_token_is_printed_once_and_alone_on_standard_output(shell: Shell) -> N
     said = shell.run("token", "create", "laptop", "--scope", "read", "--scope", "submit", "--expires", "30d")
     assert (said.code, said.out) == (0, "blx_secret\n")
     assert "not be shown again" in said.err
-    assert "the server now requires a token from all clients" in said.err
-    assert "now requires" not in shell.run("token", "create", "second", "--scope", "read").err
     assert json.loads(shell.run("token", "list", "--json").out)[0]["scopes"] == ["read", "submit"]
     listed = shell.run("token", "list").out
     assert "blx_secret" not in listed

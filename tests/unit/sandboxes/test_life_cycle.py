@@ -208,6 +208,11 @@ def test_a_temporary_fork_expires(temporary, keep):
     assert boxes.ForkSandboxRequest(id="box_2", temporary=temporary).to_create_request(source).keep == keep
 
 
+def test_a_copy_that_no_store_uses_expires():
+    record = SandboxRecord.new("default", boxes.CreateSandboxRequest(id="box_1", keep=boxes.KEEP_FOREVER))
+    assert record.get_unsaved_expiry(record.used_at) - record.used_at == dt.timedelta(days=366)
+
+
 async def test_an_extended_sandbox_is_kept_and_stays_paused(rig):
     view = await rig.create("one")
     await rig.call(boxes.PAUSE_SANDBOX, "one")

@@ -12,6 +12,7 @@ import threading
 import time
 from pathlib import Path
 
+import httpx
 import pytest
 
 from blixard.client.blocking import Client
@@ -55,7 +56,7 @@ def test_a_server_on_a_full_disk_is_not_ready_and_running_jobs_go_on(tmp_path: P
         words = [*NAMESPACE, "sh", "-c", script, "sh", str(site.data_dir), PROGRAM, str(site.port)]
         server = site.launch(words, "serve")
         until(site.answers, "the server answers")
-        own_user.get(f"{site.url}/api/v1/health/live")  # The port is bound before the socket.
+        httpx.get(f"{site.url}/api/v1/health/live", timeout=PATIENCE)  # The port is bound before the socket.
         inside = Path(f"/proc/{server.pid}/root{site.data_dir}")  # Clients cannot find the socket there.
         with socket_address(inside / "server.sock") as path, own_user.forwarded(Path(path)) as url:
             client = site.client(token=own_user.create_token(url))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from blixard.domain.grants import Grants
@@ -15,7 +16,6 @@ from blixard.errors import Forbidden
 from blixard.protocol.workers import StoreLocation
 
 if TYPE_CHECKING:
-    from blixard.core.services.core import Core
     from blixard.core.storage.repositories.all import Repositories
     from blixard.core.storage.repositories.teams.namespaces import StoredNamespace
 
@@ -94,11 +94,11 @@ class SharedHostPolicy:
             raise _forbidden_error(namespace, excess)
 
 
-def locate_store(core: Core, offer: WorkerOffer) -> StoreLocation | None:
+def locate_store(offer: WorkerOffer, data_dir: Path | None, find_id: Callable[[], str | None]) -> StoreLocation | None:
     """Return the store that a worker must check for before it gives jobs full host access, or None if it is exempt."""
-    if core.config.data_dir is None or applies_restrictions(offer) or offer.app or offer.submitter:
+    if data_dir is None or applies_restrictions(offer) or offer.app or offer.submitter:
         return None
-    return StoreLocation(str(core.config.data_dir.absolute()), core.cluster.find_store_id())
+    return StoreLocation(str(data_dir.absolute()), find_id())
 
 
 def _allowed_grants(namespace: str, stored: StoredNamespace | None) -> SharedGrants | None:

@@ -133,6 +133,8 @@ def _keeps_working_directory() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _no_deferred_logging() -> Iterator[None]:
     """Drop the logging setup that a command deferred: it would remove the handler of a later test's ``caplog``."""
+    level = logging.root.level
     yield
+    logging.root.setLevel(level)  # A quiet command would hide later tests' warnings.
     telemetry._deferred.clear()
     logging.root.handlers[:] = [h for h in logging.root.handlers if not isinstance(h, telemetry._LazyConfigHandler)]

@@ -34,7 +34,7 @@ AREAS = {
         f"{SERVICES}dispatch/claims.py",
     ],
     "access": [
-        *(f"server/api/auth/{name}.py" for name in ("access", "authority", "caller")),
+        *(f"server/api/auth/{name}.py" for name in ("access", "authority", "sign_in_links")),
         *(f"{SERVICES}{name}.py" for name in ("teams/tokens", "teams/secrets", "jobs/blob_access")),
         *(f"{SQL}teams/{name}.sql" for name in ("tokens", "secrets", "namespaces")),
     ],

@@ -40,7 +40,7 @@ def crashed(database, path, tmp_path):
 def list_names(path):
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         assert connection.pragma("integrity_check") == "ok"
-        return [name for (name,) in connection.execute("SELECT name FROM store_facts")]
+        return [name for (name,) in connection.execute("SELECT name FROM store_facts WHERE name <> 'created_at'")]
 
 
 async def test_no_write_is_acknowledged_without_the_wal(database, path):

@@ -61,7 +61,7 @@ class Site:
 
 async def insert(plane, table, *row):
     params = {f"p{index}": value for index, value in enumerate(row)}
-    sql = f"INSERT INTO {table} VALUES ({', '.join(f':{name}' for name in params)})"
+    sql = f"INSERT OR REPLACE INTO {table} VALUES ({', '.join(f':{name}' for name in params)})"
     await plane.database.write(Statement(name=f"insert_{table}", sql=sql), params)
 
 

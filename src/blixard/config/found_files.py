@@ -103,7 +103,19 @@ def restrict(settings: Settings, found: _Entries, own: _Entries, directory: Path
             hint=f"that file may be untrusted; if it is correct, set CONFIG_FILE={directory / file}",
         )
     # The store may have recorded an even longer period, which only an explicit one replaces.
-    storage = settings.storage.mark_unset(key.removeprefix("storage.") for key in retentions)
+    return _set_minimums(settings, retentions)
+
+
+def keep_default_periods(settings: Settings, found: Iterable[SettingEntry]) -> Settings:
+    """Let a default retention period in a found file, which counts as unset, still end a shorter recorded one."""
+    named = {entry.key for entry in found}
+    unset = [key for key in _RETENTION_KEYS if not settings.storage.is_explicit(key.removeprefix("storage."))]
+    return _set_minimums(settings, [key for key in unset if key in named])
+
+
+def _set_minimums(settings: Settings, keys: list[str]) -> Settings:
+    names = [key.removeprefix("storage.") for key in keys]
+    storage = settings.storage.mark_unset({name: getattr(settings.storage, name) for name in names})
     return settings.model_copy(update={"storage": storage})
 
 

@@ -63,13 +63,13 @@ def read_recorded(data_dir: Path) -> RecordedSettings:
     return RecordedSettings()
 
 
-def list_unset_retentions(settings: Settings) -> tuple[str, ...]:
-    """Return the names of the retention periods that the user has not set."""
-    return tuple(name for name in RETENTIONS if not settings.storage.is_explicit(name))
+def list_unset_retentions(settings: Settings) -> dict[str, float]:
+    """Return the retention periods that the user has not set, each with the minimum that a found file asks for."""
+    return {name: settings.storage.get_minimum(name) for name in RETENTIONS if not settings.storage.is_explicit(name)}
 
 
 def has_explicit_retention(settings: Settings) -> bool:
-    return list_unset_retentions(settings) != RETENTIONS
+    return len(list_unset_retentions(settings)) < len(RETENTIONS)
 
 
 def has_external_key(settings: Settings) -> bool:

@@ -5,7 +5,7 @@ Every command loads the settings first, so this module is kept as small as possi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, ClassVar, Self, TypeVar, dataclass_transform
 
@@ -92,11 +92,15 @@ class Section:
         """Return whether a value was supplied for a field, even if it equals the default."""
         return name in self.__dict__["_explicit"]
 
-    def mark_unset(self, names: Iterable[str]) -> Self:
-        """Return a copy with the same values, in which these fields do not count as explicit."""
+    def mark_unset(self, minimums: Mapping[str, float]) -> Self:
+        """Return a copy in which these fields do not count as explicit, and have only a minimum."""
         copy = self.model_copy()
-        copy.__dict__["_explicit"] = self.__dict__["_explicit"].difference(names)
+        copy.__dict__.update(_explicit=self.__dict__["_explicit"].difference(minimums), _minimums=minimums)
         return copy
+
+    def get_minimum(self, name: str) -> float:
+        """Return the minimum of a field that is not explicit, or 0."""
+        return float(self.__dict__.get("_minimums", {}).get(name, 0))
 
     def _get_values(self) -> dict[str, Any]:
         return {name: self.__dict__[name] for name in self.fields}

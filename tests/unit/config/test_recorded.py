@@ -44,12 +44,12 @@ async def test_a_server_without_settings_keeps_the_record(tmp_path):
 
 async def test_file_of_defaults_is_not_explicit(tmp_path):
     config = AppConfig.load_with_layers({"storage.data_dir": str(tmp_path)}, environment={}, directory=ROOT)
-    assert await load_days(config.settings) == (90, 1)
+    assert await load_days(config.settings) == (90, 30)  # It shortens no period, but ends one that is shorter.
 
 
 def test_embedded_worker_learns_what_is_unset(tmp_path):
     config = build_program_config(make_settings(tmp_path, completed_retention="1d", audit_retention="1d"))
-    assert config.unset_retentions == ("failed_retention", "events_retention")
+    assert config.unset_retentions == {"failed_retention": 0, "events_retention": 0}
 
 
 @pytest.mark.parametrize(("found", "recorded", "applied"), [(30, 365, 365), (365, 30, 365)])

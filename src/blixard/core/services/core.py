@@ -68,8 +68,8 @@ class ControlPlaneConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Identity provider groups whose members are owners of the server."""
     audit_retention: float = 365 * DAY
     """Retention of audit log entries, in seconds."""
-    unset_retentions: tuple[str, ...] = ()
-    """Names of the retention periods that the user has not set. The store's record replaces them."""
+    unset_retentions: dict[str, float] = {}
+    """The minimums of the retention periods that the user has not set. The store's record replaces them."""
     audit_file: Path | None = None
     """File that receives a copy of the audit log."""
     make_sandboxes: Callable[[Any], SandboxService] = NoSandboxes  # Importing ControlPlane would be circular.

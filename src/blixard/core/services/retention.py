@@ -41,28 +41,25 @@ class PruningRecord(msgspec.Struct, frozen=True):
         return {name: max(seconds, pending.get(name, 0)) for name, seconds in self.periods.items()}
 
 
-def inherit_periods(unset: Periods, record: PruningRecord | None, data_dir: Path | None) -> Periods:
-    """Return what applies instead of periods that are not set explicitly.
+def inherit_periods(minimums: Periods, record: PruningRecord | None, data_dir: Path | None) -> Periods:
+    """Return what applies instead of the periods that are not set explicitly, which have these ``minimums``.
 
-    If the database and the last server's file disagree, the longer period applies. A value in ``unset`` that is not
-    the default comes from an untrusted file, which may only lengthen the period.
+    If the database and the last server's file disagree, the longer period applies.
     """
-    sources = (
-        record.longest_periods if record else {},
-        read_recorded(data_dir).retentions if data_dir else {},
-        {name: seconds for name, seconds in unset.items() if seconds != StorageSettings.fields[name].make()},
-    )
-    return {name: max((each[name] for each in sources if name in each), default=unset[name]) for name in unset}
+    sources = (record.longest_periods if record else {}, read_recorded(data_dir).retentions if data_dir else {})
+    recorded = {
+        name: max((each[name] for each in sources if name in each), default=StorageSettings.fields[name].make())
+        for name in minimums
+    }
+    return {name: max(seconds, minimums[name]) for name, seconds in recorded.items()}
 
 
 class RetentionPeriods:
     """Reads the record for each use, because another node or process with its own settings may change it."""
 
-    def __init__(
-        self, facts: StoreFactRepository, configured: Periods, unset: tuple[str, ...], data_dir: Path | None
-    ) -> None:
+    def __init__(self, facts: StoreFactRepository, configured: Periods, unset: Periods, data_dir: Path | None) -> None:
         self._facts = facts
-        self._unset = {name: configured[name] for name in unset}
+        self._unset = unset
         self._data_dir = data_dir
         self.latest = configured
         """The periods as they were last loaded, for callers that delete nothing."""

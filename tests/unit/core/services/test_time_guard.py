@@ -272,7 +272,7 @@ def make_plane(host, **periods):
     unset = tuple(
         name for name in ("completed_retention", "events_retention", "audit_retention") if name not in periods
     )
-    config = ControlPlaneConfig(pruner=PrunerConfig(**periods), unset_retentions=unset)
+    config = ControlPlaneConfig(pruner=PrunerConfig(**periods), unset_retentions=dict.fromkeys(unset, 0))
     return build_control_plane(host.database, host.plane.blobs, host.plane.log_store, config, GuardedClock(host.clock))
 
 

@@ -67,13 +67,12 @@ def _read_recorded_periods(settings: Settings) -> dict[str, float]:
     from blixard.core.storage.sqlite.existing import read_table
 
     storage = settings.storage
-    unset = {name: getattr(storage, name) for name in list_unset_retentions(settings)}
     try:
         facts = {
             row["name"]: str(row["value"]) for row in read_table(find_database(storage.data_dir)[0], "store_facts")
         }
         record = msgspec.json.decode(facts[FACT], type=PruningRecord) if FACT in facts else None
-        return inherit_periods(unset, record, storage.data_dir)
+        return inherit_periods(list_unset_retentions(settings), record, storage.data_dir)
     except (BlixardError, OSError, apsw.Error):
         return {}
 

@@ -48,8 +48,8 @@ class WorkerProgramConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unkn
     """Whether that job is a command with no retries or deadlines, which needs no maintenance passes."""
     is_map: bool = False
     """Whether many similar jobs will follow."""
-    unset_retentions: tuple[str, ...] = ()
-    """Names of the retention periods that are unset, which ``settings`` does not show. Only without a server."""
+    unset_retentions: dict[str, float] = {}
+    """The minimums of the unset retention periods, which ``settings`` does not show. Only without a server."""
 
     @property
     def is_short_lived(self) -> bool:

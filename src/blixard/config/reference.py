@@ -53,7 +53,8 @@ A command that meets one of these limits exits with code 2. To trust the file fu
 
 | The file sets | Effect |
 |---|---|
-| A value that equals the default | It counts as unset. But it ends a shorter recorded retention period, and an empty `server.url` applies beside a `storage.data_dir` |
+| A value that equals the default | It counts as unset, except for an empty `server.url` beside a `storage.data_dir` |
+| A default retention period | It replaces a shorter period that the store has recorded, but no longer one |
 | `server.url` | Refused, unless it serves your data directory, or you have logged in to it or pass a token option |
 | `server.ca_file` | Your token is sent only if you pass it as an option, and `blixard secret set` is refused |
 | A shorter retention period | It applies only to a data directory inside the working directory |

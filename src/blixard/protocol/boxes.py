@@ -358,7 +358,8 @@ class FileView(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_default
     """A directory entry.
 
     ``kind`` is ``file``, ``directory``, ``link`` or ``other``. ``data`` is the content of a small file, if requested.
-    ``mode`` has the permission bits, and ``target`` is the text of a link.
+    ``mode`` has the permission bits, and ``target`` is the text of a link. ``is_lossy`` means that the name or that
+    text is not UTF-8, and has U+FFFD in place of the invalid bytes.
     """
 
     name: str
@@ -368,10 +369,11 @@ class FileView(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_default
     data: bytes | None = None
     mode: int | None = None
     target: str | None = None
+    is_lossy: bool = False
 
 
-Mode = Annotated[int, msgspec.Meta(ge=0, le=0o777)]
-"""Permission bits."""
+Mode = Annotated[int, msgspec.Meta(ge=0, le=0o1777)]
+"""Permission bits, including a directory's sticky bit."""
 _ONE_REQUEST = msgspec.Meta(max_length=MAX_FILES_PER_REQUEST)
 
 

@@ -17,6 +17,7 @@ from typing import Protocol
 import apsw
 import msgspec
 
+from blixard.domain.rules.namespaces import DEFAULT_NAMESPACE
 from blixard.errors import BlixardError, BlobNotFound, ConfigError, LimitExceeded, StoreFull, StoreUnavailable
 from blixard.filesystem import translate_os_errors
 from blixard.sandboxes.copies import read_label
@@ -118,7 +119,9 @@ class _Saver:
     async def _save_once(self, row: SandboxRow) -> bool:
         directory, record = self._directory / row.id, row.record
         if _identify(directory) is None:
-            raise _Changed(f"{directory} is missing", hint="put it back, or delete the sandbox")
+            option = "" if record.namespace == DEFAULT_NAMESPACE else f" --namespace {record.namespace}"
+            command = f"blixard{option} sandbox delete {record.asked.name or row.id}"
+            raise _Changed(f"{directory} is missing", hint=f"put it back, or run `{command}`")
         if not os.access("/proc/self/fd", os.F_OK):  # Without it, every file would seem to have been deleted.
             raise ConfigError("reading its files needs Linux's /proc")
         key = self._ensure_key(row) if record.may_hold_secrets else None

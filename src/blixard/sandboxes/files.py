@@ -185,7 +185,7 @@ def arrange(command: messages.ArrangeFiles) -> None:
             os.unlink(expand_home(path))
         os.symlink(target, expand_home(path))
     for path, mode in command.modes.items():
-        if os.stat(expand_home(path)).st_mode & 0o777 != mode:  # A granted path may belong to another user.
+        if _get_mode(os.stat(expand_home(path))) != mode:  # A granted path may belong to another user.
             os.chmod(expand_home(path), mode)
 
 
@@ -285,10 +285,20 @@ def _to_directory_entry(entry: os.DirEntry[str]) -> messages.DirectoryEntry:
     target = None
     if stat.S_ISLNK(status.st_mode):
         with contextlib.suppress(PermissionError):  # some links in /proc
-            target = _to_text(os.readlink(entry.path))
+            target = os.readlink(entry.path)
     return messages.DirectoryEntry(
-        _name(entry), _get_file_type(status), status.st_size, changed_at, mode=status.st_mode & 0o777, target=target
+        _name(entry),
+        _get_file_type(status),
+        status.st_size,
+        changed_at,
+        mode=_get_mode(status),
+        target=None if target is None else _to_text(target),
+        is_lossy=any(_to_text(text).encode() != os.fsencode(text) for text in (entry.name, target or "")),
     )
+
+
+def _get_mode(status: os.stat_result) -> int:
+    return status.st_mode & (0o1777 if stat.S_ISDIR(status.st_mode) else 0o777)
 
 
 def _get_file_type(status: os.stat_result) -> str:

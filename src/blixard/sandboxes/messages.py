@@ -347,6 +347,7 @@ class DirectoryEntry(msgspec.Struct, frozen=True, array_like=True):
     data: bytes | None = None
     mode: int | None = None
     target: str | None = None
+    is_lossy: bool = False
 
 
 decode_command = msgspec.msgpack.Decoder(AgentCommand).decode

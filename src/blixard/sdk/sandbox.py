@@ -224,8 +224,8 @@ class Files:
     ) -> None:
         """Copy a local file or directory into the sandbox, by default under its own name.
 
-        If ``path`` is a directory, a file is copied into it. Modes and inner symlinks are kept. A symlink to a file
-        elsewhere becomes that file, unless it is outside the directory ``inside``. Other symlinks are skipped.
+        If ``path`` is a directory, a file is copied into it. Modes and inner symlinks are kept. Other symlinks are
+        skipped, except that one to a file in the directory ``inside`` becomes that file.
         """
         self._run(lambda files: files.upload(local, path, inside=inside))
 

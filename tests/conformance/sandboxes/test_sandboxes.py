@@ -108,6 +108,8 @@ def test_copies_keep_modes_and_inner_links(create, tmp_path, caplog):
         (source / name).write_bytes(bytes(2 * MIB) if name == "large" else b"#!/bin/sh\necho ran\n")
         (source / name).chmod(mode)
     (source / "empty").mkdir(0o700)
+    (source / "sticky\N{REPLACEMENT CHARACTER}").mkdir()
+    (source / "sticky\N{REPLACEMENT CHARACTER}").chmod(0o1777)
     for name, text in (("run", "bin/run"), ("tools", "bin"), ("frozen/up", "../key"), ("broken", "missing")):
         (source / name).symlink_to(text)
     (source / "frozen").chmod(0o555)
@@ -120,6 +122,12 @@ def test_copies_keep_modes_and_inner_links(create, tmp_path, caplog):
         (source / "run").unlink()
         (source / "run").write_text("a file that replaces a link")
     assert "leave the directory: 'outer'" in caplog.text
+    box.commands.run("ln -s app/frozen near; ln -s /work/near far; ln -s loop loop; ln -s no/x broken", check=True)
+    box.files.download("far/", tmp_path / "linked")
+    assert describe_tree(tmp_path / "linked") == {key: describe_tree(source / "frozen")[key] for key in (".", "data")}
+    for name in ("loop", "broken"):
+        with pytest.raises(errors.InvalidRequest, match=name):
+            box.files.download(name, tmp_path / name)
     box.files.upload(source / "bin/run", "single")
     assert box.commands.run("./single; app/tools/run; given/bin/run; ls given/empty", check=True).stdout == "ran\n" * 3
     box.files.download("single", tmp_path)

@@ -332,7 +332,10 @@ async def test_a_lost_label_loses_nothing(rig):
 
 async def test_missing_files_need_a_rollback(rig):
     view = await rig.call(boxes.PAUSE_SANDBOX, (await rig.create("one")).id)
+    assert not (await rig.call(boxes.SANDBOX, "one")).is_stranded
     shutil.rmtree(rig.directory / view.id)
+    for shown in (*await rig.call(boxes.SANDBOXES), await rig.call(boxes.SANDBOX, "one")):
+        assert "missing from the sandbox host" in shown.reason
     await rig.restart()
     with pytest.raises(errors.Unavailable, match="missing from the sandbox host"):
         await rig.call(boxes.RESUME_SANDBOX, "one")

@@ -207,7 +207,7 @@ async def test_lost_unknown_and_unrestorable_sandboxes_are_reported(store, monke
     (other / "record.json").write_bytes(msgspec.json.encode(store.row.record))
     unknown, lost = (await store.back_up("second")).unsaved
     assert "does not know it" in unknown
-    assert f"{store.box} is missing" in lost
+    assert f"{store.box} is missing; put it back, or run `blixard sandbox delete thesis`" in lost
 
 
 @pytest.mark.parametrize("resumes", [False, True])

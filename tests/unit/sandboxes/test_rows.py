@@ -124,6 +124,20 @@ async def test_the_key_survives_a_rotation(plane, holder):
     assert await holder.get_key(BOX) == key
 
 
+async def test_a_missing_key_file_is_not_replaced_and_works_once_it_is_back(plane, holder, tmp_path):
+    path = plane.keys._path = tmp_path / "original.key"
+    plane.keys._ring = None
+    key = await holder.get_key(BOX)
+    saved, plane.keys._ring = path.rename(tmp_path / "saved.key"), None
+    with pytest.raises(errors.ConfigError) as refused:
+        await holder.get_key(BOX)
+    assert "copy the original secret.key" in refused.value.hint
+    assert not path.exists()
+    plane.keys.ring()  # Something else creates a wrong key, which the original then replaces.
+    saved.replace(path)
+    assert await holder.get_key(BOX) == key
+
+
 @pytest.mark.usefixtures("holder")
 async def test_a_lost_sandbox_is_kept_from_then_on_and_expires_after_a_warning(plane, rows, monkeypatch):
     expected = ["paused", "expiring", "ended"]

@@ -30,7 +30,7 @@ class Boxes:
             return []
         if path == ".":
             return [SimpleNamespace(name="out", kind="directory", data=None, mode=0o755)]
-        return [SimpleNamespace(name=self._name, kind="file", data=None, mode=0o644, target=None)]
+        return [SimpleNamespace(name=self._name, kind="file", data=None, mode=0o644, target=None, is_lossy=False)]
 
     async def call(self, _route, request=None, *, query=None, **_):
         if isinstance(request, ArrangeFilesRequest):
@@ -66,17 +66,20 @@ async def test_a_download_writes_nothing_outside_of_its_directory(tmp_path: Path
     assert (tmp_path / "mine").read_text() == "mine"
 
 
-async def test_an_upload_reads_nothing_outside_of_the_directory_that_it_is_told(tmp_path: Path) -> None:
+async def test_an_upload_reads_nothing_outside_of_the_directory_that_it_is_told(tmp_path: Path, caplog) -> None:
     (tmp_path / "mine").write_text("mine")
     (tmp_path / "source").mkdir()
     (tmp_path / "source/a").write_text("a")
     (tmp_path / "source/inner").symlink_to("a")
     (tmp_path / "source/link").symlink_to(tmp_path / "mine")
     boxes = Boxes("")
-    await files(boxes).upload(tmp_path / "source", "there", inside=tmp_path / "source")
+    await files(boxes).upload(tmp_path / "source", "there")
     assert boxes.written == {"there/a": b"a"}
     assert boxes.links == {"there/inner": "a"}
-    await files(boxes).upload(tmp_path / "source", "there")
+    assert "leave the directory: 'link'" in caplog.text
+    await files(boxes).upload(tmp_path / "source/link", "named")
+    assert boxes.parts == [(0, b"mine", True)]
+    await files(boxes).upload(tmp_path / "source", "there", inside=tmp_path)
     assert boxes.written["there/link"] == b"mine"
 
 
@@ -123,7 +126,10 @@ def test_only_a_link_that_stays_in_the_copy_leaves_the_sandbox(text, expected):
 
 @pytest.mark.parametrize(
     ("mode", "existing", "expected"),
-    [(0o6775, None, 0o775), (0o644, 0o600, 0o600), (0o600, 0o644, 0o600), (0o755, 0o640, 0o750), (0o644, 0o755, 0o644)],
+    [
+        *((0o6775, None, 0o775), (0o644, 0o600, 0o600), (0o600, 0o644, 0o600), (0o755, 0o640, 0o750)),
+        *((0o644, 0o755, 0o644), (0o1777, None, 0o1777), (0o1777, 0o777, 0o1777), (0o777, 0o1777, 0o1777)),
+    ],
 )
 def test_a_copy_opens_an_existing_file_to_nobody_new(mode, existing, expected):
     assert limit_mode(mode, existing) == expected

@@ -17,7 +17,7 @@ from blixard.domain.event import EventType, SandboxEvent
 from blixard.domain.rules.limits import MAX_SANDBOXES
 from blixard.domain.text.quantities import format_duration
 from blixard.domain.worker import RunEnd, RunStart
-from blixard.errors import Conflict, LimitExceeded, SandboxNotFound, StoreFull, Unavailable
+from blixard.errors import ConfigError, Conflict, LimitExceeded, SandboxNotFound, StoreFull, Unavailable
 from blixard.filesystem import translate_os_errors
 from blixard.locks import is_free
 from blixard.protocol.boxes import WARNING_SECONDS, CreateSandboxRequest, SandboxState, SandboxView
@@ -348,6 +348,13 @@ class SandboxRows:
     def _get_tombstone(self, row: SandboxRow) -> str:
         return get_tombstone(self._directory, row.id)
 
+    def view(self, row: SandboxRow, workers: Sequence[FleetWorker], live: SandboxView | None) -> SandboxView:
+        """Return a row's view. The local holder starts on demand, so it may not have reported missing files yet."""
+        has_copy_here = self._directory is not None and row.is_local and row.is_dirty
+        if has_copy_here and not os.access(f"{self._directory}/{row.id}", os.F_OK):
+            row = msgspec.structs.replace(row, is_missing=True)
+        return row.view(workers, live)
+
     async def list_workers(self, namespace: str) -> list[FleetWorker]:
         bodies = await self._table.list_workers(namespace, self._plane.clock.now())
         workers = [msgspec.json.decode(body, type=FleetWorker) for body in bodies]
@@ -496,10 +503,17 @@ class SandboxRows:
         """Return the key for the checkpoints of a sandbox that has had secrets, creating it if necessary."""
         if not row.record.may_hold_secrets:
             return None
-        ring, purpose = await asyncio.to_thread(self._plane.keys.ring), f"sandbox:{row.id}"
-        if (sealed := await self._table.ensure_key(row.id, ring.seal(os.urandom(KEY_BYTES), purpose))) is None:
-            raise SandboxNotFound(row.id)
-        return ring.open(sealed, purpose)
+        keys, purpose = self._plane.keys, f"sandbox:{row.id}"
+        if (sealed := await self._table.find_key(row.id)) is None:
+            ring = await asyncio.to_thread(keys.ring)
+            if (sealed := await self._table.ensure_key(row.id, ring.seal(os.urandom(KEY_BYTES), purpose))) is None:
+                raise SandboxNotFound(row.id)
+        try:
+            return await asyncio.to_thread(keys.open, sealed, purpose)
+        except ConfigError as error:
+            from blixard.core.services.guards.keys import REMEDY  # Imported lazily: workers need no services.
+
+            raise ConfigError(f"the sandbox has had secrets, and {error.message}", hint=REMEDY) from error
 
     async def clean_up(self, select: Callable[[SandboxRow], bool]) -> None:
         """Delete old rows. Among the selected sandboxes, record lost runs, warn before expiry, and end expired ones."""

@@ -67,7 +67,7 @@ class LocalTree:
 
     def _add_subdirectory(self, host: Path, path: str) -> None:
         self.directories[path] = host
-        self.modes[path] = 0o755 if IS_WINDOWS else host.stat().st_mode & 0o777 | stat.S_IRUSR | stat.S_IXUSR
+        self.modes[path] = 0o755 if IS_WINDOWS else host.stat().st_mode & 0o1777 | stat.S_IRUSR | stat.S_IXUSR
 
     def _add_link(self, host: Path, path: str, root: Path, may_follow: Callable[[Path], bool]) -> None:
         destination = Path(os.path.realpath(host))

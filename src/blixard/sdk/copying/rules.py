@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+import stat
 from collections.abc import Container
 
 from blixard.errors import InvalidRequest
@@ -25,14 +26,17 @@ def check_entry(entry: FileView) -> None:
     """Raise ``InvalidRequest`` unless the entry has a plain name that arrived unchanged."""
     if entry.name in ("", ".", "..") or "/" in entry.name or "\0" in entry.name + (entry.target or ""):
         raise InvalidRequest(f"the sandbox listed the invalid name {entry.name[:MAX_SHOWN_NAME]!r}")
+    may_be_lossy = entry.is_lossy or entry.mode is None  # A peer of 0.9 reports neither.
     for text in (entry.name, entry.target or ""):
-        if "\N{REPLACEMENT CHARACTER}" in text:
+        if may_be_lossy and "\N{REPLACEMENT CHARACTER}" in text:
             raise name_error(text)
 
 
 def limit_mode(mode: int, existing: int | None) -> int:
     """Return the mode for a copy. It has no set-ID bits, and opens an ``existing`` file to nobody new."""
-    return mode & (0o777 if existing is None else existing & 0o077 | 0o700 | (existing & 0o044) >> 2)
+    if existing is None:
+        return mode & 0o1777
+    return mode & (existing & 0o077 | 0o1700 | (existing & 0o044) >> 2) | existing & stat.S_ISVTX
 
 
 def confine_link(root: str, name: str, text: str, links: Container[str]) -> str | None:

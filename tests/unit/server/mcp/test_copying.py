@@ -230,6 +230,15 @@ def test_a_name_that_is_not_utf_8_fails_the_copy_unless_it_is_excluded(project):
         copy(exclude=["odd*"])
 
 
+def test_copy_out_keeps_a_sticky_bit_and_a_valid_replacement_character(project):
+    project.copy_in()
+    put(project.box / "shared/\N{REPLACEMENT CHARACTER}", "new")
+    (project.box / "shared").chmod(0o1777)
+    project.copy_out()
+    assert read_tree(project.host / "shared") == {"\N{REPLACEMENT CHARACTER}": "new"}
+    assert mode(project.host / "shared") == 0o1777
+
+
 @pytest.mark.parametrize(
     "name", [".git/HEAD", ".git/hooks/new", ".GIT/config", "alias/HEAD", "module/.git", "moved/config"]
 )

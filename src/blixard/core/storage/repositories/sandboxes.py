@@ -125,6 +125,10 @@ class SandboxRepository(Repository):
             params = {**params, "after": max(as_int(row[0]) for row in rows)}
         return erased
 
+    async def find_key(self, sandbox_id: str) -> str | None:
+        rows = await self._database.read(self._sql["find_sandbox_key"], {"id": sandbox_id})
+        return as_text(rows[0][0]) if rows else None
+
     async def ensure_key(self, sandbox_id: str, sealed: str) -> str | None:
         rows = await self._database.write(self._sql["ensure_sandbox_key"], {"id": sandbox_id, "key": sealed})
         return as_text(rows[0][0]) if rows else None

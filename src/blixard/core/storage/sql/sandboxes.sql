@@ -79,6 +79,10 @@ UPDATE events SET name = NULL WHERE seq IN (
 )
 RETURNING seq;
 
+-- name: find_sandbox_key
+-- The sealed key of a sandbox, if it has one.
+SELECT key FROM sandboxes WHERE id = :id AND key IS NOT NULL;
+
 -- name: ensure_sandbox_key
 -- Store a sealed key unless the sandbox has one, and return the stored key.
 UPDATE sandboxes SET key = coalesce(key, :key) WHERE id = :id AND is_ended = 0 RETURNING key;

@@ -152,7 +152,7 @@ def _overwrite(file: IO[bytes], data: bytes) -> None:
 
 def _set_mode(descriptor: int, mode: int, *, is_executable: bool) -> None:
     """Set a mode with or without the executable bits, and clear setuid and setgid, which a write by root would keep."""
-    mode &= 0o777
+    mode &= 0o1777
     if is_executable != bool(mode & stat.S_IXUSR):
         mode = mode | (mode & 0o444) >> 2 if is_executable else mode & 0o666
     if sys.platform != "win32":

@@ -97,7 +97,7 @@ OWN = frozenset(
             "image",
             "doctor",
         ),
-        *("backup", "restore", "verify", "compact", "uninstall", "version", "login", "logout"),
+        *("backup", "restore", "verify", "compact", "uninstall", "version", "login", "logout", "dashboard"),
     }
 )
 """Commands that send only what the caller has, or work on the caller's machine."""

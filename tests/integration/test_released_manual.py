@@ -35,6 +35,7 @@ BREAKS: list[Break] = [
             *("docs/reference/api.md", "docs/reference/errors.md"),
         )
     ),
+    Break("docs/how-to/production.md", "A script that must not wait can omit `--unused`", " --unused", ""),
 ]
 """Empty this list when a release becomes the previous one."""
 

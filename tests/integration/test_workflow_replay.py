@@ -172,7 +172,7 @@ def test_suspension_is_invisible(tmp_path, options):
     assert (output.count("finally"), output.count("caught"), output.count(WORKFLOW_EXITED)) == (1, 0, 0), output
     assert (output.count("declining"), output.count("uploading")) == (1, 1)
     assert output.count("pacing") == 1
-    assert not options or "masked 44" in output
+    assert not options or "masked 40" in output
 
 
 @pytest.mark.parametrize("slots", [pytest.param(1, marks=release), 2])

@@ -150,9 +150,13 @@ def _read_page(file: BinaryIO, offset: int) -> bytes:
 
 
 def _reference_databases() -> Iterator[apsw.Connection]:
-    """Yield an empty database at each schema version."""
+    """Yield an empty database at each schema version, in each layout that a release has written."""
     migrations = load_migrations(Path(__file__).parents[1] / "migrations")
-    with closing(apsw.Connection(":memory:")) as reference:
-        for count in range(1, len(migrations) + 1):
-            migrate(reference, migrations[:count], applied_at=0)
-            yield reference
+    for auto_vacuum, secure_delete in (("NONE", False), ("INCREMENTAL", False), ("INCREMENTAL", True)):
+        with closing(apsw.Connection(":memory:")) as reference:
+            reference.pragma("auto_vacuum", auto_vacuum)
+            reference.pragma("secure_delete", secure_delete)
+            for count in range(1, len(migrations) + 1):
+                # The size of the time decides where pages split.
+                migrate(reference, migrations[:count], applied_at=time.time_ns() // 1_000)
+                yield reference

@@ -17,7 +17,7 @@ from typing import Protocol
 import apsw
 import msgspec
 
-from blixard.domain.rules.namespaces import DEFAULT_NAMESPACE
+from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.errors import BlixardError, BlobNotFound, ConfigError, LimitExceeded, StoreFull, StoreUnavailable
 from blixard.filesystem import translate_os_errors
 from blixard.sandboxes.copies import read_label

@@ -97,7 +97,18 @@ def _find_hooked_modules(origin_file: Path) -> Iterator[str]:
     if origin.dir_info is None or not origin.dir_info.editable:
         return
     project = unquote(urlsplit(origin.url).path)
-    for name in origin_file.with_name("top_level.txt").read_text(encoding="utf-8").split():
+    if not (names := origin_file.with_name("top_level.txt")).exists():  # Only setuptools writes it.
+        yield from _find_redirected_modules(origin_file.with_name("RECORD"), os.path.realpath(project))
+        return
+    for name in names.read_text(encoding="utf-8").split():
         if name.isidentifier() and (spec := importlib.util.find_spec(name)) is not None:
             places = spec.submodule_search_locations or [spec.origin or ""]
             yield from (place for place in places if place.startswith(f"{project}/"))
+
+
+def _find_redirected_modules(record: Path, project: str) -> Iterator[str]:
+    """Yield the project's modules whose paths an installed module quotes, as the hooks of ``editables`` do."""
+    for hook in re.findall(r"^(\w+\.py),", record.read_text(encoding="utf-8"), re.MULTILINE):
+        source = (record.parent.parent / hook).read_text(encoding="utf-8")
+        for path in re.findall(rf"'({re.escape(project)}/[^']+\.py)'", source):
+            yield path.removesuffix("/__init__.py")

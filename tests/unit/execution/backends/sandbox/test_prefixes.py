@@ -97,3 +97,15 @@ def test_an_editable_install_shows_only_its_modules(tmp_path: Path, monkeypatch:
     monkeypatch.syspath_prepend(tmp_path / "a")
     found = package_records.find_editable_code([str(tmp_path / "site")])
     assert relative(tmp_path, found) == {"a/pkg", "a/space", "a/one.py", "b/hooked"}
+
+
+def test_an_install_of_the_editables_package_shows_only_its_modules(tmp_path: Path) -> None:
+    create(tmp_path, "b/pkg/__init__.py", "b/one.py", "b/.env", "other.py", "site/b-1.dist-info/RECORD")
+    record = tmp_path / "site/b-1.dist-info"
+    origin = {"url": (tmp_path / "b").as_uri(), "dir_info": {"editable": True}}
+    (record / "direct_url.json").write_text(json.dumps(origin))
+    (record / "RECORD").write_text("_hook.pth,sha256=x,1\n_hook.py,sha256=x,1\nb-1.dist-info/RECORD,,\n")
+    modules = {"pkg": "b/pkg/__init__.py", "one": "b/one.py", "other": "other.py"}
+    lines = [f"F.map_module({name!r}, '{tmp_path}/{path}')" for name, path in modules.items()]
+    (tmp_path / "site/_hook.py").write_text("\n".join(lines))
+    assert relative(tmp_path, package_records.find_editable_code([str(tmp_path / "site")])) == {"b/pkg", "b/one.py"}

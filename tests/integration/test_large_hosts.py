@@ -24,6 +24,9 @@ SPAWNING = (
     "subprocess.Popen('sleep 1; :>pipe', shell=True); actions = [(os.POSIX_SPAWN_OPEN, 0, 'pipe', 0, 0)]; "
     "os.waitpid(os.posix_spawnp('true', ['true'], {}, file_actions=actions), 0); os.remove('pipe')"
 )
+FILL = "import ctypes, mmap, os, time; fill = lambda f, mb: [os.write(f, bytes(1 << 20)) for _ in range(mb)]"
+MEMFD = "f = ctypes.CDLL(None).memfd_create(b'a', 0)"
+TMP_FILE = "f = os.open('/tmp/a', os.O_RDWR | os.O_CREAT)"
 
 
 @pytest.fixture
@@ -100,6 +103,29 @@ async def test_limit_on_the_total(start, place, kind, body, memory_mb, expected)
 
 async def test_private_files_count(start, place):
     assert await find_error(await start(), place, FILE) == "MemoryLimit"
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        pytest.param(f"{MEMFD}; fill(f, 220)", "MemoryLimit", id="memfd"),
+        pytest.param(f"{MEMFD}; fill(f, 90); m = mmap.mmap(f, 0); m.find(b'x')", None, id="mapped-memfd"),
+        pytest.param(f"{TMP_FILE}; fill(f, 90); m = mmap.mmap(f, 0); m.find(b'x')", None, id="mapped-file"),
+        pytest.param(f"{TMP_FILE}; fill(f, 110); m = mmap.mmap(-1, 110 << 20); m.find(b'x')", "MemoryLimit", id="both"),
+    ],
+)
+async def test_shared_memory_counts_once(start, place, body, expected):
+    body = f"{FILL}; {body}; time.sleep({600 if expected else 1})"
+    assert await find_error(await start(), place, body, 128) == expected
+
+
+async def test_a_mapped_file_of_the_host_does_not_count(start, place):
+    with tempfile.NamedTemporaryFile(dir="/dev/shm") as file:
+        file.writelines([bytes(1 << 20)] * 50)
+        file.flush()
+        body = f"import mmap, os, time; m = mmap.mmap(os.open({file.name!r}, 0), 0, prot=mmap.PROT_READ); m.find(b'x')"
+        body += "; held = b'x' * (50 << 20); time.sleep(1)"
+        assert await find_error(await start(ProcessBackend), place, body) is None
 
 
 async def test_limit_on_each_process(start, place):

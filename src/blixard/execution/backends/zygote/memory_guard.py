@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -23,6 +24,10 @@ MAX_CPU_SHARE = 0.02
 """Jobs with many threads or much shared memory are expensive to measure, so they are checked less often."""
 SLACK_BYTES = 8 * MIB
 """Allowance for the main thread's stack, which RLIMIT_DATA does not count."""
+_UNNAMED_MAPPING = re.compile(
+    rb" [r-][w-][x-]s \w+ \w+:\w+ (\d+) +(?:/dev/zero|/memfd:|/SYSV|\[anon_shmem:).*\n(?:.*\n)*?Pss: +(\d+)"
+)
+"""The inode and proportional size, in smaps, of a shared mapping that has no path in a file system."""
 Usage = Mapping[bytes, int]
 
 
@@ -90,21 +95,22 @@ class MemoryGuard:
         if not rule.outlives_processes:
             self._kill(list(usage), text)
         elif programs := list(usage)[1:]:  # The first is the sandbox's agent, without which its files would be lost.
-            self._kill([max(programs, key=lambda pid: _count_private(usage[pid]))], text)
+            self._kill([max(programs, key=_measure_alone)], text)
 
     def _exceeds(self, usage: Mapping[int, Usage], allowed: int) -> bool:
         """Return whether the job's processes and files take more than ``allowed``, counting shared pages once."""
-        files = 0
+        memfds = _measure_memfds(usage)
+        files = sum(memfds.values())
         if self._directory is not None:
             disk = os.fstatvfs(self._directory)
-            files = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+            files += (disk.f_blocks - disk.f_bfree) * disk.f_frsize
         if files + sum(_count_private(each) + each.get(b"RssShmem", 0) for each in usage.values()) <= allowed:
             return False  # Dividing the shared pages requires a walk of the page tables.
-        shares = {pid: _measure_share(pid) for pid in usage}
-        if _add_shares(shares.values(), files) <= allowed:
+        shares = {pid: _measure_share(pid, memfds) for pid in usage}
+        if files + sum(shares.values()) <= allowed:
             return False
         # A process that exits during the walk passes its share to those that are read after it.
-        return _add_shares((min(share, _measure_share(pid)) for pid, share in shares.items()), files) > allowed
+        return files + sum(min(share, _measure_share(pid, memfds)) for pid, share in shares.items()) > allowed
 
     def _check_deadlock(self, processes: list[int]) -> None:
         """Kill a job that waits forever for a killed process, as ``multiprocessing.Pool`` does."""
@@ -134,20 +140,43 @@ class MemoryGuard:
                         os.kill(pid, signal.SIGKILL)
 
 
-def _measure_share(pid: int) -> tuple[int, int]:
-    """Return a process's proportional share of private and of shared memory."""
+def _measure_alone(pid: int) -> int:
+    memfds = _measure_memfds([pid])
+    return _measure_share(pid, memfds) + sum(memfds.values())
+
+
+def _measure_share(pid: int, memfds: Mapping[int, int]) -> int:
+    """Return a process's proportional share of memory, apart from files and ``memfds``."""
     status = _read_process(pid, "status")
     # Between vfork and exec, a child reports its parent's memory. A real fork starts without its mapped files.
     if not status or status == _read_process(_find_parent(pid), "status"):
-        return 0, 0
+        return 0
     found = _read_process(pid, "smaps_rollup") or _read_process(pid, "status")  # Hidden mappings count in full.
     private = found.get(b"Pss_Anon", 0) + found.get(b"SwapPss", 0) + _count_private(found)
-    return private, found.get(b"Pss_Shmem", 0) + found.get(b"RssShmem", 0)
+    return private + found.get(b"RssShmem", 0) + (_measure_unnamed(pid, memfds) if found.get(b"Pss_Shmem") else 0)
 
 
-def _add_shares(shares: Iterable[tuple[int, int]], files: int) -> int:
-    private, shared = map(sum, zip(*shares, strict=True))
-    return private + max(shared, files)  # A mapped file is part of both.
+def _measure_unnamed(pid: int, memfds: Mapping[int, int]) -> int:
+    """Return a process's share of shared memory that is not a file. A file is the host's, or in the private tmpfs."""
+    try:
+        with open(f"/proc/{pid}/smaps", "rb") as file:
+            mappings = _UNNAMED_MAPPING.findall(file.read())
+    except OSError:  # The process has exited.
+        return 0
+    return sum(int(size) * KIB for inode, size in mappings if int(inode) not in memfds)
+
+
+def _measure_memfds(processes: Iterable[int]) -> dict[int, int]:
+    """Return the size of each open memfd by its inode. It takes memory even if no process maps it."""
+    sizes = {}
+    for pid in processes:
+        with contextlib.suppress(OSError):  # The process has exited, or cannot be inspected.
+            for name in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(FileNotFoundError):  # The file has been closed.
+                    if os.readlink(path := f"/proc/{pid}/fd/{name}").startswith("/memfd:"):
+                        status = os.stat(path)
+                        sizes[status.st_ino] = status.st_blocks * 512
+    return sizes
 
 
 def _find_parent(pid: int) -> int:

@@ -70,11 +70,11 @@ from blixard import Client, Sandbox, open_client
 with Client(lambda: open_client(data_dir=sys.argv[1])) as client:
     with Sandbox.create(client=client, memory_mb=128) as box:
         for path, seconds in ("/work/large", 2), ("/tmp/large", 60):
-            program = f"import time; held = b'x' * (80 << 20); time.sleep({seconds})"
-            done = box.commands.run(f'head -c 100M /dev/zero > {path}; python -c "{program}"', check=False)
+            program = f"import time; held = b'x' * (100 << 20); time.sleep({seconds})"
+            done = box.commands.run(f'head -c 60M /dev/zero > {path}; python -c "{program}"', check=False)
             print(done.exit_code, "memory limit" in done.stderr)
-        done = box.commands.run("head -c 200M /dev/zero > /tmp/large; sleep 60", check=False)
-        print(done.exit_code, box.commands.run("sleep 0; echo $(ls /tmp/large)").stdout.strip())
+        done = box.commands.run("head -c 200M /dev/zero > /tmp/large", check=False)
+        print("No space left" in done.stderr, box.commands.run("sleep 1; echo $(ls /tmp/large)").stdout.strip())
 """
 
 
@@ -84,4 +84,4 @@ def test_only_private_files_count_as_memory():
             os.chown(directory, UID, UID)
         command = words_for_user("-c", MEMORY, directory)
         done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=False)
-    assert done.stdout.splitlines() == ["0 False", "137 True", "137 /tmp/large"], done.stderr
+    assert done.stdout.splitlines() == ["0 False", "137 True", "True /tmp/large"], done.stderr

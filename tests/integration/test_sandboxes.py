@@ -182,6 +182,15 @@ def test_a_command_that_eats_all_memory_is_ended_alone(client: Client) -> None:
         assert box.info().state is SandboxState.RUNNING
 
 
+def test_a_full_tmp_leaves_memory_for_commands(client: Client) -> None:
+    with Sandbox.create(client=client, memory_mb=128) as box:
+        done = box.commands.run("echo kept > /tmp/note; head -c 200M /dev/zero > /tmp/large", check=False)
+        assert "No space left on device" in done.stderr
+        assert box.commands.run("cat /tmp/note").stdout == "kept\n"
+        box.pause()
+        assert box.commands.run("cat /tmp/note").stdout == "kept\n"
+
+
 def test_a_background_command_goes_on_and_can_be_read_and_ended(box: Sandbox) -> None:
     program = box.commands.run("echo ready; exec sleep 1000", background=True)
     assert program.read(wait=60) == "ready\n"

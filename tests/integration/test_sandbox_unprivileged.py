@@ -42,7 +42,7 @@ def test_a_worker_that_is_not_root_holds_its_jobs_as_well(root: Path, facts: dic
     assert said["command: memory"] == ["", "ExitCode"], "a command's MemoryError is its own affair"
     assert said["left"] == []
     if os.geteuid() == 0:
-        assert any("memory cgroup" in str(note) for note in json.loads(json.dumps(said["notes"]))), said["notes"]
+        assert any("pids cgroup" in str(note) for note in json.loads(json.dumps(said["notes"]))), said["notes"]
 
 
 @pytest.mark.parametrize(

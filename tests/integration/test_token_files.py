@@ -32,6 +32,8 @@ async def test_a_job_survives_rotation_and_sigterm(tmp_path, port, monkeypatch):
     monkeypatch.setenv("BLIXARD_SERVER__TOKEN_FILE", str(files["worker"]))
     try:
         await server.spawn(serve, ready="listening", env=settings)
+        # This worker can open the server's data, so it applies the namespace's restrictions.
+        assert (await run([*BLIXARD, "namespace", "set", "shop", "--unrestricted"], env=settings))[0] == 0
         await worker.spawn([*BLIXARD, "worker", "--type=process", "--sandboxes=1"])
         await until_async(lambda: "accepting up to" in worker.log)
         monkeypatch.setenv("BLIXARD_SERVER__TOKEN_FILE", str(files["editor"]))

@@ -1,9 +1,9 @@
 """An application that uses the multiprocess mode of prometheus_client, beside the server."""
 
-import httpx
 from prometheus_client import CollectorRegistry, multiprocess
 
 from tests.ports import hold_ports
+from tests.support import own_user
 from tests.support.app_project import open_project
 from tests.support.processes import answers
 from tests.waiting import PATIENCE, until
@@ -30,7 +30,7 @@ def test_only_the_app_writes_to_the_directory(tmp_path):
         server = project.work(command=("serve", "--no-worker", "--port", str(port)))
         until(lambda: answers(port) or server.poll() is not None)
         project.shop.mail.submit().result(PATIENCE)
-        page = httpx.get(f"http://127.0.0.1:{port}/metrics", timeout=PATIENCE).text
+        page = own_user.get(f"http://127.0.0.1:{port}/metrics").text
         assert 'blixard_jobs{state="completed"} 1.0' in page
         assert "multi-process mode" not in project.log
     registry = CollectorRegistry()

@@ -23,7 +23,7 @@ async def test_a_job_survives_rotation_and_sigterm(tmp_path, port, monkeypatch):
     assert (files["editor"].read_text(), files["worker"].stat().st_mode & 0o777) == (kept, 0o600)
     assert not (tmp_path / "data").exists()
 
-    declared = [{"name": role, "role": role, "namespace": "shop", "file": str(path)} for role, path in files.items()]
+    declared = [{"name": role, "role": role, "file": str(path)} for role, path in files.items()]
     settings = os.environ | {"BLIXARD_SERVER__DECLARED_TOKENS": json.dumps(declared), "BLIXARD_LEASES__DURATION": "5m"}
     serve = [*BLIXARD, "serve", "--no-worker", f"--port={port}"]
     server, worker = Daemon(tmp_path / "server.log"), Daemon(tmp_path / "worker.log")
@@ -32,8 +32,6 @@ async def test_a_job_survives_rotation_and_sigterm(tmp_path, port, monkeypatch):
     monkeypatch.setenv("BLIXARD_SERVER__TOKEN_FILE", str(files["worker"]))
     try:
         await server.spawn(serve, ready="listening", env=settings)
-        # This worker can open the server's data, so it applies the namespace's restrictions.
-        assert (await run([*BLIXARD, "namespace", "set", "shop", "--unrestricted"], env=settings))[0] == 0
         await worker.spawn([*BLIXARD, "worker", "--type=process", "--sandboxes=1"])
         await until_async(lambda: "accepting up to" in worker.log)
         monkeypatch.setenv("BLIXARD_SERVER__TOKEN_FILE", str(files["editor"]))

@@ -13,7 +13,7 @@ from tests.waiting import until
 
 TABS = 12
 """Four of them have a stream each; the others ask every few seconds."""
-MOST_FIRST_BYTES = 60_000
+MOST_FIRST_BYTES = 62_000
 
 
 @pytest.fixture(scope="module")

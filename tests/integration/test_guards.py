@@ -79,6 +79,7 @@ def test_a_base_cannot_be_a_path_or_an_unlisted_private_address(port, hosts, tmp
 
 
 def test_neither_a_parent_nor_a_step_adds_hosts_to_a_build(port, client, hosts, tmp_path):
+    client.set_namespace("default", restricted=False)  # With a second namespace, only an owner could use this base.
     client.images.put("parent", Image(base=str(tmp_path), hosts=hosts))
     install = f"pip install 'tool @ http://{hosts[1]}/tool-1-py3-none-any.whl'"
     assert build(port, "child", fromTemplate="parent", steps=[{"type": "RUN", "args": [install]}]).status_code == 202

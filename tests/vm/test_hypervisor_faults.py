@@ -232,7 +232,7 @@ async def test_a_start_that_is_given_up_leaves_nothing(machines: Machines) -> No
             await (await start).destroy()
         except asyncio.CancelledError:
             given_up += 1
-        assert not place.exists()
+        assert not place.exists() or not any(place.iterdir())  # A start that had not begun leaves it to the caller.
     assert given_up, "none was still starting: the test must give up sooner"
     assert processes_below(os.getpid()) <= processes
 

@@ -65,6 +65,7 @@ LINES = [
     "token revoke token-a",
     "login",
     "logout",
+    "dashboard",
 ]
 """Each command once at least, but for those of ``NOT_TRIED``."""
 NOT_TRIED: Mapping[str, frozenset[str]] = {

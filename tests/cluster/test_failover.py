@@ -140,7 +140,11 @@ async def test_each_tick_becomes_one_job_when_the_node_that_fires_is_lost(
 @pytest.mark.timeout(240)
 async def test_without_a_majority_a_node_lists_what_it_has_and_refuses_the_rest(cluster: ServedCluster) -> None:
     left, *others = cluster.nodes
-    async with HttpClient(ServerAddress(url=left.url)) as client, aiohttp.ClientSession(left.url) as http:
+    local = aiohttp.UnixConnector(str(left.data_dir / "server.sock"))
+    async with (
+        HttpClient(ServerAddress(url=left.url)) as client,
+        aiohttp.ClientSession(left.url, connector=local) as http,
+    ):
         job_id = await client.submit(command_spec("true"))
         await cluster.settle()  # it was acknowledged when a majority had it, which may be the others
         for node in others:

@@ -7,7 +7,7 @@ import math
 import time
 from collections import deque
 
-from blixard.protocol.route import ORIGIN_HEADER, STORE_HEADER
+from blixard.protocol.route import ORIGIN_HEADER, STORE_HEADER, STORES_SEEN_HEADER
 from blixard.protocol.transport.connections import HttpResponse
 
 MAX_STORES = 8
@@ -40,6 +40,11 @@ class StoreTracker:
         """Return the last two stores if they have recently answered in turn."""
         is_recent = time.monotonic() - self._alternated_at < ALTERNATION_SECONDS
         return sorted((self._seen[-2], self._seen[-1])) if is_recent else []
+
+    def report(self) -> dict[str, str]:
+        """Return the header with which a worker makes the server raise an alert, if two stores answer."""
+        alternating = self.list_alternating()
+        return {STORES_SEEN_HEADER: ", ".join(alternating)} if alternating else {}
 
     def observe(self, response: HttpResponse) -> None:
         """Record a Blixard server's response."""

@@ -32,7 +32,7 @@ def twins(request, tmp_path):
     if not (tmp_path / second).exists():
         (tmp_path / second).hardlink_to(tmp_path / first)
     return [
-        SimpleNamespace(name=name, kind="file", size=1, data=name.encode(), mode=0o644, target=None)
+        SimpleNamespace(name=name, kind="file", size=1, data=name.encode(), mode=0o644, target=None, is_lossy=False)
         for name in request.param
     ]
 

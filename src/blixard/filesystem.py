@@ -252,7 +252,7 @@ def identify_file(path: Path) -> str:
 def is_same_file(earlier: str, current: str, path: Path) -> bool:
     """Compare two results of ``identify_file`` for the file now at ``path``. Return True if they cannot tell.
 
-    Some file systems number their inodes anew with each mount, and a container may hide the creation time.
+    Some file systems renumber their inodes with each mount, and a container may hide the creation time.
     """
     (earlier_inode, _, earlier_time), (inode, _, time) = earlier.partition("-"), current.partition("-")
     if earlier_time.strip("0.") and time.strip("0."):

@@ -1,6 +1,6 @@
 """Keep the tokens of ``default`` away from the host's files, which include the data of the other namespaces.
 
-Only requests are checked, so stored jobs, schedules, triggers and deployed functions run whoever starts them.
+Only requests are checked, so stored jobs, schedules, triggers and deployed functions run for any caller.
 Children need no check, because they get no more than their parents.
 """
 

@@ -17,7 +17,7 @@ from blixard.core.storage.sqlite.commits import BUSY_SECONDS
 from blixard.core.storage.sqlite.existing import PAGE
 
 HEADER_BYTES = 32
-FRAME_BYTES = 24 + PAGE
+WAL_FRAME_BYTES = 24 + PAGE
 READER_MILLISECONDS = 50
 """How long one try waits for readers. All writes wait meanwhile."""
 RETRY_SECONDS = 1.0
@@ -66,6 +66,6 @@ def erase_generation(connection: apsw.Connection, wal: Path, generation: bytes) 
 def _cut_earlier_frames(wal: Path, current: bytes) -> None:
     with wal.open("r+b") as file:
         end = file.seek(HEADER_BYTES)
-        while file.read(FRAME_BYTES)[_FRAME_SALTS] == current != b"":
+        while file.read(WAL_FRAME_BYTES)[_FRAME_SALTS] == current != b"":
             end = file.tell()
         file.truncate(min(end, wal.stat().st_size))

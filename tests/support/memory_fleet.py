@@ -39,11 +39,12 @@ NAMESPACE = "default"
 class IdleAgents:
     """A backend whose sandboxes have no processes."""
 
-    def __init__(self):
+    def __init__(self, talk=None):
+        self._talk = talk or (lambda command: reply_without_tmp(command, 0))
         self._agents = {}
 
     def execute(self, execution, observer):
-        self._agents[execution.ref] = Possessed(lambda command: reply_without_tmp(command, 0))
+        self._agents[execution.ref] = Possessed(self._talk)
         return self._agents[execution.ref].execute(execution, observer)
 
     def interrupt(self, ref, reason):
@@ -63,7 +64,9 @@ class SettlingHolder(Holder):
 
 
 class Worker:
-    def __init__(self, fleet, name):
+    def __init__(self, fleet, name, namespace=NAMESPACE, talk=None):
+        self.namespace = namespace
+        self.talk = talk
         self.fleet = fleet
         self.name = name
         self.directory = fleet.directory / name
@@ -78,18 +81,26 @@ class Worker:
             return
         if self.host is None:
             store = RemoteStore()
-            arguments = WorkingCopies(self.directory), IdleAgents(), self.directory / "scratch", 10 * MIB, store
+            arguments = (
+                WorkingCopies(self.directory),
+                IdleAgents(self.talk),
+                self.directory / "scratch",
+                10 * MIB,
+                store,
+            )
             self.host = SettlingHolder(*arguments, images=SandboxImages(None, store))
             self.host.tasks = Tasks()
         plane = self.fleet.plane
-        created = await plane.tokens.create(NAMESPACE, CreateTokenRequest(name=self.name, scopes=(Scope.WORKER,)))
+        created = await plane.tokens.create(self.namespace, CreateTokenRequest(name=self.name, scopes=(Scope.WORKER,)))
         self.token = created.token.id
         offer = WorkerOffer(capabilities={WorkerType.PROCESS: (Isolation.STANDARD,)}, memory_mb=4096)
-        reply = await plane.workers.register(NAMESPACE, Registration(name=self.name, offer=offer), token=self.token)
+        reply = await plane.workers.register(
+            self.namespace, Registration(name=self.name, offer=offer), token=self.token
+        )
         self.session = reply.session
         self.fleet.sessions.append((self.session, self.token))
         unset = dict.fromkeys(("parent", "server", "token", "token_file", "ca_file", "socket", "store_id"))
-        config = SimpleNamespace(namespace=NAMESPACE, **unset)
+        config = SimpleNamespace(namespace=self.namespace, **unset)
         companion = SandboxWorker(self.host, self.host.job_store, config, self.name.encode())
         companion._dialer = self
         self.draining = asyncio.Event()
@@ -99,8 +110,8 @@ class Worker:
 
     async def dial(self, _url):
         near, far = socket.socketpair()
-        check = functools.partial(self.fleet.plane.workers.get_live_name, NAMESPACE, self.session, self.token)
-        serve = self.fleet.router.accept_worker(NAMESPACE, self.session, check)
+        check = functools.partial(self.fleet.plane.workers.get_live_name, self.namespace, self.session, self.token)
+        serve = self.fleet.router.accept_worker(self.namespace, self.session, check)
         self.fleet.router.fleet.links.tasks.start(serve(*await asyncio.open_unix_connection(sock=far)))
         return Link(*await asyncio.open_unix_connection(sock=near), has_dialed=True)
 
@@ -115,7 +126,7 @@ class Worker:
         if self.session is not None:
             self.serving.cancel()
             await asyncio.wait([self.serving])
-            await self.fleet.plane.workers.close(NAMESPACE, self.session, token=self.token)
+            await self.fleet.plane.workers.close(self.namespace, self.session, token=self.token)
             self.session = None
 
     async def kill(self):

@@ -120,7 +120,8 @@ class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     ``pauses_at`` is the deadline that ``pause_after`` sets, and ``timed_out`` means that it paused the sandbox.
     ``worker`` is the worker that last ran it, unless the server's host does, and ``checkpoint_at`` is when that worker
     last uploaded its files. ``is_stranded`` means that it needs that worker, which is lost, or a rollback.
-    ``tmp_loss`` describes the files in ``/tmp`` that its last run could not keep.
+    ``tmp_loss`` describes the files in ``/tmp`` that its last run could not keep. ``may_hold_secrets`` means that it
+    has had a secret, so that a read-only token cannot read its files.
     """
 
     id: str
@@ -151,6 +152,7 @@ class SandboxView(msgspec.Struct, JsonView, frozen=True, kw_only=True):
     checkpoint_at: dt.datetime | None = None
     is_stranded: bool = False
     tmp_loss: str | None = None
+    may_hold_secrets: bool = False
 
     def expires_soon(self, now: dt.datetime) -> bool:
         """Return whether the sandbox's files will be deleted within a day unless it is used."""

@@ -191,6 +191,7 @@ class SandboxRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
             timed_out=self.timed_out,
             auto_resume=self.asked.auto_resume,
             tmp_loss=self.tmp_loss if state is SandboxState.PAUSED else None,
+            may_hold_secrets=self.may_hold_secrets,
         )
 
     def _get_reason(self) -> str:

@@ -28,6 +28,7 @@ from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
 from blixard.server.api.operation import ApiContext, Endpoint, HttpCall
 from blixard.server.dashboard.logins import get_cookie
+from blixard.server.dashboard.templates import MENU
 
 if TYPE_CHECKING:
     from blixard.server.api.http.asgi import HTTPScope, Receive
@@ -133,8 +134,9 @@ class PageRequest:
         return f"{self.up}../" if self.is_in_namespace else self.up
 
     def in_namespace(self, name: str) -> str:
-        """Return the link to the same section in another namespace."""
+        """Return the link to the same section of the menu in another namespace, or else to its overview."""
         section = self.path.partition("/")[0]
+        section = section if any(section in dict(group) for group in MENU) else ""
         return f"{self.root}{section}" if name == self.home else f"{self.root}@{name}/{section}"
 
     def home_of(self, name: str) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from jinja2 import Environment, FunctionLoader, StrictUndefined
 
 from blixard import __version__
+from blixard.protocol import routes
 from blixard.server.dashboard import filters
 
 FOLDER = Path(__file__).parent / "templates"
@@ -35,6 +36,8 @@ MENU = (
     ),
 )
 """The navigation menu, as groups of (path below ``/ui/``, label) pairs."""
+MENU_NEEDS = {"triggers": routes.TRIGGERS, "settings": routes.TOKENS}
+"""The operation without which a page has nothing to show, so that the menu omits it."""
 
 
 @functools.cache
@@ -55,7 +58,7 @@ class Templates:
             finalize=filters.make_visible,
         )
         self._environment.filters |= filters.FILTERS
-        self._environment.globals |= {"assets": assets, "version": __version__, "menu": MENU}
+        self._environment.globals |= {"assets": assets, "version": __version__, "menu": MENU, "menu_needs": MENU_NEEDS}
         self._environment.globals["ui"] = self._environment.get_template("parts.html").module
 
     def render(self, name: str, values: Mapping[str, object], *, is_live: bool = False) -> str:

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import httpx
 
@@ -71,13 +72,14 @@ async def open_api(
     host: str = "127.0.0.1",
     lease_seconds: float = 10.0,
     provider: IdentityProvider | None = None,
-    owner_groups: tuple[str, ...] = (),
+    **config: Any,
 ) -> AsyncIterator[Api]:
+    """``config`` has further fields of ``ControlPlaneConfig``."""
     plane = build_control_plane(
         memory_database(),
         LocalBlobStore(directory / "blobs"),
         LocalLogStore(directory / "logs"),
-        ControlPlaneConfig(lease_seconds=lease_seconds, owner_groups=owner_groups),
+        ControlPlaneConfig(lease_seconds=lease_seconds, **config),
     )
     await plane.open()
     context = ApiContext(

@@ -58,6 +58,11 @@ async def show(request: PageRequest) -> Response:
         sandbox=sandbox,
         cells=[await notebook.load_cell(request, sandbox.id, program) for program in newest],
         older=len(programs) - len(newest),
+        may_browse=not sandbox.is_stranded
+        and (
+            request.can(routes.RESUME_SANDBOX)
+            or (sandbox.state is SandboxState.RUNNING and not sandbox.may_hold_secrets)
+        ),
         may_change=request.can(routes.PAUSE_SANDBOX) and sandbox.state is not SandboxState.ENDED,
     )
 

@@ -20,7 +20,7 @@ MAX_DELIVERIES_SHOWN = 50
 
 async def show_all(request: PageRequest) -> Response:
     if not request.can(routes.TRIGGERS):
-        return request.render("triggers.html", may_change=False)
+        return request.render("triggers.html", triggers=[], may_change=False)
     triggers = await request.call(routes.TRIGGERS)
     return request.render(
         "triggers.html", live_view="triggers", may_change=True, triggers=triggers, sources=DeliverySource

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from blixard.domain.rules.namespaces import is_default
+from blixard.domain.rules.placement import SHARED
 from blixard.domain.state_machine import LEASED
 from blixard.execution.vm.service import list_machines
 from blixard.protocol import routes
+from blixard.protocol.workers import WorkerView
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.page_request import PageRequest
 
@@ -22,8 +25,14 @@ async def show(request: PageRequest) -> Response:
         workers=workers,
         running={worker.name: [job for job in running.jobs if job.worker == worker.name] for worker in workers},
         machines=[vm for vm in machines if vm.namespace in {"", request.access.namespace}],
-        may_change=request.can(routes.CORDON_WORKER),
+        changeable={worker.session for worker in workers if _may_change(request, worker)},
     )
+
+
+def _may_change(request: PageRequest, worker: WorkerView) -> bool:
+    """A shared worker is listed in every namespace, but belongs to the default one."""
+    is_own = SHARED not in worker.offer.labels or is_default(request.access.namespace)
+    return is_own and request.can(routes.CORDON_WORKER)
 
 
 async def cordon(request: PageRequest) -> Response:

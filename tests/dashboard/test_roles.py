@@ -1,0 +1,68 @@
+"""Every page and action of the route table works for every role, or is not offered to it."""
+
+import pytest
+
+from blixard.server.dashboard.routing import PAGES
+from tests.dashboard.full_store import ROLES, open_full_store, path_of
+from tests.dashboard.visitor import UI, route_of
+
+NOT_OFFERED = {
+    "cluster/tokens",  # Only in a cluster.
+    "sandboxes/{sandbox}/rollback",  # Only while the sandbox's worker is lost.
+}
+LAST = ("/cancel", "/remove", "/stop", "/drain", "/revoke", "jobs/all", "logout")
+"""The actions after which others are no longer offered, in order."""
+
+
+@pytest.fixture
+async def store(tmp_path):
+    async with open_full_store(tmp_path) as opened:
+        yield opened
+
+
+async def open_all(store, visitor):
+    """Return every page of the route table, for every object."""
+    pages = [page for page in PAGES if page.method == "GET"]
+    return [await visitor.open(address) for page in pages for address in store.addresses(page)]
+
+
+@pytest.mark.parametrize("role", ROLES)
+async def test_every_page_and_link_works_or_is_not_offered(store, role):
+    visitor = await store.log_in(role)
+    opened = {page.url: page for page in await open_all(store, visitor)}
+    faults = {url: page.text for url, page in opened.items() if page.status not in {200, 403, 404}}
+    for page in [page for page in opened.values() if page.status == 200 and page.text]:  # not the fragments
+        for link in page.links:
+            if link.startswith(UI) and link not in opened:
+                opened[link] = await visitor.open(link)
+            if link in opened and opened[link].status != 200:
+                faults[link] = f"{opened[link].text} (linked from {page.url})"
+    assert not faults, "\n".join(f"{what}: {text}" for what, text in faults.items())
+    if role == "owner":
+        shown = {route_of("GET", url) for url, page in opened.items() if page.status == 200 and "/static/" not in url}
+        assert [path_of(page) for page in PAGES if page.method == "GET" and page not in shown] == []
+
+
+@pytest.mark.parametrize("role", ROLES)
+async def test_every_offered_action_works(store, role):
+    visitor = await store.log_in(role)
+    offers = {
+        (form.method, form.url, label): form.page
+        for page in await open_all(store, visitor)
+        for form in page.forms
+        for label in form.buttons
+    }
+    faults, done = {}, set()
+    for method, url, label in sorted(offers, key=lambda offer: [offer[1].endswith(end) for end in reversed(LAST)]):
+        forms = (await visitor.open(offers[method, url, label])).forms
+        form = next(
+            (form for form in forms if (form.method, form.url) == (method, url) and label in form.buttons), None
+        )
+        if form is not None:  # An earlier action may have withdrawn the offer.
+            answer = await visitor.submit(form, label, **store.complete(form))
+            done.add(form.route)
+            if answer.status != (401 if url.endswith("logout") else 200):
+                faults[f"{label} at {url}"] = answer.text
+    assert not faults, "\n".join(f"{what}: {text}" for what, text in faults.items())
+    if role == "owner":
+        assert {path_of(page) for page in PAGES if page.method == "POST" and page not in done} == NOT_OFFERED

@@ -3,6 +3,7 @@
 import asyncio
 import datetime as dt
 import gc
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -35,9 +36,10 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import FunctionToolset
 
 import blixard
+from blixard.agents import attempt
 from blixard.domain.rules.limits import MAX_STEP_BYTES
 from blixard.errors import InvalidRequest, JobFailed, StepChanged
-from blixard.pydantic_ai import BlixardDurability, attempt, resolve_external_event
+from blixard.pydantic_ai import BlixardDurability, resolve_external_event
 from blixard.testing import inline
 
 app = blixard.App("agents")
@@ -141,6 +143,10 @@ def make_failing_model(*errors):
         return ModelResponse([TextPart("done")])
 
     return FunctionModel(fail)
+
+
+def read_delays(capsys):
+    return [float(text) for text in re.findall(r"; retry \d of \d in (\S+) s", capsys.readouterr().err)]
 
 
 def test_importing_blixard_leaves_out_pydantic_ai():
@@ -556,7 +562,8 @@ def test_replay_keeps_the_usage_of_agents_in_tools(function):
     ("error", "delay"),
     [
         (exceptions.ModelRateLimitError("m", "slow down", retry_after=7), 7),
-        (exceptions.ModelRateLimitError("m", "slow down", retry_after=86_400), 300),
+        (exceptions.ModelRateLimitError("m", "slow down", retry_after=0.02), 1),
+        (exceptions.ModelAPIError("m", "the response has null choices"), 1),
         (exceptions.ModelHTTPError(503, "m"), 1),
         (exceptions.ModelConnectionError("m", "reset"), 1),
     ],
@@ -564,13 +571,13 @@ def test_replay_keeps_the_usage_of_agents_in_tools(function):
 def test_temporary_error_is_retried(error, delay, capsys):
     job = submit(lambda _: run(make_agent(model=make_failing_model(error)), "go"), retries=0)
     assert (job.result(), calls["model"]) == ("done", 2)
-    assert f"retry 1 of 5 in {delay} s" in capsys.readouterr().err
+    assert delay <= read_delays(capsys)[0] <= 1.25 * delay
 
 
 def test_fallback_model_is_retried_after_the_shortest_delay(capsys):
     models = [make_failing_model(exceptions.ModelRateLimitError("m", "", retry_after=delay)) for delay in (9, 4)]
     assert submit(lambda _: run(make_agent(model=FallbackModel(*models)), "go"), retries=0).result() == "done"
-    assert "in 4 s" in capsys.readouterr().err
+    assert 4 <= read_delays(capsys)[0] <= 5
 
 
 @pytest.mark.parametrize(
@@ -614,7 +621,7 @@ def test_large_result_names_the_tool(function):
     async def dump(text: str) -> str:
         return await echo(text) * MAX_STEP_BYTES
 
-    with pytest.raises(JobFailed, match=r"LimitExceeded.*tool dump: .*MAX_STEP_BYTES"):
+    with pytest.raises(JobFailed, match=r"LimitExceeded.*tool dump .*MAX_STEP_BYTES"):
         submit(lambda _: run(make_agent(dump, tool_retries=2), "dump:a"), function, retries=0).result()
     assert calls["a"] == 1
 

@@ -45,7 +45,28 @@ class RetryAfter(Exception):
 
 def is_retryable(error: BaseException) -> bool:
     is_declined = getattr(type(error), "__blixard_retryable__", True) is False
-    return not (is_declined or is_history_limit(error) or find_stop_class(error))
+    return not (is_declined or is_history_limit(error) or find_stop_class(error) or _is_permanent(error))
+
+
+def mark_permanent(error: BaseException) -> bool:
+    """Prevent the retries that this error, or one raised from it, would cause. Return whether it was not marked yet."""
+    is_new = "__blixard_permanent__" not in vars(error)
+    vars(error)["__blixard_permanent__"] = True
+    return is_new
+
+
+def _is_permanent(error: BaseException) -> bool:
+    """Follow only explicit causes. The handler of a permanent error may try another model, whose errors may pass."""
+    pending, seen = [error], set()
+    while pending:
+        if id(error := pending.pop()) in seen or isinstance(error, RetryAfter):
+            continue
+        seen.add(id(error))
+        if "__blixard_permanent__" in vars(error):
+            return True
+        pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        pending += [] if error.__cause__ is None else [error.__cause__]
+    return False
 
 
 def find_stop_class(error: BaseException) -> str | None:

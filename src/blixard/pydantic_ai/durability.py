@@ -16,14 +16,14 @@ from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, Wra
 from pydantic_ai.models import Model
 from pydantic_ai.tools import AgentDepsT
 
-from blixard.domain.rules.limits import MAX_ATTEMPTS
-from blixard.errors import InvalidRequest, StepChanged
+from blixard.agents.attempt import get_attempt
+from blixard.agents.retries import check_retries
+from blixard.agents.runs import get_steps
+from blixard.errors import StepChanged
 from blixard.job.advice import attach_hint
 from blixard.job.current import current_job, find_current_job
 from blixard.job.steps import JobSuspended
-from blixard.pydantic_ai.attempt import get_attempt
 from blixard.pydantic_ai.operations import StepBackend, StepCodec, identify_run
-from blixard.pydantic_ai.runs import get_steps
 from blixard.pydantic_ai.waits import RequestsObserver, SignalWaiter, list_waiting_handlers
 from blixard.sdk.connection import current_workflow
 
@@ -68,10 +68,7 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
         event_stream_handler: EventStreamHandler[AgentDepsT] | None = None,
         name: str | None = None,
     ) -> None:
-        for field, retries in (("model_retries", model_retries), ("tool_retries", tool_retries)):
-            if type(retries) is not int or not 0 <= retries < MAX_ATTEMPTS:
-                message = f"{field} must be an integer from 0 to {MAX_ATTEMPTS - 1}, got {retries!r}"
-                raise InvalidRequest(message, field=field)
+        check_retries(model_retries=model_retries, tool_retries=tool_retries)
         super().__init__(models=models, event_stream_handler=event_stream_handler, name=name)
         self._model_retries = model_retries
         self._tool_retries = tool_retries
@@ -132,15 +129,13 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
         key = await identify_run(self.name, ctx)
         caller = attempt.runs[self.name, ctx.run_id].describe_caller(ctx.deps)
         token = _WAITER.set(SignalWaiter(self.name, key, caller))
-        attempt.active_runs += 1
         try:
-            with durable_exec.replay_scope():
+            with attempt.running(), durable_exec.replay_scope():
                 return await super().wrap_run(ctx, handler=handler)
         except UnexpectedModelBehavior as error:
             attach_hint(error, _STORED_RESPONSES_HINT)
             raise
         finally:
-            attempt.active_runs -= 1
             _WAITER.reset(token)
 
     def external_event_waiter(self) -> SignalWaiter:

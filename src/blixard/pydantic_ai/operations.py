@@ -11,16 +11,15 @@ from typing import Any, NamedTuple  # The types of dependencies and of an operat
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic_ai import RunContext, RunUsage, UserPromptPart, durable_exec, exceptions
 
-from blixard.domain.step import check_step_value
-from blixard.domain.values.json_text import require_json
-from blixard.errors import LimitExceeded, StepChanged
-from blixard.job.advice import NonRetryable
+from blixard.agents import retries
+from blixard.agents.attempt import Body, get_attempt
+from blixard.agents.retries import Fault, PermanentError
+from blixard.agents.tools import run_tool_step
+from blixard.errors import StepChanged
 from blixard.job.current import current_job
-from blixard.pydantic_ai.attempt import get_attempt
 
-Body = Callable[[], Awaitable[object]]
-MAX_PROVIDER_DELAY_SECONDS = 300.0
-"""The job keeps its slot during a delay, so a provider cannot extend it further."""
+__all__ = ["PermanentError", "StepBackend", "StepCodec", "identify_run"]  # Errors that 0.9 has stored name the first.
+
 _TEMPORARY_ERRORS = (
     exceptions.ModelRateLimitError,
     exceptions.ModelUnavailableError,
@@ -29,6 +28,7 @@ _TEMPORARY_ERRORS = (
     exceptions.ModelRequestTimeout,
     exceptions.ModelEmptyResponseError,
 )
+_PERMANENT_ERRORS = (exceptions.ModelQuotaExceededError, exceptions.ModelRequestRejectedError)
 _EXECUTION: ContextVar[int] = ContextVar("blixard execution of an agent step", default=1)
 _TOOL_USAGE: ContextVar[RunUsage] = ContextVar("blixard usage of the running tool")
 _TOOL_RESULT: TypeAdapter[Any] = TypeAdapter(durable_exec.CallToolResult, config=ConfigDict(ser_json_bytes="base64"))
@@ -36,26 +36,32 @@ _TOOL_RESULT: TypeAdapter[Any] = TypeAdapter(durable_exec.CallToolResult, config
 
 class RetryRule(NamedTuple):
     retries: int = 0
-    accepts: Callable[[Exception], bool] = lambda error: not durable_exec.is_non_retryable(error)
+    is_model: bool = False
 
 
-class PermanentError(NonRetryable):
-    """Carries its cause past a step's retries. Stored errors refer to this class, so it must not move."""
-
-
-def is_temporary(error: Exception) -> bool:
-    """Return whether a failed model request may succeed later."""
+def classify(error: Exception) -> Fault | None:
+    """Describe the error of a model request, or return None if it is not the provider's."""
     if isinstance(error, exceptions.FallbackExceptionGroup):
-        return any(map(is_temporary, error.exceptions))
-    if type(error) is exceptions.ModelHTTPError:  # Custom models may not assign a category.
-        return error.status_code in (408, 429) or error.status_code >= 500
-    return isinstance(error, _TEMPORARY_ERRORS)
+        faults = list(map(classify, error.exceptions))
+        if temporary := [fault for fault in faults if fault is not None and fault.is_temporary]:
+            return min(temporary, key=lambda fault: fault.delay or 0)
+        return None if None in faults else Fault(is_temporary=False)
+    if not isinstance(error, exceptions.ModelAPIError):
+        return retries.classify(error)
+    if isinstance(error, _PERMANENT_ERRORS):
+        return Fault(is_temporary=False)
+    if isinstance(error, exceptions.ModelHTTPError) and not isinstance(error, _TEMPORARY_ERRORS):
+        return Fault(retries.classify_status(error.status_code), error.retry_after)
+    if isinstance(error, _TEMPORARY_ERRORS) or _lacks_response(error):
+        return Fault(is_temporary=True, delay=error.retry_after)
+    return None
 
 
-def _find_delay(error: Exception) -> float | None:
-    if isinstance(error, exceptions.FallbackExceptionGroup):
-        return min((delay for delay in map(_find_delay, error.exceptions) if delay is not None), default=None)
-    return durable_exec.model_error_retry_after(error, maximum=MAX_PROVIDER_DELAY_SECONDS)
+def _lacks_response(error: exceptions.ModelAPIError) -> bool:
+    """Some of Pydantic AI's models report an empty body or a broken stream without a category."""
+    if isinstance(error, exceptions.ModelInvalidResponseError):
+        return isinstance(error.body, dict) and not any(map(error.body.get, ("choices", "output", "content")))
+    return type(error) is exceptions.ModelAPIError
 
 
 async def identify_run(agent: str, context: RunContext[Any]) -> str:
@@ -100,7 +106,7 @@ class _Call(durable_exec.CacheIdentity[Any]):
 class StepBackend(durable_exec.JournalCallableOperationBackend[RetryRule]):
     def __init__(self, agent: str, model_retries: int, tool_retries: int) -> None:
         config = durable_exec.RoleBasedOperationConfig(
-            model=RetryRule(model_retries, is_temporary),
+            model=RetryRule(model_retries, is_model=True),
             tool=RetryRule(tool_retries),
             event=RetryRule(),
             capability=RetryRule(),
@@ -139,28 +145,39 @@ class StepBackend(durable_exec.JournalCallableOperationBackend[RetryRule]):
             if isinstance(operation_id, durable_exec.ModelRequestId):
                 label += f" {context.run_step}"
             elif isinstance(operation_id, durable_exec.ToolsetCallToolId):
-                return await _keep_usage(context.usage, body, lambda tool: self._step(label, key, tool, config))
+                return await _keep_usage(
+                    context.usage, body, lambda tool: self._step(label, key, tool, config, context)
+                )
         return await self._step(label, key, body, config)
 
-    async def _step(self, label: str, key: object, body: Body, config: RetryRule) -> Any:
+    async def _step(
+        self, label: str, key: object, body: Body, config: RetryRule, tool_context: RunContext[Any] | None = None
+    ) -> Any:
         first_execution = execution = (current_job().attempt - 1) * (config.retries + 1)
+        label = f"{self._agent}: {label}"
 
         async def run() -> object:
             nonlocal execution
             execution += 1
             token = _EXECUTION.set(execution)
             try:
-                return await _run_once(label, body, config)
+                return await body()
             finally:
                 _EXECUTION.reset(token)
 
         try:
-            return await get_attempt().step(f"{self._agent}: {label}", key, run, config.retries)
-        except PermanentError as error:
-            failure = error.__cause__ or error
+            if config.is_model:
+                return await retries.call_model(label, key, run, retries=config.retries, classify=classify)
+            if tool_context is None:
+                return await retries.call_step(label, key, run, retries=config.retries, accepts=_is_retryable)
+            deps = tool_context.deps
+            return await run_tool_step(label, key, run, retries=config.retries, context=deps, accepts=_is_retryable)
         finally:
             durable_exec.record_durable_unit(executed=execution > first_execution)
-        raise failure  # Outside the handler, so that its context stays as it was.
+
+
+def _is_retryable(error: Exception) -> bool:
+    return not durable_exec.is_non_retryable(error)
 
 
 async def _keep_usage(total: RunUsage, tool: Body, step: Callable[[Body], Awaitable[Any]]) -> object:
@@ -187,23 +204,6 @@ async def _keep_usage(total: RunUsage, tool: Body, step: Callable[[Body], Awaita
     if stored["usage"] is not None:
         total.incr(durable_exec.JSON_CODEC.load(RunUsage, stored["usage"]))
     return stored["result"]
-
-
-async def _run_once(label: str, body: Body, rule: RetryRule) -> object:
-    try:
-        result = await body()
-    except Exception as error:
-        if rule.retries and not rule.accepts(error):
-            raise PermanentError(str(error)) from error
-        if (delay := _find_delay(error)) is not None:
-            vars(error)["__blixard_retry_after__"] = delay  # RetryAfter would hide the error's type from the agent.
-        raise
-    try:
-        check_step_value(len(require_json(result, f"the result of {label}")))
-    except LimitExceeded as error:
-        too_large = LimitExceeded(f"{label}: {error.message}", field=error.field, hint=error.hint)
-        raise PermanentError(too_large.message) from too_large
-    return result
 
 
 def _describe(operation: durable_exec.DurableOperationId, tool: object) -> str | None:

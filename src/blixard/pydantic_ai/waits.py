@@ -15,12 +15,12 @@ from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, Han
 from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from blixard.agents.attempt import get_attempt
+from blixard.agents.runs import RUN_ID_HINT, AmbiguousRun
 from blixard.domain.payload import Encoding
 from blixard.errors import InvalidRequest, WaitTimedOut
 from blixard.job.current import current_job
 from blixard.job.fingerprints import Fingerprint
-from blixard.pydantic_ai.attempt import get_attempt
-from blixard.pydantic_ai.runs import RUN_ID_HINT, AmbiguousRun
 from blixard.sdk.connection import shared_client
 from blixard.sdk.handle import JobHandle
 

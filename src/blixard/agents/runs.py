@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import weakref
 from dataclasses import dataclass, field
 
-from pydantic import BaseModel
-
+from blixard.domain.values.pydantic_models import is_model_class
 from blixard.errors import InvalidRequest
 from blixard.job import context
 from blixard.job.advice import NonRetryable
-from blixard.job.callers import is_own_task
+from blixard.job.callers import is_own_caller, is_own_task
 from blixard.job.current import current_job
 from blixard.job.fingerprints import Fingerprint
 from blixard.job.steps import Steps
@@ -33,19 +33,28 @@ def _is_journaled() -> bool:
     return current_workflow() is not None and not get_steps().is_inside_step
 
 
-def _get_task() -> weakref.ref[asyncio.Task[object]]:
-    """Refer to the current task weakly, since its context would keep the attempt alive."""
-    task = asyncio.current_task()
-    assert task is not None
-    return weakref.ref(task)
+def _find_task() -> asyncio.Task[object] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # The run is synchronous.
+        return None
+
+
+def _get_task() -> weakref.ref[object]:
+    """Refer to the current task or thread weakly, since a task's context would keep the attempt alive."""
+    return weakref.ref(_find_task() or threading.current_thread())
+
+
+def _is_own() -> bool:
+    return is_own_caller() if _find_task() is None else is_own_task()
 
 
 @dataclass
 class Run:
     """An agent run. It is created in the task of the run's caller."""
 
-    task: weakref.ref[asyncio.Task[object]] = field(default_factory=_get_task)
-    is_own: bool = field(default_factory=is_own_task)
+    task: weakref.ref[object] = field(default_factory=_get_task)
+    is_own: bool = field(default_factory=_is_own)
     """Whether that task awaits the job's function. Only that task exists once per attempt."""
     has_default_id: bool = False
     key: str | None = None
@@ -57,7 +66,7 @@ class Run:
 
         def list_attributes(value: object) -> object:
             """Leave out the state of clients and other objects within ``deps``, which varies between attempts."""
-            return getattr(value, "__dict__", "") if value is deps or isinstance(value, BaseModel) else ""
+            return getattr(value, "__dict__", "") if value is deps or is_model_class(type(value)) else ""
 
         return Fingerprint((current_job().id, deps), list_attributes).digest
 
@@ -66,7 +75,7 @@ class Callers:
     """The task that has started the runs with each identity, in a job or in one execution of an agent's step."""
 
     def __init__(self) -> None:
-        self._tasks: dict[object, weakref.ref[asyncio.Task[object]]] = {}
+        self._tasks: dict[object, weakref.ref[object]] = {}
 
     def claim(self, identity: object, run: Run, description: str) -> None:
         """Raise ``AmbiguousRun`` if another task has started a run with this identity."""

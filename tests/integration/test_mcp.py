@@ -155,6 +155,29 @@ def test_a_long_call_becomes_a_task_for_clients_that_know_tasks(agent: Agent) ->
     assert agent.ask("tasks/get", taskId=task)["error"]["code"] == -32021
 
 
+def test_wait_keeps_its_limit_as_a_task_and_can_be_stopped(agent: Agent) -> None:
+    def begin_wait(name: str, seconds: float) -> int:
+        arguments = {"id": name, "seconds": seconds}
+        return agent.begin("tools/call", name="wait", arguments=arguments, _meta=KNOWS_TASKS)
+
+    def finish(task: str) -> str:
+        until(lambda: agent.look_at(task)["status"] == "completed", "the task ends")
+        return str(agent.look_at(task)["result"]["content"][-1]["text"])
+
+    programs = [agent.use("run_command", command="sleep 600", background=True)[1].split()[-1][:-1] for _ in range(2)]
+    job = agent.use("submit_job", command="sleep 600")[0].split()[0]
+    numbers = [begin_wait(programs[0], 6), begin_wait(programs[1], 45), begin_wait(job, 6)]
+    replies = {said["id"]: said["result"]["taskId"] for said in (agent.read() for _ in numbers)}
+    limited, stopped, of_job = map(replies.get, numbers)
+    assert "told to stop" in agent.use("wait", id=programs[1], stop=True)[0]
+    assert "still running" not in finish(stopped)
+    assert "still running" in finish(limited)
+    assert "Call `wait` again" in finish(of_job)
+    assert "still running" in finish(f"{programs[0]}@1")  # as a later server process would get it
+    for name in (programs[0], job):
+        agent.use("wait", id=name, stop=True)
+
+
 def test_a_task_outlives_the_server_that_began_it(tmp_path: Path) -> None:
     with running(tmp_path / "data", worker=True):  # or its sandbox would pause
         first = Agent(tmp_path)

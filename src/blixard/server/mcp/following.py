@@ -121,7 +121,7 @@ class RunningProgram:
                 self.is_finished = True
                 return self._finish(output.program)
             is_late = time.monotonic() >= deadline + (DRAIN_SECONDS if output.parts else 0.0)
-            if call.cancelled.is_set() or (is_late and not call.is_task):
+            if call.cancelled.is_set() or is_late:
                 return self._flush_content(f"It is still running. Call `wait` with the id {self.program.id}.")
 
     def _finish(self, program: ProgramView) -> list[Object]:

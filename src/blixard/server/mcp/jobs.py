@@ -27,7 +27,7 @@ from blixard.domain.retry import RetryPolicy
 from blixard.domain.sequence import check_sequence
 from blixard.domain.spec import JobSpec
 from blixard.domain.state_machine import TERMINAL, UNFINISHED, JobState, StateWord
-from blixard.errors import BlixardError, Conflict, InvalidRequest, JobNotFound, LimitExceeded
+from blixard.errors import BlixardError, InvalidRequest, JobNotFound, LimitExceeded
 from blixard.protocol.jobs import JobFilter, JobView
 from blixard.sdk.connection import AppConnection
 from blixard.sdk.sandbox_requests import SHELL
@@ -188,15 +188,12 @@ class JobTools:
     def created_at(self, job_id: str) -> dt.datetime:
         return self._get_own_job(job_id).created_at
 
-    def wait(self, job_id: str, seconds: float, call: ToolCall, *, cancel: bool = False) -> list[str]:
+    def wait(self, job_id: str, seconds: float, call: ToolCall) -> list[str]:
         """Wait up to ``seconds`` for a job to finish, and return its new output and status.
 
-        With ``cancel``, the job is cancelled first. If the call is a task, cancelling it cancels the job.
+        If the call is a task, cancelling it cancels the job.
         """
         self._get_own_job(job_id)
-        if cancel:
-            with contextlib.suppress(Conflict):  # the job has already finished
-                self._client.cancel(job_id)
 
         def stop() -> None:
             with contextlib.suppress(BlixardError):  # the job has already finished
@@ -217,16 +214,14 @@ class JobTools:
                 notes = "".join(f"[{line}]\n" for line in self._deliver(job_view, call))
                 separator = "\n" if notes and text and not text.endswith("\n") else ""
                 return [text + separator + notes, end_text]
-            if call.cancelled.is_set() or (time.monotonic() >= deadline and not call.is_task):
+            if call.cancelled.is_set() or time.monotonic() >= deadline:
                 text, consumed = codecs.utf_8_decode(output, "replace", False)
                 lru_put(self._partial, job_id, output[consumed:])
                 return [
                     truncate(text),
                     f"The job is {job_view.state}. Call `wait` again, or `explain_job` for details.",
                 ]
-            self._client.wait(
-                [job_id], wait=POLL_SECONDS if call.is_task else min(POLL_SECONDS, deadline - time.monotonic())
-            )
+            self._client.wait([job_id], wait=min(POLL_SECONDS, max(deadline - time.monotonic(), 0.0)))
 
     def _deliver(self, job: JobView, call: ToolCall) -> list[str]:
         """Copy a finished job's artifacts into its sandbox, and return the lines of a report."""

@@ -58,6 +58,10 @@ class ToolCall:
         """Stops the program or job that the call is waiting for."""
         self.subject: str | None = None
         """Id of the program or job that the call is waiting for."""
+        self.wait_ends_at: float | None = None
+        """The Unix time at which a call of ``wait`` returns, even as a task."""
+        self.is_unlimited = False
+        """Whether it continues an earlier process's task that has no time limit."""
         self.finish: Callable[[Object], None] | None = None
         """Receives the response if the call has become a task."""
         self.reply: Callable[[Object | None], None] | None = None

@@ -6,6 +6,7 @@ import itertools
 import logging
 import math
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextvars import copy_context
@@ -35,7 +36,7 @@ from blixard.server.mcp.messages import (
     ToolCall,
     text_block,
 )
-from blixard.server.mcp.tasks import CAPABILITIES_FIELD, CAPABILITY, McpTask, Tasks, supports_tasks
+from blixard.server.mcp.tasks import CAPABILITIES_FIELD, CAPABILITY, McpTask, Tasks, parse_task_id, supports_tasks
 from blixard.server.mcp.tools import CALL_SECONDS, Toolset
 
 MAX_CALLS = 64
@@ -212,14 +213,15 @@ class McpServer:
             task = self._tasks.begin(call)
         reply({"id": request.id, **self._serve(request, lambda _: {"resultType": "task", **task.view()})})
 
-    def _resume_task(self, name: str, params: Object) -> McpTask | None:
+    def _resume_task(self, task_id: str, params: Object) -> McpTask | None:
         """Recreate the task for a program or job that a previous server process started."""
+        name, ends_at = parse_task_id(task_id)
         started = self._tools.started_at(name)
         if started is None:
             return None
-        call = ToolCall(lambda _: None, math.inf)
-        call.subject = name
-        task = self._tasks.begin(call, started)
+        call = ToolCall(lambda _: None, math.inf if ends_at is None else ends_at - time.time())
+        call.is_unlimited = ends_at is None
+        task = self._tasks.begin(call, started, task_id)
         waiting = Incoming("tools/call", given={**params, "name": "wait", "arguments": {"id": name}})
         self._threads.submit(
             copy_context().run, lambda: task.finish(self._serve(waiting, lambda params: self._call(params, call)))

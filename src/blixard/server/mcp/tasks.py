@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import re
 from collections.abc import Callable
 
 from blixard.domain.identifiers.ids import new_id
@@ -21,6 +22,8 @@ class McpTask:
 
     def __init__(self, call: ToolCall, created: dt.datetime | None = None) -> None:
         self.id = call.subject or new_id("task")
+        if call.wait_ends_at is not None:  # A program may have several waits, but a finished task must stay finished.
+            self.id += f"@{int(call.wait_ends_at * 1000)}"
         self.call = call
         self._created = _format_time(created or _now())
         self._ended: str | None = None
@@ -54,9 +57,10 @@ class Tasks:
         self._tasks: dict[str, McpTask] = {}
         self._resume = resume
 
-    def begin(self, call: ToolCall, created: dt.datetime | None = None) -> McpTask:
+    def begin(self, call: ToolCall, created: dt.datetime | None = None, task_id: str = "") -> McpTask:
         """Create a task for a call. Must not be called concurrently."""
         task = McpTask(call, created)
+        task.id = task_id or task.id
         self._tasks.pop(task.id, None)
         if len(self._tasks) >= MAX_TASKS:
             del self._tasks[next(known.id for known in self._tasks.values() if known.is_finished)]
@@ -94,6 +98,12 @@ class Tasks:
                 INVALID_PARAMS, f"task {task_id!r} not found; programs are stopped when their sandbox pauses"
             )
         return task
+
+
+def parse_task_id(task_id: str) -> tuple[str, float | None]:
+    """Return a task's program or job, and for a call of ``wait``, the Unix time at which it ends."""
+    parts = re.fullmatch(r"(.+)@([0-9]{1,15})", task_id)
+    return (task_id, None) if parts is None else (parts[1], int(parts[2]) / 1000)
 
 
 def supports_tasks(params: Object) -> bool:

@@ -10,6 +10,7 @@ import io
 import re
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any
@@ -48,10 +49,11 @@ PREFIX = "agent."
 """Name prefix of agents' sandboxes. Agents cannot use other sandboxes, which may have more permissions."""
 PROGRAMS = ("run_code", "run_command", "submit_job")
 """Tools that can do anything that the grants allow a program to do."""
-WRITERS = ("write_file", "copy_in")
-"""Tools that can write to any path that a program could write to."""
-DESTRUCTIVE = ("delete_sandbox", "roll_back_sandbox", "copy_out", "cancel_job")
-"""Tools that can destroy data without any grant."""
+DESTRUCTIVE = (
+    *("run_code", "run_command", "write_file", "copy_in", "copy_out"),
+    *("delete_sandbox", "roll_back_sandbox", "cancel_job"),
+)
+"""Tools that can overwrite or destroy data without any grant."""
 NARROW = "chosen-hosts"
 """Tag for sandboxes whose hosts the agent chose itself. They never receive additional grants later."""
 PIP_FAILED = re.compile("No matching distribution found|Could not find a suitable TLS CA certificate bundle")
@@ -252,7 +254,7 @@ class Toolset:
         """Return the annotations that clients use to decide on confirmation, given the current grants."""
         grants = self._limits.spec.grants
         has_network = name in PROGRAMS and bool(grants.network or grants.hosts)
-        is_destructive = name in DESTRUCTIVE or has_network or (name in (*PROGRAMS, *WRITERS) and bool(grants.write))
+        is_destructive = name in DESTRUCTIVE or has_network or (name in PROGRAMS and bool(grants.write))
         return {"destructiveHint": is_destructive, "openWorldHint": has_network}
 
     def call(self, name: str, arguments: object, call: ToolCall) -> list[Object]:
@@ -483,18 +485,34 @@ class Toolset:
                 self._running.pop(running.program.id, None)
 
     def _wait(self, params: Wait, call: ToolCall) -> list[Object]:
-        with self._exclusive_wait(params.id, call):
+        seconds = call.seconds if call.is_unlimited else min(params.seconds, call.seconds)
+        call.wait_ends_at = time.time() + min(seconds, CALL_SECONDS)
+        if params.stop:
+            self._stop(params.id)
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(self._exclusive_wait(params.id, call))
+            except Conflict:
+                if not params.stop:
+                    raise
+                return [text_block(f"{params.id} was told to stop. The call that is waiting for it gets its output.")]
             if self._is_job(params.id):
-                output, end = self._jobs.wait(params.id, min(params.seconds, call.seconds), call, cancel=params.stop)
+                output, end = self._jobs.wait(params.id, seconds, call)
                 return _text_blocks([build_status_text(output, end), end])
-            running = self._running.get(params.id) or self._find(params.id)
-            if running is None:
-                raise InvalidRequest(
-                    f"command {params.id!r} not found", hint="commands are stopped when their sandbox pauses"
-                )
-            if params.stop:
-                running.program.kill(signal.SIGTERM)
-            return self._follow(running, min(params.seconds, call.seconds), call, ends=False)
+            return self._follow(self._get_program(params.id), seconds, call, ends=False)
+
+    def _stop(self, name: str) -> None:
+        if not self._is_job(name):
+            self._get_program(name).program.kill(signal.SIGTERM)
+            return
+        with contextlib.suppress(Conflict):  # the job has already finished
+            self._jobs.cancel(name)
+
+    def _get_program(self, name: str) -> RunningProgram:
+        running = self._running.get(name) or self._find(name)
+        if running is None:
+            raise InvalidRequest(f"command {name!r} not found", hint="commands are stopped when their sandbox pauses")
+        return running
 
     def _is_job(self, name: str) -> bool:
         return name.startswith("job_") and self._limits.jobs

@@ -27,10 +27,10 @@ def test_hints_follow_the_grants() -> None:
     harmless, destructive, open_world = (False, False, False), (False, True, False), (False, True, True)
     alone, writes = hints(Grants()), hints(Grants(write=("/data",)))
     for tool in ("run_code", "run_command", "submit_job"):
-        assert (alone[tool], writes[tool]) == (harmless, destructive)
         assert hints(Grants(hosts=("pip",)))[tool] == hints(Grants(network=True))[tool] == open_world
-    for tool in ("write_file", "copy_in"):
-        assert (alone[tool], writes[tool]) == (harmless, destructive)
+    assert (alone["submit_job"], writes["submit_job"]) == (harmless, destructive)
+    for tool in ("run_code", "run_command", "write_file", "copy_in", "copy_out"):
+        assert alone[tool] == writes[tool] == destructive
     assert writes["read_file"] == (True, False, False)
 
 

@@ -1,22 +1,14 @@
 """Durable agents on a real server and worker, which are killed."""
 
-import contextlib
 import re
 import subprocess
-import sys
-from collections import Counter
 from pathlib import Path
 
-import psutil
 import pytest
 
-from blixard.errors import ServerUnreachable
 from blixard.protocol.boxes import SandboxState
-from tests.ports import hold_ports
-from tests.support.app_project import open_project
+from tests.support.agent_site import count_events, is_suspended, open_site
 from tests.support.examples import EXAMPLES
-from tests.support.processes import answers, descendants
-from tests.support.user_environment import users_environment
 from tests.waiting import PATIENCE, until
 
 SOURCE = (Path(__file__).with_name("pydantic_ai_programs") / "counted_agent.py").read_text()
@@ -25,58 +17,6 @@ import sys
 from blixard.pydantic_ai import resolve_external_event
 resolve_external_event(sys.argv[1], {"approvals": {sys.argv[2]: True}})
 """
-
-
-class Site:
-    """A server with a worker for the project's app."""
-
-    def __init__(self, project, port):
-        self.project = project
-        self._port = port
-        self.variables = users_environment(project.home) | {
-            "BLIXARD_SERVER__URL": f"http://127.0.0.1:{port}",
-            "BLIXARD_SERVER__PATIENCE": str(PATIENCE),
-            "BLIXARD_STORAGE__DATA_DIR": str(project.home / "data"),
-        }
-        self.start()
-
-    def start(self):
-        self._server = self.project.work("--port", str(self._port), command=("serve",))
-        until(lambda: answers(self._port), "the server listens")
-        until(self._is_connected)
-
-    def _is_connected(self):
-        with contextlib.suppress(ServerUnreachable):
-            self.project.client.workers()
-            return True
-        return False
-
-    def crash(self):
-        """Kill the server, the worker and all their processes."""
-        children = descendants(self._server.pid)
-        self._server.kill()
-        for child in children:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                child.kill()
-        self._server.wait()
-        until(lambda: not set(children) & set(self.project._processes.alive()))
-
-    def python(self, *arguments):
-        return {"args": [sys.executable, *arguments], "env": self.variables, "cwd": self.project.home}
-
-
-@contextlib.contextmanager
-def open_site(home, source):
-    with hold_ports() as port, open_project(home, source) as project:
-        yield Site(project, port)
-
-
-def count_events(site):
-    return Counter(line.split()[0] for line in (site.project.home / "events").read_text().splitlines())
-
-
-def is_suspended(job):
-    return job.detail().attempts[-1].outcome == "suspended"
 
 
 @pytest.mark.timeout(400)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import threading
 import weakref
+from collections.abc import Iterable
 from typing import Any, NoReturn  # Changes are JSON.
 
 from blixard.agents.plain_data import apply_edit, copy_data, list_edits
@@ -120,6 +121,11 @@ class ContextWatch:
 def _get_ledger() -> _Ledger:
     job = current_job()
     return _LEDGERS.get(job) or _LEDGERS.setdefault(job, _Ledger())
+
+
+def mark_skipped(names: Iterable[str]) -> None:
+    """Declare that these units have finished in an earlier attempt, although they are not steps."""
+    _get_ledger().stored.update(names)
 
 
 def apply_changes(context: object, stored: Any, label: str, parent: ContextWatch | None = None) -> None:

@@ -1,5 +1,7 @@
 """Every page and action of the route table works for every role, or is not offered to it."""
 
+from collections import defaultdict
+
 import pytest
 
 from blixard.server.dashboard.routing import PAGES
@@ -10,7 +12,7 @@ NOT_OFFERED = {
     "cluster/tokens",  # Only in a cluster.
     "sandboxes/{sandbox}/rollback",  # Only while the sandbox's worker is lost.
 }
-LAST = ("/cancel", "/remove", "/stop", "/drain", "/revoke", "jobs/all", "logout")
+LAST = ("/retry", "/cancel", "/remove", "/stop", "/drain", "/revoke", "jobs/selected", "jobs/all", "logout")
 """The actions after which others are no longer offered, in order."""
 
 
@@ -46,19 +48,14 @@ async def test_every_page_and_link_works_or_is_not_offered(store, role):
 @pytest.mark.parametrize("role", ROLES)
 async def test_every_offered_action_works(store, role):
     visitor = await store.log_in(role)
-    offers = {
-        (form.method, form.url, label): form.page
-        for page in await open_all(store, visitor)
-        for form in page.forms
-        for label in form.buttons
-    }
+    offers = defaultdict(list)
+    for page in await open_all(store, visitor):
+        for form in page.forms:
+            for label in form.buttons:
+                offers[form.url, label].append(page.url)
     faults, done = {}, set()
-    for method, url, label in sorted(offers, key=lambda offer: [offer[1].endswith(end) for end in reversed(LAST)]):
-        forms = (await visitor.open(offers[method, url, label])).forms
-        form = next(
-            (form for form in forms if (form.method, form.url) == (method, url) and label in form.buttons), None
-        )
-        if form is not None:  # An earlier action may have withdrawn the offer.
+    for url, label in sorted(offers, key=lambda offer: [offer[0].endswith(end) for end in reversed(LAST)]):
+        if form := await find_offer(visitor, offers[url, label], url, label):
             answer = await visitor.submit(form, label, **store.complete(form))
             done.add(form.route)
             if answer.status != (401 if url.endswith("logout") else 200):
@@ -66,3 +63,12 @@ async def test_every_offered_action_works(store, role):
     assert not faults, "\n".join(f"{what}: {text}" for what, text in faults.items())
     if role == "owner":
         assert {path_of(page) for page in PAGES if page.method == "POST" and page not in done} == NOT_OFFERED
+
+
+async def find_offer(visitor, pages, url, label):
+    """Return a form from the first page that still has it. An earlier action may have withdrawn the offer."""
+    for page in pages:
+        for form in (await visitor.open(page)).forms:
+            if form.url == url and label in form.buttons:
+                return form
+    return None

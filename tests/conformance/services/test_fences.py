@@ -45,7 +45,7 @@ WRITES = [
 ]
 READS = {
     *("announce_checkpoint", "long_run"),
-    *("step", "step_error", "step_records", "step_results", "stdin", "child_options", "has_child"),
+    *("step", "read_step_part", "step_error", "step_records", "step_results", "stdin", "child_options", "has_child"),
     *("workflow_begin", "workflow_results", "workflow_read", "workflow_poll", "workflow_journal", "workflow_failures"),
 }
 CHECKED_ONCE = {"workflow_request"}

@@ -15,7 +15,7 @@ from blixard.domain.outcome import Outcome, OutcomeKind
 from blixard.domain.retry import RetryPolicy
 from blixard.domain.rules.limits import MAX_SIGNALS, MAX_STEP_BYTES, MAX_STEPS
 from blixard.domain.state_machine import JobState
-from blixard.domain.step import StepAnswer
+from blixard.domain.step import WHOLE_RESULT_BYTES, StepAnswer
 from blixard.errors import InvalidRequest, InvalidTransition, JobNotFound, LeaseLost, LimitExceeded, StepChanged
 from blixard.protocol.jobs import SignalRequest
 from blixard.protocol.workers import JobCallRequest
@@ -96,7 +96,7 @@ async def test_a_large_result_is_a_blob_that_is_kept_with_the_job(
 ) -> None:
     (job_id,) = await submit(plane)
     job = await begin(plane, worker)
-    value = "x" * (MAX_STEP_BYTES - 2)
+    value = "x" * (WHOLE_RESULT_BYTES - 2)
     await job.call("step_done", [0, "big", clock.now(), value])
     (step,) = (await plane.queries.job(NAMESPACE, job_id)).steps
     assert step.blob is not None
@@ -104,7 +104,7 @@ async def test_a_large_result_is_a_blob_that_is_kept_with_the_job(
     await plane.maintenance.prune_now()
     assert msgspec.json.decode((await job.ask("step", 0, "big")).value) == value
     with pytest.raises(LimitExceeded, match="MAX_STEP_BYTES"):
-        await job.call("step_done", [1, "bigger", clock.now(), value + "x"])
+        await job.call("step_done", [1, "bigger", clock.now(), "x" * MAX_STEP_BYTES])
     await worker.finish(job.ref)
     clock.advance(30 * 86_400)
     await plane.maintenance.prune_now()

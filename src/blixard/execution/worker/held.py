@@ -18,6 +18,7 @@ from blixard.domain.spec import JobSpec
 from blixard.execution.backends.contract import BulkBackend, ExecutionBackend, MountedImage, OutputStream, StopReason
 from blixard.execution.backends.masking import Masker
 from blixard.execution.worker.durations import JobDurations
+from blixard.execution.worker.step_parts import StepParts
 
 _NO_SECRETS: Mapping[str, str] = MappingProxyType({})
 
@@ -102,6 +103,7 @@ class HeldAttempt:
         "resolved",
         "secrets",
         "started_at",
+        "step_parts",
         "stop_reason",
         "transfer",
         "waits_for_space",
@@ -134,6 +136,7 @@ class HeldAttempt:
         """The task that fetches its blobs or uploads its output and result."""
         self.calls: dict[asyncio.Task[None], JobCall] | None = None
         """The job's calls that are still in flight."""
+        self.step_parts: StepParts | None = None
         self.warnings = 0
         """The number of invalid calls from the job, used to cap the warnings logged."""
         self.secrets: dict[str, str] = {}

@@ -25,6 +25,7 @@ class LeasedCall(msgspec.Struct, frozen=True, kw_only=True):
     ref: AttemptRef
     number: int
     payload: msgspec.Raw
+    blob: str | None = None
 
 
 CallHandler = Callable[[LeasedCall], Awaitable[bytes]]
@@ -52,5 +53,7 @@ class JobCallService:
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             raise InvalidRequest(f"unknown call kind {request.kind!r}; choose from {known}", field="kind")
-        call = LeasedCall(session=session, ref=request.ref, number=request.number, payload=request.payload)
+        call = LeasedCall(
+            session=session, ref=request.ref, number=request.number, payload=request.payload, blob=request.blob
+        )
         return await handler(call)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from blixard.core.services.dispatch.job_calls import CallHandler, LeasedCall, decode_payload
-from blixard.core.storage.files.blobs import BlobStore
+from blixard.core.storage.files.blobs import BlobStore, check_digest
 from blixard.core.storage.repositories.jobs import JobRepository
 from blixard.core.storage.repositories.steps import StepRepository, StoredStep
 from blixard.domain.clock import Clock
@@ -16,14 +16,17 @@ from blixard.domain.lease import AttemptRef
 from blixard.domain.rules.limits import MAX_ATTEMPTS, MAX_HISTORY_BYTES, MAX_INLINE_RESULT_BYTES, MAX_SIGNALS
 from blixard.domain.step import (
     NEAR_LIMIT,
+    PART_BYTES,
     RECORDS_PER_PAGE,
     SHORT_RESULT_BYTES,
+    WHOLE_RESULT_BYTES,
     FindStep,
     Pause,
     StepAnswer,
     StepDone,
     StepFailed,
     StepKind,
+    StepPart,
     check_can_resume,
     check_pause,
     check_signal_names,
@@ -31,11 +34,11 @@ from blixard.domain.step import (
     check_step,
     check_step_name,
     check_step_value,
-    history_limit_error,
+    history_size_error,
     join_digests,
 )
 from blixard.domain.values.typed_json import check_types
-from blixard.errors import InvalidTransition, JobNotFound, LeaseLost, LimitExceeded, StepChanged
+from blixard.errors import InvalidRequest, InvalidTransition, JobNotFound, LeaseLost, LimitExceeded, StepChanged
 from blixard.protocol.jobs import SignalReply, SignalRequest
 from blixard.protocol.route import Position
 
@@ -54,6 +57,7 @@ class StepService:
             "step_done": self._complete,
             "step_failed": self._fail,
             "step_error": self._find_error,
+            "read_step_part": self._read_part,
             "step_records": self._list_records,
             "step_results": self._list_results,
             "sleep": self._sleep,
@@ -126,11 +130,14 @@ class StepService:
         """Store a result. Reply with the size of the history's results if that is near its limit."""
         report = decode_payload(call.payload, StepDone)
         check_step(report.position, report.name)
-        check_step_value(len(report.value))
+        size = await self._measure(report, call.blob)
+        check_step_value(size)
         check_types(report.types, "types")
-        counted_bytes = _count_bytes(len(report.value) + len(report.types or ""))
+        counted_bytes = _count_bytes(size + len(report.types or ""))
         total = await self._check_history_size(call, counted_bytes)
-        is_large = len(report.value) > MAX_INLINE_RESULT_BYTES
+        blob = call.blob
+        if blob is None and size > MAX_INLINE_RESULT_BYTES:
+            blob = await self._blobs.put(bytes(report.value))
         now = self._clock.now()
         step = StoredStep(
             position=report.position,
@@ -139,8 +146,8 @@ class StepService:
             attempt=call.ref.attempt,
             started_at=min(max(report.started_at, 0), now),
             ended_at=now,
-            value=None if is_large else bytes(report.value).decode(),
-            blob=await self._blobs.put(bytes(report.value)) if is_large else None,
+            value=bytes(report.value).decode() if blob is None else None,
+            blob=blob,
             digest=report.digest,
             object_digest=join_digests(report),
             counted_bytes=counted_bytes,
@@ -149,14 +156,28 @@ class StepService:
         await self._add(call, step)
         return msgspec.json.encode(total if total >= NEAR_LIMIT * MAX_HISTORY_BYTES else None)
 
+    async def _measure(self, report: StepDone, blob: str | None) -> int:
+        if report.is_in_parts != (blob is not None):
+            raise InvalidRequest("the parts of the step's result are missing", field="payload")
+        return len(report.value) if blob is None else (await self._blobs.ensure(check_digest(blob))).size
+
+    async def _read_part(self, call: LeasedCall) -> bytes:
+        request = decode_payload(call.payload, StepPart)
+        step = await self._steps.find(call.ref, request.position)
+        if step is None or step.blob is None:
+            raise InvalidRequest(f"step {request.position + 1} has no large result", field="position")
+        part = range(request.offset, min(request.offset + PART_BYTES, (await self._blobs.stat(step.blob)).size))
+        return msgspec.json.encode(
+            b"".join([chunk async for chunk in self._blobs.read(step.blob, part)]) if part else b""
+        )
+
     async def _check_history_size(self, call: LeasedCall, added: int) -> int:
         """Return the size of the history's results with ``added`` bytes, or 0 if none are. Raises ``LimitExceeded``."""
         if not added:
             return 0
         total = (await self._steps.measure_history(call.ref)).step_bytes + added
         if total > MAX_HISTORY_BYTES:
-            message = f"a job's step results are limited to {MAX_HISTORY_BYTES} bytes in total (MAX_HISTORY_BYTES)"
-            raise history_limit_error(message, "return references to large data", "value")
+            raise history_size_error()
         return total
 
     async def _fail(self, call: LeasedCall) -> bytes:
@@ -240,6 +261,8 @@ class StepService:
 
     async def _load_outcome(self, step: StoredStep) -> StepAnswer:
         value = (step.value or "null").encode() if step.blob is None else await self._blobs.get(step.blob)
+        if len(value) > WHOLE_RESULT_BYTES:  # It has been verified now, which its parts are not.
+            return StepAnswer(True, types=step.types, size=len(value))
         if step.signal is None:
             return StepAnswer(True, msgspec.Raw(value), is_timed_out=step.kind is StepKind.WAIT, types=step.types)
         return StepAnswer(True, msgspec.Raw(value), signal=step.signal_name or step.name, types=step.types)

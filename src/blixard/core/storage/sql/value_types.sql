@@ -24,10 +24,10 @@ ORDER BY j.seq
 ON CONFLICT (job) DO UPDATE SET attempt = excluded.attempt, types = excluded.types;
 
 -- name: list_typed_runs
--- Those of the jobs [id, …] whose replay a worker of 0.9 would get wrong: their histories have types, or a child has
--- given or may give them types or the classes of its error.
+-- Those of the jobs [id, …] whose replay a worker of 0.9 would get wrong: their histories have types or large results,
+-- or a child has given or may give them types or the classes of its error.
 SELECT j.id FROM json_each(:ids) AS wanted CROSS JOIN jobs AS j ON j.namespace = :namespace AND j.id = wanted.value
-WHERE EXISTS (SELECT 1 FROM steps WHERE job = j.seq AND types IS NOT NULL)
+WHERE EXISTS (SELECT 1 FROM steps WHERE job = j.seq AND (types IS NOT NULL OR counted_bytes > 1048576))
     OR EXISTS (SELECT 1 FROM job_signals WHERE job = j.seq AND name > '' AND types IS NOT NULL)
     OR EXISTS (SELECT 1 FROM workflow_classes WHERE id = j.class_id) AND EXISTS (
         SELECT 1 FROM children AS k CROSS JOIN jobs AS c ON c.seq = k.child

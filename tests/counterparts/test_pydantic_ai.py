@@ -1,6 +1,7 @@
 """The rules of ``BlixardDurability``, on the real queue in memory. A job's retry stands in for a crash."""
 
 import asyncio
+import copy
 import datetime as dt
 import gc
 import re
@@ -36,6 +37,7 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import FunctionToolset
 
 import blixard
+from blixard import agents as requests
 from blixard.agents import attempt
 from blixard.domain.rules.limits import MAX_STEP_BYTES
 from blixard.errors import InvalidRequest, JobFailed, StepChanged
@@ -801,3 +803,199 @@ def test_state_ends_with_the_attempt():
         submit(lambda _: run(make_agent(), "guarded:a"))
     gc.collect()
     assert len(attempt._ATTEMPTS) < before + 5  # Idle threads may still refer to the latest contexts.
+
+
+@pytest.mark.parametrize("wrap", [False, True])
+@pytest.mark.parametrize(
+    "error", [exceptions.ModelHTTPError(400, "m"), exceptions.ModelQuotaExceededError("m", "pay")], ids=["400", "quota"]
+)
+def test_permanent_error_is_requested_once(function, error, wrap):
+    async def body(job):
+        try:
+            await run(make_agent(model=make_failing_model(copy.copy(error))), "go")
+        except exceptions.ModelAPIError as failure:
+            if wrap:
+                raise LookupError from failure
+            raise
+
+    job = submit(body, function)
+    assert (job.state(), calls["model"]) == ("failed", 1)
+    job.retry()
+    assert calls["model"] == 2
+
+
+def test_another_model_keeps_its_retries_after_a_permanent_error():
+    async def body(job):
+        try:
+            await run(make_agent(model=make_failing_model(exceptions.ModelHTTPError(401, "m"))), "go")
+        except exceptions.ModelHTTPError:
+            return await run(
+                make_agent(name="other", model=make_failing_model(exceptions.ModelHTTPError(503, "m"))), "go"
+            )
+
+    assert submit(body, retries=0).result() == "done"
+
+
+def test_long_delay_is_left_to_the_job(jobs):
+    model = make_failing_model(exceptions.ModelRateLimitError("m", "slow down", retry_after=3600))
+    job = submit(lambda _: run(make_agent(model=model), "go"))
+    assert (job.result(), len(job.detail().attempts), jobs.clock.monotonic() >= 3600) == ("done", 2, True)
+
+
+async def add(context: RunContext, text: str) -> str:
+    context.deps.append(await echo(text))
+    return text
+
+
+def test_replay_repeats_the_changes_of_tools(function):
+    async def body(job):
+        basket = []
+        await run(make_agent(add), "add:a add:b; add:c", deps=basket)
+        await job.wait_for_any_async("replay")
+        return basket
+
+    job = submit(body, function)
+    job.signal("replay")
+    assert (job.result(), calls) == (["a", "b", "c"], {"model": 3, "a": 1, "b": 1, "c": 1})
+
+
+def test_changes_of_an_inner_agent_count_once():
+    async def delegate(context: RunContext, text: str) -> str:
+        context.deps.append("before")
+        await run(make_agent(add, name="inner"), f"add:{text}", deps=context.deps)
+        fail_first_attempt()
+        return text
+
+    async def body(job):
+        basket = []
+        await run(make_agent(delegate), "delegate:a", deps=basket)
+        job.sleep(1)
+        return basket
+
+    assert (submit(body).result(), calls["a"]) == (["before", "a"], 1)
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_overlapping_changes(is_interrupted):
+    """The first tool ends last, so a replay reaches the tools in the other order."""
+    is_stored = asyncio.Event()
+
+    async def slow(context: RunContext, text: str) -> str:
+        await add(context, "first")
+        await is_stored.wait()
+        if is_interrupted:
+            fail_first_attempt()
+        return await add(context, "last")
+
+    async def body(job):
+        basket = []
+        async with make_agent(slow, add, model=FunctionModel(stream_function=stream_response)).run_stream_events(
+            "slow:a add:second", deps=basket
+        ) as events:
+            async for event in events:
+                if isinstance(event, FunctionToolResultEvent):
+                    is_stored.set()
+        job.sleep(1)
+        return basket
+
+    job = submit(body)
+    if is_interrupted:
+        with pytest.raises(JobFailed, match="overlapped"):
+            job.result()
+    else:
+        assert (job.result(), calls["first"]) == (["first", "second", "last"], 1)
+
+
+async def stream_response(messages, info):
+    for index, part in enumerate((await respond(messages, info)).parts):
+        if isinstance(part, ToolCallPart):
+            yield {index: DeltaToolCall(part.tool_name, part.args_as_json_str(), tool_call_id=part.tool_call_id)}
+        else:
+            for letter in part.content:
+                yield letter
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_text_is_emitted_once(function, has_handler):
+    async def handle(context, events):
+        async for _ in events:
+            calls["events"] = 1
+            return
+
+    async def stream(messages, info):
+        async for item in stream_response(messages, info):
+            yield item
+            if item == "b" and not calls["broken"]:
+                calls["broken"] = 1
+                raise exceptions.ModelConnectionError("m", "reset")
+
+    async def body(job):
+        model, handler = FunctionModel(stream_function=stream), handle if has_handler else None
+        output = await run(make_agent(model=model, emit_text=True, event_stream_handler=handler), "echo:abc")
+        await job.wait_for_any_async("replay")
+        return output
+
+    job = submit(body, function, retries=0)
+    job.signal("replay")
+    assert (job.result(), list(job.stream()), calls["events"]) == ("abc", ["a", "b", "c"], has_handler)
+    assert ("agent: event handler" in step_names(job)) == has_handler
+
+
+def test_emit_text_does_not_stream_outside_a_job():
+    assert asyncio.run(run(make_agent(emit_text=True), "echo:a")) == "a"
+
+
+def test_each_call_is_a_request(function):
+    job = submit(lambda _: run(make_agent(), "guarded:a guarded:b; guarded:a"), function, retries=0)
+    first, second = requests.list_requests(job)
+    assert (first["value"], second["value"]["arguments"]) == (
+        {"tool": "guarded", "arguments": {"text": "a"}},
+        {"text": "b"},
+    )
+    with pytest.raises(InvalidRequest, match="cannot be answered"):
+        requests.answer(second["id"], "no", client=app.client)
+    requests.answer(second["id"], {"approved": False, "message": "never"}, client=app.client)
+    assert requests.list_requests(job) == [first]
+    for _ in range(2):
+        requests.answer(first["id"], True, client=app.client)
+    [third] = requests.list_requests(job)
+    assert (third["value"], calls["a"]) == (first["value"], 1)
+    answer(tokens[1], {"approvals": {"call0": True}})
+    assert (sorted(job.result().split()), job.published("requests")) == (["a", "a", "never"], [])
+
+
+def test_call_keeps_its_own_answer():
+    job = submit(lambda _: run(make_agent(), "guarded:a guarded:b"), retries=0)
+    requests.answer(requests.list_requests(job)[0]["id"], False, client=app.client)
+    answer(*tokens, {"approvals": {"call0": True, "call1": True}})
+    assert (job.state(), calls["a"], calls["b"]) == ("completed", 0, 1)
+
+
+def test_timeout_keeps_the_answers_that_arrived():
+    async def external(text: str) -> str:
+        raise exceptions.CallDeferred
+
+    agent = make_agent(external, timeout=dt.timedelta(days=1))
+    job = submit(lambda _: run(agent, "external:a external:b guarded:c"), retries=0)
+    request = next(each for each in requests.list_requests(job) if each["value"]["arguments"] == {"text": "a"})
+    requests.answer(request["id"], {"kind": "mine"}, client=app.client)
+    assert job.result().count("no answer arrived") == 2
+    assert ("{'kind': 'mine'}" in job.result(), calls["c"]) == (True, 0)
+
+
+def test_requests_of_concurrent_runs_stay_listed():
+    async def body(job):
+        order = "ab" if job.attempt % 2 else "ba"
+        await asyncio.gather(*(run(make_agent(), f"guarded:{letter}; guarded:{letter}2") for letter in order))
+
+    job = submit(body, retries=0)
+    for answered, waiting in ("a", {"a2", "b"}), ("a2", {"b"}), ("b", {"b2"}), ("b2", set()):
+        ids = {each["value"]["arguments"]["text"]: each["id"] for each in requests.list_requests(job)}
+        requests.answer(ids[answered], True, client=app.client)
+        assert {each["value"]["arguments"]["text"] for each in job.published("requests")} == waiting
+
+
+def test_long_request_is_cut():
+    job = submit(lambda _: run(make_agent(), f"guarded:{'x' * 100_000} guarded:b"), retries=0)
+    long, short = requests.list_requests(job)
+    assert (long["is_cut"], "guarded" in long["value"], short["value"]["arguments"]) == (True, True, {"text": "b"})

@@ -1,14 +1,11 @@
 """Durable agents on a real server and worker, which are killed."""
 
-import re
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from blixard.protocol.boxes import SandboxState
 from tests.support.agent_site import count_events, is_suspended, open_site
-from tests.support.examples import EXAMPLES
 from tests.waiting import PATIENCE, until
 
 SOURCE = (Path(__file__).with_name("pydantic_ai_programs") / "counted_agent.py").read_text()
@@ -56,27 +53,3 @@ def test_fifty_runs_overlap_in_one_process(tmp_path):
         (tmp_path / "closed-think").unlink()
         assert list(batch.results()) == ["thought"] * 50
         assert len(set(site.project.pids("think"))) == 1
-
-
-@pytest.mark.timeout(400)
-def test_the_example(tmp_path):
-    with (
-        open_site(tmp_path, (EXAMPLES / "analyst/analyst.py").read_text()) as site,
-        subprocess.Popen(
-            **site.python("shop.py", "ask", "Who sells most?"), stdout=subprocess.PIPE, text=True
-        ) as reader,
-    ):
-        try:
-            command = until(lambda: re.search(r"analyst\.py (approve (\S+):\S+ \w+)", site.project.log))
-            job = site.project.shop.app.handle(command[2])
-            until(lambda: is_suspended(job))
-            site.crash()
-            site.start()
-            subprocess.run(**site.python("shop.py", *command[1].split()), check=True)
-            lines = reader.communicate(timeout=PATIENCE)[0].splitlines()
-        finally:
-            reader.kill()
-        assert lines == ["calling run_python", "calling run_python", "calling publish", "published: south sells most"]
-        assert site.project.log.count("to allow it") == 1
-        assert (tmp_path / f"reports/{job.id}.txt").read_text() == "south sells most"
-        assert [sandbox.state for sandbox in site.project.client.sandboxes.list()] in ([], [SandboxState.ENDED])

@@ -58,7 +58,7 @@ def test_durable_suite(run_suite):
 
 
 def test_providers(run_suite):
-    assert run_suite("provider_cases.py") == (4, {})
+    assert run_suite("provider_cases.py") == (9, {})
 
 
 @pytest.mark.timeout(600)

@@ -14,6 +14,7 @@ from typing import Any  # An agent's context may hold anything.
 
 import msgspec
 
+from blixard.domain.values.annotated_classes import ClassNotAnnotated
 from blixard.domain.values.annotations import EVALUATION_ERRORS, AnnotationScope, get_converter
 from blixard.domain.values.converters import NotCarried
 from blixard.domain.values.pydantic_models import is_model_class
@@ -38,6 +39,13 @@ class _Copy:
     content: Any
     source: Any = dataclasses.field(compare=False)
     is_mutable: bool = True
+
+
+@dataclasses.dataclass
+class _Arguments:
+    """The codec keeps a tuple a tuple only inside an object. Stored types have this class's name."""
+
+    items: Any
 
 
 def copy_data(context: object) -> object:
@@ -142,8 +150,9 @@ def _count_equal(first: list[object], second: list[object]) -> int:
 
 def _make_edit(action: str, path: _Path, arguments: list[object]) -> Iterator[Edit]:
     """Yield nothing if a new value is not plain data throughout."""
+    values = [each.source if isinstance(each, _Copy) else each for each in arguments]
     with contextlib.suppress(NotCarried):
-        data, stored_types = _write([path, *(each.source if isinstance(each, _Copy) else each for each in arguments)])
+        data, stored_types = _write(_Arguments([path, *values]))
         classes = {*_list_classes([*(_copy(key, ()) for key in path), *arguments])}
         names = sorted(f"{cls.__module__}:{cls.__qualname__}" for cls in classes if _is_own(cls))
         yield {"action": action, "data": data.decode(), "types": stored_types, "classes": names}
@@ -174,8 +183,10 @@ def _is_own(cls: type) -> bool:
 def apply_edit(context: object, edit: Edit) -> None:
     """Repeat a change. Raises ``NotCarried``, or a built-in error if the object has no such place."""
     classes = [cls for cls in map(find_class, edit["classes"]) if cls is not None and _is_own(cls)]
-    codec = ValueCodec(lambda: get_converter(tuple[(*classes, *_list_annotations(context))], AnnotationScope({})))  # type: ignore[misc]  # built at run time
-    path, *arguments = codec.read_form(msgspec.json.decode(edit["data"]), decode_types(edit["types"]))
+    try:
+        path, *arguments = _read(edit, classes)
+    except ClassNotAnnotated:  # Listing the annotations takes longer.
+        path, *arguments = _read(edit, [*classes, *_list_annotations(context)])
     action = edit["action"]
     target: Any = context
     for key in path[:-1] if action in {"set", "delete"} else path:
@@ -194,6 +205,12 @@ def apply_edit(context: object, edit: Edit) -> None:
         setattr(target, _check_field(path[-1]), arguments[0])
     elif hasattr(target, _check_field(path[-1])):
         delattr(target, path[-1])
+
+
+def _read(edit: Edit, annotations: list[object]) -> Any:
+    annotation = types.GenericAlias(tuple, (_Arguments, *annotations))
+    codec = ValueCodec(lambda: get_converter(annotation, AnnotationScope({})))
+    return codec.read_form(msgspec.json.decode(edit["data"]), decode_types(edit["types"])).items
 
 
 def _check_field(name: str) -> str:

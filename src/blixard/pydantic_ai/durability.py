@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import secrets
-from collections.abc import Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any  # A run's output may have any type.
@@ -13,6 +13,7 @@ from typing import Any  # A run's output may have any type.
 from pydantic_ai import AgentRunResult, RunContext, UnexpectedModelBehavior, durable_exec
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, WrapRunHandler
+from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from pydantic_ai.models import Model
 from pydantic_ai.tools import AgentDepsT
 
@@ -47,6 +48,29 @@ _JOB_SPEC = replace(_WORKFLOW_SPEC, control_flow_error_types=(JobSuspended,))
 """Only an ordinary job is suspended by an exception. Pydantic AI must not clean up after it as after a failure."""
 
 
+def _add_emitter(handler: EventStreamHandler[AgentDepsT] | None) -> EventStreamHandler[AgentDepsT]:
+    """Return a handler that also emits the model's text. Pydantic AI calls it inside the request's step."""
+
+    async def handle(ctx: RunContext[AgentDepsT], events: AsyncIterable[AgentStreamEvent]) -> None:
+        stream = _emit_text(events)
+        if handler is not None:
+            await handler(ctx, stream)
+        async for _ in stream:
+            pass
+
+    return handle
+
+
+async def _emit_text(events: AsyncIterable[AgentStreamEvent]) -> AsyncIterator[AgentStreamEvent]:
+    job = find_current_job()
+    async for event in events:
+        match event:
+            case PartStartEvent(part=TextPart(content=text)) | PartDeltaEvent(delta=TextPartDelta(content_delta=text)):
+                if text and job is not None:
+                    job.emit(text)
+        yield event
+
+
 @dataclass(init=False)
 class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
     """Makes each model request, tool call and MCP call of an agent a durable step of the current job.
@@ -54,7 +78,8 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
     Outside a job, the agent runs as usual, without these retries.
 
     ``model_retries`` applies to rate limits and other temporary errors of a model, and ``tool_retries`` to the
-    exceptions of tools and MCP servers. ``models`` names the other models that a run may select.
+    exceptions of tools and MCP servers. ``emit_text`` emits the model's text to the job's stream as it arrives.
+    ``models`` names the other models that a run may select.
     ``event_stream_handler`` receives the run's events inside steps, so a replay does not repeat them. ``name`` starts
     the names of the steps, and defaults to the agent's name.
     """
@@ -64,12 +89,15 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
         *,
         model_retries: int = 5,
         tool_retries: int = 0,
+        emit_text: bool = False,
         models: Mapping[str, Model] | None = None,
         event_stream_handler: EventStreamHandler[AgentDepsT] | None = None,
         name: str | None = None,
     ) -> None:
         check_retries(model_retries=model_retries, tool_retries=tool_retries)
-        super().__init__(models=models, event_stream_handler=event_stream_handler, name=name)
+        handler = _add_emitter(event_stream_handler) if emit_text else event_stream_handler
+        super().__init__(models=models, event_stream_handler=handler, name=name)
+        self._has_own_handler = event_stream_handler is not None
         self._model_retries = model_retries
         self._tool_retries = tool_retries
 
@@ -81,13 +109,17 @@ class BlixardDurability(durable_exec.BaseDurabilityCapability[AgentDepsT]):
     def in_durable_context(self) -> bool:
         return find_current_job() is not None
 
+    @property
+    def has_wrap_run_event_stream(self) -> bool:
+        return super().has_wrap_run_event_stream and (self._has_own_handler or self.in_durable_context)
+
     def for_agent(self, agent: AbstractAgent[AgentDepsT, Any]) -> AbstractCapability[AgentDepsT]:
         bound = super().for_agent(agent)
         handlers = list_waiting_handlers(agent.root_capability)
         return CombinedCapability([RequestsObserver(handlers), bound]) if handlers else bound
 
     def get_durable_operation_backend(self) -> StepBackend:
-        return StepBackend(self.name, self._model_retries, self._tool_retries)
+        return StepBackend(self.name, self._model_retries, self._tool_retries, stores_events=self._has_own_handler)
 
     def get_default_run_id(self) -> str | None:
         if not self.in_durable_context:

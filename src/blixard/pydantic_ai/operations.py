@@ -60,7 +60,8 @@ def classify(error: Exception) -> Fault | None:
 def _lacks_response(error: exceptions.ModelAPIError) -> bool:
     """Some of Pydantic AI's models report an empty body or a broken stream without a category."""
     if isinstance(error, exceptions.ModelInvalidResponseError):
-        return isinstance(error.body, dict) and not any(map(error.body.get, ("choices", "output", "content")))
+        body = error.body
+        return not (any(map(body.get, ("choices", "output", "content"))) if isinstance(body, dict) else body)
     return type(error) is exceptions.ModelAPIError
 
 
@@ -104,7 +105,7 @@ class _Call(durable_exec.CacheIdentity[Any]):
 
 
 class StepBackend(durable_exec.JournalCallableOperationBackend[RetryRule]):
-    def __init__(self, agent: str, model_retries: int, tool_retries: int) -> None:
+    def __init__(self, agent: str, model_retries: int, tool_retries: int, *, stores_events: bool) -> None:
         config = durable_exec.RoleBasedOperationConfig(
             model=RetryRule(model_retries, is_model=True),
             tool=RetryRule(tool_retries),
@@ -113,6 +114,7 @@ class StepBackend(durable_exec.JournalCallableOperationBackend[RetryRule]):
         )
         super().__init__(agent_name=agent, config=config)
         self._agent = agent
+        self._stores_events = stores_events
 
     def bind(
         self, operation: durable_exec.DurableOperation[Any, Any, Any]
@@ -137,6 +139,8 @@ class StepBackend(durable_exec.JournalCallableOperationBackend[RetryRule]):
         cache_key: tuple[object, ...],
         config: RetryRule,
     ) -> object:
+        if isinstance(operation_id, durable_exec.EventStreamHandlerId) and not self._stores_events:
+            return await body()  # Only the model's text is wanted, which comes within the request's step.
         context, subject = cache_key
         label = _describe(operation_id, subject) or name.removeprefix(f"{self._agent}__")
         key: object = None

@@ -7,29 +7,28 @@ import datetime as dt
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any  # An agent's dependencies may have any type.
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast  # An agent's dependencies may have any type.
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
-from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext, ToolReturn
+from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext, ToolDenied, ToolFailed, ToolReturn
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, HandleDeferredToolCalls
 from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from blixard.agents.approvals import Request, announce, read_answer, receive_answers, send_answer, wait_for_signal
 from blixard.agents.attempt import get_attempt
 from blixard.agents.runs import RUN_ID_HINT, AmbiguousRun
-from blixard.domain.payload import Encoding
 from blixard.errors import InvalidRequest, WaitTimedOut
 from blixard.job.current import current_job
 from blixard.job.fingerprints import Fingerprint
-from blixard.sdk.connection import shared_client
-from blixard.sdk.handle import JobHandle
 
 if TYPE_CHECKING:
     from blixard.client.blocking import Client
 
 _TOKEN = re.compile(r"(?P<job>.+):(?P<signal>answer-[0-9a-f]{16})(?P<calls>-[0-9a-f]{8})?")
 _RESULTS = TypeAdapter(DeferredToolResults)
-_PENDING_CALLS: ContextVar[str] = ContextVar("blixard digest of the calls of the next wait", default="")
+_PENDING_CALLS: ContextVar[DeferredToolRequests | None] = ContextVar("blixard calls of the next wait", default=None)
 
 
 def list_waiting_handlers(root: AbstractCapability[Any]) -> list[AbstractCapability[Any]]:
@@ -50,9 +49,7 @@ class RequestsObserver(AbstractCapability[Any]):
 
     async def handle_deferred_tool_calls(self, ctx: RunContext[Any], *, requests: DeferredToolRequests) -> None:
         del ctx
-        approvals = [call.tool_call_id for call in requests.approvals]
-        calls = [call.tool_call_id for call in requests.calls]
-        _PENDING_CALLS.set(_digest_calls(approvals, calls))
+        _PENDING_CALLS.set(requests)
 
 
 def _digest_calls(approvals: Iterable[str], calls: Iterable[str]) -> str:
@@ -79,26 +76,67 @@ class SignalWaiter(ExternalEventWaiter):
         key = self.run_key, name, attempt.counts[self.run_key, name]
         # The token is derived, not drawn, so it stays valid if a crash repeats the call of `ask`.
         signal = f"answer-{Fingerprint(key).digest[:16]}"
-        token = f"{job.id}:{signal}{_PENDING_CALLS.get()}"
-        _PENDING_CALLS.set("")
+        pending = _PENDING_CALLS.get()
+        _PENDING_CALLS.set(None)
+        requests = {} if pending is None else _list_requests(key, pending)
+        token = f"{job.id}:{signal}"
+        if pending is not None:
+            token += _digest_calls(
+                *([call.tool_call_id for call in each] for each in (pending.approvals, pending.calls))
+            )
 
         async def send() -> object:
-            return {"caller": self.caller, "answer": await ask(token)}
+            answer = await ask(token)
+            if is_listed := answer is None and bool(requests):
+                announce(list(requests.values()))
+            return {"caller": self.caller, "answer": answer, "is_listed": is_listed}
 
         asked = await attempt.step(f"{self.agent}: ask for {name}", key, send)
         if asked["caller"] != self.caller:
             message = f"a run of {self.agent!r} with other deps or in another task has asked for this answer"
             raise AmbiguousRun(message, field="run_id", hint=RUN_ID_HINT)
         answer: JsonValue = asked["answer"]
+        if answer is None:  # A wait that release 0.9 has begun accepts only its token.
+            answer = await _receive(signal, requests if asked.get("is_listed") else {}, timeout)
+        return answer
 
-        async def receive() -> JsonValue:
-            received: tuple[str, JsonValue] = await job.wait_for_any_async(signal, timeout=timeout)
-            return received[1]
 
-        try:
-            return await attempt.wait(receive) if answer is None else answer
-        except WaitTimedOut as error:
-            raise ExternalEventError(f"no answer arrived within {timeout}") from error
+def _list_requests(key: object, pending: DeferredToolRequests) -> dict[str, Request]:
+    return {
+        call.tool_call_id: Request(
+            (key, call.tool_call_id), {"tool": call.tool_name, "arguments": call.args_as_dict()}, is_decision
+        )
+        for calls, is_decision in ((pending.approvals, True), (pending.calls, False))
+        for call in calls
+    }
+
+
+async def _receive(signal: str, requests: dict[str, Request], timeout: dt.timedelta | None) -> JsonValue:  # noqa: ASYNC109 -- it is durable
+    """Wait for the answer to a token, or for one to each of its calls. A call keeps the first that it gets."""
+    received: dict[str, Any] = {}
+    silence = f"no answer arrived within {timeout}"
+    try:
+        if requests:
+            await receive_answers(list(requests.values()), received, partial(wait_for_signal, timeout=timeout), signal)
+        else:
+            _, received[signal] = await wait_for_signal([signal], timeout)
+    except WaitTimedOut as error:
+        if not received:
+            raise ExternalEventError(silence) from error
+    if received.keys() == {signal}:
+        return cast("JsonValue", received[signal])
+    results = _RESULTS.validate_python(received.get(signal, {}))
+    for call, request in requests.items():
+        if request.signal not in received and request.is_decision:
+            results.approvals.setdefault(call, ToolDenied(silence))
+        elif request.signal not in received:
+            results.calls.setdefault(call, ToolFailed(silence))
+        elif request.is_decision:
+            approved, message = read_answer(request, received[request.signal])
+            results.approvals[call] = ToolDenied(message) if message and not approved else approved
+        else:
+            results.calls[call] = ToolReturn(received[request.signal])
+    return cast("JsonValue", _RESULTS.dump_python(results, mode="json", by_alias=True))
 
 
 def resolve_external_event(token: str, payload: object, *, client: Client | None = None) -> None:
@@ -121,8 +159,7 @@ def resolve_external_event(token: str, payload: object, *, client: Client | None
         raise InvalidRequest(f"the payload cannot be converted to JSON: {error}", field="payload") from error
     if parts["calls"]:
         _check_decision(value, parts["calls"])
-    handle: JobHandle[object] = JobHandle(client or shared_client(), parts["job"], Encoding.JSON)
-    handle.signal(parts["signal"], value, key=parts["signal"])
+    send_answer(parts["job"], parts["signal"], value, client)
 
 
 def _check_decision(value: object, pending_calls: str) -> None:

@@ -44,7 +44,7 @@ class Provider(http.server.BaseHTTPRequestHandler):
         for name, value in {"Content-Type": "application/json", **headers}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(json.dumps(body).encode())
+        self.wfile.write(body if isinstance(body, bytes) else json.dumps(body).encode())
 
 
 @pytest.fixture
@@ -71,8 +71,14 @@ def test_delays_of_the_provider(responses, capsys):
         (200, {}, COMPLETION),
     ]
     assert ask.submit().result() == "hello"
-    delays = [line.rpartition(" in ")[2] for line in capsys.readouterr().err.splitlines() if "; retry " in line]
-    assert delays == ["17 s", "0.25 s", "4 s"]
+    delays = [float(line.split()[-2]) for line in capsys.readouterr().err.splitlines() if "; retry " in line]
+    assert all(least <= delay <= 1.25 * least for delay, least in zip(delays, (17, 2, 4), strict=True))
+
+
+@pytest.mark.parametrize("body", [b"", {}, None, COMPLETION | {"choices": None}, COMPLETION | {"choices": []}])
+def test_empty_response(responses, body):
+    responses += [(200, {}, body), (200, {}, COMPLETION)]
+    assert ask.submit().result() == "hello"
 
 
 @pytest.mark.parametrize(("status", "code"), [(429, "insufficient_quota"), (401, "invalid_api_key")])

@@ -6,3 +6,7 @@ except ImportError as error:
     raise ImportError(
         "blixard.openai_agents needs OpenAI's Agents SDK; install Blixard with the extra 'openai-agents'"
     ) from error
+
+from blixard.openai_agents.runner import DurableRunner, StreamedRun
+
+__all__ = ["DurableRunner", "StreamedRun"]

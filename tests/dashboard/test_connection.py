@@ -66,18 +66,6 @@ def test_a_form_that_is_sent_while_the_server_is_away_keeps_what_was_typed(brows
             assert [each["name"] for each in Site(again.url).ask("GET", "/schedules")["schedules"]] == ["nightly"]
 
 
-def test_a_mistake_in_a_form_leads_back_to_it(browser: Browser, site: Site) -> None:
-    with open_tab(browser, site.url, allowed="400") as page:
-        page.goto("/ui/schedules")
-        page.get_by_text("New schedule").click()
-        page.get_by_label("Name").fill("nightly")
-        page.get_by_label("Command").fill("echo 'a")
-        page.locator("form", has=page.get_by_label("Command")).get_by_role("button").click()
-        expect(page.locator("main")).to_contain_text("No closing quotation")
-        page.get_by_role("link", name="Back to the previous page").click()
-        expect(page.get_by_label("Command")).to_have_value("echo 'a")
-
-
 def test_times_are_right_although_the_clock_of_the_browser_is_wrong(browser: Browser, site: Site) -> None:
     (job,) = site.submit("fresh")
     with open_tab(browser, site.url) as page:

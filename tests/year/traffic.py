@@ -244,6 +244,13 @@ async def tokens_and_logins(year):
 
 
 @daily
+async def dashboard_form(year):
+    digest = digest_of(year.word())
+    await year.plane.form_keys.claim(digest, "request", year.plane.clock.now())
+    await year.plane.form_keys.answer(digest, "outcome")
+
+
+@daily
 async def temporary_team(year):
     """A namespace for a preview deployment is set up, used and removed."""
     plane = year.plane

@@ -53,6 +53,7 @@ WITHOUT_MARKER = {
     "the names of classes, in rows that are deleted with their job": """
         .types job_histories.continued_types job_histories.staged_types
     """,
+    "digests, and ciphertext whose key only a browser has": "form_keys",
     "about deliveries that started no job": "trigger_deliveries.reason",
     "always empty": "intake",
 }

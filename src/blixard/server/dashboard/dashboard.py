@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 from collections.abc import Sequence
 from functools import partial
@@ -11,10 +12,10 @@ from urllib.parse import unquote, urlsplit
 
 from blixard.domain.identifiers.ids import DEFAULT_NAMESPACE
 from blixard.domain.rules.namespaces import check_namespace
-from blixard.errors import Forbidden, InvalidRequest, LoginFailed, NotFound, Unauthenticated
+from blixard.errors import BlixardError, Forbidden, InvalidRequest, LoginFailed, NotFound, Unauthenticated
 from blixard.protocol.route import Scope
 from blixard.protocol.routes import JSON
-from blixard.protocol.transport.problems import problem_from_error
+from blixard.protocol.transport.problems import Problem, problem_from_error
 from blixard.server.api.auth import sign_in_links
 from blixard.server.api.auth.access import Access, check_origin
 from blixard.server.api.http.bodies import raw_path
@@ -24,6 +25,8 @@ from blixard.server.api.operation import ApiContext, Endpoint, error_response, e
 from blixard.server.api.waits import ClientDisconnected
 from blixard.server.dashboard import sign_in
 from blixard.server.dashboard.assets import load_assets
+from blixard.server.dashboard.forms import markup, wording
+from blixard.server.dashboard.forms.once import run_once
 from blixard.server.dashboard.live import LiveResponse
 from blixard.server.dashboard.live_views import JOB_SECONDS, SECONDS, LiveViews, ViewSource
 from blixard.server.dashboard.login_page import LoginPage, login_cookie, login_cookie_name, requested_page
@@ -95,7 +98,9 @@ class Dashboard:
             if path == LIVE:
                 return await self._watch(request)
             page, request.parameters = find_page(method, path)
-            response = await page.show(request)
+            response = await (
+                page.show(request) if method == "GET" or path == "logout" else run_once(request, page.show)
+            )
         except ClientDisconnected:
             return Response(499)
         except LoginFailed as error:
@@ -103,7 +108,7 @@ class Dashboard:
         except Unauthenticated as error:
             return self._login_page.prompt(request, error)
         except Exception as error:  # noqa: BLE001 -- becomes an error response
-            return self._render_error(request, error)
+            return await self._render_error(request, error)
         if cookie and path != "logout":
             response.headers.append(login_cookie(scope, cookie))
         return compress(response) if method == "GET" and accepts_gzip(scope) else response
@@ -152,11 +157,39 @@ class Dashboard:
         except NotFound as error:
             return error_response(error, get_exchange(scope).request_id)
 
-    def _render_error(self, request: PageRequest, error: Exception) -> Response:
+    async def _render_error(self, request: PageRequest, error: Exception) -> Response:
         request_id = get_exchange(request.scope).request_id
         logged = error_response(error, request_id)  # logs internal errors
-        problem = problem_from_error(explain_error(error), request_id=request_id)
+        problem = wording.reword(problem_from_error(explain_error(error), request_id=request_id))
+        if request.sent and request.access.scopes:
+            with contextlib.suppress(BlixardError):  # The form's page may be gone too.
+                return await self._render_form_again(request, problem, logged.status)
         return request.render("problem.html", status=logged.status, problem=problem, back=request.referrer)
+
+    async def _render_form_again(self, request: PageRequest, problem: Problem, status: int) -> Response:
+        """Render the page of a form that has failed, with the error and the input. Raises ``NotFound``."""
+        if not request.referrer and markup.KEY not in request.sent:
+            raise NotFound("the form's page is not known")
+        path, _, query = request.referrer.partition("?")
+        page, parameters = find_page("GET", path)
+        scope = request.scope.copy()
+        scope["method"], scope["query_string"] = "GET", query.encode()
+        again = self._new_request(
+            request.access, scope, request.receive, path=path, parameters=parameters, is_logged_in=request.is_logged_in
+        )
+        again.up, again.namespaces = request.up, request.namespaces
+        again.home, again.is_in_namespace = request.home, request.is_in_namespace
+        again.refusal = markup.Refusal(
+            action=request.up + request.path,
+            fields=request.sent if request.fields is None else request.fields,
+            message=wording.describe(problem, request.up),
+            field=problem.field or "",
+            status=status,
+        )
+        response = await page.show(again)
+        if response.status != status:  # It is a redirect or a download.
+            raise NotFound("the form's page is not known")
+        return response
 
 
 def split_namespace(path: str) -> tuple[str, str]:

@@ -14,7 +14,7 @@ from blixard.server.api.http.client_address import client_address
 from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
 from blixard.server.dashboard.logins import MAX_SECONDS, Logins, find_session, get_cookie
-from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first
+from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first, is_safe_redirect
 
 if TYPE_CHECKING:
     from blixard.server.api.http.asgi import HTTPScope
@@ -145,16 +145,6 @@ def requested_page(request: PageRequest) -> str:
         return ""
     query = request.scope["query_string"].decode("latin-1")
     return f"{request.path}?{query}" if query else request.path
-
-
-def is_safe_redirect(wanted: str) -> bool:
-    """Return whether a redirect target is a page under ``/ui/``. This prevents open redirects."""
-    return (
-        wanted.isascii()
-        and wanted.isprintable()
-        and not wanted.startswith((".", "/", "\\"))
-        and ":" not in wanted.split("?", maxsplit=1)[0]
-    )
 
 
 class LoginFailures:

@@ -27,6 +27,7 @@ from blixard.server.api.http.bodies import check_media_type, is_encrypted, raw_p
 from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
 from blixard.server.api.operation import ApiContext, Endpoint, HttpCall
+from blixard.server.dashboard.forms import markup
 from blixard.server.dashboard.logins import get_cookie
 from blixard.server.dashboard.templates import MENU
 
@@ -42,6 +43,8 @@ MAX_FIELDS = 2_000
 FORM = "application/x-www-form-urlencoded"
 FLASH_COOKIE = "blixard_said"
 """Name of the flash cookie, which carries the result of an action to the next page."""
+_FAILED = "\0"
+"""Starts the flash message of a failure."""
 HTML = "text/html; charset=utf-8"
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
@@ -91,6 +94,14 @@ class PageRequest:
         """The namespace used for URLs that do not specify one."""
         self.is_in_namespace = False
         """Whether the URL specifies a namespace, as in ``/ui/@data/jobs``."""
+        self.sent: dict[str, list[str]] = self.query
+        """Everything that a form has sent. For a POST request, ``form`` reads it."""
+        self.fields: dict[str, list[str]] | None = None
+        """What ``form`` has returned."""
+        self.refusal: markup.Refusal | None = None
+        """A form of this page that has failed, and is shown again."""
+        self.response_to_repeat: Response | None = None
+        """What a repetition of this request gets instead of its response."""
         self._endpoints = endpoints
         self._templates = templates
 
@@ -173,9 +184,14 @@ class PageRequest:
         check_scopes(route, self.access)
 
     async def form(self) -> dict[str, list[str]]:
-        """Return the fields of a submitted form."""
-        check_media_type(self.scope, (FORM,))
-        return _parse_fields(await read_body(self.scope, self.receive, MAX_FORM_BYTES))
+        """Return the fields of a submitted form. Of an edit form's visible fields, it has only the edited ones."""
+        if self.fields is None:
+            body = await read_body(self.scope, self.receive, MAX_FORM_BYTES)
+            if body:
+                check_media_type(self.scope, (FORM,))
+            self.sent = _parse_fields(body.replace(b"%0D%0A", b"%0A"))  # Browsers send each line break as CRLF.
+            self.fields = markup.drop_unedited(self.sent)
+        return self.fields
 
     def render(
         self,
@@ -193,15 +209,42 @@ class PageRequest:
         flash = "" if self.is_live or is_fragment else _read_flash(self.scope)
         if flash:
             headers = (*headers, _flash_header(""))
-        text = self._templates.render(
-            template, {"request": self, "up": self.up, "flash": flash, **values}, is_live=self.is_live
-        )
+        values |= {"request": self, "up": self.up, "flash": flash.removeprefix(_FAILED)}
+        if self.refusal is None:
+            text = self._render_text(template, values | {"has_failed": flash.startswith(_FAILED)})
+        else:
+            status, text = self.refusal.status, self._render_refusal(template, values, self.refusal)
         return Response(status, text.encode(errors="replace"), content_type=HTML, headers=[*SECURITY_HEADERS, *headers])
 
-    def redirect(self, path: str, flash: str = "") -> Response:
+    def _render_text(self, template: str, values: Mapping[str, object]) -> str:
+        text = self._templates.render(template, values, is_live=self.is_live)
+        return markup.add_fields(text, self._place, None if self.is_live else int(self.now.timestamp()))
+
+    def _render_refusal(self, template: str, values: dict[str, object], refusal: markup.Refusal) -> str:
+        # The page has the action's URL, against which the links of a live update would be wrong.
+        values = values | {"live_view": None, "flash": "", "has_failed": True}
+        filled = markup.show_refusal(self._render_text(template, values), self._place, refusal)
+        return filled or self._render_text(template, values | {"flash": refusal.message})
+
+    @property
+    def _place(self) -> str:
+        """The page's path and query, or an empty string if it is the response to an action."""
+        query = self.scope["query_string"].decode("latin-1")
+        return "" if self.scope["method"] == "POST" else f"{self.path}{'?' if query else ''}{query}"
+
+    def show_secret(self, *, title: str, secret: str, what: str, command: str, back: str) -> Response:
+        """Render a new secret. A repetition of the request leads to the page ``back``, without the secret."""
+        self.response_to_repeat = self.redirect(
+            back, f"{title}: this was already done, and the secret is shown only once. If you have lost it, replace it."
+        )
+        return self.render("secret.html", title=title, secret=secret, what=what, command=command, back=back)
+
+    def redirect(self, path: str, flash: str = "", *, has_failed: bool = False) -> Response:
         """Redirect to another dashboard page, with ``flash`` as a flash message."""
         headers = [(b"location", (self.up + path).encode()), *SECURITY_HEADERS]
-        return Response(303, headers=[*headers, _flash_header(flash)] if flash else headers)
+        if flash:
+            headers.append(_flash_header(_FAILED + flash if has_failed else flash))
+        return Response(303, headers=headers)
 
     def redirect_back(self, path: str, flash: str) -> Response:
         """Redirect to the referring page, keeping its filter and position, or to ``path`` if there is none."""
@@ -209,12 +252,24 @@ class PageRequest:
 
     @property
     def referrer(self) -> str:
-        """The referring dashboard page, or an empty string."""
+        """The dashboard page that has the form or the link, or an empty string."""
+        page = get_first(self.sent, markup.PAGE)
+        if page and is_safe_redirect(page):
+            return page
         referrer = urlsplit(get_header(self.scope, "referer"))
         _, is_dashboard, page = referrer.path.rpartition(raw_path(self.scope).removesuffix(self.path))
-        if not is_dashboard or (page == self.path and self.scope["method"] != "POST"):
-            return ""
-        return f"{page}?{referrer.query}" if referrer.query else page
+        page += f"?{referrer.query}" if referrer.query else ""
+        return page if is_dashboard and page != self._place else ""
+
+
+def is_safe_redirect(wanted: str) -> bool:
+    """Return whether a redirect target is a page under ``/ui/``. This prevents open redirects."""
+    return (
+        wanted.isascii()
+        and wanted.isprintable()
+        and not wanted.startswith((".", "/", "\\"))
+        and ":" not in wanted.split("?", maxsplit=1)[0]
+    )
 
 
 def get_first(fields: Mapping[str, list[str]], name: str, default: str = "") -> str:
@@ -239,16 +294,17 @@ def parse_time_field(fields: Mapping[str, list[str]], name: str) -> dt.datetime 
         raise InvalidRequest(f"invalid time {text[:40]!r}", field=name) from None
 
 
-def read_json(text: str) -> msgspec.Raw:
+def read_json(text: str, field: str) -> msgspec.Raw:
     """Validate and compact JSON from a form field. Raises ``InvalidRequest``."""
     raw = text.encode()
     if len(raw) > MAX_INLINE_ARGUMENTS_BYTES:
-        raise InvalidRequest(f"the value is {len(raw):,} bytes; the limit here is {MAX_INLINE_ARGUMENTS_BYTES:,}")
+        message = f"the value is {len(raw):,} bytes; the limit here is {MAX_INLINE_ARGUMENTS_BYTES:,}"
+        raise InvalidRequest(message, field=field)
     try:
         return msgspec.Raw(msgspec.json.format(raw, indent=-1))
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise InvalidRequest(
-            f"the value is not JSON: {error}", hint='put strings in double quotes: "like this"'
+            f"the value is not JSON: {error}", field=field, hint='put strings in double quotes: "like this"'
         ) from None
 
 

@@ -20,12 +20,11 @@ from blixard.server.api.http.response import Header, Response
 from blixard.server.dashboard.login_page import (
     SIGN_IN,
     cookie_name,
-    is_safe_redirect,
     login_cookie,
     set_cookie,
 )
 from blixard.server.dashboard.logins import Logins, get_cookie
-from blixard.server.dashboard.page_request import PageRequest, get_first
+from blixard.server.dashboard.page_request import PageRequest, get_first, is_safe_redirect
 
 if TYPE_CHECKING:
     from blixard.server.api.auth.identity_provider import IdentityProvider

@@ -35,6 +35,7 @@ from blixard.core.storage.repositories.sessions import SessionRepository
 from blixard.core.storage.repositories.steps import StepRepository
 from blixard.core.storage.repositories.streams import StreamRepository
 from blixard.core.storage.repositories.teams.audit import AuditRepository
+from blixard.core.storage.repositories.teams.form_keys import FormKeyRepository
 from blixard.core.storage.repositories.teams.namespaces import NamespaceRepository
 from blixard.core.storage.repositories.teams.people import PeopleRepository
 from blixard.core.storage.repositories.teams.quotas import QuotaRepository
@@ -72,6 +73,7 @@ class Repositories:
         self.dependencies = DependencyRepository(database, STATEMENTS)
         self.directories = DirectoryRepository(database, STATEMENTS)
         self.events = EventRepository(database, STATEMENTS)
+        self.form_keys = FormKeyRepository(database, STATEMENTS)
         self.function_pauses = FunctionPauseRepository(database, STATEMENTS)
         self.history = HistoryRepository(database, STATEMENTS)
         self.images = ImageRepository(database, STATEMENTS)

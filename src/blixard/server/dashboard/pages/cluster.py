@@ -20,8 +20,7 @@ async def show(request: PageRequest) -> Response:
 
 async def create_join_token(request: PageRequest) -> Response:
     reply = await request.call(routes.CREATE_JOIN_TOKEN, CreateJoinTokenRequest())
-    return request.render(
-        "secret.html",
+    return request.show_secret(
         title="Join token",
         secret=reply.token,
         what="Run this on the new node within an hour:",

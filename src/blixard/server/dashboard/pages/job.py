@@ -125,7 +125,7 @@ async def submit_edited(request: PageRequest) -> Response:
         types=recipe.types,
     )
     if recipe.arguments_blob is None:
-        new_job = msgspec.structs.replace(new_job, arguments=read_json(get_first(fields, "arguments")))
+        new_job = msgspec.structs.replace(new_job, arguments=read_json(get_first(fields, "arguments"), "arguments"))
     reply = await request.call(routes.SUBMIT, SubmitRequest(spec=recipe.spec, jobs=[new_job]))
     return request.redirect(f"jobs/{reply.ids[0]}", "New job submitted.")
 
@@ -134,7 +134,9 @@ async def signal(request: PageRequest) -> Response:
     fields, job_id = await request.form(), request.parameters["job_id"]
     name = get_first(fields, "name")
     await request.call(
-        routes.SIGNAL, SignalRequest(name=name, value=read_json(get_first(fields, "value") or "null")), job_id=job_id
+        routes.SIGNAL,
+        SignalRequest(name=name, value=read_json(get_first(fields, "value") or "null", "value")),
+        job_id=job_id,
     )
     return request.redirect(f"jobs/{url_quote(job_id)}", f"The signal {name!r} was sent.")
 

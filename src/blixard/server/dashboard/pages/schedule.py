@@ -82,7 +82,7 @@ async def update(request: PageRequest) -> Response:
     if "command" in fields:
         spec = msgspec.structs.replace(spec, payload=CommandPayload(argv=_read_command(fields)))
     if "arguments" in fields:
-        job = msgspec.structs.replace(job, arguments=read_json(get_first(fields, "arguments")))
+        job = msgspec.structs.replace(job, arguments=read_json(get_first(fields, "arguments"), "arguments"))
     missed = MissedPolicy(get_first(fields, "missed", old.missed))
     new = msgspec.structs.replace(
         old,

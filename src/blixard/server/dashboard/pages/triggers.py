@@ -65,8 +65,7 @@ def _show_secret(request: PageRequest, reply: PutTriggerReply) -> Response:
             "Enter the signing secret that Stripe shows for this URL." if is_stripe else "The trigger is unchanged."
         )
         return request.redirect(f"triggers/{url_quote(reply.trigger.name)}", message)
-    return request.render(
-        "secret.html",
+    return request.show_secret(
         title=f"Trigger {reply.trigger.name}",
         secret=reply.secret,
         what="Enter this secret and the following URL in the sender's settings:",

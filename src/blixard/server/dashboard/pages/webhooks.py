@@ -17,8 +17,7 @@ async def add(request: PageRequest) -> Response:
         schedule=get_first(fields, "schedule").strip() or None,
     )
     reply = await request.call(routes.ADD_WEBHOOK, body)
-    return request.render(
-        "secret.html",
+    return request.show_secret(
         title=f"Webhook {reply.webhook.name}",
         secret=reply.secret,
         what="The receiver uses this secret to verify the signature of each delivery.",

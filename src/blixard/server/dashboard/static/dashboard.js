@@ -225,16 +225,44 @@ for (const button of document.querySelectorAll("button[data-copy]")) {
 }
 
 // A form that is sent while the server restarts would end in the browser's error page, and what was typed would be lost.
-const unsent = document.getElementById("unsent"), tried = new WeakSet();
+// A second click is dropped, because its response would replace the first, which alone shows a new secret.
+const unsent = document.getElementById("unsent"), tried = new WeakSet(), SENDING = 10000;
+let sentAt = -Infinity;
 document.addEventListener("submit", async (event) => {
   const form = event.target;
   if (form.method !== "post" || tried.delete(form)) return;
   event.preventDefault();
+  if (performance.now() - sentAt < SENDING) return;
+  sentAt = performance.now();
   const hasServer = await fetch(document.querySelector("link[rel=icon]").href, { cache: "no-store" }).then(() => true, () => false);
   unsent.hidden = hasServer;
-  if (!hasServer) return;
+  if (!hasServer || !form.isConnected) return void (sentAt = -Infinity);
   tried.add(form);
   form.requestSubmit(event.submitter);
+});
+
+// A form keeps the key with which it was first sent. It has none after a live update, which all viewers share, and needs
+// a new one when the browser restores its page after an answer.
+const keys = new Map();
+let isRestored = false;
+
+function newKey() {
+  const digits = [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0"));
+  return `${Math.floor(now() / 1000)}.${digits.join("")}`;
+}
+
+document.addEventListener("formdata", ({ target, formData }) => {
+  if (!formData.has("_key")) return;
+  const form = target.getAttribute("id") ?? target; // Updates keep the ids of buttons, but may replace their elements.
+  if (!keys.has(form)) keys.set(form, (!isRestored && formData.get("_key")) || newKey());
+  formData.set("_key", keys.get(form));
+});
+
+addEventListener("pageshow", (event) => {
+  if (!event.persisted) return;
+  isRestored = true;
+  sentAt = -Infinity;
+  keys.clear();
 });
 
 // The browser still has what was typed into the form on the page before.

@@ -23,8 +23,7 @@ async def create(request: PageRequest) -> Response:
         expires_in=int(days) * DAY if days else None,
     )
     reply = await request.call(routes.CREATE_TOKEN, body)
-    return request.render(
-        "secret.html",
+    return request.show_secret(
         title=f"Token {reply.token.name}",
         secret=reply.secret,
         what="Pass the token to clients in an environment variable:",

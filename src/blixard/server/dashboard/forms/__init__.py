@@ -1,0 +1,1 @@
+"""What all forms share: their keys, their edits and their errors."""

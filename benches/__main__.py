@@ -21,6 +21,7 @@ from pathlib import Path
 import psutil
 
 from benches import (
+    agent_runs,
     celery_apps,
     images,
     inference,
@@ -64,6 +65,7 @@ SECTIONS: dict[str, Callable[[Bench], str]] = {
     "django-runs": runs.measure_django_runs,
     "workflows": maps.measure_workflows,
     "steps": steps.measure_steps,
+    "agents": agent_runs.measure_agents,
     "sequences": sequences.measure_sequences,
     "startup": server.measure_startup,
     "memory": server.measure_memory,

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import datetime as dt
 import enum
+import inspect
+import ipaddress
+import numbers
+import pathlib
 import sys
 import types
 import typing
-from collections import deque
-from collections.abc import Iterator, Mapping
+import uuid
+import zoneinfo
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any  # An agent's context may hold anything.
 
 import msgspec
 
 from blixard.domain.values.annotated_classes import ClassNotAnnotated
 from blixard.domain.values.annotations import EVALUATION_ERRORS, AnnotationScope, get_converter
-from blixard.domain.values.converters import NotCarried
 from blixard.domain.values.pydantic_models import is_model_class
 from blixard.domain.values.stored_types import decode_types, encode_types
 from blixard.domain.values.typed_values import ValueCodec, encode_form
@@ -26,7 +32,14 @@ Edit = dict[str, Any]
 """One change, as JSON."""
 _Path = list[Any]
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+_Sequence = list | deque | tuple
+_Value = (
+    *(str, bytes, bytearray, frozenset, enum.Enum, numbers.Number, uuid.UUID, pathlib.PurePath),
+    *(dt.date, dt.time, dt.timedelta, zoneinfo.ZoneInfo, ipaddress.IPv4Address, ipaddress.IPv6Address),
+)
 _MAX_DEPTH = 50
+_MAX_VISITS = 3
+"""How often an object with several owners is copied. A graph may have exponentially many paths to it."""
 _OTHER = object()
 """Stands for an object that is not plain data."""
 
@@ -50,33 +63,46 @@ class _Arguments:
 
 def copy_data(context: object) -> object:
     """Return a deep copy of an object's plain data. Only here do the attributes of an ordinary object count."""
-    if dataclasses.is_dataclass(context) or _is_record(context):
+    visits: Counter[int] = Counter()
+    if _is_record(context):
         fields = _list_fields(context)
-    elif hasattr(context, "__dict__") and not isinstance(context, Mapping | list) and not _is_resource(context):
+    elif type(context).__dictoffset__ and not _is_a(context, Mapping | _Sequence | set) and not _is_resource(context):
         fields = {name: value for name, value in dict(vars(context)).items() if not name.startswith("_")}
     else:
-        return _copy(context, ())
-    return _Copy(type(context), {name: _copy(value, (id(context),)) for name, value in fields.items()}, context)
+        return _copy(context, (), visits)
+    content = {name: _copy(value, (id(context),), visits) for name, value in fields.items()}
+    return _Copy(type(context), content, context)
 
 
-def _copy(value: Any, parents: tuple[int, ...]) -> object:
+def _copy(value: Any, parents: tuple[int, ...], visits: Counter[int]) -> object:
     if type(value) in _SCALARS:
         return value
     if id(value) in parents or len(parents) == _MAX_DEPTH or _is_resource(value):
         return _OTHER
+    visits[id(value)] += 1
+    if visits[id(value)] > _MAX_VISITS:
+        return _Copy(type(value), id(value), value, is_mutable=False)
     parents = (*parents, id(value))
     # Each container is first read in one operation, since a tool in another thread may be changing it.
-    if isinstance(value, list | deque):
-        return _Copy(type(value), [_copy(item, parents) for item in list(value)], value)
-    if isinstance(value, set):
+    if _is_a(value, _Sequence):
+        return _Copy(type(value), [_copy(item, parents, visits) for item in list(value)], value)
+    if _is_a(value, set):
         return _Copy(type(value), frozenset(value), value)
-    if isinstance(value, dict) or _is_record(value):
-        items = dict(value) if isinstance(value, dict) else _list_fields(value)
-        return _Copy(type(value), {key: _copy(item, parents) for key, item in items.items()}, value)
-    if not isinstance(value, Mapping):
-        with contextlib.suppress(NotCarried):
-            return _Copy(type(value), _write(value), value, is_mutable=False)
+    if _is_a(value, dict) or _is_record(value):
+        items = dict(value) if _is_a(value, dict) else _list_fields(value)
+        return _Copy(type(value), {key: _copy(item, parents, visits) for key, item in items.items()}, value)
+    if _is_a(value, _Value):
+        return _Copy(type(value), bytes(value) if _is_a(value, bytearray) else value, value, is_mutable=False)
     return _OTHER
+
+
+def _copy_value(value: object) -> object:
+    return _copy(value, (), Counter())
+
+
+def _is_a(value: object, classes: Any) -> bool:
+    """Unlike ``isinstance``, this does not make a lazy proxy, such as Django's user, load its object."""
+    return issubclass(type(value), classes)
 
 
 def _is_resource(value: object) -> bool:
@@ -92,8 +118,10 @@ def _is_record(value: object) -> bool:
 
 
 def _list_fields(record: Any) -> dict[str, object]:
+    """Read only what the object holds, because an attribute of a database row may run a query."""
     names = [*getattr(record, "__dataclass_fields__", ()), *getattr(record, "__struct_fields__", ())]
-    fields = {name: getattr(record, name, _OTHER) for name in names} | dict(getattr(record, "__dict__", ()))
+    slots = [name for name in names if inspect.ismemberdescriptor(inspect.getattr_static(type(record), name, None))]
+    fields = {name: getattr(record, name, _OTHER) for name in slots} | dict(getattr(record, "__dict__", ()))
     if is_model_class(type(record)):
         fields |= (record.model_extra or {}) | (record.__pydantic_private__ or {})
     return fields
@@ -120,7 +148,7 @@ def _compare(before: Any, after: Any, path: _Path) -> Iterator[Edit]:
         yield from _make_edit("set", path, [after])
     elif isinstance(after.content, frozenset):
         old, new = before.content, after.content
-        yield from _make_edit("update", path, [_copy(set(old - new), ()), _copy(set(new - old), ())])
+        yield from _make_edit("update", path, [_copy_value(set(old - new)), _copy_value(set(new - old))])
     elif isinstance(after.content, list):
         yield from _compare_lists(before.content, after.content, path)
     else:
@@ -151,23 +179,23 @@ def _count_equal(first: list[object], second: list[object]) -> int:
 def _make_edit(action: str, path: _Path, arguments: list[object]) -> Iterator[Edit]:
     """Yield nothing if a new value is not plain data throughout."""
     values = [each.source if isinstance(each, _Copy) else each for each in arguments]
-    with contextlib.suppress(NotCarried):
+    with contextlib.suppress(Exception):  # Other objects may raise anything when they are inspected.
         data, stored_types = _write(_Arguments([path, *values]))
-        classes = {*_list_classes([*(_copy(key, ()) for key in path), *arguments])}
+        classes = set(_list_classes([_copy_value([path, *values])]))
         names = sorted(f"{cls.__module__}:{cls.__qualname__}" for cls in classes if _is_own(cls))
         yield {"action": action, "data": data.decode(), "types": stored_types, "classes": names}
 
 
-def _list_classes(copies: list[Any]) -> Iterator[type]:
+def _list_classes(copies: Iterable[Any]) -> Iterator[type]:
     for each in copies:
         if isinstance(each, _Copy):
             yield each.cls
             if isinstance(each.content, dict):
-                yield from _list_classes([*(_copy(key, ()) for key in each.content), *each.content.values()])
+                yield from _list_classes([*map(_copy_value, each.content), *each.content.values()])
             elif isinstance(each.content, list):
                 yield from _list_classes(each.content)
-            elif isinstance(each.source, set | frozenset | tuple):
-                yield from _list_classes([_copy(item, ()) for item in each.source])
+            elif _is_a(each.source, set | frozenset):
+                yield from _list_classes(map(_copy_value, each.source))
 
 
 def _is_own(cls: type) -> bool:
@@ -190,7 +218,7 @@ def apply_edit(context: object, edit: Edit) -> None:
     action = edit["action"]
     target: Any = context
     for key in path[:-1] if action in {"set", "delete"} else path:
-        target = target[key] if isinstance(target, dict | list | deque) else getattr(target, _check_field(key))
+        target = target[key] if isinstance(target, dict | _Sequence) else getattr(target, _check_field(key))
     if action == "update":
         target -= arguments[0]
         target |= arguments[1]

@@ -93,6 +93,28 @@ def test_the_attributes_of_an_ordinary_context(make):
     assert apply(make(), record(make(), lambda context: setattr(context, "total", 3))).total == 3
 
 
+def test_a_tuple_may_hold_changing_data():
+    edits = record(([], "id"), lambda context: context[0].append((1, [2])))
+    assert apply(([], "id"), edits) == ([(1, [2])], "id")
+
+
+def test_a_dense_graph_is_copied():
+    def make():
+        nodes = [{"links": []} for _ in range(30)]
+        for node in nodes:
+            node["links"] += nodes
+        return nodes
+
+    assert apply(make(), record(make(), lambda nodes: nodes[0].update(seen=True)))[0]["seen"]
+
+
+def test_a_lazy_object_is_not_loaded():
+    class Lazy:
+        __class__ = property(lambda _: 1 / 0)
+
+    assert record({"user": Lazy()}, lambda context: None) == []
+
+
 values = st.recursive(st.integers(0, 2), lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from("ab"), inner))
 
 

@@ -408,6 +408,19 @@ def test_an_agent_as_a_tool_has_steps_and_approvals(run, provider, options):
     assert {"expert: model request 3", "expert: tool guarded"} <= set(step_names(job))
 
 
+@pytest.mark.parametrize("status", [400, 500])
+def test_an_agent_as_a_tool_that_has_failed_does_not_continue_in_a_replay(provider, status):
+    def script(request):
+        is_expert = "ask" not in request.tools
+        return refusal(status, "failure") if is_expert and not calls["ends"] else respond(request)
+
+    provider.script = script
+    boss = make_agent(make_agent(name="expert").as_tool("ask", "Ask the expert."), name="boss")
+    job = submit_run(boss, "ask:echo:a;guarded:b")
+    decide(0, True)
+    assert (job.result().startswith("got An error occurred"), calls["a"]) == (True, 0)
+
+
 def test_lazy_tools_are_steps():
     agent = Agent("clerk", tools=[agents.lazy(lambda: make_agent().tools)])
     job = submit_run(agent, "echo:a;guarded:b")
@@ -571,14 +584,9 @@ def test_the_text_of_a_failed_request_is_withdrawn(provider):
     assert (job.result(), list(job.stream())) == ("No.", ["No", "."])
 
 
-def test_a_model_that_cannot_stream_emits_its_whole_text():
-    class Plain(ScriptedModel):
-        def stream_response(self, *arguments, **options):
-            raise NotImplementedError
-
-    agent = Agent("clerk", model=Plain([[assistant_message("Hello")]]))
-    job = submit_run(agent, "hi", using=DurableRunner(emit_text=True))
-    assert (job.result(), list(job.stream())) == ("Hello", ["Hello"])
+def test_a_custom_model_is_a_step(run):
+    model = ScriptedModel([[assistant_message("Hello")]])
+    assert (submit_run(Agent("clerk", model=model), "hi", run).result(), len(model.calls)) == ("Hello", 1)
 
 
 SHELL = Agent("admin", tools=[agents.ShellTool(executor=print)])

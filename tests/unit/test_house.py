@@ -124,7 +124,8 @@ def test_no_module_is_longer_than_700_lines() -> None:
 
 @functools.cache
 def libraries_of_the_product() -> set[str]:
-    return {name.partition(".")[0] for path in SOURCES for name in imports(path)}
+    # One adapter imports MCP's types, but its client is still a counterpart.
+    return {name.partition(".")[0] for path in SOURCES for name in imports(path)} - {"mcp"}
 
 
 def foreign(path: Path) -> Iterator[str]:

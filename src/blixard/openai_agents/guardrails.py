@@ -9,7 +9,7 @@ from typing import Any  # The kinds of guardrails have different arguments and r
 import agents
 
 from blixard.agents.tools import call_tool
-from blixard.openai_agents.scope import Scope, intercept, unscoped
+from blixard.openai_agents.scope import Scope, intercept
 from blixard.openai_agents.values import dump_value, load_value
 
 
@@ -20,7 +20,7 @@ def intercept_guardrails() -> None:
     intercept(agents.ToolOutputGuardrail, "run", _check_call)
 
 
-async def _check_input(scope: Scope, guardrail: Any, method: Any, /, agent: Any, input: Any, context: Any) -> Any:  # noqa: A002
+async def _check_input(scope: Scope, guardrail: Any, method: Any, /, agent: Any, input: Any, context: Any) -> Any:  # noqa: A002 -- the SDK's name
     async def check() -> Any:
         return (await method(agent, input, context)).output
 
@@ -54,5 +54,5 @@ async def _call(
 
     name = guardrail.get_name()
     key = await scope.make_key(type(guardrail).__name__, name, getattr(context, "tool_call_id", None))
-    stored = await call_tool(f"{agent.name}: guardrail {name}", key, unscoped(run), context=context.context)
+    stored = await scope.call(call_tool, f"{agent.name}: guardrail {name}", key, run, context=context.context)
     return live[-1] if live else cls(**{field: load_value(value) for field, value in stored.items()})

@@ -15,7 +15,7 @@ from openai.types import responses
 
 from blixard.agents.retries import EmptyResponse, Fault, call_model, classify
 from blixard.job.current import current_job
-from blixard.openai_agents.scope import Scope, intercept, unscoped
+from blixard.openai_agents.scope import Scope, intercept
 
 Record = dict[str, Any]
 _FAILURES = frozenset(("error", "response.error", "response.failed", "response.incomplete"))
@@ -44,19 +44,13 @@ def get_model(_scope: Scope, _provider: object, method: Callable[..., Model], /,
 
 async def _get_response(scope: Scope, model: Model, method: Any, /, *args: Any, **kwargs: Any) -> ModelResponse:
     live: list[ModelResponse] = []
-    emits = scope.run.speaker is scope.agent and not scope.calls
 
     async def request() -> Record:
-        if emits:
-            with contextlib.suppress(NotImplementedError):  # A custom model need not stream.
-                return await _read_stream(model.stream_response(*args, **kwargs), lambda _: None, emits=True)
+        if scope.emits_text:
+            return await _read_stream(model.stream_response(*args, **kwargs), lambda _: None, emits=True)
         with _detect_empty_body():
-            response = await method(*args, **kwargs)
-        record = _make_record(response)
-        live.append(response)
-        for *_, text in _list_texts(record) if emits else ():
-            current_job().emit(text)
-        return record
+            live.append(await method(*args, **kwargs))
+        return _make_record(live[-1])
 
     record = await _call(scope, request)
     return live[-1] if live else _restore_response(record)
@@ -64,7 +58,7 @@ async def _get_response(scope: Scope, model: Model, method: Any, /, *args: Any, 
 
 async def _stream_response(scope: Scope, _model: Model, method: Any, /, *args: Any, **kwargs: Any) -> Any:
     events: asyncio.Queue[Any] = asyncio.Queue()
-    emits = scope.run.speaker is scope.agent and not scope.calls
+    emits = scope.emits_text
     ends: list[Any] = []
 
     def forward(event: Any) -> None:
@@ -89,8 +83,8 @@ async def _call(scope: Scope, request: Any) -> Record:
     name = scope.agent.name
     key = await scope.make_key("model", name)
     label = f"{name}: model request {key[-1]}"
-    record: Record = await call_model(
-        label, key, unscoped(request), retries=scope.run.model_retries, classify=_classify
+    record: Record = await scope.call(
+        call_model, label, key, request, retries=scope.run.model_retries, classify=_classify
     )
     return record
 

@@ -65,7 +65,7 @@ class DurableRunner:
                 result = await Runner.run(starting_agent, await run.decide(result), **run.resumption_options)
         return result
 
-    def run_sync(self, starting_agent: Agent[Any], input: Input, **options: Any) -> RunResult:  # noqa: A002
+    def run_sync(self, starting_agent: Agent[Any], input: Input, **options: Any) -> RunResult:  # noqa: A002 -- the SDK's name
         try:
             loop = asyncio.get_event_loop()
         except RuntimeError:  # The loop stays, as with the SDK, because clients and sessions are bound to it.
@@ -77,7 +77,7 @@ class DurableRunner:
     def run_streamed(
         self,
         starting_agent: Agent[Any],
-        input: Input,  # noqa: A002
+        input: Input,  # noqa: A002 -- the SDK's name
         *,
         run_id: str | None = None,
         **options: Any,

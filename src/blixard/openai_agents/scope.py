@@ -13,11 +13,12 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, NoReturn  # The intercepted methods have many signatures.
 
-from agents import UserError
+from agents import AgentsException, UserError
 
-from blixard.agents.attempt import Body, get_attempt
+from blixard.agents.attempt import Body, get_attempt, make_step_name
 from blixard.agents.retries import mark_permanent
 from blixard.agents.runs import get_steps
+from blixard.job.current import current_job
 
 
 @dataclass
@@ -48,6 +49,12 @@ class Scope:
     agent: Any
     calls: tuple[str, ...] = ()
     """The IDs of the calls of agents as tools that have led here."""
+    failures: list[Callable[[], Awaitable[object]]] = field(default_factory=list)
+    """Each makes the failure of a step final, once the innermost of those calls has reported it to its model."""
+
+    @property
+    def emits_text(self) -> bool:
+        return self.run.speaker is self.agent and not self.calls
 
     async def make_key(self, *subject: object) -> tuple[object, ...]:
         """Return a key that ends in the number of times that this subject has come up here."""
@@ -55,6 +62,24 @@ class Scope:
         counts = get_attempt().counts
         counts[key] += 1
         return *key, counts[key]
+
+    async def call(
+        self, step: Callable[..., Awaitable[Any]], label: str, key: object, body: Body, **options: Any
+    ) -> Any:
+        """Run a step. A retry of the job would repeat a failed one, and so revive an agent that has been given up."""
+        mark, message = f"{label} has failed", ""
+
+        async def describe() -> str:
+            return message
+
+        if self.calls and make_step_name(mark, key) in current_job().list_stored_steps():
+            raise AgentsException(await get_attempt().step(mark, key, describe))
+        try:
+            return await step(label, key, unscoped(body), **options)
+        except Exception as error:
+            message = str(error)
+            self.failures.append(lambda: get_attempt().step(mark, key, describe))
+            raise
 
     def refuse(self, feature: str, remedy: str) -> NoReturn:
         error = UserError(f"the agent {self.agent.name!r} cannot run durably with {feature}; {remedy}")

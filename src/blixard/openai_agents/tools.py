@@ -67,8 +67,8 @@ class _Invoker:
 
         label = f"{self.scope.agent.name}: tool {tool.name}"
         key = await self.scope.make_key("tool", context.tool_call_id, tool.qualified_name, arguments)
-        stored = await call_tool(
-            label, key, unscoped(call), retries=retries, context=context.context, accepts=_is_retryable
+        stored = await self.scope.call(
+            call_tool, label, key, call, retries=retries, context=context.context, accepts=_is_retryable
         )
         output = live[0] if live else load_value(stored)
         if tool.output_json_schema is not None and isinstance(output, str) and not output.lstrip().startswith("{"):
@@ -109,10 +109,17 @@ class _AgentInvoker(_Invoker):
     """The agent's own calls are the steps. A replay must run it again, so that the SDK knows its pending approvals."""
 
     async def __call__(self, context: ToolContext[Any], arguments: str) -> Any:
-        with use_scope(dataclasses.replace(self.scope, calls=(*self.scope.calls, context.tool_call_id))):
-            output = await self.tool.on_invoke_tool(context, arguments)
-        if self.scope.run.refusal is not None:
-            raise self.scope.run.refusal
+        scope = dataclasses.replace(self.scope, calls=(*self.scope.calls, context.tool_call_id), failures=[])
+        try:
+            with use_scope(scope):
+                output = await self.tool.on_invoke_tool(context, arguments)
+        except Exception:
+            self.scope.failures.extend(scope.failures)
+            raise
+        if scope.run.refusal is not None:
+            raise scope.run.refusal
+        for make_final in scope.failures:
+            await make_final()
         return output
 
 
@@ -129,7 +136,7 @@ async def list_tools(scope: Scope, server: Any, method: Callable[..., Any], /, *
         return None if listing == listings.get(subject) else listing
 
     label = f"{scope.agent.name}: list tools of {server.name}"
-    stored = await call_step(label, key, unscoped(call), retries=scope.run.tool_retries, accepts=_is_retryable)
+    stored = await scope.call(call_step, label, key, call, retries=scope.run.tool_retries, accepts=_is_retryable)
     listing: Any = listings[subject] if stored is None else stored
     listings[subject] = listing
     return [Tool.model_validate(tool) for tool in listing]

@@ -17,7 +17,7 @@ _MEDIA = (ToolOutputText, ToolOutputImage, ToolOutputFileContent)
 
 def dump_value(value: object, *, is_json: bool = False) -> dict[str, Any]:
     """A value that would not arrive unchanged is stored as the model sees it, which is its text unless ``is_json``."""
-    value = [*map(_dump_media, value)] if _has_media(value) else _dump_media(value)  # type: ignore[call-overload]
+    value = _dump_media(value)
     if value is None or type(value) is str:
         return {"value": value}
     box: dict[str, object] = {}
@@ -30,12 +30,10 @@ def dump_value(value: object, *, is_json: bool = False) -> dict[str, Any]:
     return {"value": to_jsonable_python(value, by_alias=True) if is_json else str(value)}
 
 
-def _has_media(value: object) -> bool:
-    return isinstance(value, list | tuple) and any(isinstance(item, _MEDIA) for item in value)
-
-
 def _dump_media(value: object) -> object:
     """The SDK accepts these as dictionaries too."""
+    if isinstance(value, list | tuple) and any(isinstance(item, _MEDIA) for item in value):
+        return [_dump_media(item) for item in value]
     return value.model_dump(exclude_none=True) if isinstance(value, _MEDIA) else value
 
 

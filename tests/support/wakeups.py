@@ -17,6 +17,7 @@ from blixard.domain.job_limits import Limit
 from blixard.domain.lease import FinishedAttempt
 from blixard.protocol.events import EventFilter
 from blixard.protocol.jobs import OpenBatchRequest, SubmitRequest
+from blixard.protocol.jobs.published import PublishedQuery
 from blixard.protocol.workers import JobCallRequest
 from tests.conformance.services.worker import NAMESPACE, OFFER, ScriptedWorker, completed, failed, make_spec, submit
 from tests.waiting import PATIENCE, until_async
@@ -130,6 +131,13 @@ class Subject:
     async def for_stream_end(self):
         ref = await self.start()
         return self.stream(ref.job_id), lambda: self.worker.finish(ref)
+
+    async def for_published_value(self):
+        ref, plane = await self.start(), self.reader
+        reading = plane.published.read(plane.queries, NAMESPACE, ref.job_id, PublishedQuery(key="a", wait=60))
+        return reading, lambda: self.call(
+            self.writer, ref, "publish", {"key": "a", "value": 1, "number": 0, "mark": ""}
+        )
 
     async def for_events_of_job(self):
         return await self.follow(job=await self.submit()), self.worker.claim_one

@@ -73,6 +73,7 @@ async def uses_everything(year, worker, ref):
         "step_done": {"position": 0, "name": "a", "started_at": year.clock.now(), "value": "x" * 2000},
         "warn": {"topic": "types", "text": year.word()},
         "yield": {"position": 0, "value": 1},
+        "publish": {"key": year.word(), "value": 1, "number": 0, "mark": "[]"},
         "submit": {"function": "jobs:child", "arguments": [[], {}], "key": "1"},
     }
     for number, (kind, payload) in enumerate(calls.items(), 1):

@@ -22,8 +22,13 @@ OWN_CALLER: ContextVar[int | None] = ContextVar("blixard thread or task of the j
 
 def record_own_caller() -> Token[int | None]:
     """Declare that the current task, or else the current thread, runs the job's function."""
+    return OWN_CALLER.set(identify_caller())
+
+
+def identify_caller() -> int:
+    """Return an identifier of the current task, or else of the current thread."""
     task = _get_task()
-    return OWN_CALLER.set(threading.get_ident() if task is None else id(task))
+    return threading.get_ident() if task is None else id(task)
 
 
 async def await_as_own(work: Coroutine[Any, Any, R]) -> R:

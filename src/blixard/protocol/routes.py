@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from blixard.protocol.jobs import *
     from blixard.protocol.jobs.apps import *
     from blixard.protocol.jobs.functions import *
+    from blixard.protocol.jobs.published import *
     from blixard.protocol.jobs.routes import *
     from blixard.protocol.limits import *
     from blixard.protocol.namespaces import *
@@ -70,6 +71,7 @@ _MODULES = (
     "images",
     "jobs.functions",
     "jobs.apps",
+    "jobs.published",
     "topics",
 )
 """The modules that define routes, with the most frequently used first."""

@@ -250,6 +250,25 @@ class JobHandle(Parent, Generic[R_co]):
                 await self.result_async()
                 return
 
+    def published(self, key: str, *, wait: float = 0.0, returns: object = None) -> Any:
+        """Return the value that the job has last published under ``key``, or None if there is none.
+
+        With ``wait``, wait up to that many seconds for the key instead, and then raise ``WaitTimedOut``. If the job
+        ends without it, raise the same errors as ``result``, or ``NotFound``. ``returns`` is the type of the value,
+        as in ``wait_for``.
+        """
+        from blixard.sdk.published import PublishedRead  # Imported lazily: few programs need it.
+
+        read = PublishedRead(self.id, key, wait, returns, self._encoding)
+        return read.decode(self.client.call(lambda client: read.fetch(client, self.function)))
+
+    async def published_async(self, key: str, *, wait: float = 0.0, returns: object = None) -> Any:
+        """Asynchronous version of ``published``."""
+        from blixard.sdk.published import PublishedRead  # Imported lazily, as above.
+
+        read = PublishedRead(self.id, key, wait, returns, self._encoding)
+        return read.decode(await self.client.call_async(lambda client: read.fetch(client, self.function)))
+
     def artifacts(self) -> list[JobArtifact]:
         """Return the output files of the job's most recent finished attempt, sorted by name."""
         return [JobArtifact(self.client, artifact) for artifact in self.client.artifacts(self.id).artifacts]

@@ -34,6 +34,7 @@ IRRELEVANT = {
         "deadline",
     },
     "A later attempt cannot observe them": {"progress", "heartbeat", "extend", "cancelled", "check_cancelled"},
+    "They return nothing, and test_publishing.py interrupts them": {"publish", "publish_async"},
     "The drawn methods are built on them": {"tell", "ask", "ask_async"},
     "It discards the history, and the life cycle's machine draws it": {"continue_as_new"},
 }

@@ -52,6 +52,7 @@ def export(text, *, fails=False):
     job = blixard.current_job()
     print(mark("log"))
     job.progress(1, 2, note=mark("note"))
+    job.publish(mark("published_key"), mark("published"))
     Path("out", mark("checkpoint_name")).write_text(mark("checkpoint"))
     job.checkpoint()
     job.step(mark("step_name"), lambda: mark("step"))

@@ -44,7 +44,7 @@ WITHOUT_MARKER = {
         dependencies.parent_state events.type job_histories.staged_spec job_histories.staged_unread jobs.arguments_blob
         jobs.result_blob jobs.scheduled_root jobs.unique_scope journal.key placement_classes.isolation
         placement_classes.submitter placement_classes.worker_type reservations.outlasting schedules.last_job steps.blob
-        webhook_deliveries worker_failures.key
+        webhook_deliveries worker_failures.key published_values.mark
     """,
     "in rows that are deleted with their job or map": """
         batches.request_key blob_refs.owner job_histories.staged_arguments job_warnings jobs.results released_keys

@@ -169,7 +169,9 @@ def format_age(seconds: float) -> str:
     return f"{max(0, int(seconds))}s"
 
 
-def describe_job(job: JobDetail, events: Sequence[EventView], tree: JobTree, *, show_all: bool) -> str:
+def describe_job(
+    job: JobDetail, events: Sequence[EventView], tree: JobTree, published: Sequence[str], *, show_all: bool
+) -> str:
     """Return the output of `blixard job ID`. Long lists are collapsed unless ``show_all`` is true."""
     from blixard.cli.views.tree_view import describe_tree  # lazy, since `blixard run` imports this module
 
@@ -183,6 +185,7 @@ def describe_job(job: JobDetail, events: Sequence[EventView], tree: JobTree, *, 
         lines += ["", f"warning: {warning}"]
     if job.not_kept is not None:
         lines += ["", job.not_kept.describe()]
+    lines += published
     if job.after:
         lines += ["", "after", *(f"  {_describe_parent(parent)}" for parent in job.after)]
     history = RecentHistory(attempts=job.attempts, steps=job.steps) if show_all else collapse_history(job)

@@ -40,6 +40,8 @@ class HistoryPosition(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of checkpoints that have followed ``resume``, in all attempts."""
     enclosing_steps: tuple[int, ...] = ()
     """The positions of the steps inside which the checkpoint was stored."""
+    checkpoints: int = 0
+    """The number of checkpoints up to this one, in all attempts."""
 
 
 class DirectoryEntry(msgspec.Struct, frozen=True, array_like=True):

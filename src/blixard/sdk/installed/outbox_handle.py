@@ -86,6 +86,24 @@ class OutboxHandle(JobHandle[R_co]):
         async for value in super().stream_async():
             yield value
 
+    def published(self, key: str, *, wait: float = 0.0, returns: object = None) -> Any:
+        with contextlib.suppress(JobNotFound):
+            return super().published(key, wait=wait, returns=returns)
+        started = time.monotonic()
+        if not wait and self._is_waiting(started, None):
+            return None
+        self._wait_for_relay(wait)
+        return super().published(key, wait=_get_wait(started, wait), returns=returns)
+
+    async def published_async(self, key: str, *, wait: float = 0.0, returns: object = None) -> Any:
+        with contextlib.suppress(JobNotFound):
+            return await super().published_async(key, wait=wait, returns=returns)
+        started = time.monotonic()
+        if not wait and await asyncio.to_thread(self._is_waiting, started, None):
+            return None
+        await self._wait_for_relay_async(wait)
+        return await super().published_async(key, wait=_get_wait(started, wait), returns=returns)
+
     def cancel(self) -> JobState:
         return self._call_when_relayed(super().cancel)
 
@@ -149,6 +167,11 @@ class OutboxHandle(JobHandle[R_co]):
                     if row is not None:
                         return row
         return None
+
+
+def _get_wait(started: float, wait: float) -> float:
+    """Return the rest of a wait. It never becomes zero, which would not raise ``WaitTimedOut``."""
+    return wait and (_get_remaining(started, wait) or POLL_SECONDS)
 
 
 def _get_remaining(started: float, seconds: float | None) -> float | None:

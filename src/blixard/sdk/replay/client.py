@@ -34,6 +34,7 @@ from blixard.protocol.jobs import (
     StreamPage,
     WaitReply,
 )
+from blixard.protocol.jobs.published import PublishedPage
 from blixard.sdk.replay.attempt import IN_STEP
 from blixard.sdk.replay.failures import Failures
 from blixard.sdk.replay.journal import Observation
@@ -250,6 +251,16 @@ class WorkflowClient(AsyncClient):
     async def stream(self, job_id: str, *, after: int = 0, wait: float = 0.0) -> StreamPage:
         del job_id, after, wait
         raise unsupported_feature_error("stream")
+
+    async def published(
+        self, job_id: str, *, key: str | None = None, wait: float = 0.0, after: str = ""
+    ) -> PublishedPage:
+        del job_id, key, wait, after
+        raise InvalidRequest(
+            "published() is not available inside a workflow, because a replay would read another value",
+            field="route",
+            hint="return the value as the child's result",
+        )
 
     async def artifacts(self, job_id: str) -> ArtifactList:
         del job_id

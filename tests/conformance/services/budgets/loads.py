@@ -168,6 +168,13 @@ async def many_values(rig, n):
     return {"job_id": ref.job_id}
 
 
+async def many_published_values(rig, n):
+    ref = await rig.start_job()
+    for i in range(n):
+        await rig.call_as_job(ref, "publish", {"key": str(i), "value": rig.text, "number": i, "mark": "[]"})
+    return {"job_id": ref.job_id}
+
+
 async def long_chain(rig, n):
     await rig.submit(chain(n))
     return {"job_id": "j0"}

@@ -129,6 +129,7 @@ TABLE = {
     "events": Entry("1,000 events", (on(loads.many_attempts),)),
     "steps": Entry("1,000 steps, without their values", bounded=(on(loads.many_steps),)),
     "stream": Entry("100 values of 64 KiB", (on(loads.many_values),)),
+    "published": Entry("100 values of 64 KiB", (on(loads.many_published_values),)),
     "signal": Entry("64 KiB to a job with 1,000 signals", (loads.many_signals,)),
     "tree": Entry(
         "10,000 related jobs", (on(loads.many_children), on(loads.many_dependents)), bounded=(on(loads.long_chain),)
@@ -204,6 +205,7 @@ WAITS = {
     "batch_results": Subject.for_batch,
     "logs": Subject.for_log_of_pending_job,
     "stream": Subject.for_stream_value,
+    "published": Subject.for_published_value,
     "event_stream": Subject.for_events_of_job,
     "sync": Subject.for_claim,
     "worker_call": Subject.for_child,

@@ -35,6 +35,7 @@ class Rig:
         self._worker = InlineWorker(plane, self.time)
         self._worker.expect(JobRequirements())
         self.save_blob = self._worker.save_blob
+        self.store_checkpoint = self._worker.store_checkpoint
         self._variables = JobVariables()
         self.paused = PausedWorkflows(replay=True)
 

@@ -1,4 +1,4 @@
-"""Keeps the jobs whose values have types from workers of 0.9, which would ignore the types.
+"""Keeps jobs from workers of 0.9 if their values have types, or if they have made a call that release lacks.
 
 A job can get types at any time, from a signal or from another job's result. It is therefore checked when such a worker
 has claimed it, and then moves to a placement class that requires a newer worker.
@@ -19,14 +19,17 @@ from blixard.errors import ConstraintFailed
 
 
 async def divert_typed_jobs(core: Core, session: str, claimed: Sequence[ClaimedJob]) -> list[FinishedAttempt]:
-    """Reserve those of an old worker's claims that have types for newer workers, and return their releases."""
+    """Reserve those of an old worker's claims that it would get wrong for newer workers, and return their releases."""
     types, workflows = core.repositories.value_types, core.repositories.workflows
     namespace = claimed[0].ref.namespace
     candidates = [job for job in claimed if job.age is not RunAge.STORED_EARLIER]
     with_history = set(await types.list_typed_runs(namespace, [job.ref.job_id for job in candidates]))
+    diverted = {job.ref.job_id for job in candidates if job.types or any(item.types for item in job.results)}
+    diverted.update(with_history)
+    diverted.update(await core.repositories.published.list_live_jobs(namespace, [job.ref.job_id for job in claimed]))
     releases = []
-    for job in candidates:
-        if job.types is None and job.ref.job_id not in with_history and not any(item.types for item in job.results):
+    for job in claimed:
+        if job.ref.job_id not in diverted:
             continue
         lease, now = ParentLease(job.ref.job_id, session, job.ref.attempt), core.clock.now()
         if (stored := await workflows.find(namespace, lease.job_id)) is not None:

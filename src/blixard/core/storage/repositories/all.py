@@ -27,6 +27,7 @@ from blixard.core.storage.repositories.maintenance import MaintenanceRepository
 from blixard.core.storage.repositories.maintenance.clock import ClockRepository
 from blixard.core.storage.repositories.maintenance.store_facts import StoreFactRepository
 from blixard.core.storage.repositories.placement import PlacementRepository
+from blixard.core.storage.repositories.published import PublishedRepository
 from blixard.core.storage.repositories.reservations import ReservationRepository
 from blixard.core.storage.repositories.sandboxes import SandboxRepository
 from blixard.core.storage.repositories.schedules import ScheduleRepository
@@ -96,6 +97,7 @@ class Repositories:
         self.sign_ins = SignInRepository(database, STATEMENTS)
         self.steps = StepRepository(database, STATEMENTS)
         self.store_facts = StoreFactRepository(database, STATEMENTS)
+        self.published = PublishedRepository(database, STATEMENTS)
         self.streams = StreamRepository(database, STATEMENTS)
         self.value_types = ValueTypeRepository(database, STATEMENTS)
         self.tokens = TokenRepository(database, STATEMENTS)

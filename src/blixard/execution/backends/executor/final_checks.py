@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+
+from blixard.domain.step import SUSPENDED
 from blixard.errors import BlixardError
 from blixard.execution.backends.executor.calls import CallOutcome, outcome_from_exception
 from blixard.job.context import JobContext, get_checkpoints, get_steps
@@ -16,6 +19,11 @@ def check_outcome(job: JobContext, outcome: CallOutcome) -> CallOutcome:
             get_checkpoints(job).finish()
         elif outcome.error.type != type(steps.refusal).__name__:
             steps.check_refusal()
+        if steps.publisher is not None and outcome.error is None:
+            steps.publisher.finish()
+        elif steps.publisher is not None and outcome.error is not None and outcome.error.type != SUSPENDED:
+            with contextlib.suppress(BlixardError):  # The job's own error matters more.
+                steps.publisher.finish(has_failed=True)
     except BlixardError as error:
         return outcome_from_exception(error, None)
     return outcome

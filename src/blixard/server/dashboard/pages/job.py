@@ -55,6 +55,7 @@ async def show(request: PageRequest) -> Response:
         binary_result=describe_binary(job.spec.payload, bytes(job.result or b"")),
         inputs=stored.inputs[:MAX_ARTIFACTS],
         has_result_arguments=bool(stored.result_sources),
+        published=await request.call(routes.PUBLISHED, query=routes.PublishedQuery(), job_id=job.id),
         tree=tree,
         graph=graph,
         graph_rows=list(zip(boxes, build_node_bars([box.node for box in boxes], request.now), strict=True)),

@@ -1,0 +1,215 @@
+"""Follows the nodes of a graph and its subgraphs through LangChain's callbacks."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import threading
+import time
+from typing import Any, NamedTuple  # Callbacks get any input and output.
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.outputs import LLMResult
+from langgraph.config import get_config
+from langgraph.constants import TAG_NOSTREAM
+from langgraph.errors import GraphBubbleUp, ParentCommand, is_invalid_resume
+
+from blixard.agents.attempt import POLL_SECONDS
+from blixard.agents.context_data import ContextWatch
+from blixard.agents.retries import EmptyResponse
+from blixard.job.current import current_job
+from blixard.langgraph.faults import Failures
+from blixard.langgraph.log import RunLog
+from blixard.langgraph.threads import Thread, split_path
+
+MAX_PEER_WAIT_SECONDS = 120
+"""How long a failed node waits for the others. It is limited, because one of them might be waiting for this one."""
+
+
+class Task:
+    """One execution of a node that a later attempt skips once it has finished. ``path`` names it in every attempt."""
+
+    def __init__(self, run_id: UUID, metadata: dict[str, Any], parent: Task | None, context: object) -> None:
+        self.run_id = run_id
+        self.path: str = metadata["langgraph_checkpoint_ns"]
+        self.node: str = metadata["langgraph_node"]
+        self.step: int = metadata["langgraph_step"]
+        self.token = secrets.token_hex(8)
+        self.ancestors: list[Task] = [] if parent is None else [*parent.ancestors, parent]
+        self.is_waiting = False
+        self.watch: ContextWatch = ContextWatch(context, None if parent is None else parent.watch, name=self.path)
+        self._job = current_job()
+        self._lock = threading.Lock()
+        self._values: list[tuple[UUID | None, object]] = []
+        self.owner = self._job.stream_owner(self.path)
+
+    def emit(self, value: object, call: UUID | None = None) -> None:
+        with self._lock:
+            self.owner.emit(value)
+            self._values.append((call, value))
+
+    def has_emitted(self, call: UUID) -> bool:
+        return any(each == call for each, _ in reversed(self._values))
+
+    def withdraw(self, call: UUID) -> None:
+        """Withdraw the text of a failed model call, which the node may repeat or give to another model."""
+        with self._lock:
+            if self.has_emitted(call):
+                self._values = [item for item in self._values if item[0] != call]
+                self.owner = self._job.stream_owner(self.path)
+                for _, value in self._values:
+                    self.owner.emit(value)
+
+
+class ContextRecord(NamedTuple):
+    """What a task has changed in the run's context. It is stored before the task's writes, which may not follow."""
+
+    path: str
+    node: str
+    step: int
+    token: str
+    """Tells this execution of the task from earlier ones."""
+    ancestors: list[str]
+    changes: Any
+
+
+class _Scope(NamedTuple):
+    """Where a chain, tool or model runs."""
+
+    task: Task | None = None
+    path: str | None = None
+    """The innermost node, which is not the task inside a subgraph without checkpoints."""
+    is_silent: bool = False
+
+
+class TaskTracker(BaseCallbackHandler):
+    """Its callbacks for a node's end run before LangGraph stores that node's writes."""
+
+    run_inline = raise_error = True
+
+    def __init__(self, log: RunLog, thread: Thread, failures: Failures, context: object, *, emit_text: bool) -> None:
+        self.nodes: dict[str, str] = {}
+        """The node's name for each task's id."""
+        self.changed: set[str] = set()
+        """The paths of the tasks for which the log has changes of the context."""
+        self._log = log
+        self._thread = thread
+        self._failures = failures
+        self._context = context
+        self._emits_text = emit_text
+        self._scopes: dict[UUID | None, _Scope] = {}
+
+    def find_current(self) -> Task | None:
+        """Return the task whose code is running."""
+        try:
+            callbacks = get_config().get("callbacks")
+        except RuntimeError:
+            return None
+        return self._scopes.get(getattr(callbacks, "parent_run_id", None), _Scope()).task
+
+    def _enter(self, run_id: UUID, details: dict[str, Any], *, is_silent: bool = False) -> _Scope:
+        scope = self._scopes.get(details.get("parent_run_id"), _Scope())
+        self._scopes[run_id] = scope = scope._replace(is_silent=scope.is_silent or is_silent)
+        return scope
+
+    def _leave(self, run_id: UUID) -> Task | None:
+        """Return the task that ends with this run, if any."""
+        task = self._scopes.pop(run_id, _Scope()).task
+        return task if task is not None and task.run_id == run_id else None
+
+    def on_chain_start(self, *_: Any, run_id: UUID, **details: Any) -> None:
+        scope, metadata = self._enter(run_id, details), details.get("metadata") or {}
+        if (path := metadata.get("langgraph_checkpoint_ns")) in {None, scope.path}:
+            return
+        task, (namespace, task_id) = scope.task, split_path(path)
+        if scope.path == (task and task.path) and namespace in self._thread.namespaces:
+            task = Task(run_id, metadata, task, self._context)
+            self.nodes[task_id] = task.node
+        self._scopes[run_id] = scope._replace(task=task, path=path)
+
+    def on_chain_end(self, *_: Any, run_id: UUID, **_details: Any) -> Any:
+        if task := self._leave(run_id):
+            self._finish(task)
+
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **_details: Any) -> Any:
+        if (task := self._leave(run_id)) is None:
+            return
+        if isinstance(error, ParentCommand):  # This is how a node hands over to another graph.
+            self._finish(task)
+        else:
+            task.watch.close()
+
+    def _finish(self, task: Task) -> None:
+        task.owner.finish()
+        if (changes := task.watch.finish()) or task.path in self.changed:
+            self.changed.update(each.path for each in (task, *task.ancestors))
+            ancestors = [each.token for each in task.ancestors]
+            record = ContextRecord(task.path, task.node, task.step, task.token, ancestors, changes)
+            self._log.append(f"context of node {task.node}", "context", list(record))
+
+    def on_tool_start(self, *_: Any, run_id: UUID, **details: Any) -> None:
+        self._enter(run_id, details, is_silent=True)
+
+    def on_retriever_start(self, *_: Any, run_id: UUID, **details: Any) -> None:
+        self._enter(run_id, details, is_silent=True)
+
+    def on_llm_start(self, *_: Any, run_id: UUID, **details: Any) -> None:
+        self._enter(run_id, details, is_silent=not self._emits_text or TAG_NOSTREAM in (details.get("tags") or ()))
+
+    def on_llm_new_token(self, *_: Any, chunk: Any = None, run_id: UUID, **_details: Any) -> None:
+        task, _path, is_silent = self._scopes.get(run_id, _Scope())
+        if task and not is_silent and chunk and chunk.text:
+            task.emit(str(chunk.text), run_id)
+
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
+        if response.generations and not response.generations[0]:
+            error = EmptyResponse("the model's provider has sent no choices")
+            self.on_llm_error(error, run_id=run_id)
+            raise error
+        task, _path, is_silent = self._scopes.pop(run_id, _Scope())
+        if task and not is_silent and not task.has_emitted(run_id) and (text := response.generations[0][0].text):
+            task.emit(str(text))
+
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        if (task := self._scopes.pop(run_id, _Scope()).task) and isinstance(error, Exception):
+            task.withdraw(run_id)
+            self._failures.add(error, task.path, is_model=True)
+
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
+        task = self._scopes.pop(run_id, _Scope()).task
+        if task and isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
+            self._failures.add(error, task.path, is_model=False)
+
+    def on_tool_end(self, *_: Any, run_id: UUID, **_details: Any) -> None:
+        self._leave(run_id)
+
+    on_chat_model_start = on_llm_start
+    on_retriever_end = on_retriever_error = on_tool_end
+
+
+class AsyncTaskTracker(TaskTracker):
+    """Does not block the event loop."""
+
+    async def on_chain_end(self, *_: Any, run_id: UUID, **_details: Any) -> None:
+        if task := self._leave(run_id):
+            await asyncio.to_thread(self._finish, task)
+
+    async def on_chain_error(self, error: BaseException, *, run_id: UUID, **_details: Any) -> None:
+        task = self._scopes.get(run_id, _Scope()).task
+        if task and task.run_id == run_id and self._lets_graph_continue(error):
+            await self._wait_for_peers(task)
+        await asyncio.to_thread(super().on_chain_error, error, run_id=run_id)
+
+    def _lets_graph_continue(self, error: BaseException) -> bool:
+        return isinstance(error, Exception) and (self._failures.may_retry(error) or is_invalid_resume(error))
+
+    async def _wait_for_peers(self, task: Task) -> None:
+        """LangGraph would cancel the other nodes, which would then run again although nothing is wrong with them."""
+        for each in (task, *task.ancestors):
+            each.is_waiting = True
+        deadline = time.monotonic() + MAX_PEER_WAIT_SECONDS
+        while time.monotonic() < deadline:
+            await asyncio.sleep(POLL_SECONDS)
+            if all(scope.task is None or scope.task.is_waiting for scope in list(self._scopes.values())):
+                return

@@ -32,7 +32,7 @@ Edit = dict[str, Any]
 """One change, as JSON."""
 _Path = list[Any]
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
-_Sequence = list | deque | tuple
+_Sequence = (list, deque, tuple)
 _Value = (
     *(str, bytes, bytearray, frozenset, enum.Enum, numbers.Number, uuid.UUID, pathlib.PurePath),
     *(dt.date, dt.time, dt.timedelta, zoneinfo.ZoneInfo, ipaddress.IPv4Address, ipaddress.IPv6Address),
@@ -66,7 +66,7 @@ def copy_data(context: object) -> object:
     visits: Counter[int] = Counter()
     if _is_record(context):
         fields = _list_fields(context)
-    elif type(context).__dictoffset__ and not _is_a(context, Mapping | _Sequence | set) and not _is_resource(context):
+    elif type(context).__dictoffset__ and not _is_a(context, (Mapping, set, *_Sequence)) and not _is_resource(context):
         fields = {name: value for name, value in dict(vars(context)).items() if not name.startswith("_")}
     else:
         return _copy(context, (), visits)
@@ -218,7 +218,7 @@ def apply_edit(context: object, edit: Edit) -> None:
     action = edit["action"]
     target: Any = context
     for key in path[:-1] if action in {"set", "delete"} else path:
-        target = target[key] if isinstance(target, dict | _Sequence) else getattr(target, _check_field(key))
+        target = target[key] if isinstance(target, (dict, *_Sequence)) else getattr(target, _check_field(key))
     if action == "update":
         target -= arguments[0]
         target |= arguments[1]

@@ -13,8 +13,8 @@ import hashlib
 import itertools
 import threading
 from collections import Counter
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any  # Published values are arbitrary JSON.
 
 import msgspec
 
@@ -22,6 +22,7 @@ from blixard.domain.job_io.publication import (
     MARKS_CALL,
     MARKS_PER_PAGE,
     PUBLISH_CALL,
+    READ_CALL,
     Publication,
     check_published_key,
     check_published_size,
@@ -101,6 +102,8 @@ class Publisher:
         self._numbers = itertools.count()
         self._keys: dict[str, _Key] = {}
         self._withholding: set[str] = set()
+        self._updated: dict[str, bytes] = {}
+        """The stored JSON of the keys that ``update`` has read."""
         self._marks: dict[str, Mark] | None = {} if attempt == 1 else None
 
     def publish(self, key: str, value: object, *, keeps_types: bool) -> None:
@@ -112,6 +115,19 @@ class Publisher:
         if (publication := self._prepare(key, value, ValueCodec(keeps_types=keeps_types))) is not None:
             with _require_server():
                 await self._steps.calls.ask_async(PUBLISH_CALL, publication)
+
+    def update(self, key: str, change: Callable[[Any], object]) -> None:
+        """Store what ``change`` makes of the stored value. It starts from no older one, so it needs no mark."""
+        check_published_key(key)
+        with self._lock, _require_server():
+            if key not in self._updated:
+                self._updated[key] = msgspec.json.encode(self._steps.calls.ask(READ_CALL, key))
+            data = _encode(key, change(msgspec.json.decode(self._updated[key])), ValueCodec(keeps_types=False))
+            if data != self._updated[key]:
+                self._steps.prepare_publication()
+                mark = msgspec.json.encode(Mark(0, 0, (), 0, ())).decode()
+                self._steps.calls.ask(PUBLISH_CALL, Publication(key, msgspec.Raw(data), next(self._numbers), mark))
+                self._updated[key] = data
 
     def _prepare(self, key: str, value: object, codec: ValueCodec) -> Publication | None:
         """Return the request that stores a value, or None if an earlier attempt has got further."""

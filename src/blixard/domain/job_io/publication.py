@@ -10,6 +10,8 @@ from blixard.domain.rules.limits import KIB, MAX_NAME_LENGTH, MIB, WireInt
 from blixard.errors import InvalidRequest, LimitExceeded
 
 PUBLISH_CALL = "publish"
+READ_CALL = "published"
+"""Call type that returns the value of one of the job's own keys."""
 MARKS_CALL = "publication_marks"
 """Call type that returns ``[key, mark]`` for a page of the keys after a given one."""
 MARKS_PER_PAGE = 500

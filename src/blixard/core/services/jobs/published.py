@@ -20,6 +20,7 @@ from blixard.domain.job_io.publication import (
     MAX_PUBLISHED_BYTES,
     MAX_PUBLISHED_KEYS,
     PUBLISH_CALL,
+    READ_CALL,
     Publication,
     check_published_key,
     check_published_size,
@@ -41,7 +42,7 @@ class PublishedService:
         self._readers = SharedCheck(changes, self._published.find_ready)
 
     def handlers(self) -> dict[str, CallHandler]:
-        return {PUBLISH_CALL: self._publish, MARKS_CALL: self._list_marks}
+        return {PUBLISH_CALL: self._publish, MARKS_CALL: self._list_marks, READ_CALL: self._read_own}
 
     async def read(
         self, queries: JobQueryService, namespace: str, job_id: str, query: PublishedQuery, *, waiter: str | None = None
@@ -76,6 +77,10 @@ class PublishedService:
             else:
                 with self._core.waiters.track(namespace, waiter, [job.id]):
                     await queries.wait_for_attempt(job, wait=remaining)
+
+    async def _read_own(self, call: LeasedCall) -> bytes:
+        found = await self._published.find(call.ref.namespace, call.ref.job_id, decode_payload(call.payload, str))
+        return b"null" if found is None else found.value.encode()
 
     async def _list_marks(self, call: LeasedCall) -> bytes:
         after = decode_payload(call.payload, str)

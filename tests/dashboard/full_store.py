@@ -19,6 +19,7 @@ from blixard.config.settings import Settings
 from blixard.domain.cell import Shown
 from blixard.domain.identifiers.ids import new_id
 from blixard.domain.person import KnownPerson
+from blixard.domain.rules.placement import WORKER_FEATURE_LABELS
 from blixard.protocol import routes
 from blixard.protocol.route import ROLE_SCOPES, AccessRole
 from blixard.sandboxes import messages
@@ -136,7 +137,8 @@ class FullStore:
 
 
 async def _add_jobs(store):
-    await store.ask("POST", "/workers", {"name": "own", "offer": OFFER, "session": "worker_own"})
+    offer = OFFER | {"labels": WORKER_FEATURE_LABELS}
+    await store.ask("POST", "/workers", {"name": "own", "offer": offer, "session": "worker_own"})
     result = b'"' + b"x" * 100 + b'"'
     digest = hashlib.sha256(result).hexdigest()
     await store.ask("PUT", f"/blobs/{digest}", content=result, headers={"Content-Type": "application/octet-stream"})
@@ -165,6 +167,7 @@ async def _add_jobs(store):
     await store.ask("POST", routes.IGNORE_PROBLEM.path.format(problem=problems[-1]), {})
     store.values |= {"job_id": list(store.jobs.values()), "batch_id": [batch], "digest": [digest], "problem": problems}
     store.queries["jobs/all"] = [f"action={action}&filter=" for action in ("retry", "cancel", "move", "delete")]
+    store.queries["jobs/selected"] = [f"action=retry&filter=&id={store.jobs['failed']}&id={store.jobs['delayed']}"]
     store.queries["problems"] = ["", "ignored=1"]
 
 

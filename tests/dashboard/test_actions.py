@@ -137,6 +137,8 @@ def change_jobs(person: Person, site: Site, worker: Worker) -> None:
 
     page.goto("/ui/jobs?filter=first")
     person.use(page.get_by_label("Select first").first, "Space")
+    person.push("Cancel selected…")
+    expect(page.locator("main")).to_contain_text("1 job will be cancelled")
     person.push("Cancel", "1 job cancelled.")
     person.push("Cancel…")
     expect(page.locator("main")).to_contain_text("2 jobs will be cancelled")

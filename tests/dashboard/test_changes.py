@@ -79,7 +79,7 @@ async def test_the_form_to_change_a_job_begins_with_what_the_job_has(api: Api) -
 async def test_selected_jobs_and_all_that_match_are_changed(api: Api) -> None:
     first, second, third = await api.submit(3)
     (other,) = await api.submit(name="other")
-    said = await push(api, "jobs/selected", action="cancel", id=[first, second], filter="")
+    said = await push(api, "jobs/all", action="cancel", ids=f"{second} {first}", selected="1", filter="")
     assert "2 jobs cancelled." in said.text
     assert [await state(api, job) for job in (first, second, third)] == ["cancelled", "cancelled", "pending"]
     preview = await api.client.get(f"{UI}jobs/all?action=retry&filter=name:greet+state:cancelled")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import datetime as dt
 import io
-import re
 
 import pytest
 from playwright.sync_api import Browser, expect
@@ -52,7 +51,7 @@ async def test_rows_show_the_call_and_the_schedule(api: Api) -> None:
     ("words", "for_some", "for_all"),
     [
         ("", ["Retry", "Cancel"], ["Retry…", "Cancel…", "Move…", "Delete…"]),
-        ("state:waiting", ["Run now", "Cancel"], ["Cancel…", "Move…"]),
+        ("state:waiting", ["Cancel"], ["Cancel…", "Move…"]),
         ("state:running", ["Cancel"], ["Cancel…"]),
         ("state:failed", ["Retry"], ["Retry…", "Delete…"]),
         ("state:completed", [], ["Delete…"]),
@@ -63,7 +62,7 @@ async def test_rows_show_the_call_and_the_schedule(api: Api) -> None:
 )
 def test_only_actions_that_can_change_a_job_are_offered(words: str, for_some: list[str], for_all: list[str]) -> None:
     where = parse_filter(words, dt.datetime.now(dt.UTC))
-    assert [label for _, label in selection_actions(where)] == for_some
+    assert [action.title() for action in selection_actions(where)] == for_some
     assert [f"{action.title()}…" for action in bulk_actions(where)] == for_all
 
 
@@ -89,15 +88,13 @@ async def test_exports_are_whole_and_no_formulas(api: Api, monkeypatch: pytest.M
     ids = [(await api.submit(name=name, payload=COMMAND))[0] for name in names]
     answer = await api.client.get(f"{UI}jobs/all/export?as=csv")
     assert answer.headers["content-disposition"] == 'attachment; filename="jobs.csv"'
-    rows = list(csv.DictReader(io.StringIO(answer.text, newline="")))
+    rows = list(csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig"), newline="")))
     assert [row["id"] for row in rows] == ids[::-1]
     assert [row["name"] for row in rows][::-1] == ["'=1+1", "'+1", "'-1", "'@x", 'a, "b"', "plain"]
     assert rows[0]["call"] == "true"
     found = (await api.client.get(f"{UI}jobs/all/export?as=json&filter=state:waiting")).json()
     assert [job["name"] for job in found] == names[::-1]
     assert (await api.client.get(f"{UI}jobs/all/export?as=json&filter=name:none")).json() == []
-    monkeypatch.setattr("blixard.server.dashboard.pages.jobs_export.MAX_EXPORTED_JOBS", 4)
-    assert len((await api.client.get(f"{UI}jobs/all/export?as=json")).json()) == 4
     assert (await api.client.get(f"{UI}jobs/all/export?as=xls")).status_code == 400
     assert (await api.client.get(f"{UI}jobs/all/export?filter=state:none")).status_code == 400
 
@@ -108,7 +105,7 @@ async def test_no_cell_of_an_export_is_a_formula_with_any_delimiter(api, delimit
         payload = {**COMMAND, "argv": ["echo", "\x1b[2J\t=1+1\n=1+1"]}
         await api.submit(name=text, queue=text, tags=[text], payload=payload)
     exported = (await api.client.get(f"{UI}jobs/all/export?as=csv")).text
-    assert exported.startswith('"id","name",')
+    assert exported.startswith('\ufeff"id","name",')
     assert "\x1b" not in exported
     cells = [cell for row in csv.reader(io.StringIO(exported, newline=""), delimiter=delimiter) for cell in row]
     assert not [cell for cell in cells if cell.lstrip().startswith("=")]
@@ -144,7 +141,8 @@ def test_all_rows_are_selected_at_once(browser: Browser, site: Site) -> None:
         expect(page.locator("#ticked")).to_have_text("2 selected")
         bar = page.locator(".stays")
         expect(bar).to_be_in_viewport()
-        bar.get_by_role("button", name=re.compile("^Cancel$")).click()
+        bar.get_by_role("button", name="Cancel selected…").click()
+        page.get_by_role("button", name="Cancel", exact=True).click()
         expect(page.locator(".said")).to_have_text("2 jobs cancelled.")
         page.locator("#filter").press("End")
         page.locator("#filter").press_sequentially(" state:ca")

@@ -68,7 +68,7 @@ class Document(HTMLParser):
         if tag == "main":
             self._words = []
         elif link := attributes.get("href" if tag == "a" else "src" if tag in {"img", "iframe"} else ""):
-            self.links.append(urljoin(self.url, link).partition("#")[0])
+            self.links += [] if link.startswith("#") else [urljoin(self.url, link).partition("#")[0]]
         elif tag == "form":
             self._form_id = attributes.get("id") or str(len(self._forms))
             url = urljoin(self.url, attributes.get("action") or urlsplit(self.url).path)

@@ -150,6 +150,7 @@ def step_view(step: StoredStep) -> StepView:
         ended_at=to_optional_datetime(step.ended_at),
         wake_at=to_optional_datetime(step.wake_at),
         blob=step.blob,
+        names=step.names,
     )
 
 

@@ -309,6 +309,12 @@ class JobResult(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaul
     """The Python types of the result, which only the SDK reads."""
 
 
+class RetryQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """With ``keep_time``, a job that has never started keeps its start time, and a waiting job is refused."""
+
+    keep_time: bool = False
+
+
 class WaitRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Wait until at least one of ``ids`` (at most 1,000) has finished, for up to ``wait`` seconds."""
 
@@ -385,6 +391,8 @@ class StepView(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_default
     ended_at: dt.datetime | None = None
     wake_at: dt.datetime | None = None
     blob: str | None = None
+    names: tuple[str, ...] = ()
+    """The signals of a ``wait_for_any``, any of which ends it."""
 
 
 class StepPage(msgspec.Struct, JsonView, frozen=True, kw_only=True):

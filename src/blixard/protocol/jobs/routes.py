@@ -19,6 +19,7 @@ from blixard.protocol.jobs import (
     LogsQuery,
     OpenBatchRequest,
     ResultsQuery,
+    RetryQuery,
     SignalReply,
     SignalRequest,
     StatsView,
@@ -128,6 +129,7 @@ RETRY = Route(
     reply=JobView,
     served_by="commands.retry_job",
     scopes=SUBMIT_SCOPE,
+    query=RetryQuery,
 )
 WHY = Route(
     name="why",

@@ -10,7 +10,8 @@ import msgspec
 from blixard.core.services.core import Core
 from blixard.core.services.jobs.celery_tasks import REVOKE, CeleryTasks
 from blixard.core.services.jobs.unique_keys import UniqueKeys
-from blixard.domain.state_machine import JobState
+from blixard.domain.event import EventType
+from blixard.domain.state_machine import WAITING, JobState
 from blixard.domain.unique import REPLACED_ERROR
 from blixard.errors import UnsafeRun
 from blixard.protocol.bulk import (
@@ -18,10 +19,20 @@ from blixard.protocol.bulk import (
     MAX_WARNINGS,
     REVOKED_ERROR,
     STALE_RESULT_WARNING,
+    WORKFLOW_WARNING,
     BulkAction,
     BulkRequest,
     SkipReason,
 )
+
+_STATES_AFTER: dict[str, tuple[JobState, ...]] = {
+    EventType.CLAIMED: (JobState.CLAIMED,),
+    EventType.STARTED: (JobState.IN_PROGRESS,),
+    EventType.COMPLETED: (JobState.COMPLETED,),
+    EventType.FAILED: (JobState.FAILED,),
+    EventType.CANCELLED: (JobState.CANCELLED,),
+}
+"""The state to which an event leads. After any other change of state, a job waits."""
 
 
 class Selection(msgspec.Struct, frozen=True):
@@ -41,6 +52,11 @@ class BulkSelector:
 
     async def select(self, namespace: str, request: BulkRequest, ids: Sequence[str]) -> Selection:
         """Apply the request's error type and the action's exemptions to jobs that match its filter."""
+        if request.ids is not None:
+            allowed = set(request.ids)
+            ids = [job_id for job_id in ids if job_id in allowed]
+        if request.position is not None:
+            ids = await self._drop_later(namespace, request, ids, request.position)
         if not ids:
             return Selection({}, {})
         error_type = request.error_type
@@ -58,6 +74,17 @@ class BulkSelector:
             skipped |= dict.fromkeys(refusals, SkipReason.UNIQUE_KEY)
         jobs = {job_id: state for job_id, state in matching.items() if job_id not in skipped}
         return Selection(jobs, skipped, refusals)
+
+    async def _drop_later(self, namespace: str, request: BulkRequest, ids: Sequence[str], position: int) -> list[str]:
+        """Return the jobs that were already in one of the states that the request can change at an event position."""
+        states = set(request.where.states) or {state for state in JobState if state.is_terminal}
+        changed = await self._stored.bulk.find_changed_after(namespace, ids, position)
+        later = {
+            job_id
+            for job_id, event in changed.items()
+            if event is None or states.isdisjoint(_STATES_AFTER.get(event, WAITING))
+        }
+        return [job_id for job_id in ids if job_id not in later]
 
     async def _find_exempt(
         self, namespace: str, request: BulkRequest, ids: Sequence[str]
@@ -102,7 +129,7 @@ class BulkSelector:
             ]
         children = [job_id for job_id, reason in selection.skipped.items() if reason is SkipReason.WORKFLOW_CHILD]
         warnings += [
-            f"the workflows of skipped children need a retry: blixard retry --name {shlex.quote(name)} --state {state}"
+            f"{WORKFLOW_WARNING}: blixard retry --name {shlex.quote(name)} --state {state}"
             for job_id, name, state in await self._stored.bulk.find_failed_workflows(namespace, children)
             if job_id not in selection.jobs
         ]

@@ -140,11 +140,11 @@ class JobCommandService:
             await self._resolver.resolve()
         return changed
 
-    async def retry_job(self, namespace: str, job_id: str) -> JobView:
+    async def retry_job(self, namespace: str, job_id: str, *, keep_time: bool = False) -> JobView:
         """Requeue a failed or cancelled job and reset its counters, or make a delayed job due now.
 
         The job is blocked if it depends on another reopened job, and goes to the end of its sequence. Dependents that
-        were already resolved are unaffected.
+        were already resolved are unaffected. With ``keep_time``, no job starts before its time.
 
         Raises ``JobNotFound``, ``UnsafeRun`` if another job holds its unique key, or ``InvalidTransition`` if the job's
         state or the outcome of a dependency prevents it from running.
@@ -154,11 +154,12 @@ class JobCommandService:
             raise JobNotFound(job_id)
         now = self._clock.now()
         _, turn = await self._schedules.chain_runs(namespace, [job_id])
-        write = partial(self._jobs.retry_levels, namespace, now=now, run_now=job_id, preceding=turn)
+        run_now = None if keep_time else job_id
+        write = partial(self._jobs.retry_levels, namespace, now=now, run_now=run_now, preceding=turn)
         reopened = await self._keys.reopen(namespace, [[job_id]], write) > 0
         if reopened and before.sequence is not None:
             await self._resolver.resolve()
-        requeued = reopened or await self._jobs.run_now(namespace, job_id, now)
+        requeued = reopened or (not keep_time and await self._jobs.run_now(namespace, job_id, now))
         job = await self._jobs.find_by_id(namespace, job_id)
         if job is None:
             raise JobNotFound(job_id)
@@ -180,4 +181,4 @@ class JobCommandService:
                         f"the job runs only if {parent_type(parent.id)} {parent.id} {parent.on}, but that dependency "
                         f"{outcome}; to rerun both: blixard retry --pipeline {job.id}"
                     )
-        return "only failed, cancelled and delayed jobs can be retried"
+        return "only failed and cancelled jobs can be retried, and only delayed ones started early"

@@ -37,7 +37,12 @@ class BulkRepository(Repository):
         rows = await self._read("find_failed_workflows", namespace, ids)
         return [(as_text(row[0]), as_text(row[1]), as_text(row[2])) for row in rows]
 
-    async def _read(self, statement: str, namespace: str, ids: Sequence[str], **params: str) -> list[Row]:
+    async def find_changed_after(self, namespace: str, ids: Sequence[str], position: int) -> dict[str, str | None]:
+        """Map the jobs whose state has changed after an event position to the type of their last change before it."""
+        rows = await self._read("find_changed_after", namespace, ids, position=position)
+        return {as_text(row[0]): as_optional_text(row[1]) for row in rows}
+
+    async def _read(self, statement: str, namespace: str, ids: Sequence[str], **params: str | int) -> list[Row]:
         if not ids:
             return []
         return await self._database.read(self._sql[statement], {"namespace": namespace, "ids": encode(ids), **params})

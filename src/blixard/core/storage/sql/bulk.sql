@@ -13,6 +13,16 @@ ORDER BY wanted.key;
 -- The arguments of the given jobs.
 SELECT j.id, j.arguments, j.arguments_blob {wanted} ORDER BY wanted.key;
 
+-- list: changes
+-- The events that changed the state of the job `j`.
+FROM events WHERE job = j.seq AND type NOT IN ('progress', 'cancel_requested')
+
+-- name: find_changed_after
+-- Those of the given jobs whose state has changed after the event :position, and the type of their last change up to it, if one is kept.
+SELECT j.id, (SELECT type {changes} AND seq <= :position ORDER BY seq DESC LIMIT 1)
+{wanted}
+WHERE EXISTS (SELECT 1 {changes} AND seq > :position);
+
 -- name: find_failed_workflows
 -- The outermost workflows around the given jobs, if they failed or were cancelled. Only a retry of these reopens their children.
 WITH RECURSIVE enclosing (seq, parent) AS (

@@ -132,6 +132,8 @@ def audit_subject(parameters: Mapping[str, str], body: object, query: object = N
         parts += [f"{name}={value}" for name in _BULK_OPTIONS if (value := getattr(body, name, None))]
     if (where := getattr(body, "where", None)) is not None:
         parts += [f"{name}={value}" for name, value in msgspec.structs.asdict(where).items() if value]
+    if isinstance(body, BulkRequest) and body.ids is not None:
+        parts.append(f"{len(body.ids)} ids={','.join(body.ids)}")
     if isinstance(body, SnapshotSandboxRequest):
         parts.append(f"image={body.image}")
     if isinstance(query, ResumeQuery) and query.rollback:

@@ -15,7 +15,7 @@ from blixard.domain.text.spec_text import describe_binary, describe_call, descri
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.bulk import RerunRequest
-from blixard.protocol.jobs import JobDetail, SignalRequest, SubmitRequest
+from blixard.protocol.jobs import JobDetail, JobView, RetryQuery, SignalRequest, SubmitRequest
 from blixard.protocol.jobs.recent_history import collapse_history
 from blixard.protocol.routes import PREFIX
 from blixard.server.api.http.response import Response
@@ -41,7 +41,7 @@ async def show(request: PageRequest) -> Response:
     history = collapse_history(job)
     return request.render(
         "job.html",
-        live_view=None if job.state.is_terminal else f"jobs/{job.id}",
+        live_view=f"jobs/{job.id}",
         job=job,
         call=find_declared_call(job.spec, job.headers)
         or describe_call(job.spec.payload, None if job.arguments_blob else bytes(job.arguments), stored.result_sources),
@@ -65,9 +65,8 @@ async def show(request: PageRequest) -> Response:
         artifacts=artifacts.artifacts[:MAX_ARTIFACTS],
         more_artifacts=len(artifacts.artifacts) - MAX_ARTIFACTS,
         commands=example_commands(request, job),
-        awaited=[step for step in job.steps if step.kind is StepKind.WAIT and step.ended_at is None]
-        if job.outcome is OutcomeKind.SUSPENDED
-        else [],
+        awaited=_list_awaited(job),
+        more_inputs=len(stored.inputs) - MAX_ARTIFACTS,
         may_cancel=request.can(routes.CANCEL) and not job.state.is_terminal and not job.cancel_requested,
         may_retry=request.can(routes.RETRY) and job.state in REOPENABLE,
         may_run_now=request.can(routes.RETRY) and is_delayed(job, request.now),
@@ -76,7 +75,15 @@ async def show(request: PageRequest) -> Response:
     )
 
 
-def is_delayed(job: JobDetail, now: dt.datetime) -> bool:
+def _list_awaited(job: JobDetail) -> list[str]:
+    """Return the names of the signals that would end one of the job's waits."""
+    if job.outcome is not OutcomeKind.SUSPENDED or job.state.is_terminal:
+        return []
+    waits = (step for step in job.steps if step.kind is StepKind.WAIT and step.ended_at is None)
+    return list(dict.fromkeys(name for step in waits for name in step.names or (step.name,)))
+
+
+def is_delayed(job: JobView, now: dt.datetime) -> bool:
     """Return whether a job is only waiting for its run time. A job sleeping in a step cannot be run early."""
     return job.state is JobState.PENDING and job.run_at > now and job.outcome is not OutcomeKind.SUSPENDED
 
@@ -89,8 +96,14 @@ async def cancel(request: PageRequest) -> Response:
 
 
 async def retry(request: PageRequest) -> Response:
+    job = await request.call(routes.RETRY, query=RetryQuery(keep_time=True), job_id=request.parameters["job_id"])
+    is_later = is_delayed(job, request.now)
+    return request.redirect(f"jobs/{job.id}", f"The job will run {'at its time' if is_later else 'again'}.")
+
+
+async def run_now(request: PageRequest) -> Response:
     job = await request.call(routes.RETRY, job_id=request.parameters["job_id"])
-    return request.redirect(f"jobs/{job.id}", "The job will run again.")
+    return request.redirect(f"jobs/{job.id}", "The job is due now.")
 
 
 async def rerun(request: PageRequest) -> Response:

@@ -1,4 +1,4 @@
-"""The job list and the actions on selected jobs."""
+"""The job list."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ from blixard.core.services.jobs.bulk import ALLOWED_STATES
 from blixard.core.services.jobs.listings import Count, list_possible_states
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import JOB_ID
-from blixard.domain.state_machine import REOPENABLE, UNFINISHED, JobState, StateWord, count_jobs
-from blixard.domain.text.quantities import plural
-from blixard.errors import BlixardError, InvalidRequest, NotFound
+from blixard.domain.state_machine import JobState, StateWord, count_jobs
+from blixard.errors import InvalidRequest, NotFound
 from blixard.protocol import routes
 from blixard.protocol.bulk import BulkAction, get_bulk_route
 from blixard.protocol.job_problems import JobProblem
@@ -26,12 +25,6 @@ from blixard.server.dashboard.pages.jobs_tabs import Tab, build_queue_tabs, buil
 from blixard.server.dashboard.remedies import explain_waiting
 
 ROWS = 50
-DONE = {
-    BulkAction.RETRY: "retried",
-    BulkAction.CANCEL: "cancelled",
-    BulkAction.MOVE: "moved",
-    BulkAction.DELETE: "deleted",
-}
 
 
 async def show(request: PageRequest) -> Response:
@@ -41,7 +34,7 @@ async def show(request: PageRequest) -> Response:
         job_id = check_id(text.removeprefix("id:").strip())
         return request.redirect(f"jobs/{job_id}")
     cursor, newest = get_first(request.query, "cursor"), get_first(request.query, "newest")
-    filter_error, page, newer, schedule = None, JobPage(jobs=[], cursor=None), 0, ""
+    filter_error, page, newer, schedule = None, JobPage(jobs=[], cursor=None), Count(0), ""
     problem, search = None, None
     try:
         where = parse_filter(text, request.now)
@@ -73,7 +66,7 @@ async def show(request: PageRequest) -> Response:
         reasons=await explain_waiting(request, page.jobs),
         next_page=f"{path}&cursor={url_quote(page.cursor)}" if page.cursor else "",
         is_first=search.is_first if search else not cursor,
-        newer=f"{newer}{' or more' if newer > ROWS else ''}" if newer else "",
+        newer=f"{newer.jobs}{'' if newer.is_exact else ' or more'}" if newer.jobs else "",
         filter=text,
         schedule=schedule,
         wrong=filter_error,
@@ -89,13 +82,10 @@ async def show(request: PageRequest) -> Response:
     )
 
 
-def selection_actions(where: JobFilter) -> list[tuple[BulkAction, str]]:
-    """Return the actions available for selected jobs, with labels. Retrying a delayed job runs it now."""
+def selection_actions(where: JobFilter) -> list[BulkAction]:
+    """Return the actions available for selected jobs."""
     states = list_possible_states(where)
-    actions = [(BulkAction.CANCEL, "Cancel")] if states & set(UNFINISHED) else []
-    if states & {JobState.PENDING, *REOPENABLE}:
-        actions.insert(0, (BulkAction.RETRY, "Retry" if states & set(REOPENABLE) else "Run now"))
-    return actions
+    return [action for action in (BulkAction.RETRY, BulkAction.CANCEL) if states & set(ALLOWED_STATES[action])]
 
 
 def bulk_actions(where: JobFilter) -> list[BulkAction]:
@@ -168,38 +158,12 @@ def _live_view(path: str, cursor: str, jobs: list[JobView]) -> str:
     return f"{path}&newest={url_quote(boundary.isoformat())}"
 
 
-async def _count(request: PageRequest, where: JobFilter) -> int:
+async def _count(request: PageRequest, where: JobFilter) -> Count:
     """Count the matching jobs, up to ``ROWS + 1``."""
     page = await request.context.plane.queries.list_id_page(
         request.access.namespace, where, limit=ROWS + 1, cursor=None, budget=FIRST_SLICE
     )
-    return len(page.ids)
-
-
-async def apply_to_selected(request: PageRequest) -> Response:
-    """Retry or cancel the selected jobs. A failure for one job does not affect the others."""
-    fields = await request.form()
-    action = parse_action(get_first(fields, "action"))
-    if get_bulk_route(action) is not routes.BULK:
-        raise InvalidRequest(f"cannot {action} selected jobs", field="action", hint="use a filter")
-    ids = fields.get("id", [])
-    back = f"jobs?filter={url_quote(get_first(fields, 'filter'))}"
-    if not ids:
-        return request.redirect(back, "No job was selected.")
-    done, failure = 0, ""
-    for job_id in ids[:ROWS]:
-        try:
-            if action is BulkAction.RETRY:
-                await request.call(routes.RETRY, job_id=job_id)
-            else:
-                await request.call(routes.CANCEL, job_id=job_id)
-            done += 1
-        except BlixardError as error:
-            failure = error.message
-    message = f"{plural(done, 'job')} {DONE[action]}."
-    return request.redirect(
-        back, f"{message} {len(ids) - done} could not be changed: {failure}" if failure else message
-    )
+    return Count(len(page.ids), is_exact=page.cursor is None)
 
 
 async def find_problem(request: PageRequest, where: JobFilter) -> JobProblem | None:
@@ -208,10 +172,3 @@ async def find_problem(request: PageRequest, where: JobFilter) -> JobProblem | N
         return None
     request.require(routes.JOB_PROBLEMS)
     return await request.context.plane.job_problems.find(request.access.namespace, where.problem)
-
-
-def parse_action(name: str) -> BulkAction:
-    try:
-        return BulkAction(name)
-    except ValueError:
-        raise InvalidRequest(f"unknown bulk action {name!r}", field="action") from None

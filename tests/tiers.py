@@ -38,6 +38,7 @@ PACKAGES = {
     "haproxy": "haproxy",
     "iproute2": "ip",
     "iptables": "iptables",
+    "libreoffice-calc-nogui": "/usr/lib/libreoffice/program/libsclo.so",
     "linux-libc-dev": "/usr/include/asm-generic/unistd.h",
     "mmdebstrap": "mmdebstrap",
     "netavark": "/usr/lib/podman/netavark",
@@ -158,7 +159,7 @@ TIERS = {
         ("counterparts",),
         packages=(
             *("apache2-bin", "caddy", "chromium", "curl", "default-jre-headless", "git", "haproxy", "nginx-light"),
-            *("faketime", "fish", "iproute2", "nftables", "nodejs", "openssh-client", "zsh"),
+            *("faketime", "fish", "iproute2", "libreoffice-calc-nogui", "nftables", "nodejs", "openssh-client", "zsh"),
             *("busybox-static", "debian-archive-keyring", "docker-registry", "mmdebstrap", "skopeo", "uidmap", "umoci"),
             *(name for name in _VM_PACKAGES if name not in ("debian-archive-keyring", "mmdebstrap")),
         ),

@@ -61,6 +61,8 @@ def test_a_form_that_is_sent_while_the_server_is_away_keeps_what_was_typed(brows
         expect(page.locator("#unsent")).to_contain_text("Nothing was changed", timeout=PATIENCE)
         expect(page.get_by_label("Command")).to_have_value("./backup --all")
         with running(tmp_path, {"port": port}) as again:
+            expect(page.locator("#unsent")).to_be_hidden(timeout=PATIENCE)
+            expect(page.get_by_label("Command")).to_have_value("./backup --all")
             form.get_by_role("button").click()
             page.wait_for_url("**/ui/schedules/nightly")
             assert [each["name"] for each in Site(again.url).ask("GET", "/schedules")["schedules"]] == ["nightly"]

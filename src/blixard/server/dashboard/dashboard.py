@@ -98,6 +98,7 @@ class Dashboard:
             if path == LIVE:
                 return await self._watch(request)
             page, request.parameters = find_page(method, path)
+            request.has_updates = page.is_live
             response = await (
                 page.show(request) if method == "GET" or path == "logout" else run_once(request, page.show)
             )
@@ -121,7 +122,7 @@ class Dashboard:
         return names if len(names) > 1 else []
 
     async def _watch(self, request: PageRequest) -> Response:
-        """Serve a page's live block as an event stream, or as a single snapshot if ``once`` is in the query."""
+        """Serve a page's content as an event stream, or as a single snapshot if ``once`` is in the query."""
         path, _, query = get_first(request.query, "view").partition("?")
         page, parameters = find_page("GET", path)
         if not page.is_live:
@@ -132,9 +133,14 @@ class Dashboard:
             request.access, scope, request.receive, path=path, parameters=parameters, is_live=True
         )
         watched.home, watched.is_in_namespace = request.home, request.is_in_namespace
+        watched.namespaces = request.namespaces
 
         async def render() -> bytes:
-            return (await page.show(watched)).body
+            try:
+                return (await page.show(watched)).body
+            except NotFound as error:  # What the page shows was removed, and may be created again.
+                problem = wording.reword(problem_from_error(error, request_id=""))
+                return watched.render("problem.html", problem=problem, back="").body
 
         if "once" in request.query:
             return Response(200, await render(), content_type=HTML, headers=list(SECURITY_HEADERS))

@@ -13,7 +13,7 @@ from blixard.server.api.http.bodies import is_encrypted, raw_path
 from blixard.server.api.http.client_address import client_address
 from blixard.server.api.http.headers import get_header
 from blixard.server.api.http.response import Header, Response
-from blixard.server.dashboard.logins import MAX_SECONDS, Logins, find_session, get_cookie
+from blixard.server.dashboard.logins import MAX_SECONDS, Logins, end_session, get_cookie
 from blixard.server.dashboard.page_request import HTML, SECURITY_HEADERS, PageRequest, get_first, is_safe_redirect
 
 if TYPE_CHECKING:
@@ -102,10 +102,8 @@ class LoginPage:
 
 
 async def log_out(request: PageRequest) -> Response:
-    """Log out. This ends the session of single sign-on or of a link, but an access token remains valid."""
-    if request.is_logged_in and request.access.token_id is not None:
-        await request.context.plane.tokens.sign_out(request.access.token_id)
-    request.context.sign_in_links.end_session(await find_session(request.context.plane, _get_login_cookie(request)))
+    """End the session on every node. The token with which it began remains valid."""
+    await end_session(request.context.plane, request.context.sign_in_links, _get_login_cookie(request))
     response = request.redirect("", "You are logged out.")
     response.headers.append(login_cookie(request.scope, ""))
     return response

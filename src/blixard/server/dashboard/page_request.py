@@ -76,7 +76,7 @@ class PageRequest:
         is_live: bool = False,
         is_logged_in: bool = False,
     ) -> None:
-        """If ``is_live`` is true, only the live block of the page is rendered."""
+        """If ``is_live`` is true, only the page's content is rendered, without its menu."""
         self.context = context
         self.access = access
         self.scope = scope
@@ -102,6 +102,8 @@ class PageRequest:
         """A form of this page that has failed, and is shown again."""
         self.response_to_repeat: Response | None = None
         """What a repetition of this request gets instead of its response."""
+        self.has_updates = False
+        """Whether the route receives live updates."""
         self._endpoints = endpoints
         self._templates = templates
 
@@ -217,7 +219,7 @@ class PageRequest:
         return Response(status, text.encode(errors="replace"), content_type=HTML, headers=[*SECURITY_HEADERS, *headers])
 
     def _render_text(self, template: str, values: Mapping[str, object]) -> str:
-        text = self._templates.render(template, values, is_live=self.is_live)
+        text = self._templates.render(template, values)
         return markup.add_fields(text, self._place, None if self.is_live else int(self.now.timestamp()))
 
     def _render_refusal(self, template: str, values: dict[str, object], refusal: markup.Refusal) -> str:
@@ -231,6 +233,11 @@ class PageRequest:
         """The page's path and query, or an empty string if it is the response to an action."""
         query = self.scope["query_string"].decode("latin-1")
         return "" if self.scope["method"] == "POST" else f"{self.path}{'?' if query else ''}{query}"
+
+    @property
+    def live_view(self) -> str | None:
+        """The address from which the open page is updated, or None. A page can pass another one to its template."""
+        return self._place if self.has_updates else None
 
     def show_secret(self, *, title: str, secret: str, what: str, command: str, back: str) -> Response:
         """Render a new secret. A repetition of the request leads to the page ``back``, without the secret."""

@@ -81,7 +81,8 @@ class SignIn:
         except BlixardError as error:
             await audit.record_rejection(SIGN_IN, Access(DEFAULT_NAMESPACE, frozenset(), name=name), address, "", error)
             raise
-        access, cookie = await self._logins.begin(await plane.tokens.sign_in(person.id, "dashboard", SESSION_SECONDS))
+        secret = await plane.tokens.sign_in(person.id, "dashboard", SESSION_SECONDS)
+        access, cookie = await self._logins.begin(secret, is_session=True)
         await audit.record(SIGN_IN, access, address)
         # Respond with a page rather than a redirect. Browsers withhold the new cookie on a navigation started by the
         # provider, but send it on one started by this page.

@@ -13,8 +13,6 @@ from blixard.protocol import routes
 from blixard.server.dashboard import filters
 
 FOLDER = Path(__file__).parent / "templates"
-LIVE_BLOCK = "live"
-"""Name of the template block that is re-rendered after a change."""
 
 MENU = (
     (
@@ -61,12 +59,8 @@ class Templates:
         self._environment.globals |= {"assets": assets, "version": __version__, "menu": MENU, "menu_needs": MENU_NEEDS}
         self._environment.globals["ui"] = self._environment.get_template("parts.html").module
 
-    def render(self, name: str, values: Mapping[str, object], *, is_live: bool = False) -> str:
-        """Render a page, or only its live block."""
-        template = self._environment.get_template(name)
-        if not is_live:
-            return template.render(values)
-        return "".join(template.blocks[LIVE_BLOCK](template.new_context(dict(values))))
+    def render(self, name: str, values: Mapping[str, object]) -> str:
+        return self._environment.get_template(name).render(values)
 
 
 def _read_all() -> dict[str, tuple[str, str, None]]:

@@ -128,7 +128,19 @@ class TokenService:
         The token has the permissions of ``owner``, a user or another token, and is valid only while ``owner`` is.
         ``description`` describes where it is used.
         """
-        secret, now = new_secret(), self._clock.now()
+        secret = new_secret()
+        await self._add_login(owner, description, seconds, secret)
+        return secret
+
+    async def begin_session(self, token_id: str, seconds: float) -> str:
+        """Record a browser's session with a token, and return the ID that ``sign_out`` ends. It grants nothing."""
+        return await self._add_login(token_id, "dashboard", seconds, new_secret())
+
+    async def has_session(self, session_id: str) -> bool:
+        return await self._tokens.find(session_id) is not None
+
+    async def _add_login(self, owner: str, description: str, seconds: float, secret: str) -> str:
+        now = self._clock.now()
         token = StoredToken(
             id=new_id("token"),
             namespace="",
@@ -140,7 +152,7 @@ class TokenService:
             login_of=owner,
         )
         await self._tokens.add_login(token)
-        return secret
+        return token.id
 
     async def sign_out(self, token_id: str) -> None:
         """End a login. Does nothing for a token that is not a login token."""

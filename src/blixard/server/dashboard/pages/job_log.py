@@ -54,6 +54,8 @@ async def _read(
     request: PageRequest, job_id: str, selection: LineQuery, attempt: int | None, *, base: str
 ) -> RenderedLog:
     request.require(routes.LOGS)
+    if request.is_live:  # The page's script loads the other lines.
+        selection = LineQuery(max_lines=1)
     part = await request.context.plane.logs.read_lines(request.access.namespace, job_id, selection, attempt=attempt)
     return RenderedLog(
         attempt=part.attempt,
@@ -101,6 +103,7 @@ async def show(request: PageRequest) -> Response:
     log = await _read(request, job.id, _line_selection(request, job, attempt), attempt, base="log")
     return request.render(
         "job_log.html",
+        live_view=None if log.text else request.live_view,  # A search is too costly to repeat.
         job=job,
         log=log,
         chosen=parse_int_field(request.query, "at"),

@@ -20,6 +20,8 @@ from blixard.server.dashboard.page_request import PageRequest, get_first, parse_
 ROWS = 50
 STREAMS = {1: "stdout", 2: "stderr"}
 IMAGES = ("image/png", "image/jpeg")
+END = 1 << 53
+"""A live update starts after all output, which the page's script loads."""
 MAX_CELLS = 40
 """Number of recent programs shown on a sandbox's page."""
 
@@ -104,7 +106,7 @@ async def _read(request: PageRequest) -> ProgramOutput:
     """Return a page of output, extended as needed so that a large cell result is not split."""
     sandbox, program = request.parameters["sandbox"], request.parameters["program"]
     parts: list[OutputPart] = []
-    after = parse_int_field(request.query, "offset") or 0
+    after = END if request.is_live else parse_int_field(request.query, "offset") or 0
     while True:
         reply = await request.call(routes.PROGRAM, query=OutputQuery(after=after), sandbox=sandbox, program=program)
         parts += reply.parts

@@ -28,7 +28,10 @@ function roughly(seconds) {
 
 // Exact times are those of this machine's zone. Without this script, they are in UTC.
 const dates = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
-for (const element of document.querySelectorAll("time[data-clock]")) element.textContent = dates.format(new Date(element.dateTime));
+
+function tellDates() {
+  for (const element of document.querySelectorAll("time[data-clock]")) element.textContent = dates.format(new Date(element.dateTime));
+}
 
 function tellTimes(root = document) {
   for (const element of root.querySelectorAll("time[data-ago], time[data-since], time[data-due]")) {
@@ -43,18 +46,26 @@ function tellTimes(root = document) {
 // Live updates come over one stream. Browsers open six connections to a server for all tabs together, so only a few
 // tabs have a stream, for which they hold a lock, and the others poll every few seconds.
 const live = document.getElementById("live");
-const stale = document.getElementById("stale");
+const stale = document.getElementById("stale"), unsent = document.getElementById("unsent");
 
 function sayStale(isStale) {
   if (isStale && stale.hidden) stale.querySelector("b").textContent = new Date().toLocaleTimeString();
   stale.hidden = !isStale;
+  if (!isStale) unsent.hidden = true;
 }
 
 function noteChange() {
+  tellDates();
   tellTimes(live);
+  countTicked();
   sayStale(false);
   document.dispatchEvent(new Event("blixard:change"));
 }
+
+// Updates leave a form alone once the user works in it, so it keeps the input and the version that it showed.
+live.addEventListener("focusin", ({ target }) => {
+  if (target.matches("input:not([type=checkbox]), textarea, select")) target.form?.setAttribute("hx-morph-skip", "");
+});
 
 async function poll() {
   while (live.isConnected) {
@@ -167,24 +178,22 @@ for (const log of document.querySelectorAll("pre.output[data-more]")) {
 for (const form of document.querySelectorAll("form[data-goes-on]")) form.submit();
 
 // Selected rows. The list is updated while it is open, so boxes are looked up each time.
-const tickAll = document.getElementById("tick-all");
 const boxes = () => [...document.querySelectorAll("input[name=id][form=selected]")];
 
 function countTicked() {
+  const tickAll = document.getElementById("tick-all");
+  if (!tickAll) return;
   const all = boxes(), ticked = all.filter((box) => box.checked).length;
   tickAll.checked = ticked > 0 && ticked === all.length;
   tickAll.indeterminate = ticked > 0 && ticked < all.length;
   document.getElementById("ticked").textContent = ticked ? `${ticked} selected` : "Select all";
 }
 
-if (tickAll) {
-  tickAll.addEventListener("change", () => {
-    for (const box of boxes()) box.checked = tickAll.checked;
-    countTicked();
-  });
-  document.addEventListener("change", (event) => { if (event.target.name === "id") countTicked(); });
+document.addEventListener("change", ({ target }) => {
+  if (target.id === "tick-all") for (const box of boxes()) box.checked = target.checked;
   countTicked();
-}
+});
+countTicked();
 
 // Keys
 const rows = () => [...document.querySelectorAll("tbody tr")].filter((row) => row.querySelector("a.name"));
@@ -207,6 +216,7 @@ document.addEventListener("keydown", (event) => {
   else if (event.key === "?") document.getElementById("keys")?.togglePopover();
 });
 
+tellDates();
 tellTimes();
 setInterval(tellTimes, TICK);
 
@@ -226,7 +236,7 @@ for (const button of document.querySelectorAll("button[data-copy]")) {
 
 // A form that is sent while the server restarts would end in the browser's error page, and what was typed would be lost.
 // A second click is dropped, because its response would replace the first, which alone shows a new secret.
-const unsent = document.getElementById("unsent"), tried = new WeakSet(), SENDING = 10000;
+const tried = new WeakSet(), SENDING = 10000;
 let sentAt = -Infinity;
 document.addEventListener("submit", async (event) => {
   const form = event.target;

@@ -19,6 +19,8 @@ class Log {
     this.first = box.firstElementChild;
     this.last = box.lastElementChild;
     this.isSearch = !box.dataset.lines.endsWith("find=");
+    this.passed = []; // The parts of a search that were scrolled past. It cannot be read backward.
+    this.searched = 0;
     tellClocks(box);
     if ("atEnd" in box.dataset) box.scrollTop = box.scrollHeight;
     box.addEventListener("scroll", () => this.fill());
@@ -53,8 +55,7 @@ class Log {
   }
 
   async addLater() {
-    const attempt = this.box.dataset.attempt, part = await this.load(`from=${this.last.dataset.behind}`);
-    if (attempt !== this.box.dataset.attempt) return;
+    const part = await this.load(`from=${this.last.dataset.behind}`);
     const isAtEnd = this.isAtEnd() && !this.isSearch;
     // A line that was still being written comes again.
     if (part.firstElementChild && this.last.lastElementChild?.id === part.firstElementChild.id) this.last.lastElementChild.remove();
@@ -68,6 +69,7 @@ class Log {
       if (this.box.childElementCount > PARTS) {
         const height = this.box.scrollHeight;
         this.first.remove();
+        if (this.isSearch) this.passed.push(this.first);
         this.first = this.box.firstElementChild;
         delete this.first.dataset.begins;
         this.box.scrollTop -= height - this.box.scrollHeight;
@@ -78,7 +80,7 @@ class Log {
   }
 
   async addEarlier() {
-    const part = await this.load(`before=${this.first.dataset.start}`), height = this.box.scrollHeight;
+    const part = this.passed.pop() ?? await this.load(`before=${this.first.dataset.start}`), height = this.box.scrollHeight;
     this.box.prepend(part);
     this.first = part;
     this.box.scrollTop += this.box.scrollHeight - height;
@@ -90,9 +92,13 @@ class Log {
   }
 
   tellFound() {
-    const found = this.box.querySelectorAll("li").length, { behind, size } = this.last.dataset;
-    const share = "ends" in this.last.dataset ? "" : ` in the first ${Math.floor(100 * behind / size)} % of the output`;
-    document.getElementById("log-found").textContent = `${found} ${found === 1 ? "line" : "lines"}${share}.`;
+    const { behind, size } = this.last.dataset, isAll = "ends" in this.last.dataset;
+    if (Number(behind) < this.searched) return;
+    this.searched = Number(behind);
+    const found = [...this.passed, ...this.box.children].reduce((sum, part) => sum + part.childElementCount, 0);
+    const lines = `${found.toLocaleString("en")} ${found === 1 ? "line" : "lines"}`;
+    const share = `in the first ${Math.floor(100 * behind / size)} % of the output`;
+    document.getElementById("log-found").textContent = isAll ? `${lines}.` : `At least ${lines}: these are ${share}.`;
   }
 
   async follow() {
@@ -108,26 +114,18 @@ class Log {
       await wait(LOG_WAIT);
     }
   }
+}
 
-  // The output of a new attempt begins empty.
-  restart(attempt) {
-    const wasOver = "over" in this.last.dataset;
-    this.box.dataset.attempt = attempt;
-    const empty = document.createElement("ol");
-    Object.assign(empty.dataset, { start: 0, behind: 0, size: 0, begins: "", ends: "" });
-    this.box.replaceChildren(empty);
-    this.first = this.last = empty;
-    document.getElementById("log-attempt").textContent = attempt > 1 ? ` of attempt ${attempt}` : "";
-    if (wasOver) this.follow();
+// A live update replaces the element when a new attempt begins.
+const followed = new WeakSet();
+
+function followLogs() {
+  for (const box of document.querySelectorAll("div.log")) {
+    if (!followed.has(box)) new Log(box);
+    followed.add(box);
   }
+  for (const zone of document.querySelectorAll("input[name=zone]")) zone.value = -new Date().getTimezoneOffset();
 }
 
-for (const box of document.querySelectorAll("div.log")) {
-  const log = new Log(box);
-  document.addEventListener("blixard:change", () => {
-    const newest = Number(document.querySelector("[data-newest]")?.dataset.newest);
-    if (newest > Number(box.dataset.attempt)) log.restart(newest);
-  });
-}
-
-for (const zone of document.querySelectorAll("input[name=zone]")) zone.value = -new Date().getTimezoneOffset();
+document.addEventListener("blixard:change", followLogs);
+followLogs();

@@ -10,16 +10,11 @@ async function fetchSlice(form, stopped) {
   const response = await fetch(address, { signal: AbortSignal.any([stopped, AbortSignal.timeout(SEARCH_TIMEOUT)]) });
   if (response.status > 500 || response.status === 429) throw new Error(response.statusText);
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
-  if (!page.getElementById("job-actions")) {  // A login form or an error, which a retry would not fix.
+  if (!page.getElementById("job-filter")) {  // A login form or an error, which a retry would not fix.
     searching.abort();
     return location.assign(address);
   }
-  for (const target of [live, document.getElementById("job-actions")]) {
-    const source = page.getElementById(target.id);
-    target.hidden = source.hidden;
-    await htmx.swap({ target, sourceElement: target, text: source.innerHTML, swap: "innerMorph" });
-  }
-  if (tickAll) countTicked();
+  await htmx.swap({ target: live, sourceElement: live, text: page.getElementById("live").innerHTML, swap: "innerMorph" });
   noteChange();
 }
 

@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 from blixard.client.calls import BlockingGroup, Calls, blocking
+from blixard.client.links.features import require_feature, supports_feature
+from blixard.domain.rules.features import Feature
 from blixard.domain.secret import check_secret_name
 from blixard.protocol import routes
-from blixard.protocol.secrets import DEFAULT_HEADER, RekeyReply, SecretView, SetSecretRequest
+from blixard.protocol.secrets import RekeyReply, SecretView, SetSecretRequest
 
 
 class SecretCalls(Calls):
-    async def set(self, name: str, value: str, *, host: str | None = None, header: str = DEFAULT_HEADER) -> SecretView:
+    async def set(self, name: str, value: str, *, host: str | None = None, header: str | None = None) -> SecretView:
         """Create or replace a secret. Raises ``InvalidRequest``, ``LimitExceeded`` or ``ConfigError``.
 
         With ``host``, the secret is a proxied credential that jobs never see: their requests to ``http://NAME.key/``
-        are forwarded to that host with ``header`` added.
+        are forwarded to that host with ``header`` added, by default ``Authorization: Bearer {}``. An existing
+        credential keeps its host and header unless they are given.
         """
+        check_secret_name(name)
+        if host is None and not await supports_feature(self._link, Feature.KEPT_CREDENTIALS):
+            for secret in await self.list():
+                if secret.name == name and secret.host is not None:  # The server would let jobs read it.
+                    await require_feature(
+                        self._link, Feature.KEPT_CREDENTIALS, "replacing a credential without its host"
+                    )
         request = SetSecretRequest(value=value, host=host, header=header)
-        return await self._link.call(routes.SET_SECRET, request, secret=check_secret_name(name))
+        return await self._link.call(routes.SET_SECRET, request, secret=name)
 
     async def list(self) -> list[SecretView]:
         return await self._link.call(routes.SECRETS)

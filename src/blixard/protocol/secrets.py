@@ -19,11 +19,13 @@ class SetSecretRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """Store a secret.
 
     With ``host``, it is a proxied credential: the worker sends it to that host in ``header``, and jobs never see it.
+    An existing credential keeps its host and header unless they are given. The default header is
+    ``Authorization: Bearer {}``.
     """
 
     value: str
     host: str | None = None
-    header: str = DEFAULT_HEADER
+    header: str | None = None
 
     def __repr__(self) -> str:
         return "SetSecretRequest(value=***)"

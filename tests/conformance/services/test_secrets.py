@@ -92,6 +92,23 @@ async def test_a_secret_that_is_removed_or_replaced_while_a_job_waits(
     assert reply.secrets.problems == {}
 
 
+@pytest.mark.parametrize(
+    ("changes", "host", "header"),
+    [
+        ({}, "api.example.com:8443", "x-key: {}"),
+        ({"host": "other.example.com"}, "other.example.com:443", "x-key: {}"),
+        ({"header": "Authorization: Bearer {}"}, "api.example.com:8443", "Authorization: Bearer {}"),
+    ],
+)
+async def test_a_new_value_keeps_what_a_credential_is_for(plane, changes, host, header):
+    first = SetSecretRequest(value="first-value", host="api.example.com:8443", header="x-key: {}")
+    await plane.secrets.set(NAMESPACE, "openai", first)
+    await plane.secrets.set(NAMESPACE, "openai", SetSecretRequest(value=VALUE, **changes))
+    granted = await plane.secrets.grant(NAMESPACE, ["openai"])
+    key = granted.keys["openai"]
+    assert (granted.values, key.secret, key.use.host, key.use.header) == ({}, VALUE, host, header)
+
+
 async def test_removing_what_is_not_there(plane: ControlPlane) -> None:
     with pytest.raises(SecretNotFound, match="NOBODY"):
         await plane.secrets.remove(NAMESPACE, "NOBODY")

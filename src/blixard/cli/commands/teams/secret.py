@@ -29,7 +29,8 @@ Name = Annotated[
 @group.command(
     name="set",
     help="Create or replace a secret. The value is read from a prompt, stdin or a file, without the trailing newline. "
-    "It cannot be passed as an argument, because other users on the host could see it.",
+    "It cannot be passed as an argument, because other users on the host could see it. A proxied credential "
+    "keeps its host and header unless you pass others.",
     epilog=examples(
         "secret set API_KEY", "secret set TLS_KEY --file server.pem", "secret set openai --for api.openai.com < key.txt"
     ),
@@ -49,8 +50,12 @@ def set_secret(
         ),
     ] = None,
     header: Annotated[
-        str, option(metavar="TEXT", help="HTTP header for the credential, with {} as its placeholder.")
-    ] = DEFAULT_HEADER,
+        str | None,
+        option(
+            metavar="TEXT",
+            help=f"HTTP header for the credential, with {{}} as its placeholder. A new one has '{DEFAULT_HEADER}'.",
+        ),
+    ] = None,
     as_json: Json = False,
 ) -> int:
     invocation = ctx.obj

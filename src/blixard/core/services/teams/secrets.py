@@ -12,9 +12,9 @@ from blixard.domain.clock import Clock
 from blixard.domain.lease import GrantedKey, GrantedSecrets
 from blixard.domain.network.host import credential_names
 from blixard.domain.rules.limits import MAX_SECRETS
-from blixard.domain.secret import check_key, check_secret_name, check_secret_value
+from blixard.domain.secret import KeyTarget, check_key, check_secret_name, check_secret_value
 from blixard.errors import ConfigError, InvalidRequest, LimitExceeded, SecretNotFound
-from blixard.protocol.secrets import RekeyReply, SecretView, SetSecretRequest
+from blixard.protocol.secrets import DEFAULT_HEADER, RekeyReply, SecretView, SetSecretRequest
 
 
 class SecretService:
@@ -26,13 +26,15 @@ class SecretService:
     async def set(self, namespace: str, name: str, request: SetSecretRequest) -> SecretView:
         """Encrypt and durably store a secret, replacing any previous value. Running attempts keep the old value.
 
+        A proxied credential stays one, with its host and header unless the request has others.
+
         Raises ``InvalidRequest``, ``LimitExceeded``, or ``ConfigError`` for a new secret if this process lacks the key
         that encrypts the existing ones.
         """
         check_secret_name(name)
         data = check_secret_value(name, request.value)
-        target = None if request.host is None else check_key(name, request.value, request.host, request.header)
         others = await self._secrets.list_all(namespace)
+        target = _choose_target(name, request, next((other.use for other in others if other.name == name), None))
         if all(other.name != name for other in others):  # an existing secret can be replaced even if its key was lost
             await self._require_keys(other.key_id for other in others)
         ring = await asyncio.to_thread(self._keys.ring)
@@ -141,6 +143,13 @@ class SecretService:
             else:
                 keys[stored.name] = GrantedKey(use=stored.use, secret=value)
         return GrantedSecrets(values=values, problems=problems, keys=keys)
+
+
+def _choose_target(name: str, request: SetSecretRequest, old: KeyTarget | None) -> KeyTarget | None:
+    host, header = (None, DEFAULT_HEADER) if old is None else (old.host, old.header)
+    host = host if request.host is None else request.host
+    header = header if request.header is None else request.header
+    return None if host is None else check_key(name, request.value, host, header)
 
 
 def _encryption_context(namespace: str, name: str) -> str:

@@ -13,7 +13,7 @@ from blixard.domain.event import EventType
 from blixard.errors import EventsGone, InvalidRequest, Unavailable
 from blixard.protocol.events import EventFilter, EventPage
 from blixard.testing.clock import FakeClock
-from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, make_spec, submit
+from tests.conformance.services.worker import NAMESPACE, ScriptedWorker, completed, failed, make_spec, submit
 
 Seen = list[tuple[str, str]]
 
@@ -38,6 +38,16 @@ async def test_everything_is_told_in_order_and_goes_on_from_a_place(
     rest, _ = await read(plane, place)
     assert first == [(one, "submitted")]
     assert rest == [(one, "claimed"), (one, "completed")]
+
+
+@pytest.mark.parametrize("outcome", [msgspec.structs.replace(completed(), output_bytes=5), failed(retryable=False)])
+async def test_a_cancellation_does_not_take_its_reason_from_a_later_attempt(plane, worker, outcome):
+    (job,) = await submit(plane)
+    await plane.commands.cancel_job(NAMESPACE, job)
+    await plane.commands.retry_job(NAMESPACE, job)
+    await worker.finish(await worker.claim_one(), outcome)
+    page = await plane.events.get_page(NAMESPACE, EventFilter(types=(EventType.CANCELLED,)), 0)
+    assert [event.reason for event in page.events] == [None]
 
 
 async def test_filters_choose_by_job_batch_name_and_type(plane: ControlPlane, worker: ScriptedWorker) -> None:

@@ -1,9 +1,10 @@
 -- list: reason
 -- Reason for the bad end of an attempt or job, as `describe_error` gives it, but 1,000 characters at most: a page has many events.
+-- The job's error belongs to its latest attempt, and that of a completed one holds only notes (see `rows.py`).
 (
     SELECT substr((error ->> '$.type') || coalesce(': ' || nullif(error ->> '$.message', ''), ''), 1, 1000)
-    FROM (SELECT coalesce((SELECT a.error FROM attempts AS a WHERE a.job = e.job AND a.attempt = e.attempt), jobs.error) AS error)
-    WHERE e.type IN ('failed', 'cancelled', 'retried', 'lost')
+    FROM (SELECT coalesce((SELECT a.error FROM attempts AS a WHERE a.job = e.job AND a.attempt = e.attempt), iif(jobs.attempt = e.attempt, jobs.error, NULL)) AS error)
+    WHERE e.type IN ('failed', 'cancelled', 'retried', 'lost') AND error ->> '$.type' NOT IN ('its times', 'not kept')
 )
 
 -- name: list_events_behind

@@ -65,7 +65,7 @@ FROM json_each(:schedules) AS wanted, json_each((
     SELECT json_group_array(json_array(
         id, state, coalesce(finished_at, started_at, created_at),
         iif(
-            state IN ('failed', 'cancelled'),
+            state IN ('failed', 'cancelled') AND error ->> '$.type' NOT IN ('its times', 'not kept'),
             substr((error ->> '$.type') || coalesce(': ' || nullif(error ->> '$.message', ''), ''), 1, 1000), NULL
         )
     )) FROM (

@@ -130,10 +130,10 @@ def change_jobs(person: Person, site: Site, worker: Worker) -> None:
     person.push("Retry", "The job will run again.")
     person.push("Run a copy", "New job submitted.")
     person.use(page.get_by_role("link", name="Edit and rerun"))
-    person.write(page.get_by_label("as JSON"), "[[5], {}]")
+    person.write(page.get_by_label("as JSON"), '["5"]')
     person.push("Run", "New job submitted.")
     changed = page.url.rpartition("/")[2]
-    assert site.ask("GET", f"/jobs/{changed}")["arguments"] == [[5], {}]
+    assert site.ask("GET", f"/jobs/{changed}")["arguments"] == ["5"]
 
     page.goto("/ui/jobs?filter=first")
     person.use(page.get_by_label("Select first").first, "Space")
@@ -301,9 +301,15 @@ def change_workers(person: Person) -> None:
 def change_sandboxes(person: Person, site: Site) -> None:
     site.ask("POST", "/sandboxes", {"id": new_id("box"), "name": "report"})
     person.page.goto("/ui/sandboxes")
-    pause, end = (person.page.get_by_role("button", name=name).bounding_box() for name in ("Pause", "Delete…"))
+    pause, end = (person.page.get_by_role("button", name=name).bounding_box() for name in ("Pause…", "Delete…"))
     assert pause["x"] + pause["width"] < end["x"] or pause["y"] + pause["height"] < end["y"], "they touch"
-    person.push("Pause", "report is paused")
+    person.push("Pause…")
+    expect(person.page.get_by_text("will be killed. Its files are kept.")).to_be_visible()
+    person.push("Pause it", "report is paused")
+    person.use(person.page.get_by_role("link", name="report"))
+    person.use(person.page.get_by_role("link", name="Files"))
+    person.push("Resume and show files", "report was resumed")
+    person.page.goto("/ui/sandboxes")
     person.push("Delete…")
     person.push("Keep it")
     person.push("Delete…")

@@ -32,18 +32,18 @@ async def state(api: Api, job: str) -> str:
 
 
 async def test_a_job_is_cancelled_retried_copied_and_changed(api: Api) -> None:
-    (job,) = await api.submit()
+    (job,) = await api.submit(payload={"kind": "function", "function": "shop:price"})
     assert "Job cancelled." in (await push(api, f"jobs/{job}/cancel")).text
     assert await state(api, job) == "cancelled"
     await push(api, f"jobs/{job}/retry")
     assert await state(api, job) == "pending"
     assert "New job submitted." in (await push(api, f"jobs/{job}/rerun")).text
 
-    await push(api, f"jobs/{job}/change", arguments='[9007199254740993, "ä"]', priority="3")
+    await push(api, f"jobs/{job}/change", arguments='[[9007199254740993, "ä"], {}]', priority="3")
 
     newest = (await api.client.get("/jobs?limit=1")).json()["jobs"][0]["id"]
     detail = (await api.client.get(f"/jobs/{newest}")).json()
-    assert (detail["arguments"], detail["priority"]) == ([9007199254740993, "ä"], 3)
+    assert (detail["arguments"], detail["priority"]) == ([[9007199254740993, "ä"], {}], 3)
 
 
 async def test_sequence_is_linked_and_kept_by_an_edit(api):

@@ -30,7 +30,7 @@ class PutScheduleRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
 
     With ``paused``, the schedule is paused, which needs ``replace`` if it is active. Without, it keeps its state.
     ``origin`` lists the source files that its code and inputs came from. A sync sends a ``declaration``, which resumes
-    the schedule if a sync has paused it.
+    the schedule if a sync has paused it. With ``expected``, the request is a conflict unless that is the stored one.
     """
 
     schedule: Schedule
@@ -38,6 +38,7 @@ class PutScheduleRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     replace: bool = False
     origin: ScheduleOrigin | None = None
     declaration: ScheduleDeclaration | None = None
+    expected: Schedule | None = None
 
 
 class ScheduleRun(msgspec.Struct, JsonView, frozen=True, kw_only=True, omit_defaults=True):

@@ -86,6 +86,23 @@ def replace_term(text: str, name: str, wanted: str) -> str:
     return " ".join(terms)
 
 
+def replace_name(text: str, name: str) -> str:
+    """Return a valid filter with another job name, whether or not its own has the key ``name:``."""
+    return replace_term(" ".join(shlex.quote(term) for term in _split_terms(text) if ":" in term), "name", name)
+
+
+def join_words(text: str) -> str | None:
+    """Return the filter with each loose word added to the text before it, or None if no word follows one."""
+    terms: list[list[str]] = []
+    words = _split_terms(text)
+    for word in words:
+        if ":" not in word and terms and terms[-1][0] in _TEXTS:
+            terms[-1][1] += f" {word}"
+        else:
+            terms.append(word.split(":", 1) if ":" in word else ["name", word])
+    return " ".join(f"{key}:{shlex.quote(value)}" for key, value in terms) if len(terms) < len(words) else None
+
+
 def _split_terms(text: str) -> list[str]:
     def quote(match: re.Match[str]) -> str:
         return f"contains:{shlex.quote(match['literal'])}" if match["literal"] else match[0]

@@ -20,6 +20,7 @@ from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.schedule import CRON_ALIASES, Timing
 from blixard.domain.text.quantities import format_duration, format_size, plural
 from blixard.domain.text.spec_text import is_named_by, truncate_json, unescape_json
+from blixard.server.dashboard.forms.versions import get_version
 
 MAX_DISPLAY_LENGTH = 20_000
 """Maximum number of characters displayed. Longer text is truncated with a note."""
@@ -131,6 +132,11 @@ def command(argv: Sequence[str]) -> str:
     return shlex.join(argv)
 
 
+def editable_command(argv: Sequence[str]) -> Markup:
+    """Quote a command for a text area, without replacing any characters."""
+    return escape(shlex.join(argv))
+
+
 def word(text: str) -> str:
     """Quote a text as a single term for the filter box."""
     return msgspec.json.encode(text).decode()
@@ -185,6 +191,8 @@ FILTERS = {
     "compact": compact,
     "timing": timing,
     "editable": editable,
+    "editable_command": editable_command,
+    "version": get_version,
     "word": word,
     "sentence": sentence,
     "capital": capital,

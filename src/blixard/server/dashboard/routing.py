@@ -131,6 +131,7 @@ PAGES = (
     _get_page("sandboxes/{sandbox}/files", sandbox_files.show),
     _get_page("sandboxes/{sandbox}/file", sandbox_files.download),
     _post_page("sandboxes/{sandbox}/pause", sandboxes.pause),
+    _post_page("sandboxes/{sandbox}/resume", sandbox_files.resume),
     _post_page("sandboxes/{sandbox}/rollback", sandboxes.roll_back),
     _post_page("sandboxes/{sandbox}/stop", sandboxes.stop),
     _live_page("workers", workers.show),

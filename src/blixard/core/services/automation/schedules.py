@@ -86,7 +86,7 @@ class ScheduleService:
         """Durably store a schedule. Idempotent.
 
         Raises ``InvalidRequest``, ``LimitExceeded``, ``BlobNotFound``, or ``Conflict`` if a different schedule has this
-        name and ``replace`` is not set.
+        name and ``replace`` is not set, or if the stored one is not the ``expected`` one.
         """
         check_id(name, field="name")
         check_schedule(request.schedule)
@@ -95,6 +95,8 @@ class ScheduleService:
         await self._submissions.check(namespace, SubmitRequest(spec=request.schedule.spec, jobs=[request.schedule.job]))
         for _ in range(MAX_RETRIES):
             found = await self._schedules.find(namespace, name)
+            if request.expected and not (found and _is_equivalent(found.schedule, request.expected)):
+                raise _contention_error(name)
             stored = await (self._add(namespace, name, request) if found is None else self._replace(found, request))
             if stored:
                 self._changes.wake()  # wakes the scheduler of this process

@@ -126,9 +126,9 @@ def show_refusal(page: str, place: str, refusal: Refusal) -> str | None:
 def _is_refused(tag: str, controls: list[_Control], refusal: Refusal) -> bool:
     """Return whether this is the form that was sent. Those with the same action differ in their hidden fields."""
     fixed = (each for each in controls if each.kind == "hidden" and each.name not in {KEY, PAGE, SHOWN, VERSION})
-    action = _get_attribute(tag, "action")
-    is_sent = all(refusal.fields.get(each.name) == [each.value] for each in fixed)
-    return is_sent and (action == refusal.action if action else any(each.name in refusal.fields for each in controls))
+    if (action := _get_attribute(tag, "action")) is None:
+        return all(each.name in refusal.fields for each in controls if each.name)
+    return action == refusal.action and all(refusal.fields.get(each.name) == [each.value] for each in fixed)
 
 
 def _fill(body: str, controls: list[_Control], refusal: Refusal) -> str:
@@ -147,12 +147,12 @@ def _fill(body: str, controls: list[_Control], refusal: Refusal) -> str:
 
 
 def _find_wrong(controls: list[_Control], refusal: Refusal) -> _Control | None:
-    """Return the control that the error names, or else the one whose value it quotes."""
+    """Return the control that the error names, or whose value it quotes, or the only one."""
     parts = re.split(r"\W+", refusal.field)
-    named = (each for each in controls if (_get_attribute(each.tag, "data-field") or each.name) in parts)
+    named = (each for each in controls if each.name in parts)
     message = refusal.message.unescape()
     quoted = (each for each in controls if any(repr(value) in message for value in refusal.fields.get(each.name, ())))
-    return next(named, None) or next(quoted, None)
+    return next(named, None) or next(quoted, controls[0] if len(controls) == 1 else None)
 
 
 def _find_end_of_label(body: str, control: _Control) -> int:

@@ -23,7 +23,10 @@ def reword(problem: Problem) -> Problem:
     for separator, part in zip(["", *parts[1::2]], parts[::2], strict=True):
         if not _FLAG.search(_COMMAND.sub("", part)):
             hint += separator + part if hint else part
-    return msgspec.structs.replace(problem, detail=_CONSTANT.sub("", problem.detail), hint=hint or None)
+    detail = _CONSTANT.sub("", problem.detail)
+    if problem.field and detail.startswith(f"{problem.field} "):  # such as job_name
+        detail = problem.field.replace("_", " ") + detail.removeprefix(problem.field)
+    return msgspec.structs.replace(problem, detail=detail, hint=hint or None)
 
 
 def describe(problem: Problem, up: str) -> Markup:

@@ -6,7 +6,6 @@ import datetime as dt
 
 import msgspec
 
-from blixard.domain.job import NewJob
 from blixard.domain.outcome import OutcomeKind
 from blixard.domain.payload import CommandPayload, Runtime
 from blixard.domain.state_machine import REOPENABLE, WAITING, JobState
@@ -15,10 +14,11 @@ from blixard.domain.text.spec_text import describe_binary, describe_call, descri
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.bulk import RerunRequest
-from blixard.protocol.jobs import JobDetail, JobView, RetryQuery, SignalRequest, SubmitRequest
+from blixard.protocol.jobs import JobDetail, JobView, RetryQuery, SignalRequest
 from blixard.protocol.jobs.recent_history import collapse_history
 from blixard.protocol.routes import PREFIX
 from blixard.server.api.http.response import Response
+from blixard.server.dashboard.forms.job_fields import explain_fixed_arguments, read_arguments
 from blixard.server.dashboard.graph import lay_out
 from blixard.server.dashboard.page_request import PageRequest, get_first, read_json, url_quote
 from blixard.server.dashboard.pages.job_log import read_tail
@@ -114,34 +114,29 @@ async def rerun(request: PageRequest) -> Response:
 async def edit(request: PageRequest) -> Response:
     """Show a form for editing the job's arguments before resubmitting it."""
     recipe = await request.call(routes.RECIPE, job_id=request.parameters["job_id"])
-    job = await request.call(routes.JOB, job_id=recipe.id)
+    job = await request.context.plane.queries.find_by_id(request.access.namespace, recipe.id)
     return request.render(
         "job_change.html",
         recipe=recipe,
         priority=job.priority,
-        call=describe_call(job.spec.payload, None if job.arguments_blob else bytes(job.arguments)),
+        call=describe_call(job.spec.payload, None if job.arguments_blob else bytes(job.arguments), job.result_sources),
         is_command=isinstance(job.spec.payload, CommandPayload),
+        fixed_arguments=explain_fixed_arguments(job.spec.payload, job.arguments_blob),
+        has_result_arguments=bool(job.result_sources),
     )
 
 
 async def submit_edited(request: PageRequest) -> Response:
-    """Resubmit the job with different arguments or priority."""
+    """Submit a copy of the job with the edited arguments or priority."""
     fields = await request.form()
     recipe = await request.call(routes.RECIPE, job_id=request.parameters["job_id"])
-    job = await request.call(routes.JOB, job_id=recipe.id)
-    new_job = NewJob(
-        arguments=recipe.arguments,
-        arguments_blob=recipe.arguments_blob,
-        inputs=recipe.inputs,
-        priority=_parse_priority(fields),
-        headers=job.headers,
-        sequence=job.sequence,
-        types=recipe.types,
-    )
-    if recipe.arguments_blob is None:
-        new_job = msgspec.structs.replace(new_job, arguments=read_json(get_first(fields, "arguments"), "arguments"))
-    reply = await request.call(routes.SUBMIT, SubmitRequest(spec=recipe.spec, jobs=[new_job]))
-    return request.redirect(f"jobs/{reply.ids[0]}", "New job submitted.")
+    body = RerunRequest(priority=_parse_priority(fields) if "priority" in fields else None)
+    if "arguments" in fields:
+        job = await request.context.plane.queries.find_by_id(request.access.namespace, recipe.id)
+        arguments = read_arguments(get_first(fields, "arguments"), job.spec.payload, recipe.types, job.result_sources)
+        body = msgspec.structs.replace(body, arguments=arguments)
+    reply = await request.call(routes.RERUN, body, job_id=recipe.id)
+    return request.redirect(f"jobs/{reply.id}", "New job submitted.")
 
 
 async def signal(request: PageRequest) -> Response:

@@ -11,6 +11,7 @@ from blixard.core.services.jobs.bulk import ALLOWED_STATES
 from blixard.core.services.jobs.listings import Count, list_possible_states
 from blixard.domain.identifiers.ids import check_id
 from blixard.domain.identifiers.short_ids import JOB_ID
+from blixard.domain.rules.batch import is_batch_id
 from blixard.domain.state_machine import JobState, StateWord, count_jobs
 from blixard.errors import InvalidRequest, NotFound
 from blixard.protocol import routes
@@ -20,6 +21,7 @@ from blixard.protocol.jobs import JobFilter, JobPage, JobView
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.filter_box import check_unique_times, parse_filter, suggest_terms
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
+from blixard.server.dashboard.pages.jobs_hints import propose_filters
 from blixard.server.dashboard.pages.jobs_search import FIRST_SLICE, continue_search
 from blixard.server.dashboard.pages.jobs_tabs import Tab, build_queue_tabs, build_tabs, count_found
 from blixard.server.dashboard.remedies import explain_waiting
@@ -30,9 +32,8 @@ ROWS = 50
 async def show(request: PageRequest) -> Response:
     request.require(routes.JOBS)
     text = get_first(request.query, "filter").strip()
-    if text.startswith(("id:", "job_", "map_", "sch_")) or JOB_ID.fullmatch(text):
-        job_id = check_id(text.removeprefix("id:").strip())
-        return request.redirect(f"jobs/{job_id}")
+    if page_of_id := await _find_page_of_id(request, text):
+        return request.redirect(page_of_id)
     cursor, newest = get_first(request.query, "cursor"), get_first(request.query, "newest")
     filter_error, page, newer, schedule = None, JobPage(jobs=[], cursor=None), Count(0), ""
     problem, search = None, None
@@ -45,7 +46,7 @@ async def show(request: PageRequest) -> Response:
             where = msgspec.structs.replace(where, until=bound)
         page, search = await continue_search(request, where, ROWS)
         if not page.jobs and where.name:
-            if where.name == text and await _is_job_id(request, text):
+            if where.name == text and await _find_job_id(request, text) == text:
                 return request.redirect(f"jobs/{text}")
             schedule = await _find_schedule(request, where.name)
         check_unique_times(text)  # Last, so that the jobs are listed below the warning.
@@ -69,6 +70,7 @@ async def show(request: PageRequest) -> Response:
         newer=f"{newer.jobs}{'' if newer.is_exact else ' or more'}" if newer.jobs else "",
         filter=text,
         schedule=schedule,
+        proposals=[] if page.jobs else await propose_filters(request, text),
         wrong=filter_error,
         problem=problem,
         tabs=tabs,
@@ -132,11 +134,20 @@ async def count_all(request: PageRequest, where: JobFilter, problem: JobProblem 
     return None if counts is None else count_jobs(counts, set(where.states or JobState))
 
 
-async def _is_job_id(request: PageRequest, text: str) -> bool:
-    """Return whether a job has this id. Submitters may choose ids that look like names."""
+async def _find_page_of_id(request: PageRequest, text: str) -> str:
+    """Return the page of the job or batch that a filter identifies. A name, such as ``map_tiles``, may start alike."""
+    if text.startswith("id:") or JOB_ID.fullmatch(text):
+        found = check_id(text.removeprefix("id:").strip())
+    else:
+        found = await _find_job_id(request, text) if text.startswith(("job_", "map_", "sch_")) else ""
+    return found and f"{'batches' if is_batch_id(found) else 'jobs'}/{found}"
+
+
+async def _find_job_id(request: PageRequest, text: str) -> str:
+    """Return the id of the job that has this id or abbreviation. Submitters may choose ids that look like names."""
     with contextlib.suppress(NotFound, InvalidRequest):
-        return (await request.call(routes.JOB, job_id=check_id(text))).id == text
-    return False
+        return (await request.call(routes.JOB, job_id=check_id(text))).id
+    return ""
 
 
 async def _find_schedule(request: PageRequest, name: str) -> str:

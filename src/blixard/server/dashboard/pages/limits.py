@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from blixard.domain.job_limits import LimitRule
+from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.server.api.http.response import Response
+from blixard.server.dashboard.forms.markup import VERSION
+from blixard.server.dashboard.forms.versions import UNCHANGED, check_version, get_version
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
-from blixard.server.dashboard.pages.queues import preserve_hidden_settings, read_rule
+from blixard.server.dashboard.pages.queues import read_rule
 
 
 async def show(request: PageRequest) -> Response:
@@ -22,10 +26,17 @@ async def show(request: PageRequest) -> Response:
 
 
 async def set_limit(request: PageRequest) -> Response:
+    request.require(routes.SET_LIMIT)
     fields = await request.form()
-    name = get_first(fields, "name")
+    name = get_first(fields, "name").strip()
     known = next((each.rule for each in await request.call(routes.LIMITS) if each.name == name), None)
-    limit = await request.call(routes.SET_LIMIT, preserve_hidden_settings(read_rule(fields), known), limit=name)
+    if known is not None and get_first(fields, VERSION) == get_version(None):
+        raise InvalidRequest(f"the limit {name!r} already exists", field="name", hint="open it to change it")
+    check_version(fields, known, "the limit")
+    rule = read_rule(fields, known or LimitRule())
+    if rule == known:
+        return request.redirect_back("queues", UNCHANGED)
+    limit = await request.call(routes.SET_LIMIT, rule, limit=name)
     return request.redirect_back("queues", f"The limit {limit.name!r} now applies.")
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from blixard.core.services.jobs.backlog import DUE, NOT_DUE
 from blixard.domain.backlog import Cause
 from blixard.domain.job_limits import LimitRule, WhenOver
@@ -11,6 +9,7 @@ from blixard.domain.quota import format_amount, iter_limits
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.server.api.http.response import Response
+from blixard.server.dashboard.forms.versions import UNCHANGED, check_version
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
 
 ROWS = 50
@@ -78,32 +77,31 @@ async def resume_function(request: PageRequest) -> Response:
 
 async def set_queue_limit(request: PageRequest) -> Response:
     """Set a queue's limit, or remove it if the form is empty."""
-    rule, queue = read_rule(await request.form()), request.parameters["queue"]
-    if rule == LimitRule():
-        await request.call(routes.REMOVE_QUEUE_LIMIT, queue=queue)
-        return request.redirect_back("queues", f"The queue {queue!r} no longer has a limit.")
+    fields, queue = await request.form(), request.parameters["queue"]
     # Of the names after its prefix that contain it, the queue's own comes first or nearly so.
     candidates = await request.call(routes.QUEUES, query=routes.QueuesQuery(after=queue[:-1], contains=queue))
     current = next((each.limit for each in candidates if each.name == queue), None)
-    await request.call(routes.SET_QUEUE_LIMIT, preserve_hidden_settings(rule, current), queue=queue)
+    check_version(fields, current, "the queue's limit")
+    rule = read_rule(fields, current or LimitRule())
+    if rule == (current or LimitRule()):
+        request.require(routes.SET_QUEUE_LIMIT)
+        return request.redirect_back("queues", UNCHANGED)
+    if rule == LimitRule():
+        await request.call(routes.REMOVE_QUEUE_LIMIT, queue=queue)
+        return request.redirect_back("queues", f"The queue {queue!r} no longer has a limit.")
+    await request.call(routes.SET_QUEUE_LIMIT, rule, queue=queue)
     return request.redirect_back("queues", f"Limit set on queue {queue!r}.")
 
 
-def read_rule(fields: dict[str, list[str]]) -> LimitRule:
-    concurrency = get_first(fields, "concurrency").strip()
+def read_rule(fields: dict[str, list[str]], old: LimitRule) -> LimitRule:
+    """Return ``old`` with the edited fields. Its other settings stay as long as they have something to apply to."""
+    concurrency = get_first(fields, "concurrency", str(old.concurrency or "")).strip()
     if concurrency and not (concurrency.isascii() and concurrency.isdecimal() and len(concurrency) < 10):
         raise InvalidRequest(f"{concurrency[:40]!r} is not an integer", field="concurrency")
+    rate = get_first(fields, "rate", old.rate or "").strip()
     return LimitRule(
-        concurrency=int(concurrency) if concurrency else None, rate=get_first(fields, "rate").strip() or None
-    )
-
-
-def preserve_hidden_settings(rule: LimitRule, current: LimitRule | None) -> LimitRule:
-    """Keep the settings that the form does not show, if they are still valid."""
-    if current is None:
-        return rule
-    return msgspec.structs.replace(
-        rule,
-        burst=current.burst if rule.rate == current.rate else None,
-        when_over=current.when_over if rule.concurrency is not None else WhenOver.QUEUE,
+        concurrency=int(concurrency) if concurrency else None,
+        rate=rate or None,
+        burst=old.burst if rate else None,
+        when_over=old.when_over if concurrency else WhenOver.QUEUE,
     )

@@ -1,17 +1,18 @@
 """Browse and download a sandbox's files.
 
-Reading files counts as activity and resumes a paused sandbox, so they have a separate page without live updates.
+Reading files counts as activity, so they have a separate page without live updates. It would also resume a paused
+sandbox, so the page asks first.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from posixpath import join, normpath
+from posixpath import dirname, join, normpath
 
 import msgspec
 
 from blixard.protocol import routes
-from blixard.protocol.boxes import FilePart, FilesQuery, PathQuery
+from blixard.protocol.boxes import FilePart, FilesQuery, PathQuery, SandboxState
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.page_request import SECURITY_HEADERS, PageRequest, get_first, url_quote
 
@@ -28,6 +29,10 @@ class Breadcrumb(msgspec.Struct, frozen=True):
 async def show(request: PageRequest) -> Response:
     sandbox = await request.call(routes.SANDBOX, sandbox=request.parameters["sandbox"])
     path = normpath(get_first(request.query, "path") or ".")
+    if sandbox.state is SandboxState.PAUSED:
+        return request.render(
+            "sandbox_paused.html", sandbox=sandbox, path=path, may_resume=request.can(routes.RESUME_SANDBOX)
+        )
     files = await request.call(routes.LIST_SANDBOX_FILES, query=FilesQuery(path=path), sandbox=sandbox.id)
     names = [name for name in path.split("/") if name and name != "."]
     start = "/" if path.startswith("/") else ""
@@ -42,9 +47,18 @@ async def show(request: PageRequest) -> Response:
     )
 
 
+async def resume(request: PageRequest) -> Response:
+    """Resume a sandbox, and show its files."""
+    view = await request.call(routes.RESUME_SANDBOX, sandbox=request.parameters["sandbox"])
+    path = url_quote(get_first(await request.form(), "path"))
+    return request.redirect(f"sandboxes/{view.id}/files?path={path}", f"{view.name or view.id} was resumed.")
+
+
 async def download(request: PageRequest) -> Response:
     """Stream a file as a download."""
     sandbox, path = request.parameters["sandbox"], get_first(request.query, "path")
+    if (await request.call(routes.SANDBOX, sandbox=sandbox)).state is SandboxState.PAUSED:
+        return request.redirect(f"sandboxes/{url_quote(sandbox)}/files?path={url_quote(dirname(path))}")
     part = await request.call(routes.READ_SANDBOX_FILE, query=PathQuery(path=path), sandbox=sandbox)
 
     async def iter_chunks(part: FilePart) -> AsyncIterator[bytes]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import itertools
-import shlex
+from typing import TypeVar
 
 import msgspec
 
@@ -19,25 +19,31 @@ from blixard.domain.schedule import (
     iter_ticks,
     lacks_timezone,
 )
-from blixard.domain.spec import JobSpec
 from blixard.domain.text.spec_text import describe_call, describe_options
 from blixard.errors import Conflict, InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.schedules import PutScheduleRequest, ScheduleState, ScheduleView
 from blixard.server.api.http.response import Response
-from blixard.server.dashboard.page_request import PageRequest, get_first, parse_int_field, read_json, url_quote
+from blixard.server.dashboard.forms.job_fields import explain_fixed_arguments, read_arguments, read_command
+from blixard.server.dashboard.forms.versions import UNCHANGED, check_version
+from blixard.server.dashboard.page_request import PageRequest, get_first, parse_int_field, url_quote
 from blixard.server.dashboard.pages.job_runs import to_bars
 
+Policy = TypeVar("Policy", MissedPolicy, OverlapPolicy)
 RUNS = 20
 TICKS = 3
 UNITS = {"seconds": 1, "minutes": 60, "hours": 3_600, "days": 86_400}
 
 
 async def show(request: PageRequest) -> Response:
-    schedule = await request.call(routes.SCHEDULE, schedule=request.parameters["schedule"])
+    name, may_change = request.parameters["schedule"], request.can(routes.PUT_SCHEDULE)
+    # Read first, so that the form never has a newer version than it shows.
+    stored = (
+        await request.context.plane.schedules.export_request(request.access.namespace, name) if may_change else None
+    )
+    schedule = await request.call(routes.SCHEDULE, schedule=name)
     jobs = (await request.call(routes.JOBS, query=routes.JobsQuery(schedule=schedule.name, limit=RUNS))).jobs
     job, spec = schedule.job, schedule.spec
-    may_change = request.can(routes.PUT_SCHEDULE)
     return request.render(
         "schedule.html",
         live_view=f"schedules/{url_quote(schedule.name)}",
@@ -52,7 +58,9 @@ async def show(request: PageRequest) -> Response:
         every=_to_largest_unit(schedule.timing.every),
         overlaps=OverlapPolicy,
         misses=MissedPolicy,
-        command=shlex.join(spec.payload.argv) if isinstance(spec.payload, CommandPayload) else None,
+        definition=stored and stored.schedule,
+        argv=spec.payload.argv if isinstance(spec.payload, CommandPayload) else None,
+        fixed_arguments=explain_fixed_arguments(spec.payload, job.arguments_blob),
     )
 
 
@@ -73,36 +81,39 @@ def _to_largest_unit(every: int | None) -> tuple[int | str, str]:
 
 
 async def update(request: PageRequest) -> Response:
-    """Update a schedule from the form, keeping the settings that the form does not show."""
+    """Apply the edited fields to a schedule."""
     request.require(routes.PUT_SCHEDULE)
     name, fields = request.parameters["schedule"], await request.form()
     stored = await request.context.plane.schedules.export_request(request.access.namespace, name)
     old = stored.schedule
+    check_version(fields, old, "the schedule")
     spec, job = old.spec, old.job
     if "command" in fields:
-        spec = msgspec.structs.replace(spec, payload=CommandPayload(argv=_read_command(fields)))
+        spec = read_command(get_first(fields, "command"), spec)
     if "arguments" in fields:
-        job = msgspec.structs.replace(job, arguments=read_json(get_first(fields, "arguments"), "arguments"))
-    missed = MissedPolicy(get_first(fields, "missed", old.missed))
+        arguments = read_arguments(get_first(fields, "arguments"), spec.payload, job.types)
+        job = msgspec.structs.replace(job, arguments=arguments)
+    missed = _read_policy(fields, "missed", old.missed)
     new = msgspec.structs.replace(
         old,
         spec=spec,
         job=job,
         timing=_read_timing(fields, old.timing),
-        overlap=OverlapPolicy(get_first(fields, "overlap", old.overlap)),
+        overlap=_read_policy(fields, "overlap", old.overlap),
         missed=missed,
-        max_missed=old.max_missed if missed is MissedPolicy.ALL else DEFAULT_MAX_MISSED,  # The form has no such field.
+        max_missed=old.max_missed if missed in {MissedPolicy.ALL, old.missed} else DEFAULT_MAX_MISSED,
     )
-    await request.call(routes.PUT_SCHEDULE, msgspec.structs.replace(stored, schedule=new), schedule=name)
-    return request.redirect(f"schedules/{url_quote(name)}", "Schedule updated.")
+    if new != old:
+        body = msgspec.structs.replace(stored, schedule=new, expected=old)
+        await request.call(routes.PUT_SCHEDULE, body, schedule=name)
+    return request.redirect(f"schedules/{url_quote(name)}", UNCHANGED if new == old else "Schedule updated.")
 
 
 async def create(request: PageRequest) -> Response:
     """Store a new schedule that runs a command."""
     fields = await request.form()
-    name, argv = get_first(fields, "name").strip(), _read_command(fields)
-    spec = JobSpec(name=argv[0].rpartition("/")[2] or name, payload=CommandPayload(argv=argv))
-    schedule = Schedule(spec=spec, timing=_read_timing(fields), job=NewJob())
+    name, spec = get_first(fields, "name").strip(), read_command(get_first(fields, "command"))
+    schedule = Schedule(spec=spec, timing=_read_timing(fields, Timing()), job=NewJob())
     try:
         view = await request.call(routes.PUT_SCHEDULE, PutScheduleRequest(schedule=schedule), schedule=name)
     except Conflict as error:
@@ -115,30 +126,29 @@ async def remove(request: PageRequest) -> Response:
     return request.redirect("schedules", "Schedule removed. Its jobs are kept.")
 
 
-def _read_command(fields: dict[str, list[str]]) -> tuple[str, ...]:
+def _read_policy(fields: dict[str, list[str]], name: str, old: Policy) -> Policy:
     try:
-        argv = tuple(shlex.split(get_first(fields, "command")))
-    except ValueError as error:
-        raise InvalidRequest(f"cannot parse the command: {error}", field="command") from None
-    if not argv:
-        raise InvalidRequest("the command is empty", field="command", hint="for example: ./backup --all")
-    return argv
+        return type(old)(get_first(fields, name, old))
+    except ValueError:
+        raise InvalidRequest("choose one of the options", field=name) from None
 
 
-def _read_timing(fields: dict[str, list[str]], old: Timing | None = None) -> Timing:
-    """Parse a cron expression or an interval; if both are given, use the changed one. Raises ``InvalidRequest``."""
-    cron, number_of_units = get_first(fields, "cron").strip(), parse_int_field(fields, "every")
-    every = None if number_of_units is None else number_of_units * UNITS.get(get_first(fields, "unit"), 1)
-    if cron and every is not None and old is not None:
-        cron, every = ("", every) if cron == old.cron else (cron, None if every == old.every else every)
+def _read_timing(fields: dict[str, list[str]], old: Timing) -> Timing:
+    """Return ``old`` with the edited fields. A new cron expression replaces an interval, and the reverse."""
+    old_number, old_unit = _to_largest_unit(old.every)
+    cron = get_first(fields, "cron", old.cron or "").strip() or None
+    number = parse_int_field({"every": [str(old_number)]} | fields, "every")
+    every = None if number is None else number * UNITS.get(get_first(fields, "unit", old_unit), 1)
+    if cron and every is not None:
+        cron, every = (None, every) if cron == old.cron else (cron, None if every == old.every else every)
     if cron and every is not None:
         raise InvalidRequest(
             "both a cron expression and an interval are set", field="cron", hint="clear one of the two fields"
         )
-    if cron:
-        return Timing(cron=cron, timezone=get_first(fields, "timezone").strip() or "UTC")
-    if every is None:
+    if cron is None and every is None:
         raise InvalidRequest(
             "a cron expression or an interval is required", field="cron", hint="for example: 0 3 * * *"
         )
-    return Timing(every=every)
+    timezone = get_first(fields, "timezone", old.timezone).strip() or "UTC"
+    is_left_over = cron is None and old.cron is not None and timezone == old.timezone
+    return Timing(cron=cron, every=every, timezone="UTC" if is_left_over else timezone)

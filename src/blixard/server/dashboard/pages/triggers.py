@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
-
 from blixard.domain.delivery import DeliverySource
-from blixard.domain.payload import CommandPayload
-from blixard.domain.spec import JobSpec
 from blixard.domain.trigger import Trigger
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.triggers import PutTriggerReply, PutTriggerRequest, RotateTriggerRequest
 from blixard.server.api.http.response import Response
+from blixard.server.dashboard.forms.job_fields import read_command
 from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
 
 MAX_DELIVERIES_SHOWN = 50
@@ -44,13 +41,10 @@ async def create(request: PageRequest) -> Response:
     """Store a new trigger that runs a command."""
     fields = await request.form()
     try:
-        argv = tuple(shlex.split(get_first(fields, "command")))
         source = DeliverySource(get_first(fields, "source"))
-    except ValueError as error:
-        raise InvalidRequest(f"invalid form: {error}", field="command") from None
-    if not argv:
-        raise InvalidRequest("the command is empty", field="command", hint="for example: ./deploy --all")
-    spec = JobSpec(name=argv[0].rpartition("/")[2], payload=CommandPayload(argv=argv))
+    except ValueError:
+        raise InvalidRequest("choose a source", field="source") from None
+    spec = read_command(get_first(fields, "command"))
     events = tuple(get_first(fields, "events").replace(",", " ").split())
     body = PutTriggerRequest(trigger=Trigger(source=source, spec=spec, events=events))
     return _show_secret(

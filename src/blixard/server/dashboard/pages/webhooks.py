@@ -33,7 +33,9 @@ async def test(request: PageRequest) -> Response:
         if delivery.status
         else f"No response: {delivery.error}"
     )
-    return request.redirect("settings", message)
+    return request.redirect(
+        "settings", message if delivery.is_good else f"The test failed. {message}", has_failed=not delivery.is_good
+    )
 
 
 async def resume(request: PageRequest) -> Response:

@@ -13,7 +13,8 @@ async def put(request: PageRequest) -> Response:
     secret = await request.call(
         routes.SET_SECRET, SetSecretRequest(value=get_first(fields, "value")), secret=get_first(fields, "name").strip()
     )
-    return request.redirect("settings", f"Secret {secret.name!r} saved.")
+    kept = f" It is still a proxied credential for {secret.host}, which jobs cannot read." if secret.host else ""
+    return request.redirect("settings", f"Secret {secret.name!r} saved.{kept}")
 
 
 async def remove(request: PageRequest) -> Response:

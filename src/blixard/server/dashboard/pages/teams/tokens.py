@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from blixard.core.services.teams.tokens import MAX_LIFETIME_SECONDS
 from blixard.errors import InvalidRequest
 from blixard.protocol import routes
 from blixard.protocol.route import ROLE_SCOPES, AccessRole
@@ -10,13 +11,14 @@ from blixard.server.api.http.response import Response
 from blixard.server.dashboard.page_request import PageRequest, get_first
 
 DAY = 86_400.0
+MAX_DAYS = int(MAX_LIFETIME_SECONDS / DAY)
 
 
 async def create(request: PageRequest) -> Response:
     fields = await request.form()
     days = get_first(fields, "days").strip()
-    if days and not (days.isascii() and days.isdecimal() and len(days) <= 5):
-        raise InvalidRequest(f"{days[:40]!r} is not a number of days", field="days")
+    if days and not (days.isascii() and days.isdecimal() and len(days) <= 5 and 1 <= int(days) <= MAX_DAYS):
+        raise InvalidRequest(f"{days[:40]!r} is not a number of days from 1 to {MAX_DAYS:,}", field="days")
     body = CreateTokenRequest(
         name=get_first(fields, "name").strip(),
         scopes=ROLE_SCOPES[_parse_role(get_first(fields, "role"))],

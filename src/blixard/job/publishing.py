@@ -14,7 +14,7 @@ import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any  # Published values are arbitrary JSON.
+from typing import Any, Protocol  # Published values are arbitrary JSON.
 
 import msgspec
 
@@ -32,15 +32,27 @@ from blixard.domain.values.typed_json import find_types
 from blixard.domain.values.typed_values import ValueCodec
 from blixard.errors import InvalidRequest, NotSupportedHere, ValueRefused
 from blixard.job.callers import identify_caller
+from blixard.job.calls import JobCallSender
 from blixard.job.units import find_unit
-
-if TYPE_CHECKING:
-    from blixard.job.steps import Steps
 
 RECENT_CALLS = 48
 MAX_OWNERS = 8
 Owner = int | str
 """The position of a step, or the digest of a unit's path."""
+
+
+class History(Protocol):
+    """The attempt's place in the job's history. ``Steps`` implements it."""
+
+    calls: JobCallSender
+    checkpoint_count: int
+
+    def check_refusal(self) -> None: ...
+    def list_enclosing(self) -> list[int]: ...
+    def has_passed(self, path: list[int]) -> bool: ...
+    def is_replaying(self) -> bool: ...
+    def is_in_order(self) -> bool: ...
+    def prepare_publication(self) -> None: ...
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
@@ -77,6 +89,9 @@ class _Key:
         """The digests of that attempt's latest calls."""
         self.withheld: _Call | None = None
         """The latest call, if it came before that mark."""
+        self.leaders: set[int] = set()
+        """The tasks that have reached the mark or stored a value. Their later calls are new, whatever the values."""
+        self.has_stored = False
         self._recent = known
         self._calls: Counter[Owner | None] = Counter()
         self._equal_calls: Counter[str] = Counter()
@@ -96,7 +111,7 @@ class _Key:
 class Publisher:
     """The published values of one attempt. Thread-safe."""
 
-    def __init__(self, steps: Steps, attempt: int) -> None:
+    def __init__(self, steps: History, attempt: int) -> None:
         self._steps = steps
         self._lock = threading.RLock()  # A signal handler may publish.
         self._numbers = itertools.count()
@@ -119,12 +134,12 @@ class Publisher:
     def update(self, key: str, change: Callable[[Any], object]) -> None:
         """Store what ``change`` makes of the stored value. It starts from no older one, so it needs no mark."""
         check_published_key(key)
+        self._steps.prepare_publication()  # A suspension takes the workflow's lock first, and then this one.
         with self._lock, _require_server():
             if key not in self._updated:
                 self._updated[key] = msgspec.json.encode(self._steps.calls.ask(READ_CALL, key))
             data = _encode(key, change(msgspec.json.decode(self._updated[key])), ValueCodec(keeps_types=False))
             if data != self._updated[key]:
-                self._steps.prepare_publication()
                 mark = msgspec.json.encode(Mark(0, 0, (), 0, ())).decode()
                 self._steps.calls.ask(PUBLISH_CALL, Publication(key, msgspec.Raw(data), next(self._numbers), mark))
                 self._updated[key] = data
@@ -139,7 +154,7 @@ class Publisher:
         with self._lock:
             state = self._find_key(key)
             call = _Call(data, state.count(owners[-MAX_OWNERS:], data), identify_caller())
-            if not self._is_new(state, call.mark):
+            if not self._is_new(state, call):
                 state.withheld = None if state.earlier is None else call
                 self._withholding.add(key)
                 return None
@@ -168,10 +183,14 @@ class Publisher:
             self._marks = {key: msgspec.json.decode(mark, type=Mark) for key, mark in rows if mark is not None}
         return self._marks
 
-    def _is_new(self, state: _Key, mark: Mark) -> bool:
+    def _is_new(self, state: _Key, call: _Call) -> bool:
+        mark = call.mark
+        if call.caller in state.leaders or (state.has_stored and self._steps.is_in_order()):
+            return True
         if mark.recent[-1] in state.known:
             if mark.recent[-1] == state.known[-1]:
                 state.earlier = None
+                state.leaders.add(call.caller)
             return False
         earlier = state.earlier
         if earlier is None or self._has_passed(earlier):
@@ -187,11 +206,14 @@ class Publisher:
 
     def _has_passed(self, earlier: Mark) -> bool:
         """Return whether the mark is inside a step that this attempt has skipped or finished."""
-        return any(isinstance(owner, int) and self._steps.has_passed(owner) for owner in earlier.owners)
+        return self._steps.has_passed([owner for owner in earlier.owners if isinstance(owner, int)])
 
     def _make_request(self, key: str, call: _Call) -> Publication:
         state = self._keys[key]
         state.earlier = state.withheld = None
+        state.has_stored = True
+        if state.known:
+            state.leaders.add(call.caller)
         mark = msgspec.json.encode(call.mark).decode()
         return Publication(key, msgspec.Raw(call.data), next(self._numbers), mark, find_types(call.data))
 

@@ -8,8 +8,8 @@ import pytest
 from blixard.core.services.changes import FEW_WAITERS
 from blixard.core.services.jobs import published as service
 from blixard.core.storage.database import Statement
-from blixard.domain.job_io.publication import MAX_PUBLISHED_VALUE_BYTES
 from blixard.domain.retry import RetryPolicy
+from blixard.domain.rules.limits import MAX_PUBLISHED_VALUE_BYTES
 from blixard.domain.rules.placement import RELEASED_LABELS
 from blixard.errors import InvalidRequest, JobNotFound, LeaseLost, LimitExceeded, NotSupportedHere
 from blixard.protocol.jobs.published import PublishedQuery

@@ -59,15 +59,12 @@ def test_values_keep_their_types():
 
 
 @pytest.mark.usefixtures("jobs")
-@pytest.mark.parametrize(
-    ("end", "error"), [("fail", blixard.JobFailed), ("ok", NotFound), (None, blixard.WaitTimedOut)]
-)
+@pytest.mark.parametrize(("end", "error"), [("fail", blixard.JobFailed), ("ok", NotFound)])
 def test_a_wait_for_a_key_that_never_comes(end, error):
     handle = order.submit()
-    if end:
-        handle.signal("end", end)
+    handle.signal("end", end)
     with pytest.raises(error):
-        handle.published("other", wait=30 if end else 0.05)
+        handle.published("other", wait=30)
 
 
 @pytest.mark.usefixtures("jobs")

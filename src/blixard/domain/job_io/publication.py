@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from blixard.domain.rules.limits import KIB, MAX_NAME_LENGTH, MIB, WireInt
+from blixard.domain.rules.limits import MAX_NAME_LENGTH, MAX_PUBLISHED_VALUE_BYTES, WireInt
 from blixard.errors import InvalidRequest, LimitExceeded
 
 PUBLISH_CALL = "publish"
@@ -16,9 +16,6 @@ MARKS_CALL = "publication_marks"
 """Call type that returns ``[key, mark]`` for a page of the keys after a given one."""
 MARKS_PER_PAGE = 500
 MAX_MARK_LENGTH = 1_000
-MAX_PUBLISHED_KEYS = 10_000
-MAX_PUBLISHED_VALUE_BYTES = 64 * KIB
-MAX_PUBLISHED_BYTES = 16 * MIB
 
 
 class Publication(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -8,6 +8,8 @@ import msgspec
 import pytest
 
 import blixard
+from blixard.domain.image import BUILDING_IMAGE
+from blixard.domain.lease import AttemptProgress
 from blixard.job.publishing import RECENT_CALLS
 from blixard.job.units import enter_units
 from blixard.protocol.jobs.published import PublishedQuery
@@ -172,6 +174,32 @@ async def test_a_retry_on_another_path(rig, workflow, last):
     assert await read(rig, failed.id) == {"status": "refunded"}
     value_of(await rig.retry(failed.id))
     assert await read(rig, failed.id) == {"status": last or "charging"}
+
+
+@any_job
+@pytest.mark.parametrize("in_task", [True, False])
+async def test_another_path_may_lead_to_an_earlier_value(rig, stored, workflow, in_task):
+    async def body():
+        job().publish("status", "charging")
+        if job().attempt == 2:
+            call = job().publish_async("status", "asking the bank")
+            await (asyncio.create_task(call) if in_task else call)
+        job().publish("status", "declined")
+        fail_in(1)
+
+    value_of(await rig.retry((await rig.run(body, workflow=workflow)).id))
+    assert stored == ["charging", "declined", "asking the bank", "declined"]
+
+
+async def test_a_nested_step_of_a_concurrent_job_is_not_passed_early(rig, stored, status):
+    async def body():
+        await asyncio.create_task(job().step_async("load", asyncio.sleep, 0))
+        status("placed")
+        job().step("pay", job().step, "receipt", status, "paid")
+        job().wait_for("next")
+
+    value_of(await resume(rig, (await rig.run(body, workflow=False)).id))
+    assert list_changes(stored) == ["placed", "paid"]
 
 
 @any_job
@@ -378,6 +406,19 @@ async def test_a_retry_from_the_start_has_no_progress(rig):
     await rig.plane.commands.retry_job(NAMESPACE, failed.id)
     await rig.claim()
     assert (failed.progress.note, (await rig.job(failed.id)).progress) == ("half", None)
+
+
+async def test_an_image_build_does_not_replace_progress(rig):
+    def body():
+        report("paid")
+        job().wait_for("next")
+
+    waiting = await rig.run(body, workflow=False)
+    await rig.signal(waiting.id, "next")
+    call = await rig.claim()
+    building = AttemptProgress(call.ref, 1, None, f"{BUILDING_IMAGE} (1 s): resolving")
+    await rig.plane._core.repositories.leases.record_progress(call.session, [building], rig.clock.now())
+    assert (await rig.job(waiting.id)).progress.note == "paid"
 
 
 async def test_a_long_note_is_visibly_cut(rig):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 import msgspec
@@ -17,8 +16,6 @@ from blixard.domain.job import Job
 from blixard.domain.job_io.publication import (
     MARKS_CALL,
     MARKS_PER_PAGE,
-    MAX_PUBLISHED_BYTES,
-    MAX_PUBLISHED_KEYS,
     PUBLISH_CALL,
     READ_CALL,
     Publication,
@@ -26,7 +23,7 @@ from blixard.domain.job_io.publication import (
     check_published_size,
 )
 from blixard.domain.rules.features import Feature
-from blixard.domain.rules.limits import MAX_WAIT_SECONDS
+from blixard.domain.rules.limits import MAX_PUBLISHED_BYTES, MAX_PUBLISHED_KEYS, MAX_WAIT_SECONDS
 from blixard.domain.values.typed_json import check_types
 from blixard.errors import InvalidRequest, LeaseLost, LimitExceeded
 from blixard.protocol.jobs.published import PublishedPage, PublishedQuery
@@ -63,13 +60,12 @@ class PublishedService:
         self, queries: JobQueryService, wanted: tuple[str, str, str], seconds: float, waiter: str | None
     ) -> PublishedPage:
         namespace, job_id, key = wanted
-        now = asyncio.get_running_loop().time  # A test's clock would never end the wait.
-        deadline = now() + seconds
+        deadline = self._core.clock.monotonic() + seconds
         while True:
             generation = self._changes.generation
             job = await queries.find_by_id(namespace, job_id)  # Read the state first, or a last value could be missed.
             found = await self._published.find(namespace, job.id, key)
-            remaining = deadline - now()
+            remaining = deadline - self._core.clock.monotonic()
             if found is not None or job.state.is_terminal or remaining <= 0:
                 return _make_page(job, [] if found is None else [found])
             if job.state.is_leased:

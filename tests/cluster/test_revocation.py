@@ -1,16 +1,19 @@
 """Tokens that one node revokes or rotates, while their connections are open on another."""
 
 import json
+import ssl
 
+import httpx
 import pytest
 
 from blixard.core.services.teams.tokens import new_secret
+from blixard.protocol.tokens import CreateTokenRequest, Scope
 from tests.cluster import served
 from tests.cluster.served import command_spec
 from tests.ports import hold_ports
 from tests.support import lasting
 from tests.support.fleet import clustered_fleet
-from tests.waiting import until
+from tests.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -53,3 +56,25 @@ def test_connections_end_on_another_node(tmp_path, monkeypatch):
         (tmp_path / "go").touch()
         until(lambda: fleet.client.job(job).state == "completed")
         assert (tmp_path / "started").read_text() == "run\n"
+
+
+def test_logging_out_ends_the_session_on_every_node(tmp_path):
+    with clustered_fleet(tmp_path) as fleet:
+        first, *_ = nodes = fleet.cluster.nodes
+        secret = fleet.client.create_token(CreateTokenRequest(name="viewer", scopes=(Scope.READ,))).secret
+        # A load balancer gives all nodes one name, and the cookie's name has its port.
+        headers = {"Host": "blixard.test", "Sec-Fetch-Site": "same-origin"}
+        context = ssl.create_default_context(cafile=first.address.ca_file)
+
+        def send(node, method, page, **options):
+            with httpx.Client(verify=context, headers=headers, timeout=PATIENCE, trust_env=False) as browser:
+                return browser.request(method, f"{node.url}/ui/{page}", **options)
+
+        def get_statuses():
+            return [send(node, "GET", "jobs").status_code for node in nodes]
+
+        headers["Cookie"] = send(first, "POST", "login", data={"token": secret}).headers["set-cookie"].partition(";")[0]
+        assert get_statuses() == [200] * 3
+        assert send(nodes[1], "POST", "logout").status_code == 303
+        until(lambda: get_statuses() == [401] * 3)
+        assert send(nodes[2], "POST", "login", data={"token": secret}).status_code == 303

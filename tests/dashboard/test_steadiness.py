@@ -40,7 +40,7 @@ def test_a_focused_button_keeps_its_function(browser, site):
         buttons.focus()
         pause("first")
         expect(buttons).to_have_count(2)
-        expect(page.locator("form:focus-within input")).to_have_value("middle")
+        expect(page.locator("form:focus-within input[name=name]")).to_have_value("middle")
 
 
 def test_keys_select_jobs_and_reach_the_actions(browser, site):

@@ -42,6 +42,7 @@ def change_everything(page: Page) -> None:
 
     go("Jobs")
     page.locator("#row-first").get_by_role("checkbox").check()
+    page.get_by_role("button", name="Retry selected…").click()
     page.get_by_role("button", name="Retry", exact=True).click()
     expect(page.locator("#row-first")).to_contain_text("pending")
     page.locator("#row-second a.name").click()

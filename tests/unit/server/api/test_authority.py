@@ -313,7 +313,7 @@ async def test_each_credential_is_read_once_per_pass(live, passes, follow):
     await passes.run(1)
     assert not passes.reads
     await passes.run(3)
-    assert (passes.open, passes.reads) == (30, {"find_token_by_hash": 2 * 3, "find_namespace": 3})
+    assert (passes.open, passes.reads) == (30, {"find_token_by_hash": 2 * 3, "find_token": 2 * 3, "find_namespace": 3})
 
 
 async def test_short_requests_cost_no_read_task_or_timer(live, passes, monkeypatch):

@@ -37,7 +37,6 @@ class Task:
         self.step: int = metadata["langgraph_step"]
         self.token = secrets.token_hex(8)
         self.ancestors: list[Task] = [] if parent is None else [*parent.ancestors, parent]
-        self.is_waiting = False
         self.watch: ContextWatch = ContextWatch(context, None if parent is None else parent.watch, name=self.path)
         self._job = current_job()
         self._lock = threading.Lock()
@@ -99,6 +98,8 @@ class TaskTracker(BaseCallbackHandler):
         self._context = context
         self._emits_text = emit_text
         self._scopes: dict[UUID | None, _Scope] = {}
+        self._working: set[Task] = set()
+        """The tasks that have neither ended nor are waiting for the others."""
 
     def find_current(self) -> Task | None:
         """Return the task whose code is running."""
@@ -116,7 +117,10 @@ class TaskTracker(BaseCallbackHandler):
     def _leave(self, run_id: UUID) -> Task | None:
         """Return the task that ends with this run, if any."""
         task = self._scopes.pop(run_id, _Scope()).task
-        return task if task is not None and task.run_id == run_id else None
+        if task is None or task.run_id != run_id:
+            return None
+        self._working.discard(task)
+        return task
 
     def on_chain_start(self, *_: Any, run_id: UUID, **details: Any) -> None:
         scope, metadata = self._enter(run_id, details), details.get("metadata") or {}
@@ -126,6 +130,7 @@ class TaskTracker(BaseCallbackHandler):
         if scope.path == (task and task.path) and namespace in self._thread.namespaces:
             task = Task(run_id, metadata, task, self._context)
             self.nodes[task_id] = task.node
+            self._working.add(task)
         self._scopes[run_id] = scope._replace(task=task, path=path)
 
     def on_chain_end(self, *_: Any, run_id: UUID, **_details: Any) -> Any:
@@ -163,7 +168,7 @@ class TaskTracker(BaseCallbackHandler):
             task.emit(str(chunk.text), run_id)
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **_: Any) -> None:
-        if response.generations and not response.generations[0]:
+        if not any(response.generations):
             error = EmptyResponse("the model's provider has sent no choices")
             self.on_llm_error(error, run_id=run_id)
             raise error
@@ -206,10 +211,8 @@ class AsyncTaskTracker(TaskTracker):
 
     async def _wait_for_peers(self, task: Task) -> None:
         """LangGraph would cancel the other nodes, which would then run again although nothing is wrong with them."""
-        for each in (task, *task.ancestors):
-            each.is_waiting = True
+        self._working.difference_update((task, *task.ancestors))
         deadline = time.monotonic() + MAX_PEER_WAIT_SECONDS
-        while time.monotonic() < deadline:
+        await asyncio.sleep(POLL_SECONDS)  # A peer may be about to start.
+        while self._working and time.monotonic() < deadline:  # noqa: ASYNC110 -- peers end in other threads too
             await asyncio.sleep(POLL_SECONDS)
-            if all(scope.task is None or scope.task.is_waiting for scope in list(self._scopes.values())):
-                return

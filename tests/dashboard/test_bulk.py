@@ -52,7 +52,7 @@ async def fail(store, name):
 async def test_the_ticked_jobs_of_a_sequence_keep_their_order(store, admin):
     ids = [await store.submit("entry", job={"sequence": "account"}) for _ in range(3)]
     await cancel(store, ids)
-    preview = await preview_ticked(admin, "entry", "Retry selected…")
+    preview = await preview_ticked(admin, "entry", "Retry…")
     assert "3 jobs will be retried" in preview.text
     assert await get_states(store, ids) == ["cancelled"] * 3
     await confirm(admin, preview)
@@ -64,7 +64,7 @@ async def test_all_ticked_jobs_of_a_chain_are_retried_and_no_others(store, admin
     for _ in range(3):
         ids.append(await store.submit("link", job={"after": [{"job": ids[-1]}]}))
     await cancel(store, ids)
-    assert "3 jobs retried" in await confirm(admin, await preview_ticked(admin, "link", "Retry selected…", ids[2::-1]))
+    assert "3 jobs retried" in await confirm(admin, await preview_ticked(admin, "link", "Retry…", ids[2::-1]))
     assert await get_states(store, ids) == ["pending", "blocked", "blocked", "cancelled"]
 
 
@@ -73,7 +73,7 @@ async def test_a_retry_of_ticked_jobs_starts_none_early(store, admin):
     later = [await store.submit("mixed", job={"delay": WEEK}) for _ in range(2)]
     times = [(await store.ask("GET", f"/jobs/{job}"))["run_at"] for job in later]
     await cancel(store, later[1:])
-    preview = await preview_ticked(admin, "mixed", "Retry selected…")
+    preview = await preview_ticked(admin, "mixed", "Retry…")
     assert "2 jobs will be retried. 1 selected job will not be retried: only failed and cancelled" in preview.text
     await confirm(admin, preview)
     assert await get_states(store, [failed, *later]) == ["pending"] * 3

@@ -105,9 +105,17 @@ def add_fields(page: str, place: str, now: int | None) -> str:
         if f'name="{VERSION}"' in form["body"]:
             shown = (each for each in _iter_controls(form["body"]) if each.kind not in {"hidden", "radio", "checkbox"})
             added[SHOWN] = " ".join(_digest(each.name, each.value) for each in shown)
-        return f"{form['tag']}{form['body']}{_hide(added)}</form>"
+        return f"{_add_id(form['tag'], form['body'])}{form['body']}{_hide(added)}</form>"
 
     return _FORM.sub(add, page)
+
+
+def _add_id(tag: str, body: str) -> str:
+    """Identify a form by its action and subject, so that a live update never turns it into another one."""
+    if _get_attribute(tag, "id"):
+        return tag
+    subject = "".join(each.value for each in _iter_controls(body) if (each.kind, each.name) == ("hidden", "name"))
+    return f'{tag[:-1]} id="form-{_digest(_get_attribute(tag, "action") or "", subject)}">'
 
 
 def show_refusal(page: str, place: str, refusal: Refusal) -> str | None:

@@ -24,7 +24,6 @@ async def show_all(request: PageRequest) -> Response:
     )
     return request.render(
         "batches.html",
-        live_view=f"batches?before={url_quote(text)}" if text else "batches",
         batches=found,
         older=f"batches?before={url_quote(found[-1].created_at.isoformat())}" if len(found) == NEWEST else "",
         is_first=not text,
@@ -39,7 +38,6 @@ async def show(request: PageRequest) -> Response:
     results = await request.call(routes.BATCH_RESULTS, query=ResultsQuery(limit=ROWS), batch_id=batch.id)
     return request.render(
         "batch.html",
-        live_view=None if batch.done else f"batches/{batch.id}",
         batch=batch,
         failed=await request.sample_jobs(where, ROWS) if batch.counts.get(JobState.FAILED) else [],
         results=sorted(

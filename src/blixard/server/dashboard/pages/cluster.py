@@ -12,7 +12,6 @@ async def show(request: PageRequest) -> Response:
     cluster = await request.call(routes.CLUSTER)
     return request.render(
         "cluster.html",
-        live_view="cluster",
         cluster=cluster,
         may_invite=request.can(routes.CREATE_JOIN_TOKEN) and cluster.is_cluster,
     )

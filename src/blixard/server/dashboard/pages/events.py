@@ -31,7 +31,6 @@ async def show(request: PageRequest) -> Response:
     query = f"type={url_quote(event_type)}&name={url_quote(name)}"
     return request.render(
         "events.html",
-        live_view=f"events?{query}&before={before}",
         events=visible,
         jobs={job.id: job for job in jobs},
         types=list(EventType),

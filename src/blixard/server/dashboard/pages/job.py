@@ -41,7 +41,6 @@ async def show(request: PageRequest) -> Response:
     history = collapse_history(job)
     return request.render(
         "job.html",
-        live_view=f"jobs/{job.id}",
         job=job,
         call=find_declared_call(job.spec, job.headers)
         or describe_call(job.spec.payload, None if job.arguments_blob else bytes(job.arguments), stored.result_sources),

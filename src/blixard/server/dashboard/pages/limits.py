@@ -8,7 +8,7 @@ from blixard.protocol import routes
 from blixard.server.api.http.response import Response
 from blixard.server.dashboard.forms.markup import VERSION
 from blixard.server.dashboard.forms.versions import UNCHANGED, check_version, get_version
-from blixard.server.dashboard.page_request import PageRequest, get_first, url_quote
+from blixard.server.dashboard.page_request import PageRequest, get_first
 from blixard.server.dashboard.pages.queues import read_rule
 
 
@@ -17,7 +17,6 @@ async def show(request: PageRequest) -> Response:
     use = await request.context.plane.limits.usage(request.access.namespace, request.parameters["limit"])
     return request.render(
         "limit.html",
-        live_view=f"limits/{url_quote(use.limit.name)}",
         limit=use.limit,
         keys=use.keys,
         holders=use.holders,

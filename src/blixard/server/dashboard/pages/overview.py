@@ -27,7 +27,6 @@ async def show(request: PageRequest) -> Response:
     backlog = await request.read_backlog()
     return request.render(
         "overview.html",
-        live_view="",
         health=await check_service(request, stats, workers, cluster),
         tiles={stage: count_jobs(stats.jobs, stage.states) for stage in STAGES},
         blocked=stats.jobs.get(JobState.BLOCKED, 0),

@@ -18,7 +18,6 @@ async def show(request: PageRequest) -> Response:
     path = f"problems?search={url_quote(search)}{'&ignored=1' if ignored else ''}"
     return request.render(
         "problems.html",
-        live_view=f"{path}&cursor={url_quote(cursor)}" if cursor else path,
         problems=page.problems,
         open=page.open,
         ignored=page.ignored,

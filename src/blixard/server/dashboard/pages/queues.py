@@ -31,7 +31,6 @@ async def show(request: PageRequest) -> Response:
             (name, getattr(each.used, name), maximum) for each in quotas for name, maximum in iter_limits(each.quota)
         ],
         say_amount=format_amount,
-        live_view=f"{path}&after={url_quote(after)}",
         queues=visible,
         is_long=bool(name or after) or len(found) > ROWS,
         is_first=not after,

@@ -40,7 +40,6 @@ async def show_all(request: PageRequest) -> Response:
     shown = active[:ROWS]
     return request.render(
         "sandboxes.html",
-        live_view=None if problem else f"sandboxes?before={url_quote(get_first(request.query, 'before'))}",
         sandboxes=shown,
         older=f"sandboxes?before={url_quote(shown[-1].created_at.isoformat())}" if len(active) > ROWS else "",
         is_first=before is None,
@@ -56,7 +55,6 @@ async def show(request: PageRequest) -> Response:
     newest = sorted(programs, key=lambda program: program.started_at)[-MAX_CELLS:]
     return request.render(
         "sandbox.html",
-        live_view=f"sandboxes/{sandbox.id}",
         sandbox=sandbox,
         cells=[await notebook.load_cell(request, sandbox.id, program) for program in newest],
         older=len(programs) - len(newest),

@@ -46,7 +46,6 @@ async def show(request: PageRequest) -> Response:
     job, spec = schedule.job, schedule.spec
     return request.render(
         "schedule.html",
-        live_view=f"schedules/{url_quote(schedule.name)}",
         schedule=schedule,
         call=describe_call(spec.payload, None if job.arguments_blob else bytes(job.arguments)),
         options=[(name, value) for name, value in describe_options(spec) if value],

@@ -20,7 +20,6 @@ async def show(request: PageRequest) -> Response:
     page = await request.call(routes.SCHEDULES, query=SchedulesQuery(limit=ROWS, cursor=cursor or None))
     return request.render(
         "schedules.html",
-        live_view=f"schedules?cursor={url_quote(cursor)}" if cursor else "schedules",
         schedules=page.schedules,
         then={schedule.name: _second_tick(schedule) for schedule in page.schedules},
         next_page=f"schedules?cursor={url_quote(page.cursor)}" if page.cursor else "",

@@ -19,9 +19,7 @@ async def show_all(request: PageRequest) -> Response:
     if not request.can(routes.TRIGGERS):
         return request.render("triggers.html", triggers=[], may_change=False)
     triggers = await request.call(routes.TRIGGERS)
-    return request.render(
-        "triggers.html", live_view="triggers", may_change=True, triggers=triggers, sources=DeliverySource
-    )
+    return request.render("triggers.html", may_change=True, triggers=triggers, sources=DeliverySource)
 
 
 async def show(request: PageRequest) -> Response:
@@ -30,7 +28,6 @@ async def show(request: PageRequest) -> Response:
     deliveries = await request.call(routes.TRIGGER_DELIVERIES, trigger=name)
     return request.render(
         "trigger.html",
-        live_view=f"triggers/{url_quote(name)}",
         trigger=trigger,
         address=request.url + trigger.path,
         deliveries=deliveries[:MAX_DELIVERIES_SHOWN],

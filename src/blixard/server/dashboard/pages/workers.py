@@ -21,7 +21,6 @@ async def show(request: PageRequest) -> Response:
     running = await request.call(routes.JOBS, query=routes.JobsQuery(state=LEASED, limit=MAX_RUNNING))
     return request.render(
         "workers.html",
-        live_view="workers",
         workers=workers,
         running={worker.name: [job for job in running.jobs if job.worker == worker.name] for worker in workers},
         machines=[vm for vm in machines if vm.namespace in {"", request.access.namespace}],

@@ -24,6 +24,7 @@ from blixard.protocol import routes
 from blixard.protocol.route import ROLE_SCOPES, AccessRole
 from blixard.sandboxes import messages
 from blixard.sandboxes.fleet.router import SandboxRouter
+from blixard.server.dashboard.routing import PAGES
 from tests.dashboard.visitor import UI, Visitor
 from tests.support import memory_fleet
 from tests.support.keeper import reply_without_tmp
@@ -34,12 +35,24 @@ ROLES = (AccessRole.VIEWER, AccessRole.EDITOR, AccessRole.ADMIN, AccessRole.OWNE
 """The roles that can log in."""
 COMMAND = {"kind": "command", "argv": ["sh", "-c", "echo one\necho  'two'"]}
 FUNCTION = {"kind": "function", "function": "shop:price"}
+NOT_OFFERED = {
+    "cluster/tokens",  # Only in a cluster.
+    "sandboxes/{sandbox}/rollback",  # Only while the sandbox's worker is lost.
+}
+LAST = ("/retry", "/cancel", "/remove", "/stop", "/drain", "/revoke", "jobs/selected", "jobs/all", "logout")
+"""The actions after which others are no longer offered, in order."""
 _PARAMETER = re.compile(r"\(\?P<(\w+)>\[\^/\]\+\)")
 
 
 def path_of(page):
     """Return a route's path as the table has it, such as ``jobs/{job_id}``."""
     return _PARAMETER.sub(r"{\1}", page.pattern.pattern)
+
+
+async def open_all(store, visitor):
+    """Return every page of the route table, for every object."""
+    pages = [page for page in PAGES if page.method == "GET"]
+    return [await visitor.open(address) for page in pages for address in store.addresses(page)]
 
 
 class FullStore:

@@ -7,8 +7,7 @@ import pytest
 
 from blixard.server.api.operation import Endpoint
 from blixard.server.dashboard.routing import PAGES
-from tests.dashboard.full_store import open_full_store, path_of
-from tests.dashboard.test_roles import LAST, NOT_OFFERED, open_all
+from tests.dashboard.full_store import LAST, NOT_OFFERED, open_all, open_full_store, path_of
 
 SECRET = re.compile(r'class="secret"[^>]*>([^<]+)')
 NOT_REPEATED = {"logout"}  # The first request ends the session.

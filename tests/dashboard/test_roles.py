@@ -9,27 +9,14 @@ import pytest
 
 from blixard.protocol import routes
 from blixard.server.dashboard.routing import PAGES
-from tests.dashboard.full_store import NAMESPACE, ROLES, open_full_store, path_of
+from tests.dashboard.full_store import LAST, NAMESPACE, NOT_OFFERED, ROLES, open_all, open_full_store, path_of
 from tests.dashboard.visitor import UI, Visitor, route_of
-
-NOT_OFFERED = {
-    "cluster/tokens",  # Only in a cluster.
-    "sandboxes/{sandbox}/rollback",  # Only while the sandbox's worker is lost.
-}
-LAST = ("/retry", "/cancel", "/remove", "/stop", "/drain", "/revoke", "jobs/selected", "jobs/all", "logout")
-"""The actions after which others are no longer offered, in order."""
 
 
 @pytest.fixture
 async def store(tmp_path):
     async with open_full_store(tmp_path) as opened:
         yield opened
-
-
-async def open_all(store, visitor):
-    """Return every page of the route table, for every object."""
-    pages = [page for page in PAGES if page.method == "GET"]
-    return [await visitor.open(address) for page in pages for address in store.addresses(page)]
 
 
 async def log_in_as_member(store):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import inspect
 import re
@@ -11,15 +12,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple  # Answers are arbitrary JSON.
 import msgspec
 
 from blixard.agents.attempt import get_attempt, make_step_name
-from blixard.agents.pending import REQUESTS_KEY, get_pending
+from blixard.agents.pending import REQUESTS_KEY, add_pending, remove_pending
 from blixard.domain.payload import Encoding
 from blixard.domain.rules.limits import MAX_SIGNAL_NAMES
 from blixard.errors import InvalidRequest, WaitTimedOut
 from blixard.job.calls import run_blocking
 from blixard.job.current import current_job
 from blixard.job.fingerprints import Fingerprint
-from blixard.job.steps import is_suspension
-from blixard.sdk.connection import shared_client
+from blixard.job.steps import JobSuspended
+from blixard.sdk.connection import current_workflow, shared_client
 from blixard.sdk.handle import JobHandle
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class _DecisionForm(msgspec.Struct, forbid_unknown_fields=True):
 
 def list_requests(job: JobHandle[Any]) -> list[dict[str, Any]]:
     """Return the ``id`` and ``value`` of each request that a job's agents are waiting for, oldest first."""
-    return [] if job.state().is_terminal else job.published(REQUESTS_KEY) or []  # type: ignore[attr-defined]  # pending
+    return [] if job.state().is_terminal else job.published(REQUESTS_KEY) or []
 
 
 def answer(request_id: str, value: object, *, client: Client | None = None) -> None:
@@ -103,7 +104,7 @@ def read_answer(request: Request, value: object) -> Any:
 def announce(requests: Sequence[Request]) -> list[dict[str, Any]]:
     """List requests as pending, and return their entries. Call it inside a step, which a replay skips."""
     entries = [request.describe() for request in requests]
-    get_pending().add(entries)
+    add_pending(entries)
     return entries
 
 
@@ -114,15 +115,19 @@ async def receive_answers(
     final: str | None = None,
 ) -> None:
     """Fill ``received`` by signal, until each request has an answer or the signal ``final`` arrives."""
-    ids = {request.signal: request.describe()["id"] for request in requests}
-    pending, extra = get_pending(), [] if final is None else [final]
+    waiting = {request.signal: request.describe() for request in requests}
     try:
-        while (signals := [signal for signal in ids if signal not in received]) and final not in received:
-            signal, received[signal] = await wait([*extra, *signals][:MAX_SIGNAL_NAMES])
-            pending.remove(list(ids.values()) if signal == final else [ids[signal]])
-    except BaseException as error:
-        if not is_suspension(error):
-            pending.remove(list(ids.values()))
+        while waiting:
+            signal, value = await wait([*filter(None, [final]), *waiting][:MAX_SIGNAL_NAMES])
+            received[signal] = value
+            remove_pending([waiting.pop(each) for each in (list(waiting) if signal == final else [signal])])
+    except (WaitTimedOut, JobSuspended, asyncio.CancelledError) as error:
+        # The suspension of an ordinary job cancels its other tasks, whose waits stay open.
+        is_cancelled = isinstance(error, asyncio.CancelledError) and current_workflow() is not None
+        if is_cancelled or isinstance(error, WaitTimedOut):
+            remove_pending(list(waiting.values()))
+        else:  # A retry reopens a wait that has timed out, but skips the step that listed it.
+            add_pending(list(waiting.values()))
         raise
 
 

@@ -2,31 +2,56 @@
 
 from __future__ import annotations
 
-import threading
-import weakref
 from typing import Any  # A request's value is arbitrary JSON.
 
-from blixard.job.context import JobContext
+import msgspec
+
+from blixard.domain.rules.limits import MAX_PUBLISHED_VALUE_BYTES
+from blixard.errors import NotSupportedHere
 from blixard.job.current import current_job
 
 REQUESTS_KEY = "requests"
-_LISTS: weakref.WeakKeyDictionary[JobContext, PendingRequests] = weakref.WeakKeyDictionary()
+CUT_LENGTHS = (2_000, 200, 0)
+Entry = dict[str, Any]
 
 
-def get_pending() -> PendingRequests:
-    return _LISTS.setdefault(current_job(), PendingRequests())
+def add_pending(entries: list[Entry]) -> bool:
+    """List the requests that are not listed yet. Return False if the server is too old for that."""
+
+    def add(listed: list[Entry] | None) -> list[Entry]:
+        ids = {entry["id"] for entry in listed or ()}
+        return _fit([*(listed or ()), *(entry for entry in entries if entry["id"] not in ids)])
+
+    try:
+        current_job().update_published(REQUESTS_KEY, add)
+    except NotSupportedHere:
+        return False
+    return True
 
 
-class PendingRequests:
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._entries: dict[str, dict[str, Any]] = {}
+def remove_pending(entries: list[Entry]) -> None:
+    ids = {entry["id"] for entry in entries}
 
-    def add(self, entries: list[dict[str, Any]]) -> None:
-        with self._lock:
-            self._entries |= {entry["id"]: entry for entry in entries}
+    def remove(listed: list[Entry] | None) -> list[Entry] | None:
+        return listed and [entry for entry in listed if entry["id"] not in ids]
 
-    def remove(self, ids: list[str]) -> None:
-        with self._lock:
-            for each in ids:
-                self._entries.pop(each, None)
+    try:
+        current_job().update_published(REQUESTS_KEY, remove)
+    except NotSupportedHere:  # Nothing was listed.
+        return
+
+
+def _fit(entries: list[Entry]) -> list[Entry]:
+    """Cut the longest values until the list can be published. Its IDs matter most."""
+    excess = len(msgspec.json.encode(entries)) - MAX_PUBLISHED_VALUE_BYTES
+    for length in CUT_LENGTHS:
+        sizes = [len(msgspec.json.encode(entry)) for entry in entries]
+        for index in sorted(range(len(entries)), key=sizes.__getitem__, reverse=True):
+            if excess <= 0:
+                return entries
+            entry = entries[index]
+            text = entry["value"] if entry.get("is_cut") else msgspec.json.encode(entry["value"]).decode()
+            if len(text) > length:
+                entries[index] = {"id": entry["id"], "value": text[:length], "is_cut": True}
+                excess -= sizes[index] - len(msgspec.json.encode(entries[index]))
+    return entries

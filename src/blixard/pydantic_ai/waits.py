@@ -16,8 +16,9 @@ from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, Han
 from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
-from blixard.agents.approvals import Request, announce, read_answer, receive_answers, send_answer, wait_for_signal
+from blixard.agents.approvals import Request, read_answer, receive_answers, send_answer, wait_for_signal
 from blixard.agents.attempt import get_attempt
+from blixard.agents.pending import add_pending
 from blixard.agents.runs import RUN_ID_HINT, AmbiguousRun
 from blixard.errors import InvalidRequest, WaitTimedOut
 from blixard.job.current import current_job
@@ -87,8 +88,8 @@ class SignalWaiter(ExternalEventWaiter):
 
         async def send() -> object:
             answer = await ask(token)
-            if is_listed := answer is None and bool(requests):
-                announce(list(requests.values()))
+            entries = [request.describe() for request in requests.values()]
+            is_listed = answer is None and bool(entries) and add_pending(entries)
             return {"caller": self.caller, "answer": answer, "is_listed": is_listed}
 
         asked = await attempt.step(f"{self.agent}: ask for {name}", key, send)
